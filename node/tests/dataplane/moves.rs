@@ -2,7 +2,11 @@
 
 use std::path::PathBuf;
 
-use netnode_api::endpoints::{AttachEndpoint, EndpointState};
+use netnode_api::{
+    client::ClientError,
+    endpoints::{AttachEndpoint, EndpointState},
+    error::Code,
+};
 
 use crate::{
     daemon::{addresses, cluster, until},
@@ -119,7 +123,11 @@ fn an_endpoint_that_moves_back_stays_while_others_are_still_given_up() {
     // They go by their ids.
     ids.sort();
     let last = ids.last().unwrap().1;
-    daemons[0].ask(daemons[0].client.detach_endpoint("web", last)).unwrap();
+    // A fast host has given it up by now.
+    match daemons[0].ask(daemons[0].client.detach_endpoint("web", last)) {
+        Err(ClientError::Refused(problem)) => assert_eq!(problem.code, Code::NotFound),
+        detached => detached.unwrap(),
+    }
     attach(0, last, true);
     until("all others are given up", || here().len() <= 1);
     let left: Vec<String> = here().into_iter().map(|endpoint| endpoint.name).collect();
