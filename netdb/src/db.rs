@@ -279,6 +279,11 @@ impl NetDb {
         self.call(|driver| driver.node.versions(driver.now())).await
     }
 
+    /// The members and former members, and whether this node is with the majority.
+    pub async fn roster(&self) -> Result<crate::Roster, Stopped> {
+        self.call(|driver| driver.node.roster(driver.now())).await
+    }
+
     /// Declares these nodes lost: while they are down, they count as nodes that left. Every node has to
     /// be told.
     pub async fn set_lost(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {

@@ -27,11 +27,14 @@ pub struct Config {
     pub replace_after: Duration,
     /// How long a failed node's rows are remembered for its return. 1 min to 30 days.
     pub purge_failed_after: Duration,
+    /// How long a member may be down before the majority gives it up; `None` for never. The same on all
+    /// nodes. At least 1 min.
+    pub give_up_after: Option<Duration>,
     /// How often the cluster key rotates automatically; `None` for never. At least 1 min.
     pub key_rotation: Option<Duration>,
     /// How long a retired key still opens packets, so that nothing in flight is lost. At least 1 s.
     pub key_retire_after: Duration,
-    /// The most nodes that may be admitted. 1 to 65,536.
+    /// The most members; a tenth as many former ones are remembered. 1 to 65,536.
     pub max_members: usize,
     /// Limit of rows per network for local writes. At least 1.
     pub max_entries: usize,
@@ -74,6 +77,7 @@ impl Config {
             restart_hold: Duration::from_mins(1),
             replace_after: Duration::from_secs(10),
             purge_failed_after: Duration::from_hours(24),
+            give_up_after: Some(Duration::from_hours(72)),
             key_rotation: Some(Duration::from_hours(12)),
             key_retire_after: Duration::from_mins(1),
             max_members: 10_000,
@@ -125,6 +129,8 @@ impl Config {
             "purge_failed_after",
             "1 min to 30 days",
         )?;
+        let patient = self.give_up_after.is_none_or(|after| after >= secs(60));
+        field(patient, "give_up_after", "none, or at least 1 min")?;
         let rotation = self.key_rotation.is_none_or(|every| every >= secs(60));
         field(rotation, "key_rotation", "none, or at least 1 min")?;
         field(self.key_retire_after >= secs(1), "key_retire_after", "at least 1 s")?;

@@ -207,6 +207,18 @@ impl Digest {
         }
     }
 
+    pub(crate) fn retired_count(&self) -> usize {
+        self.retired.len()
+    }
+
+    /// Forgets a retired writer, unless it has made progress beyond `contiguous`. Returns whether it is unknown now.
+    pub(crate) fn forget(&mut self, writer: &Writer, contiguous: u64) -> bool {
+        if self.retired.get(writer).is_some_and(|known| known.contiguous == contiguous) {
+            self.retired.remove(writer);
+        }
+        self.progress(writer).is_none()
+    }
+
     /// Exchanges a retired writer again. The progress of an abandoned one is forgotten.
     pub fn revive(&mut self, writer: &Writer) {
         self.mark_changed(writer.node);

@@ -170,6 +170,11 @@ impl Presences {
         self.moved
     }
 
+    /// Notes that the stored list of peers may be outdated.
+    pub(crate) fn mark_moved(&mut self) {
+        self.moved = true;
+    }
+
     /// Notes that the list of peers was stored.
     pub(crate) fn note_moved(&mut self) {
         self.moved = false;

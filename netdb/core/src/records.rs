@@ -5,6 +5,7 @@
 //! | `_nodes` | owner | `self` | [`NodeRecord`]: name, address, state and keys of a live node |
 //! | `_attachments` | owner | network name | [`AttachmentRecord`]: the node takes part in the network |
 //! | `_admitted` | cluster | node id | [`AdmittedRecord`]: the node is admitted to the cluster |
+//! | `_absent` | cluster | node id | [`AbsenceRecord`]: the member is down, or was given up |
 //! | `_keys` | cluster | key id | [`KeyRecord`]: the rotation stage of a key |
 //! | `_sealed_keys` | cluster | key id, node id | the key, sealed to the node |
 //! | `_tokens` | cluster | `current` | [`TokenRecord`]: the right to join |
@@ -30,6 +31,8 @@ pub const NODES: &str = "_nodes";
 pub const ATTACHMENTS: &str = "_attachments";
 /// Table of [`AdmittedRecord`]s.
 pub const ADMITTED: &str = "_admitted";
+/// Table of [`AbsenceRecord`]s.
+pub const ABSENT: &str = "_absent";
 /// Table of [`KeyRecord`]s.
 pub const KEYS: &str = "_keys";
 /// Table of keys sealed to single nodes.
@@ -101,6 +104,21 @@ pub struct AdmittedRecord {
     pub name: Name,
     /// False once it left.
     pub admitted: bool,
+}
+
+/// A member's absence, as the majority recorded it. Times are microseconds since the Unix epoch by cluster time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbsenceRecord {
+    /// Its last name.
+    pub name: Option<Name>,
+    /// Its last address and generation; `None` if it is not known to have run.
+    pub member: Option<Member>,
+    /// When it failed.
+    pub since: u64,
+    /// When that was recorded.
+    pub recorded_at: u64,
+    /// Whether it counts as a member that left, until it returns.
+    pub given_up: bool,
 }
 
 /// The rotation state of a key.
@@ -236,6 +254,15 @@ pub fn describe(table: &str, key: &[u8], value: &[u8]) -> Option<Vec<(&'static s
                 ("node", node.to_string()),
                 ("name", record.name.to_string()),
                 ("admitted", record.admitted.to_string()),
+            ])
+        }
+        ABSENT => {
+            let record: AbsenceRecord = decode(value).ok()?;
+            Some(alloc::vec![
+                ("node", key.try_into().map(NodeId).ok()?.to_string()),
+                ("name", record.name.map_or("-".into(), |name| name.to_string())),
+                ("since", record.since.to_string()),
+                ("given_up", record.given_up.to_string()),
             ])
         }
         KEYS => {

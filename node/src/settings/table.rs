@@ -60,10 +60,11 @@ const ADDRESSES: &str = "Addresses";
 const NAMES: &str = "Names";
 const DOCKER: &str = "Docker";
 
-/// One limit for both layers: each admitted node must also fit into the list of members.
+/// One limit for both layers: each member must fit into the list of the gossip, beside nodes that left or were given
+/// up, which stay there for `forget_down_after`.
 pub(super) fn set_max_members(node: &mut netdb::Settings, limit: usize) {
     node.max_members = limit;
-    node.gossip.max_members = limit.max(2);
+    node.gossip.max_members = limit.saturating_mul(2).clamp(1024, 65_536);
 }
 
 macro_rules! setting {
@@ -122,7 +123,8 @@ pub const SETTINGS: &[Setting] = &[
     setting!(MEMBERS false "announce_period" "TIME" node.gossip.announce_period, "How often a random member is asked for the members it knows"),
     setting!(MEMBERS false "announce_down_min" "TIME" node.gossip.announce_down_min, "First interval at which a member that is down is tried again"),
     setting!(MEMBERS false "announce_down_max" "TIME" node.gossip.announce_down_max, "Longest interval at which it is tried again"),
-    setting!(MEMBERS false "forget_down_after" "TIME" node.gossip.forget_down_after, "Time after which a member that is down is forgotten"),
+    setting!(MEMBERS false "forget_down_after" "TIME" node.gossip.forget_down_after, "Time after which a member that is down is tried only now and then"),
+    setting!(MEMBERS true "give_up_after" "TIME|never" node.give_up_after, "Time after which the majority gives up a host that is down, and takes over its addresses; must be the same on all nodes"),
     MAX_MEMBERS,
     setting!(PACKETS false "mtu" "BYTES" node.gossip.mtu, "The largest datagram, without IP and UDP headers"),
     setting!(PACKETS false "min_rto" "TIME" node.gossip.min_rto, "Shortest retransmission timeout"),
@@ -143,7 +145,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!(ADDRESSES false "subnet_pool" "POOL" subnet_pool, "IPv4 pool for networks without a subnet of their own: a range and the length of each subnet, 10.0.0.0/8/20 by default. Read by `netnode init` only"),
     setting!(ADDRESSES false "subnet_pool_v6" "POOL" subnet_pool_v6, "The same for IPv6; a random /48 in subnets of /64 by default"),
     setting!(ADDRESSES false "takeover_after" "TIME" takeover_after, "Time that all other nodes must have been up before `ipam reclaim` takes over the ranges of a lost node"),
-    setting!(ADDRESSES false "address_rest" "TIME" address_rest, "Time before an address that was released is given again"),
+    setting!(ADDRESSES false "address_rest" "TIME" address_rest, "Time before a released address is given again, unless no other is left"),
     setting!(NAMES false "dns_listen" "ADDRESS|off" dns_listen, "Address of the DNS server inside each container"),
     setting!(NAMES false "dns_gateways" "on|off" dns_gateways, "Answer DNS at the gateways of overlays and bridges as well; costs 3 to 7 % of TCP throughput"),
     setting!(NAMES false "dns_domain" "DOMAIN" dns_domain, "Domain of the names of containers and services"),

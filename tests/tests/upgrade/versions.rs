@@ -15,7 +15,7 @@ use crate::{
 
 /// The version that every release speaks, and the one that the current speaks besides.
 const FIRST: u8 = 1;
-const NEXT: u8 = 3;
+const NEXT: u8 = 4;
 /// How netdbctl ends where the cluster is not as far.
 const IN_THE_WAY: i32 = 5;
 /// The host that comes back with the released programs.

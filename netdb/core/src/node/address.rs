@@ -103,7 +103,8 @@ impl Node {
     /// Whether this node is cut off: it knows other members, and none of them answers.
     pub fn is_isolated(&self) -> bool {
         let mut others = self.presences.iter().filter(|(node, _)| **node != self.id);
-        let mut members = self.saved_peers.iter().filter(|peer| !self.has_left(peer.id));
-        members.next().is_some() && !others.any(|(_, presence)| presence.is_up())
+        let mut members = self.saved_peers.iter().map(|peer| peer.id);
+        members.any(|peer| !self.has_left(peer) && !self.is_given_up(peer))
+            && !others.any(|(_, presence)| presence.is_up())
     }
 }

@@ -16,7 +16,7 @@ use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DiskOp, Node, Refusal, TokenAnswer, TokenInfo,
+    DiskOp, MemberState, Node, Refusal, TokenAnswer, TokenInfo,
     disk::{self, ClusterRecord, Disk},
     io::CLUSTER_NETWORK,
 };
@@ -262,8 +262,8 @@ impl Node {
         if self.evictions.is_out(id) {
             return Err(Refusal::Evicted);
         }
-        let others = self.admitted.len() - usize::from(self.admitted.contains(&id));
-        if others >= self.config.max_members {
+        let others = || self.counted().filter(|node| *node != id).count();
+        if self.admitted.len() >= self.config.max_members && others() >= self.config.max_members {
             return Err(Refusal::Full(self.config.max_members));
         }
         let record =
@@ -307,7 +307,14 @@ impl Node {
             .gossip
             .members()
             .filter(|(m, state)| m.id != joiner && m.id != me.id && *state == Seen::Alive);
-        core::iter::once(me).chain(others.map(|(m, _)| *m)).take(MAX_WELCOME_PEERS).collect()
+        // No row tells of these voters any more. Without them, a joiner would take a minority for the cluster.
+        let is_untold = |node: &NodeId| {
+            *node != joiner && !self.is_heard(*node) && !self.absences.records.contains_key(node)
+        };
+        let failed = self.states().filter(|(n, s)| *s == MemberState::Failed && is_untold(n));
+        let failed = failed.filter_map(|(node, _)| self.last_known(node));
+        let all = core::iter::once(me).chain(others.map(|(m, _)| *m)).chain(failed);
+        all.take(MAX_WELCOME_PEERS).collect()
     }
 
     fn name_is_taken(&self, name: &Name, joiner: NodeId) -> bool {

@@ -9,7 +9,7 @@ use netdb_gossip_core::{
 };
 
 use super::{
-    MemberState, Node,
+    Node,
     io::CLUSTER_NETWORK,
     network::{SETTLE, Schedule, Sync},
     timers::Timer,
@@ -181,16 +181,14 @@ impl Node {
     }
 
     /// Whether a node has published its record since this one started: at first all are assumed alive.
-    fn is_heard(&self, node: NodeId) -> bool {
+    pub(super) fn is_heard(&self, node: NodeId) -> bool {
         self.presences.record(node).is_some()
     }
 
-    /// Whether more than half of the cluster is here, this node included.
+    /// Whether more than half of the voters or of all members are here, this node included.
     fn is_most_here(&self) -> bool {
-        let unseen = self.saved_peers.iter().filter(|peer| self.presences.get(peer.id).is_none());
-        let members = self.presences.iter().filter(|(_, p)| p.state() != MemberState::Left);
-        let here = self.presences.up().iter().filter(|node| self.is_heard(**node));
-        2 * here.count() > members.count() + unseen.count()
+        let tally = self.tally();
+        tally.voters.is_gt() || tally.members.is_gt()
     }
 
     pub(super) fn handle_compare(&mut self, now: Now, from: NodeId, items: Vec<Compare>) {
@@ -236,10 +234,13 @@ impl Node {
         self.plan_compare(name, |schedule, config| schedule.differs(now.mono, config));
     }
 
-    pub(super) fn handle_same(&mut self, now: Now, names: &[(Name, bool)]) {
+    pub(super) fn handle_same(&mut self, now: Now, from: NodeId, names: &[(Name, bool)]) {
         for (name, whole) in names {
             self.agreed(name, *whole);
             self.agrees(now, name);
+            if name.as_str() == CLUSTER_NETWORK {
+                self.answer_roll_call(now, from);
+            }
         }
     }
 

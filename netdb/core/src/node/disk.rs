@@ -13,7 +13,10 @@ use netdb_gossip_core::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::io::{CLUSTER_NETWORK, DiskOp, StartError};
+use super::{
+    io::{CLUSTER_NETWORK, DiskOp, StartError},
+    retired::Marked,
+};
 use crate::{
     entry::{Entry, RowKey, Writer},
     wire::{Batch, BatchBuilder},
@@ -34,6 +37,8 @@ mod kind {
     pub(super) const WRITER: u8 = b'w';
     pub(super) const HOME: u8 = b'h';
     pub(super) const EVICTIONS: u8 = b'e';
+    pub(super) const LEASE: u8 = b'l';
+    pub(super) const MARKED: u8 = b'm';
 }
 
 /// The cluster that a disk belongs to, and the node.
@@ -89,6 +94,9 @@ pub(super) struct Loaded {
     pub(super) last_addr: Option<SocketAddr>,
     /// Nothing, in clusters without evictions.
     pub(super) evictions: Evictions,
+    /// The last renewal of the lease.
+    pub(super) lease: Option<Wall>,
+    pub(super) marked: Option<Marked>,
     pub(super) peers: Vec<Member>,
     pub(super) attachments: BTreeMap<Name, Attachment>,
     pub(super) rows: BTreeMap<Name, Vec<LoadedRow>>,
@@ -135,6 +143,14 @@ impl Disk {
 
     pub(super) fn put_evictions(&mut self, evictions: &Evictions) {
         self.put(alloc::vec![kind::EVICTIONS], evictions);
+    }
+
+    pub(super) fn put_lease(&mut self, renewed: Wall) {
+        self.put(alloc::vec![kind::LEASE], &renewed);
+    }
+
+    pub(super) fn put_marked(&mut self, marked: Option<&Marked>) {
+        self.pending.insert(alloc::vec![kind::MARKED], marked.map(codec::encode));
     }
 
     pub(super) fn put_generation(&mut self, generation: Generation) {
@@ -297,6 +313,8 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
         clock: record(&single, kind::CLOCK, "clock reading")?,
         keyring: record(&single, kind::KEYRING, "keyring")?,
         last_addr: single.get(&kind::HOME).and_then(|bytes| codec::decode(bytes).ok()),
+        lease: single.get(&kind::LEASE).and_then(|bytes| codec::decode(bytes).ok()),
+        marked: single.get(&kind::MARKED).and_then(|bytes| codec::decode(bytes).ok()),
         peers,
         attachments,
         rows,

@@ -137,14 +137,15 @@ impl Node {
             return Err(EvictError::NoMember(*unknown));
         }
         let stay: BTreeSet<NodeId> = self.admitted.difference(nodes).copied().collect();
-        let members = self.admitted.len();
+        let members = self.counted().count();
+        let staying = self.counted().filter(|node| stay.contains(node)).count();
         match nodes.len() {
             0 => return Err(EvictError::Nobody),
-            _ if members + self.evictions.out().len() > MAX_NAMED => {
+            _ if self.admitted.len() + self.evictions.out().len() > MAX_NAMED => {
                 return Err(EvictError::TooManyMembers);
             }
-            _ if stay.len() * 2 < members && !force => {
-                return Err(EvictError::FewWouldStay { stay: stay.len(), members });
+            _ if staying * 2 < members && !force => {
+                return Err(EvictError::FewWouldStay { stay: staying, members });
             }
             _ => {}
         }
@@ -282,7 +283,7 @@ impl Node {
         let confirmed: BTreeSet<NodeId> =
             rows.iter().filter(shows).map(|row| row.dot.writer.node).collect();
         let lacks = |node: &NodeId| *node != self.id && !confirmed.contains(node);
-        let members = self.admitted.iter().copied().filter(lacks);
+        let members = self.counted().filter(lacks);
         members.filter(|node| state(self.presences.state(*node))).collect()
     }
 
@@ -322,7 +323,7 @@ impl Node {
             if self.evictions.is_empty() { Vec::new() } else { self.unconfirmed(|_| true) };
         EvictionsInfo {
             evicted: self.evictions.out().iter().map(|node| (*node, name(node))).collect(),
-            members: self.admitted.len(),
+            members: self.counted().count(),
             unconfirmed,
             authority,
             other_authority: others.next(),

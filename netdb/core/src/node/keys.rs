@@ -107,9 +107,11 @@ impl Node {
         let depth = self.evictions.depth();
         let secret =
             if self.proves() { codec::encode(&(&key, depth)) } else { codec::encode(&key) };
-        let record = |node: &NodeId| Some((*node, self.admission(*node)?));
-        let admitted: Vec<(NodeId, AdmittedRecord)> =
-            self.admitted.iter().filter_map(record).collect();
+        let record = |node: NodeId| Some((node, self.admission(node)?));
+        // Absent nodes fetch the keyring when they return.
+        let is_absent = |node| self.absences.records.contains_key(&node) && !self.is_here(node);
+        let present = self.counted().filter(|node| !is_absent(*node));
+        let admitted: Vec<(NodeId, AdmittedRecord)> = present.filter_map(record).collect();
         for (node, record) in admitted {
             let sealed = seal_to(&record.identity, SEAL_CONTEXT, &secret, self.gossip.entropy());
             if let Ok(sealed) = sealed {
@@ -371,10 +373,7 @@ impl Node {
     /// Handles a packet under an unknown key: either side may have missed a rotation. They exchange
     /// keyrings over a stream, where each proves its identity.
     pub(super) fn unknown_key(&mut self, now: Now, from: SocketAddr) {
-        let known = self.presences.iter().find(|(_, p)| p.member.addr == from);
-        let known = known.map(|(node, _)| *node);
-        let old = || self.saved_peers.iter().find(|m| m.addr == from).map(|m| m.id);
-        let Some(node) = known.or_else(old).filter(|node| *node != self.id) else { return };
+        let Some(node) = self.last_at(from) else { return };
         let (count, since) = self.rotation.unproven;
         if count == 0 || now.mono >= since + UNPROVEN_PERIOD {
             self.rotation.unproven = (0, now.mono);
@@ -412,7 +411,7 @@ impl Node {
         }
         let peers: Vec<NodeId> =
             self.saved_peers.iter().map(|m| m.id).filter(|node| *node != self.id).collect();
-        if let Some(peer) = self.pick(&peers) {
+        if let Some(peer) = self.pick_to_call(&peers) {
             self.ask_keys(now, peer);
             self.timers.set(now.mono + ASK_EVERY * 4, Timer::Keys);
         }
@@ -478,7 +477,9 @@ impl Node {
         admitted: Batch,
     ) {
         let cluster = Arc::clone(&self.cluster_name);
-        if let Some((name, rows)) = self.unpack(&cluster, admitted) {
+        if !self.is_too_young_for(from)
+            && let Some((name, rows)) = self.unpack(&cluster, admitted)
+        {
             self.handle_rows(now, from, &name, rows);
         }
         let before = self.gossip.keyring().clone();
@@ -507,10 +508,11 @@ impl Node {
         }
         if !self.has_live_peers() {
             // The reason for being cut off is gone: contact all stored peers at once.
-            let alive = netdb_gossip_core::gossip::MemberState::Alive;
-            let peers: Vec<_> = self.saved_peers.iter().map(|member| (*member, alive)).collect();
-            self.gossip.contact(now, &peers);
-            self.drain_gossip(now);
+            self.contact_saved_peers(now);
+        } else if self.gossip.member(from).is_none()
+            && let Some(peer) = self.last_known(from)
+        {
+            self.gossip.announce_at(from, peer.addr);
         }
     }
 

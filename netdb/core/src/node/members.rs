@@ -9,15 +9,14 @@ use alloc::{
 use core::time::Duration;
 
 use netdb_gossip_core::{
-    copy_on_write::Shared,
     gossip::{Member, MemberEvent, MemberState as Seen},
-    identity::{Name, NodeId},
+    identity::{Generation, Name, NodeId},
     time::Now,
 };
 
 use super::{
     MemberInfo, MemberState, Node, NodeEvent, NodeInfo, Output, io::CLUSTER_NETWORK,
-    start::HOUSEKEEPING, timers::Timer,
+    peers::NO_ADDRESS, start::HOUSEKEEPING, timers::Timer,
 };
 use crate::{
     entry::{Entry, Lifetime, Writer},
@@ -170,6 +169,7 @@ impl Node {
                 }
                 self.timers.set(now.mono, Timer::Keys);
             }
+            records::ABSENT => self.absence_changed(now, change),
             records::PROTOCOL => self.protocol_changed(now),
             records::KEYS | records::SEALED_KEYS => self.timers.set(now.mono, Timer::Keys),
             records::VERSIONS => self.compare_evictions(now, entry),
@@ -436,15 +436,26 @@ impl Node {
         self.gossip.review_routes(now);
         let names: Vec<_> = self.networks.keys().cloned().collect();
         for node in self.presences.long_gone(now.mono, self.config.purge_failed_after) {
-            self.drop_everywhere(now, node, DeleteReason::OwnerLeft);
-            self.presences.forget(node);
-            self.mark_changed(node);
-            self.networks.values_mut().for_each(|network| {
-                network.replaced.remove(&node);
-            });
+            self.purge_presence(now, node);
         }
         for name in &names {
             self.retire_writers(name);
+        }
+        self.save_peers();
+        self.call_long_absent(now);
+        self.review_lease(now);
+        self.review_absences(now);
+        self.review_retired(now);
+    }
+
+    /// Drops all that is kept in memory for the return of a node that is down.
+    pub(super) fn purge_presence(&mut self, now: Now, node: NodeId) {
+        self.drop_everywhere(now, node, DeleteReason::OwnerLeft);
+        self.presences.forget(node);
+        self.versions.follows(node);
+        self.mark_changed(node);
+        for network in self.networks.values_mut() {
+            network.replaced.remove(&node);
         }
     }
 
@@ -499,57 +510,27 @@ impl Node {
             || (writer.lifetime == Lifetime::Owner && !is_current())
     }
 
-    pub(super) fn save_peers(&mut self) {
-        if !self.presences.has_moved() {
-            return;
-        }
-        self.presences.note_moved();
-        // Failed peers may be back when this node restarts.
-        let stays =
-            |(node, p): &(&NodeId, &Presence)| **node != self.id && p.state() != MemberState::Left;
-        let here = || self.presences.iter().filter(stays).map(|(_, p)| &p.member);
-        if here().next().is_none() {
-            return self.drop_peers_that_left();
-        }
-        if !here().eq(&**self.saved_peers) {
-            let peers = here().copied().collect();
-            self.put_peers(peers);
-        }
-    }
-
-    /// Keeps the stored peers that may be back. A node that was cut off for long has forgotten them, and must not believe
-    /// itself alone after a restart.
-    pub(super) fn drop_peers_that_left(&mut self) {
-        let stay = self.saved_peers.iter().filter(|peer| !self.has_left(peer.id));
-        let stay: Vec<Member> = stay.copied().collect();
-        if stay.len() < self.saved_peers.len() {
-            self.put_peers(stay);
-        }
-    }
-
-    fn put_peers(&mut self, mut peers: Vec<Member>) {
-        peers.shrink_to_fit();
-        self.disk.put_peers(&self.saved_peers, &peers);
-        self.saved_peers = Shared::new(peers);
-    }
-
-    /// A member as stored on disk.
-    pub(super) fn saved_peer(&self, node: NodeId) -> Option<&Member> {
-        let place = self.saved_peers.binary_search_by_key(&node, |member| member.id).ok()?;
-        self.saved_peers.get(place)
-    }
-
     /// The state of every known node, this one included, by id.
     pub fn states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
-        self.presences.iter().map(|(node, presence)| (*node, self.state(*node, presence)))
+        let absent = self.long_absent().into_iter().map(|node| (node, MemberState::Failed));
+        let mut all: Vec<_> = self.recent_states().chain(absent).collect();
+        all.sort_by_key(|(node, _)| *node);
+        all.into_iter()
     }
 
-    /// A failed node that an administrator declared lost counts as one that left.
-    fn state(&self, node: NodeId, presence: &Presence) -> MemberState {
-        match presence.state() {
-            MemberState::Failed if self.versions.is_lost(node) => MemberState::Left,
-            state => state,
-        }
+    /// The same without members that have been down for longer than `purge_failed_after`.
+    pub(super) fn recent_states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
+        self.presences.iter().map(|(node, presence)| match presence.state() {
+            MemberState::Failed if self.is_given_up(*node) => (*node, MemberState::Left),
+            state => (*node, state),
+        })
+    }
+
+    /// The last known name of a node.
+    pub(super) fn name_of(&self, node: NodeId) -> Option<Name> {
+        let own = self.presences.record(node).map(|record| record.name.clone());
+        let recorded = || self.absences.records.get(&node)?.name.clone();
+        own.or_else(recorded).or_else(|| Some(self.admission(node)?.name))
     }
 
     /// Every known node, this one included.
@@ -563,16 +544,23 @@ impl Node {
             }
             *addrs.entry(presence.member.addr).or_insert(0) += 1;
         }
-        let info = |(node, p): (&NodeId, &Presence)| MemberInfo {
-            member: p.member,
-            name: name(p),
-            state: self.state(*node, p),
-            rtt: self.gossip.rtt(*node),
-            conflict: p.is_up()
-                && (name(p).and_then(|name| names.get(&name)).is_some_and(|n| *n > 1)
-                    || addrs.get(&p.member.addr).is_some_and(|n| *n > 1)),
+        let conflicts = |p: &Presence| {
+            name(p).and_then(|name| names.get(&name)).is_some_and(|n| *n > 1)
+                || addrs.get(&p.member.addr).is_some_and(|n| *n > 1)
         };
-        self.presences.iter().map(info).collect()
+        let info = |(id, state)| {
+            let up = self.presences.get(id).filter(|p| p.is_up());
+            let never_ran = Member { id, generation: Generation(0), revision: 0, addr: NO_ADDRESS };
+            MemberInfo {
+                member: self.last_known(id).unwrap_or(never_ran),
+                // A node that only seems up has no name until it is heard.
+                name: up.map_or_else(|| self.name_of(id), name),
+                state,
+                rtt: self.gossip.rtt(id),
+                conflict: up.is_some_and(conflicts),
+            }
+        };
+        self.states().map(info).collect()
     }
 
     /// Summary of the cluster and this node.

@@ -5,6 +5,7 @@
 //! [`Node::poll_timeout`] when to call [`Node::handle_timeout`] at the latest. Nothing that a peer
 //! sends makes a call fail: bad input is counted and dropped.
 
+mod absence;
 mod address;
 mod admission;
 mod compare;
@@ -20,16 +21,20 @@ mod inspect;
 mod introductions;
 pub mod io;
 mod keys;
+mod lease;
 mod members;
 mod network;
 mod networks;
+mod peers;
 mod predecessor;
 mod preload;
 mod pull;
 mod push;
 mod relayed_pushes;
 mod requests;
+mod retired;
 mod roll;
+mod roster;
 mod rows;
 mod start;
 #[cfg(test)]
@@ -65,6 +70,7 @@ pub use self::{
         MAX_REQUEST, MAX_REQUESTS, MAX_REQUESTS_TO, MAX_SERVED_FROM, REQUEST_TIMEOUT, RequestError,
         RequestFailure,
     },
+    roster::{Roster, RosterEntry},
     versions::{UPGRADE_SETTLE, VersionsInfo},
 };
 use self::{
@@ -109,6 +115,10 @@ pub struct Node {
     /// Nodes whose admission was deleted or overwritten by somebody else, and since when.
     erased: BTreeMap<NodeId, Time>,
     evictions: evictions::Known,
+    absences: absence::Absences,
+    lease: lease::Lease,
+    /// Retired writers that are forgotten once no absent node can hold rows of theirs.
+    marked: Option<retired::Marked>,
     /// Nodes whose admission has just ended, and when their streams end.
     dismissed: BTreeMap<NodeId, Time>,
     /// Attached nodes by network, according to the cluster network.
@@ -386,7 +396,7 @@ impl Node {
             }
             _ if absent => {}
             Message::Compare(items) => self.handle_compare(now, from, items),
-            Message::Same(networks) => self.handle_same(now, &networks),
+            Message::Same(networks) => self.handle_same(now, from, &networks),
             Message::NotAttached(network) => self.handle_not_attached(now, from, &network),
             Message::Received { network, cutoff, parts } => {
                 self.handle_received(now, from, &network, cutoff, parts);
@@ -445,9 +455,9 @@ impl Node {
     }
 
     fn send_on_stream(&mut self, to: NodeId, message: Vec<u8>) -> bool {
-        let told = || self.presences.get(to).map(|p| p.member.addr);
-        let known = self.gossip.route(to).or_else(told);
-        let addr = known.or_else(|| self.saved_peer(to).map(|m| m.addr));
+        let addr = self.gossip.route(to).or_else(|| Some(self.last_known(to)?.addr));
+        // A member that never ran before is answered on the stream that it has opened.
+        let addr = addr.or(self.absences.records.contains_key(&to).then_some(peers::NO_ADDRESS));
         let addr = addr.filter(|_| !self.gossip.is_silent() && !self.is_dismissed(to));
         match addr {
             Some(addr) if message.len() <= MAX_STREAM_MESSAGE => {

@@ -211,6 +211,7 @@ impl Node {
             network.sync = sync;
             if *name == *self.cluster_name {
                 self.outbox.release_early();
+                self.caught_up();
             }
             self.emit(NodeEvent::Synced(name.clone()));
         }

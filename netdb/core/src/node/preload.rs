@@ -89,6 +89,7 @@ impl Node {
         self.presences = other.presences.clone();
         self.admitted = other.admitted.clone();
         self.roll = other.roll.clone();
+        self.absences.clone_from(&other.absences);
         self.attachments = other.attachments.clone();
         self.saved_peers = other.saved_peers.clone();
         self.follow_version(now, other.protocol_version());

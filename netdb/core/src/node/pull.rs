@@ -49,6 +49,9 @@ impl Node {
         if self.networks.get(name).is_none_or(|network| network.pull.is_some()) {
             return;
         }
+        if *name == *self.cluster_name && self.is_too_young_for(peer) {
+            return;
+        }
         let all = matches!(what, PullWhat::All(_));
         self.next_pull += 1;
         let id = self.next_pull;

@@ -2,7 +2,8 @@
 //!
 //! It follows the admissions in the cluster network. From version 3 of the protocol on, an admission ends
 //! only with the node's own signature or an eviction. Every member can write these rows; if one deletes or
-//! overwrites another's admission, the others keep to the last valid one and write it again.
+//! overwrites another's admission, the others keep to the last valid one and write it again. From version 4
+//! on, admissions of the oldest former members are [deleted](super::absence).
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
@@ -12,7 +13,7 @@ use netdb_gossip_core::{
     time::Now,
 };
 
-use super::{Node, Output, farewell::FAREWELL_TIMEOUT, timers::Timer};
+use super::{MemberState, Node, Output, farewell::FAREWELL_TIMEOUT, timers::Timer};
 use crate::{
     entry::RowKey,
     records::{self, AdmissionProof, AdmittedRecord},
@@ -114,10 +115,20 @@ impl Node {
         let node = NodeId((&*change.entry()?.row.key).try_into().ok()?);
         let value = change.new.as_ref().and_then(|new| new.value.as_ref());
         let word = value.map_or(Word::Void, |value| self.judge_admission(node, value));
+        match change.new.as_ref().filter(|_| word == Word::Left) {
+            Some(row) => self.absences.left.insert(node, row.at),
+            None => self.absences.left.remove(&node),
+        };
         match (word, value) {
             (Word::Member, Some(value)) => {
                 self.roll.insert(node, Arc::clone(value));
                 self.erased.remove(&node);
+            }
+            (Word::Void, None) if self.may_forget(node) => {
+                self.roll.remove(&node);
+                if self.presences.state(node) == MemberState::Failed {
+                    self.purge_presence(now, node);
+                }
             }
             (Word::Void, _)
                 if self.proves() && self.admits(node) && !self.evictions.is_out(node) =>

@@ -72,6 +72,9 @@ impl Node {
             roll: Shared::default(),
             erased: BTreeMap::new(),
             evictions: super::evictions::Known::new(loaded.evictions.clone()),
+            absences: super::absence::Absences::default(),
+            lease: super::lease::Lease::resume(loaded.lease, now.wall),
+            marked: loaded.marked.clone(),
             dismissed: BTreeMap::new(),
             attachments: Shared::default(),
             own_attachments: loaded.attachments.clone(),
@@ -112,7 +115,13 @@ impl Node {
             let network = self.open_network(now, &name);
             let rows = rows.remove(&*name).unwrap_or_default();
             let writers = writers.remove(&*name).unwrap_or_default();
+            let mut surplus: Vec<_> = writers.iter().map(|stored| stored.writer).collect();
             fill(network, now, rows, writers);
+            // The digest keeps a limited number of retired writers, and so does the disk.
+            surplus.retain(|writer| network.replica.digest().progress(writer).is_none());
+            for writer in &surplus {
+                self.disk.remove_writer(&name, writer);
+            }
             self.schedule_purge(&name);
         }
         self.read_roll();
@@ -141,9 +150,7 @@ impl Node {
             return;
         }
         self.save_own_addr();
-        let peers: Vec<_> = self.saved_peers.iter().map(|m| (*m, Seen::Alive)).collect();
-        self.gossip.contact(now, &peers);
-        self.drain_gossip(now);
+        self.contact_saved_peers(now);
     }
 
     /// The stored rows of the cluster network, as changes.

@@ -1,5 +1,6 @@
 //! First tests of the protocol: a few nodes in virtual time. The simulator covers the rest.
 
+mod absences;
 mod diff;
 mod evictions;
 mod forged;

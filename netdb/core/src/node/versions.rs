@@ -5,10 +5,7 @@
 //! cluster follows it, which is never taken back. As in a key rotation, the node that ranks first does
 //! this, and if it does not, the next.
 
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    vec::Vec,
-};
+use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
 
 use netdb_gossip_core::{
@@ -53,8 +50,6 @@ pub(super) struct Versions {
     told_at: Option<Time>,
     /// When the first packet of an old version came from each node that has not been alive since.
     outdated: BTreeMap<NodeId, Time>,
-    /// Nodes that an administrator declared lost.
-    lost: BTreeSet<NodeId>,
     /// The version that the cluster followed when this node published its own.
     published: Option<u8>,
 }
@@ -62,16 +57,12 @@ pub(super) struct Versions {
 impl Default for Versions {
     fn default() -> Self {
         let (speaks, agreed) = (LAST_VERSION, FIRST_VERSION);
-        let (outdated, lost, published) = (BTreeMap::new(), BTreeSet::new(), None);
-        Self { speaks, agreed, ready: None, met_at: None, told_at: None, outdated, lost, published }
+        let (outdated, published) = (BTreeMap::new(), None);
+        Self { speaks, agreed, ready: None, met_at: None, told_at: None, outdated, published }
     }
 }
 
 impl Versions {
-    pub(super) fn is_lost(&self, node: NodeId) -> bool {
-        self.lost.contains(&node)
-    }
-
     /// Notes that a node is alive, and so follows the cluster's version.
     pub(super) fn follows(&mut self, node: NodeId) {
         self.outdated.remove(&node);
@@ -106,10 +97,9 @@ impl Node {
         }
     }
 
-    /// Sets the nodes that an administrator declared lost: while they are down, they count as nodes
-    /// that left.
-    pub fn set_lost(&mut self, nodes: BTreeSet<NodeId>) {
-        self.versions.lost = nodes;
+    /// Whether the cluster follows this version, or every member speaks it.
+    pub(super) fn all_speak(&self, now: Now, version: u8) -> bool {
+        self.versions.agreed >= version || self.spoken(now).into_values().all(|v| v >= version)
     }
 
     /// The highest version that each current member speaks, this node included. What a node told before
@@ -123,7 +113,7 @@ impl Node {
                 Some((row.dot.writer.node, record.newest))
             })
             .collect();
-        let stays = self.states().filter(|(node, state)| {
+        let stays = self.recent_states().filter(|(node, state)| {
             *node != self.id && *state != MemberState::Left && self.admitted.contains(node)
         });
         let went_back = |node: &NodeId| {

@@ -111,7 +111,7 @@ fn rows_of_a_failed_node_are_purged_in_time_and_news_again_with_it() {
     net.run(secs(60));
     assert_eq!(counts(&net, 0), (0, 0));
     assert_eq!(net.node(0).known_networks(), [(name("net"), 2)]);
-    assert!(net.node(0).members().iter().all(|m| m.member.id != net.id(1)));
+    assert!(net.node(0).presences.get(net.id(1)).is_none());
     assert!(told(&mut net, 0, watch).is_empty(), "told when it failed");
     heal(&mut net);
     net.until(secs(5), |net| (0..3).all(|i| shown(net, i) == ["k=v"]));

@@ -1,0 +1,148 @@
+//! Members that are down for long: they count until a majority gives them up, and only the oldest are forgotten.
+
+use core::time::Duration;
+
+use super::net::{Net, name};
+use crate::{
+    node::{CLUSTER_NETWORK, MemberState, Node, Roster},
+    records,
+};
+
+const MINUTE: Duration = Duration::from_mins(1);
+const GIVEN_UP: Duration = Duration::from_mins(5);
+
+fn cluster(count: usize) -> Net {
+    let mut net = Net::with(count, |config| {
+        (config.purge_failed_after, config.gossip.forget_down_after) = (MINUTE, MINUTE);
+        (config.give_up_after, config.max_members) = (Some(GIVEN_UP), 10);
+        config.tombstone_life = MINUTE;
+    });
+    net.run(Duration::from_secs(2));
+    net.call(0, Node::finish_upgrade).unwrap();
+    net.run(Duration::from_secs(2));
+    net
+}
+
+fn roster(net: &Net, host: usize) -> Roster {
+    net.node(host).roster(net.now())
+}
+
+fn is_given_up(net: &Net, host: usize) -> bool {
+    roster(net, 0).nodes[&net.id(host)].is_given_up
+}
+
+fn cut(net: &mut Net, few: &[usize], most: &[usize]) {
+    net.cut = few.iter().flat_map(|a| most.iter().flat_map(|b| [(*a, *b), (*b, *a)])).collect();
+}
+
+#[test]
+fn a_dead_member_is_listed_by_name_until_it_is_given_up_and_may_return() {
+    let mut net = cluster(3);
+    net.hosts[2].node = None;
+    net.run(MINUTE * 3);
+    net.add(3);
+    net.run(MINUTE / 2);
+    for host in [0, 3] {
+        let dead = net.node(host).members().into_iter().find(|m| m.member.id == net.id(2)).unwrap();
+        assert_eq!((dead.name, dead.state), (Some(name("n2")), MemberState::Failed));
+    }
+    net.run(MINUTE * 3);
+    assert!(is_given_up(&net, 2));
+    assert_eq!(net.node(0).members().len(), 3);
+    net.call(0, Node::rotate).unwrap();
+    assert_eq!(net.node(0).record_rows(records::SEALED_KEYS).len(), 3);
+    net.run(MINUTE * 2);
+    net.start(2);
+    net.run(MINUTE);
+    assert!(net.agree() && roster(&net, 2).was_given_up);
+    assert!(net.node(0).record_rows(records::ABSENT).is_empty());
+}
+
+#[test]
+fn hosts_that_die_one_after_the_other_never_outvote_the_live_ones() {
+    let mut net = cluster(6);
+    for host in 2..6 {
+        net.hosts[host].node = None;
+        net.run(MINUTE / 2);
+    }
+    (0..2).for_each(|host| net.start(host));
+    net.run(MINUTE / 2);
+    assert!(roster(&net, 0).has_majority && net.node(0).is_whole(&name(CLUSTER_NETWORK)));
+    net.run(GIVEN_UP);
+    assert!((2..6).all(|host| is_given_up(&net, host)));
+}
+
+#[test]
+fn a_minority_stays_one_over_restarts_and_joins_and_is_fenced_first() {
+    let mut net = cluster(7);
+    cut(&mut net, &[5, 6, 7], &[0, 1, 2, 3, 4]);
+    net.run(MINUTE * 3);
+    net.add_through(7, 5);
+    (5..7).for_each(|host| net.start(host));
+    net.run(MINUTE);
+    assert!((5..8).all(|host| !roster(&net, host).has_majority));
+    assert!(!net.node(5).is_whole(&name(CLUSTER_NETWORK)));
+    net.run(MINUTE);
+    assert!(roster(&net, 5).is_fenced && !is_given_up(&net, 5));
+    net.run(GIVEN_UP);
+    assert!(is_given_up(&net, 5) && net.node(5).record_rows(records::ABSENT).is_empty());
+    net.cut.clear();
+    net.run(MINUTE * 2);
+    assert!(net.agree() && (0..8).all(|host| !roster(&net, host).is_fenced));
+}
+
+#[test]
+fn equal_halves_give_nobody_up_and_go_on() {
+    let mut net = cluster(4);
+    cut(&mut net, &[2, 3], &[0, 1]);
+    net.run(GIVEN_UP * 2);
+    assert!(!is_given_up(&net, 2) && (0..4).all(|host| !roster(&net, host).is_fenced));
+    net.cut.clear();
+    net.until(MINUTE, |net| net.node(0).live().count() == 4);
+}
+
+#[test]
+fn clocks_that_jump_give_nobody_up_early_or_never() {
+    for days in [300, -300] {
+        let mut net = cluster(3);
+        net.hosts[2].node = None;
+        net.run(MINUTE);
+        net.hosts.iter_mut().for_each(|host| host.skew = days * 86_400_000_000);
+        net.run(MINUTE * 2);
+        assert!(!is_given_up(&net, 2));
+        net.run(GIVEN_UP * 2);
+        assert!(is_given_up(&net, 2));
+    }
+}
+
+#[test]
+fn nobody_is_given_up_beside_an_older_release() {
+    let mut net = Net::with(3, |config| config.give_up_after = Some(MINUTE));
+    net.hosts[1].speaks = 3;
+    net.start(1);
+    net.hosts[2].node = None;
+    net.run(MINUTE * 15);
+    assert_eq!(net.node(0).protocol_version(), 3);
+    assert!(net.node(0).record_rows(records::ABSENT).is_empty());
+}
+
+#[test]
+fn former_members_and_their_writers_are_forgotten_beyond_a_limit() {
+    let mut net = cluster(2);
+    let mut most = 0;
+    for host in 2..130 {
+        net.add(host);
+        net.run(Duration::from_secs(5));
+        net.call(host, |node, now| node.rotate_token(now, None));
+        net.run(Duration::from_secs(1));
+        net.hosts[host].node = None;
+        net.run(MINUTE);
+        if host % 20 == 0 {
+            net.start(1);
+        }
+        most = most.max(net.hosts[1].disk.keys().filter(|key| key[0] == b'w').count());
+    }
+    assert!(roster(&net, 1).nodes.len() <= 10 + net.node(1).max_former());
+    assert!(most < 100, "{most} writers on disk");
+    assert_eq!(net.node(0).stats().admissions_restored, 0);
+}
