@@ -4,6 +4,7 @@ pub(crate) mod back;
 mod networks;
 mod reach;
 pub(crate) mod refused;
+pub(crate) mod roster;
 
 use std::{
     collections::BTreeSet,
@@ -102,6 +103,8 @@ async fn look_around(
     findings.extend(closed.into_iter().map(|(_, finding)| finding));
     findings.extend(of_host?);
     findings.extend(networks::removed(endpoints));
+    findings.extend(roster::minority(db, members).await?);
+    findings.extend(endpoints.given_away().into_iter().map(|told| warning(Cause::Network, told)));
     Ok((findings, reach.down))
 }
 

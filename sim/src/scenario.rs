@@ -27,6 +27,7 @@ mod join_populated;
 mod kill;
 mod large;
 mod leave;
+mod long_absence;
 mod long_partition;
 mod lost_push;
 mod moves;
@@ -38,6 +39,7 @@ mod restart;
 mod rolling;
 mod rotation;
 mod slow;
+mod spot;
 mod steady;
 mod vast;
 
@@ -111,6 +113,9 @@ pub fn all() -> Vec<Scenario> {
         addresses::FULL,
         addresses::CROWD,
         away::SCENARIO,
+        long_absence::MINORITY,
+        long_absence::MOVED,
+        spot::WEEKS,
         founder::SCENARIO,
         evictions::SCENARIO,
         moves::SCENARIO,
@@ -120,9 +125,9 @@ pub fn all() -> Vec<Scenario> {
     ]
 }
 
-/// Finds a scenario by its name.
+/// Finds a scenario by its name, also one that takes too long to be among [`all`].
 pub fn named(name: &str) -> Option<Scenario> {
-    all().into_iter().find(|scenario| scenario.name == name)
+    all().into_iter().chain([spot::YEAR]).find(|scenario| scenario.name == name)
 }
 
 /// Keeps the settings.

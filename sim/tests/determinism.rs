@@ -18,7 +18,7 @@ use netdb_sim::{
 };
 
 /// Scenarios that are slow at any size; only long runs include them.
-const SLOW: [&str; 4] = ["steady", "pauses", "forged-flood", "large"];
+const SLOW: [&str; 5] = ["spot", "steady", "pauses", "forged-flood", "large"];
 
 const SEEDS: usize = 25;
 

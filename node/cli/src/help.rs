@@ -223,13 +223,14 @@ Examples:
   netdbctl ipam reclaim host-3";
 
 pub(crate) const IPAM_RECLAIM: &str = "\
-The free addresses, subnets and VNIs of a host wait for it while it is down.
-This command divides those of a lost host among the others, once all of these
-have been up for 30 s (setting takeover_after).
+The addresses, subnets and VNIs of a host wait for it while it is down. After
+three days (setting give_up_after) the majority gives it up, and divides them.
+This command does so at once, also without a majority. The others take over when
+they have been up for 30 s (setting takeover_after).
 
 The lost host must be down and stay so. If it still ran, cut off from the
-others, addresses could be given twice. All other nodes must be up, or be named
-as lost, too. Scripts need --yes.
+others, addresses could be given twice. Hosts that failed together with it must
+be back, or be named as lost, too. Scripts need --yes.
 
 A host that is installed anew takes its own over by `netnode join --replace`,
 and `netdbctl leave` needs none of this.

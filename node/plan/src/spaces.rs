@@ -83,7 +83,7 @@ pub fn addresses(subnet: &Subnet) -> Result<Space, SpaceError> {
     let ends = ends.into_iter().filter(|address| !subnet.has_room_for(*address));
     let first = subnet.range.iter().filter(|range| looks_like_network(range)).map(IpNet::network);
     let taken = subnet.gateway.into_iter().chain(subnet.aux.values().copied());
-    Space::new(size, window, ends.chain(first).chain(taken).map(number))
+    Space::new(size, window, ends.chain(first).chain(taken).map(number)).map(Space::recycling)
 }
 
 /// A subnet has no address left for endpoints.

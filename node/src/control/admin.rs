@@ -25,7 +25,7 @@ use super::{
     upgrade,
 };
 use crate::{
-    doctor::{examine, fault, of_node, refused::refused_by},
+    doctor::{examine, fault, of_node, refused::refused_by, roster::minority},
     duplicates,
     endpoints::Endpoint,
     kernel::unprivileged_ports,
@@ -46,6 +46,8 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     warnings.extend(aside(&networks));
     warnings.extend(last_epoch(&keys));
     warnings.extend(endpoints::conflicts(&control));
+    warnings.extend(control.endpoints.given_away());
+    warnings.extend(minority(&control.db, &infos).await?.map(|finding| finding.told()));
     warnings.extend(open_tunnels(&control));
     warnings.extend(duplicates::warnings(&control.db, &infos).await?);
     let upgrade = upgrade::shown(&control.db, &infos).await?;

@@ -14,7 +14,7 @@ use axum::{
         rejection::{BytesRejection, QueryRejection},
     },
 };
-use netdb::{MemberState, NodeId, Stopped};
+use netdb::{NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
     hosts::Kind,
@@ -57,7 +57,7 @@ pub(super) async fn usage_of(
     network: Option<NetworkId>,
 ) -> Result<Usage, Stopped> {
     let (listed, census) = control.networks.usage(network).await?;
-    let names = Names::ask(&control.db).await?;
+    let names = Names::ask_all(&control.db).await?;
     let spaces = listed.iter().filter_map(|one| {
         census.spaces.get(&one.id).map(|standing| space(&one.what, standing, &names))
     });
@@ -125,26 +125,18 @@ pub(super) async fn reclaim(
         control.note(Kind::Cluster, &nodes.join(" "), None, what).await;
         inherited(ipam.inherited().await?).collect()
     };
-    let waits_for = absent(&control, &down).await?;
+    let waits_for = ipam.awaited_for(down).await?;
     Ok(Json(shown(&control, &names, &ranges, waits_for)))
 }
 
 pub(super) async fn takeovers(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Takeovers>, Refused> {
-    let names = Names::ask(&control.db).await?;
+    let names = Names::ask_all(&control.db).await?;
     let ranges = control.networks.ipam().inherited().await?;
     let down: Vec<NodeId> = ranges.iter().map(|range| range.from).collect();
-    let waits_for = if ranges.is_empty() { Vec::new() } else { absent(&control, &down).await? };
+    let waits_for = control.networks.ipam().awaited_for(down).await?;
     Ok(Json(shown(&control, &names, &ranges, waits_for)))
-}
-
-/// Members that are down, but were not declared down for good.
-async fn absent(control: &Control, down: &[NodeId]) -> Result<Vec<NodeId>, Stopped> {
-    let away = |state| !matches!(state, MemberState::Alive | MemberState::Left);
-    let members = control.db.members().await?;
-    let away = members.into_iter().filter(|info| away(info.state)).map(|info| info.member.id);
-    Ok(away.filter(|node| !down.contains(node)).collect())
 }
 
 fn shown(
@@ -180,7 +172,7 @@ fn shown(
 
 /// The hint while other nodes may have taken over this node's ranges.
 const NOT_SYNCED: &str = "it does so as soon as it reaches one that was up meanwhile, or most of the cluster; where the \
-                          others are down for good, `netdbctl ipam reclaim` with all of their names says so";
+                          others are down for good, `netdbctl ipam reclaim --failed` says so";
 
 /// The refusal with names of nodes instead of ids, and a hint.
 fn refused(error: &ReclaimError, names: &Names) -> Refused {
@@ -196,8 +188,9 @@ fn refused(error: &ReclaimError, names: &Names) -> Refused {
             let absent: Vec<String> = absent.iter().map(called).collect();
             let absent = absent.join(" ");
             let message = format!("not here, and not called down for good: {absent}");
-            let hint = "they may hold what the lost node gave them: wait until they are back, or name \
-                        them as well if they are down for good";
+            let hint = "they failed at about the same time, or with most of the cluster, so they may be cut off and hold \
+                        what the lost node gave them: wait until they are back, or name them as well if they are down \
+                        for good (--failed names all)";
             Problem::new(Code::Conflict, message).with_hint(hint).into()
         }
         ReclaimError::Takeover(TakeoverError::NotSynced) => {
@@ -207,7 +200,6 @@ fn refused(error: &ReclaimError, names: &Names) -> Refused {
             let message = format!("node {} is alive: stop it first", called(node));
             Problem::new(Code::Conflict, message).into()
         }
-        ReclaimError::Takeover(TakeoverError::TooMany) => Problem::new(Code::Invalid, error).into(),
         ReclaimError::Stopped(stopped) => (*stopped).into(),
     }
 }
@@ -244,6 +236,10 @@ pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Di
             return Problem::new(Code::Stopping, error);
         }
         TakeError::Removed => return Problem::new(Code::NotFound, error),
+        TakeError::Refused(Refusal::Fenced) => {
+            let hint = "it goes on when they are back; if they are down for good, run `netdbctl ipam reclaim --failed`";
+            (Code::Unreachable, hint.to_owned())
+        }
         TakeError::Refused(Refusal::NotSynced) => (Code::Starting, NOT_SYNCED.to_owned()),
         TakeError::Refused(Refusal::Unsettled(_) | Refusal::HolderUnknown | Refusal::Busy)
         | TakeError::UnknownSpace => (Code::Starting, "try again in a moment".to_owned()),

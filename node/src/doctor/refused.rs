@@ -38,8 +38,8 @@ pub(super) async fn among<'a>(
 /// What a host is told that these members refuse.
 pub(super) fn told(hosts: &str) -> String {
     format!(
-        "cut off: refused by {hosts}, as evicted hosts are; if `netdbctl node evicted` lists this one there, run \
-         `netdbctl leave` here, and join again"
+        "cut off: refused by {hosts}, as evicted hosts are; if `netdbctl node evicted` lists this one there, or it \
+         was away for weeks, run `netdbctl leave` here, and join again"
     )
 }
 

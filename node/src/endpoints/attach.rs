@@ -234,7 +234,7 @@ impl Endpoints {
         let mut taken = Vec::new();
         let attached = self.attach_with(network, &listed, wish, &mut taken).await;
         if attached.is_err() {
-            self.give_back(taken).await?;
+            self.give_back_unused(taken).await?;
             drop(lease);
             self.scopes.leave_if_idle(network).await;
         }
@@ -277,7 +277,7 @@ impl Endpoints {
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Endpoint, AttachError> {
         let known = if wish.takes_over {
-            self.taken_over(network, &wish.name).await?
+            self.taken_over(network, &wish.name, taken).await?
         } else {
             self.new_identity(network, listed, &wish, taken).await?
         };
@@ -384,6 +384,10 @@ impl Endpoints {
         taken.clear();
         self.tell(Command::Begin(Vec::new())).await?;
         drop(changing);
+        if local.moves > 0 {
+            // If it was here before, its addresses may have been given back a moment ago.
+            self.keep_all(local.all_addresses()).await?;
+        }
         let encrypted = self
             .networks
             .catalog()

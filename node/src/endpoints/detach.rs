@@ -72,7 +72,7 @@ impl Endpoints {
             return Ok(None);
         };
         self.followed().await;
-        self.give_back(left).await?;
+        self.give_back_unused(left).await?;
         if !self.is_own(network) && !self.is_used(network) {
             self.scopes.leave_later(network);
         }

@@ -36,6 +36,7 @@ mod entrances;
 mod external;
 mod flows;
 mod gateway;
+mod given_away;
 mod mesh;
 mod moves;
 mod numbers;
@@ -160,6 +161,7 @@ pub(crate) struct Endpoints {
     flows: Flows,
     programs: watch::Sender<Programs>,
     ports: HeldPorts,
+    given_away: given_away::Reports,
     /// Further addresses of this host.
     further: Arc<[IpAddr]>,
 }
@@ -259,6 +261,7 @@ impl Endpoints {
             programs,
             held,
             ports,
+            given_away: Arc::default(),
             further: settings.advertise_further.0.as_slice().into(),
         };
         endpoints.clone().begin(locals, resting, get_ready);
@@ -269,6 +272,7 @@ impl Endpoints {
     fn begin(self, locals: Arc<Locals>, resting: Vec<Resting>, ready: watch::Sender<bool>) {
         tokio::spawn(tell_lacks());
         tokio::spawn(self.clone().follow_moves());
+        tokio::spawn(self.clone().yield_addresses());
         tokio::spawn(self.clone().end_drains());
         tokio::spawn(self.clone().take_part());
         tokio::spawn(self.clone().keep_egress());
@@ -402,7 +406,7 @@ impl Endpoints {
         // Addresses that were given back just before the last end are still not to be given again.
         let resting: Vec<_> = resting.iter().map(|one| (one.network, one.address)).collect();
         let kept = self.keep_all(in_use.chain(resting.iter().copied())).await;
-        if kept.is_err() || self.give_back(resting).await.is_err() {
+        if kept.is_err() || self.give_back_unused(resting).await.is_err() {
             return;
         }
         let surveyed = self.survey().await;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
     planner::Local,
@@ -36,12 +37,15 @@ impl Endpoints {
         &self,
         network: NetworkId,
         name: &Name,
+        taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Identity, AttachError> {
         // Two hosts may take it over at once: its old row is gone then, and that of its new host is still on its way.
         let mut looks = interval(ON_THE_WAY / LOOKS);
         for _ in 0..LOOKS {
             looks.tick().await;
             if let Some((id, record)) = self.elsewhere(network, name).await? {
+                taken.extend(record.addresses.iter().map(|address| (network, *address)));
+                self.keep_all(taken.clone()).await?;
                 return Ok(Identity {
                     id,
                     addresses: record.addresses,

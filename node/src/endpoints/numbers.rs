@@ -100,6 +100,34 @@ impl Endpoints {
         Ok(())
     }
 
+    /// The same without addresses that an endpoint of this host has again.
+    pub(super) async fn give_back_unused(
+        &self,
+        addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
+    ) -> Result<(), Stopped> {
+        let mut unused: BTreeSet<_> = addresses.into_iter().collect();
+        for used in self.shown.borrow().locals.values().flat_map(Local::all_addresses) {
+            unused.remove(&used);
+        }
+        self.give_back(unused).await
+    }
+
+    /// The addresses in use here that are in ranges of other hosts.
+    pub(super) async fn borrowed_on(
+        &self,
+        network: NetworkId,
+    ) -> Result<BTreeSet<IpAddr>, Stopped> {
+        let catalog = self.networks.catalog();
+        let subnets = catalog.get(network).map_or(&[][..], |listed| &listed.record.subnets);
+        let spaces = (0..).zip(subnets).map(|(place, _)| SpaceId::Subnet(network, place));
+        let borrowed = |ring: &ring::Ring| ring.borrowed().collect::<Vec<_>>();
+        let numbers = self.networks.ipam().of_rings(spaces.collect(), borrowed).await?;
+        let addresses = subnets.iter().zip(numbers).flat_map(|(subnet, numbers)| {
+            numbers.into_iter().flatten().filter_map(|number| address_in(&subnet.prefix, number))
+        });
+        Ok(addresses.collect())
+    }
+
     /// Tells the allocator of addresses in use, as far as their networks are known.
     pub(super) async fn keep_all(
         &self,

@@ -55,6 +55,16 @@ impl Effects {
         });
     }
 
+    /// Writes a row without a value, or deletes it.
+    pub(super) fn mark(&mut self, table: &Table, key: Vec<u8>, is_there: bool) {
+        let table = table.clone();
+        self.under_way.spawn(async move {
+            // After a failure the allocator asks again.
+            let _ = if is_there { table.upsert(&key, b"").await } else { table.delete(&key).await };
+            None
+        });
+    }
+
     /// Asks another node.
     pub(super) fn ask(&mut self, ask: Ticket, to: NodeId, question: Vec<u8>) {
         let db = self.db.clone();

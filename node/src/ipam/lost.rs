@@ -30,14 +30,24 @@ impl Ipam {
     /// Calls nodes lost.
     pub(super) async fn call_lost(&self, nodes: &[NodeId]) -> Result<(), Stopped> {
         let table = table(&self.db).await?;
+        let roster = self.db.roster().await?;
+        // Rows of nodes that the cluster has forgotten go here, so that they don't pile up.
+        for node in read(&table).await?.keys().filter(|node| !roster.nodes.contains_key(node)) {
+            // The next call tries again.
+            let _ = table.delete(node.0).await;
+        }
+        // A node that joined and never ran is known by its admission alone.
+        let mut down: BTreeMap<_, _> = self.db.admitted().await?.into_iter().collect();
         for MemberInfo { member, name, state, .. } in self.db.members().await? {
-            // A node that left is not waited for anyway.
-            if state != MemberState::Failed || !nodes.contains(&member.id) {
-                continue;
-            }
-            let name = name.map_or_else(String::new, |name| name.to_string());
-            if let Err(error) = table.upsert(member.id.0, name.into_bytes()).await {
-                tracing::warn!(node = %member.id, "it still counts as failed: {error}");
+            match name.filter(|_| state == MemberState::Failed) {
+                Some(name) => down.insert(member.id, name),
+                // It is back, or left and is not waited for anyway.
+                None => down.remove(&member.id),
+            };
+        }
+        for (node, name) in down.into_iter().filter(|(node, _)| nodes.contains(node)) {
+            if let Err(error) = table.upsert(node.0, name.as_str().as_bytes()).await {
+                tracing::warn!(%node, "it still counts as failed: {error}");
             }
         }
         Ok(())

@@ -34,7 +34,7 @@ use tokio::{
 pub(crate) use census::Census;
 use lost::Lost;
 pub(crate) use moving::{Handover, ReclaimError};
-use task::{Command, Task};
+use task::{Command, Standing, Task};
 
 /// Commands that wait for the allocator; beyond that their senders wait.
 const MAX_COMMANDS: usize = 64;
@@ -78,8 +78,7 @@ pub(crate) struct Ipam {
     commands: mpsc::Sender<Command>,
     /// Nodes that are down for good.
     lost: watch::Receiver<Lost>,
-    /// Whether this node may rely on what it knows, and gives numbers.
-    trusted: watch::Receiver<bool>,
+    standing: watch::Receiver<Standing>,
 }
 
 impl Ipam {
@@ -87,10 +86,10 @@ impl Ipam {
     pub(crate) async fn start(db: &NetDb, config: Config) -> Result<Self, StartError> {
         let (commands, queue) = mpsc::channel(MAX_COMMANDS);
         let lost = lost::follow(db).await?;
-        let (trust, trusted) = watch::channel(false);
-        let task = Task::open(db.clone(), config, queue, lost.clone(), trust).await?;
+        let (tell, standing) = watch::channel(Standing::default());
+        let task = Task::open(db.clone(), config, queue, lost.clone(), tell).await?;
         tokio::spawn(task.run());
-        let ipam = Self { db: db.clone(), commands, lost, trusted };
+        let ipam = Self { db: db.clone(), commands, lost, standing };
         census::serve(&ipam).await?;
         Ok(ipam)
     }
@@ -98,8 +97,14 @@ impl Ipam {
     /// Waits until this node gives numbers. What it knew when it started cut off is not enough to say what others use.
     /// If it is still cut off after a while, the allocator refuses.
     pub(crate) async fn wait_trusted(&self) {
-        let mut trusted = self.trusted.clone();
-        let _ = timeout(TRUSTING, trusted.wait_for(|trusted| *trusted)).await;
+        let mut standing = self.standing.clone();
+        let _ = timeout(TRUSTING, standing.wait_for(|standing| standing.is_trusted)).await;
+    }
+
+    /// Waits until this node learns that it had been given up.
+    pub(crate) async fn wait_given_up(&self) -> Result<(), Stopped> {
+        let mut standing = self.standing.clone();
+        standing.wait_for(|standing| standing.was_given_up).await.map(drop).map_err(|_| Stopped)
     }
 
     /// The cluster that the numbers are of.
@@ -148,7 +153,7 @@ impl Ipam {
         answer.await.map_err(gone)?
     }
 
-    /// Says that this node gave these numbers before it started, and that they are in use.
+    /// Says that these numbers are in use on this node: since before it started, or by an endpoint that moved here.
     pub(crate) async fn keep(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
         self.tell(move |task| task.allocator.keep(task.now(), id, numbers)).await
     }

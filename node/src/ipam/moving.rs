@@ -65,6 +65,11 @@ impl Ipam {
         Ok(self.call_lost(down).await?)
     }
 
+    /// The members that heirs of these nodes wait for.
+    pub(crate) async fn awaited_for(&self, lost: Vec<NodeId>) -> Result<Vec<NodeId>, Stopped> {
+        self.ask(move |task| task.allocator.awaited_for(&lost)).await
+    }
+
     /// Ranges that wait for their heirs.
     pub(crate) async fn inherited(&self) -> Result<Vec<Takeover>, Stopped> {
         self.ask(|task| task.allocator.inherited()).await

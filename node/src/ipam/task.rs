@@ -3,17 +3,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use netdb::{
-    CLUSTER_NETWORK, Entry, Event, Events, EventsError, Lifetime, MemberInfo, MemberState, NetDb,
-    Network, NodeEvent, NodeId, Request, Requests, Stopped, Table, Watch, WatchError,
+    CLUSTER_NETWORK, Entry, Event, Events, EventsError, Lifetime, NetDb, Network, NodeEvent,
+    NodeId, Request, Requests, Stopped, Table, Watch, WatchError,
 };
 use netnode_plan::{
-    allocator::{Allocator, Output, RANGES, Role},
-    records::{DEPARTING, DEPARTING_KEY},
+    allocator::{Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role},
+    records::{ABSENT, DEPARTING, DEPARTING_KEY},
     ring::{Config, Space, Time, Wish},
     spaces::SpaceId,
     usage::percent,
@@ -30,6 +32,15 @@ pub(super) type Taker = oneshot::Sender<Result<u128, TakeError>>;
 /// A call that a handle makes on the task.
 pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 
+/// This node's standing in the cluster, for the handles.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Standing {
+    /// It may rely on what it knows, and gives numbers.
+    pub(super) is_trusted: bool,
+    /// It had been given up, so others may use its numbers.
+    pub(super) was_given_up: bool,
+}
+
 pub(super) struct Task {
     pub(super) allocator: Allocator<Request, Taker>,
     db: NetDb,
@@ -38,10 +49,15 @@ pub(super) struct Task {
     commands: mpsc::Receiver<Command>,
     /// Changes when a node is down for good, or is no longer.
     lost: watch::Receiver<Lost>,
-    /// Whether numbers are given, for the handles.
-    trust: watch::Sender<bool>,
+    standing: watch::Sender<Standing>,
     table: Table,
     ranges: Watch,
+    borrowed: Table,
+    loans: Watch,
+    /// Absences as the majority records them.
+    absences: Watch,
+    /// When the cluster was handed in last.
+    looked: Instant,
     /// Nodes that are about to leave.
     departing: Watch,
     events: Events,
@@ -58,7 +74,7 @@ impl Task {
         config: Config,
         commands: mpsc::Receiver<Command>,
         lost: watch::Receiver<Lost>,
-        trust: watch::Sender<bool>,
+        standing: watch::Sender<Standing>,
     ) -> Result<Self, StartError> {
         // Every node is attached to it, from its first moment to its last.
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
@@ -68,6 +84,9 @@ impl Task {
         let effects = Effects::new(db.clone(), table.clone());
         let (ranges, rows) = snapshot(&table).await?;
         let departing = network.table(DEPARTING, Lifetime::Owner)?.watch().await?;
+        let borrowed = network.table(BORROWED, Lifetime::Cluster)?;
+        let loans = borrowed.watch().await?;
+        let absences = network.table(ABSENT, Lifetime::Cluster)?.watch().await?;
         let mut allocator = Allocator::new(db.id(), config, Time::default());
         allocator.handle_ranges(Time::default(), rows);
         Ok(Self {
@@ -76,9 +95,13 @@ impl Task {
             network,
             commands,
             lost,
-            trust,
+            standing,
             table,
             ranges,
+            borrowed,
+            loans,
+            absences,
+            looked: Instant::now(),
             departing,
             events,
             requests,
@@ -109,6 +132,15 @@ impl Task {
                 event.ok_or(Stopped)?;
                 self.look_around().await?;
             }
+            went = settled(&mut self.absences) => {
+                went?;
+                self.look_around().await?;
+            }
+            went = settled(&mut self.loans) => {
+                went?;
+                self.read_borrowed().await?;
+            }
+            () = sleep_until(self.looked + ROSTER_PERIOD) => self.look_around().await?,
             event = self.events.next() => self.node_event(event).await?,
             changed = self.lost.changed() => {
                 changed.map_err(|_| Stopped)?;
@@ -143,30 +175,27 @@ impl Task {
     /// Tells the allocator how the cluster looks. An event may be older than what is read here, never newer.
     async fn look_around(&mut self) -> Result<(), Stopped> {
         let members = self.db.members().await?;
+        let roster = Arc::new(self.db.roster().await?);
         let cluster = self.network.info().await?;
+        self.looked = Instant::now();
+        let was = roster.was_given_up;
+        self.standing.send_if_modified(|told| mem::replace(&mut told.was_given_up, was) != was);
         let states = members.iter().map(|info| (info.member.id, info.state));
-        self.allocator.handle_cluster(self.now(), cluster.as_ref(), states);
-        let mut departing = departing(&self.network).await?;
-        departing.extend(self.left_by_themselves(&members).await?);
+        self.allocator.handle_cluster(self.now(), cluster.as_ref(), states, roster);
+        let departing = departing(&self.network).await?;
         self.allocator.handle_departing(self.now(), departing);
         Ok(())
     }
 
-    /// Nodes that left, but for those that others evicted or gave up: these may still use their numbers.
-    async fn left_by_themselves(&self, members: &[MemberInfo]) -> Result<Vec<NodeId>, Stopped> {
-        let left = members.iter().filter(|info| info.state == MemberState::Left);
-        let mut left: Vec<NodeId> = left.map(|info| info.member.id).collect();
-        if !left.is_empty() {
-            let evicted = self.db.evictions().await?.evicted;
-            let lost = self.lost.borrow();
-            let is_evicted = |node: &NodeId| evicted.iter().any(|(out, _)| out == node);
-            left.retain(|node| !is_evicted(node) && !lost.contains_key(node));
-        }
-        Ok(left)
+    async fn read_borrowed(&mut self) -> Result<(), Stopped> {
+        let rows = self.borrowed.list(b"").await?;
+        self.allocator.handle_borrowed(self.now(), rows.into_iter().map(|row| row.entry));
+        Ok(())
     }
 
     /// Reads all rows of the table, and follows it from there.
     async fn read_ranges(&mut self) -> Result<(), Stopped> {
+        self.read_borrowed().await?;
         match snapshot(&self.table).await {
             Ok((watch, rows)) => {
                 self.ranges = watch;
@@ -187,6 +216,7 @@ impl Task {
         while let Some(output) = self.allocator.poll_output() {
             match output {
                 Output::Write { write, key, value } => self.effects.write(write, key, value),
+                Output::Borrowed { key, in_use } => self.effects.mark(&self.borrowed, key, in_use),
                 Output::Ask { ask, to, question } => self.effects.ask(ask, to, question),
                 Output::Reply { to, answer } => self.effects.answer(to, answer),
                 Output::Given { taker, space, number } => {
@@ -209,7 +239,8 @@ impl Task {
             }
         }
         let trusted = self.allocator.is_trusted();
-        self.trust.send_if_modified(|told| std::mem::replace(told, trusted) != trusted);
+        self.standing
+            .send_if_modified(|told| mem::replace(&mut told.is_trusted, trusted) != trusted);
         Ok(())
     }
 
@@ -237,6 +268,13 @@ impl Task {
             let _ = taker.send(Err(TakeError::UnknownSpace));
         }
     }
+}
+
+/// Waits for a change of a table that is read whole, and passes over those that came with it.
+async fn settled(watch: &mut Watch) -> Result<(), Stopped> {
+    watch.next().await.ok_or(Stopped)?;
+    while watch.next().now_or_never().flatten().is_some() {}
+    Ok(())
 }
 
 /// The nodes that say that they are about to leave the cluster.

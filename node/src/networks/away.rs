@@ -18,7 +18,7 @@ const NODES: &str = "_nodes";
 
 impl Networks {
     /// The hosts that don't answer, or have just started, and may have endpoints on a network, with their names. Those that
-    /// left, were evicted or called down for good don't count.
+    /// left, were evicted or given up don't count.
     ///
     /// Rows of a failed node are remembered for a day. After that, a node may be on each network that it holds addresses
     /// of: it keeps those until somebody takes them over.
@@ -33,6 +33,8 @@ impl Networks {
         let state = |node: &NodeId| states.get(node).copied();
         let mut away: BTreeMap<NodeId, Name> = self.db.admitted().await?.into_iter().collect();
         away.retain(|node, _| *node != self.db.id() && state(node) != Some(MemberState::Left));
+        let roster = self.db.roster().await?;
+        away.retain(|node, _| !roster.nodes.get(node).is_some_and(|entry| entry.is_given_up));
         if away.is_empty() || listed.scope == Scope::Local {
             return Ok(BTreeMap::new());
         }

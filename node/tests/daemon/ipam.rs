@@ -228,6 +228,28 @@ fn a_node_without_ranges_can_be_declared_lost_as_well() {
 }
 
 #[test]
+fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
+    let mut hosts = cluster(&["one", "two", "three", "four", "five"]);
+    until("all speak the last version", || hosts[0].ctl("upgrade finish").code == 0);
+    hosts[0].stop();
+    hosts[0].start(&["--max-members", "5"]);
+    until("it is back", || {
+        state(&hosts[0], "five") == "alive" && state(&hosts[1], "one") == "alive"
+    });
+    hosts[2..].iter().for_each(|host| host.signal(Signal::SIGKILL));
+    let status = || format!("{:?}", hosts[0].ctl("status"));
+    until("three are missed", || {
+        let states = ["two", "three", "four", "five"].map(|name| state(&hosts[0], name));
+        states == ["alive", "failed", "failed", "failed"] && status().contains("reclaim --failed")
+    });
+    until("they are given up", || hosts[0].ctl("ipam reclaim --failed --yes").code == 0);
+    until("it is no minority", || !status().contains("minority"));
+    let six = Host::joined("six", &hosts[0]);
+    until("a new host has their place", || state(&hosts[0], "six") == "alive");
+    until("it gets numbers", || six.ctl("network create web").code == 0);
+}
+
+#[test]
 fn a_host_installed_anew_takes_over_its_own() {
     let mut hosts = cluster(&["one", "two"]);
     hosts[0].signal(Signal::SIGKILL);

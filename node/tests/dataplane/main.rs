@@ -49,6 +49,7 @@ mod removed;
 mod resolver_files;
 mod resolvers;
 mod restarts;
+mod reuse;
 mod sandboxes;
 mod services;
 mod sites;

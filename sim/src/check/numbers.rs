@@ -52,6 +52,10 @@ impl Numbers {
         }
     }
 
+    pub(crate) fn moved(&mut self, n: u128, to: usize) {
+        self.users.insert(n, to);
+    }
+
     pub(crate) fn released(&mut self, n: u128, now: Time) {
         self.users.remove(&n);
         self.freed.insert(n, now);

@@ -7,7 +7,7 @@ use netdb_core::config::Config;
 /// A setting by its name.
 type Field = (&'static str, fn(&mut Config, &str) -> Result<(), String>);
 
-const FIELDS: [Field; 16] = [
+const FIELDS: [Field; 18] = [
     ("fanout", |config, text| number(&mut config.fanout, text)),
     ("compare_interval", |config, text| span(&mut config.compare_interval, text)),
     ("compare_interval_max", |config, text| span(&mut config.compare_interval_max, text)),
@@ -15,6 +15,8 @@ const FIELDS: [Field; 16] = [
     ("restart_hold", |config, text| span(&mut config.restart_hold, text)),
     ("replace_after", |config, text| span(&mut config.replace_after, text)),
     ("purge_failed_after", |config, text| span(&mut config.purge_failed_after, text)),
+    ("give_up_after", |config, text| span(config.give_up_after.insert(Duration::ZERO), text)),
+    ("max_members", |config, text| number(&mut config.max_members, text)),
     ("probe_period", |config, text| span(&mut config.gossip.probe_period, text)),
     ("probe_timeout", |config, text| span(&mut config.gossip.probe_timeout, text)),
     ("indirect_probes", |config, text| number(&mut config.gossip.indirect_probes, text)),

@@ -57,6 +57,7 @@ fn subnet(world: &World, each: u128) -> Outcome<Space> {
     let nodes = u128::try_from(world.hosts().len()).unwrap_or(1);
     let size = nodes * each + 3;
     Space::new(size, 0..size, [0, 1, size - 1])
+        .map(Space::recycling)
         .map_err(|what| world.broken("script", what.to_string()))
 }
 

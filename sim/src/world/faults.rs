@@ -109,6 +109,17 @@ impl World {
         }
     }
 
+    /// A new machine with keys of its own gets the address of a host that is down, and joins.
+    pub fn replace_machine(&mut self, host: usize) -> Outcome {
+        let serial = self.draws.any();
+        if let Some(entry) = self.hosts.get_mut(host) {
+            self.by_id.remove(&entry.id);
+            entry.renew_identity(&self.options, serial);
+            self.by_id.insert(entry.id, host);
+        }
+        self.join_anew(host)
+    }
+
     fn join_anew(&mut self, host: usize) -> Outcome {
         self.note(format_args!("disk      n{host} empty"));
         self.excuse_all();
@@ -116,12 +127,8 @@ impl World {
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.member = false;
             entry.attached.clear();
-            entry.given.clear();
         }
-        let now = self.now();
-        if let Some(numbers) = &mut self.numbers {
-            numbers.lost(host, now);
-        }
+        self.end_containers(host);
         let mut vouchers = self.running();
         self.draws.shuffle(&mut vouchers);
         for via in vouchers {

@@ -91,6 +91,12 @@ impl Host {
         }
     }
 
+    /// Makes it another machine.
+    pub(crate) fn renew_identity(&mut self, options: &Options, serial: u64) {
+        self.identity = Identity::generate(&mut options.seed.stream("machine", serial).into_rng());
+        (self.id, self.public) = (self.identity.node_id(), self.identity.public());
+    }
+
     /// The running node.
     pub fn node(&self) -> Option<&Node> {
         self.node.as_ref()

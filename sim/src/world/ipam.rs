@@ -13,10 +13,13 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 use netnode_plan::{
-    allocator::{Allocator, Output, RANGES, Role, Source, Ticket, question_in},
+    allocator::{
+        Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role, Source, Ticket, question_in,
+    },
     records::{LOST, NetworkId},
     ring::{Ask, Config, Heir, Refusal, Ring, Space, Wish},
     spaces::SpaceId,
+    used_numbers::{Changes, UsedNumbers},
 };
 
 use super::{Sabotage, World};
@@ -28,6 +31,9 @@ const SPACE: SpaceId = SpaceId::Subnet(NetworkId([1; 16]), 0);
 const USED: &str = "used";
 /// How long a space may take until it is on its founder's disk.
 const FOUNDING: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// How long it takes until all know of a move.
+const MOVING: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// The allocator of a running host.
 #[derive(Debug)]
@@ -45,6 +51,10 @@ pub(crate) struct Ipam {
     unpublished: BTreeSet<u128>,
     /// Nodes that are down for good.
     lost: BTreeSet<NodeId>,
+    /// When the cluster was handed in last.
+    looked: Time,
+    /// The nodes whose rows say that they use a number.
+    used: UsedNumbers<(u128, NodeId)>,
 }
 
 fn name(text: &str) -> Option<Name> {
@@ -115,6 +125,8 @@ impl World {
             writes: BTreeMap::new(),
             unpublished: known,
             lost: BTreeSet::new(),
+            looked: now.mono,
+            used: UsedNumbers::default(),
         }));
         self.with_ipam(host, Ipam::look_around);
         self.drain(host)
@@ -150,6 +162,36 @@ impl World {
         if let Some(numbers) = &mut self.numbers {
             numbers.released(n, at);
         }
+        self.stop_using(host, n).map(|()| true)
+    }
+
+    /// A number moves to a running host with its endpoint, also from a host that is down.
+    pub fn move_number(&mut self, n: u128, from: usize, to: usize) -> Outcome {
+        self.note(format_args!("number    {n} moves from n{from} to n{to}"));
+        if let Some((numbers, entry)) = self.numbers.as_mut().zip(self.hosts.get_mut(to)) {
+            numbers.moved(n, to);
+            entry.given.insert(n);
+        }
+        self.with_ipam(to, |ipam, _, now| {
+            ipam.allocator.keep(now.mono, SPACE, vec![n]);
+            ipam.unpublished.insert(n);
+        });
+        self.drain(to)?;
+        // The old host lets go when it has heard of the move.
+        self.run_for(MOVING)?;
+        self.stop_using(from, n)
+    }
+
+    /// The containers of a host that is down are gone.
+    pub fn end_containers(&mut self, host: usize) {
+        let now = self.now();
+        if let Some((numbers, entry)) = self.numbers.as_mut().zip(self.hosts.get_mut(host)) {
+            numbers.lost(host, now);
+            entry.given.clear();
+        }
+    }
+
+    fn stop_using(&mut self, host: usize, n: u128) -> Outcome {
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.given.remove(&n);
         }
@@ -159,8 +201,7 @@ impl World {
             show_used(node, now, n, false);
             ipam.allocator.release(now.mono, SPACE, n);
         });
-        self.drain(host)?;
-        Ok(true)
+        self.drain(host)
     }
 
     /// An administrator at one host says that others are down for good; false if that is refused.
@@ -205,6 +246,11 @@ impl World {
                     self.figures.count("rows of ranges written");
                     ipam.write(node, now, write, key, value.as_deref());
                 }
+                Output::Borrowed { key, in_use } => {
+                    let row = write(BORROWED, Lifetime::Cluster, &key, in_use.then_some(&[]));
+                    // After a failure the allocator asks again.
+                    let _ = row.map(|row| node.write(now, &row));
+                }
                 Output::Ask { ask, to, question } => {
                     let asked = question_in(&question).and_then(|(_, ask)| Ask::decode(ask).ok());
                     self.figures.count(match asked {
@@ -248,6 +294,7 @@ impl World {
             Err(Refusal::Unsettled(_) | Refusal::HolderUnknown) => "refused: on its way, or rests",
             Err(Refusal::Taken(_)) => "refused: taken",
             Err(Refusal::NotSynced) => "refused: not in sync yet",
+            Err(Refusal::Fenced) => "refused: lease ended",
             Err(_) => "refused: else",
         };
         self.figures.time(what, now.since(since));
@@ -284,6 +331,9 @@ impl Ipam {
     pub(crate) fn handle_timeout(&mut self, node: &mut Node, now: Now) {
         if self.poll_timeout() <= now.mono {
             self.unpublished.retain(|number| !show_used(node, now, *number, true));
+            if now.mono >= self.looked + ROSTER_PERIOD {
+                self.look_around(node, now);
+            }
             self.allocator.handle_timeout(now.mono);
         }
     }
@@ -291,7 +341,13 @@ impl Ipam {
     /// Tells the allocator how the cluster looks.
     pub(crate) fn look_around(&mut self, node: &mut Node, now: Now) {
         let cluster = name(CLUSTER_NETWORK).and_then(|name| node.network(&name));
-        self.allocator.handle_cluster(now.mono, cluster.as_ref(), node.states());
+        self.allocator.handle_cluster(
+            now.mono,
+            cluster.as_ref(),
+            node.states(),
+            node.roster(now).into(),
+        );
+        self.looked = now.mono;
     }
 
     /// Commits are durable, and with them all that were made before.
@@ -320,9 +376,14 @@ impl Ipam {
             if &*entry.row.table == LOST {
                 self.lost_changed(node, now, &event);
             } else if let Some(n) = used_number(entry) {
-                let user = event.kind.standing().map(|standing| standing.row.owner);
-                let users = [(n, user)];
+                let (owner, mut changes) = (entry.row.owner, Changes::new());
+                let row = event.kind.standing().map(|_| (owner, [(SPACE, n)].into()));
+                self.used.handle_row((n, owner), row, &mut changes);
+                let users = changes.into_values().flatten();
                 self.allocator.change_users(now.mono, SPACE, Source::Endpoints, users);
+            } else if &*entry.row.table == BORROWED {
+                let rows = node.rows(&filter(Some(BORROWED))).into_iter();
+                self.allocator.handle_borrowed(now.mono, rows.map(|(_, row)| row.entry));
             } else if &*entry.row.table == RANGES {
                 self.allocator.handle_event(now.mono, &event);
             }

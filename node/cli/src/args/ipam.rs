@@ -22,8 +22,11 @@ pub(crate) enum Ipam {
     #[command(after_help = help::IPAM_RECLAIM)]
     Reclaim {
         /// All lost nodes: names, ids, or starts of ids
-        #[arg(required = true, value_name = "NODE")]
+        #[arg(required_unless_present = "failed", value_name = "NODE")]
         nodes: Vec<String>,
+        /// Every host that `netdbctl members` shows as failed
+        #[arg(long, conflicts_with = "nodes")]
+        failed: bool,
         /// Don't ask
         #[arg(long, short)]
         yes: bool,

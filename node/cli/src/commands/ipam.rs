@@ -48,7 +48,8 @@ pub(super) async fn run(command: Ipam, client: &Client, io: &mut Io<'_>) -> Resu
             }
             show(io, &usage, nodes, format)
         }
-        Ipam::Reclaim { nodes, yes, no_wait, json } => {
+        Ipam::Reclaim { nodes, failed, yes, no_wait, json } => {
+            let nodes = if failed { reclaim::failed(client).await? } else { nodes };
             let how = reclaim::How { yes, wait: !no_wait, json: json.json };
             reclaim::reclaim(client, io, nodes, how).await
         }

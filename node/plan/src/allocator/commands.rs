@@ -37,6 +37,7 @@ impl<Q, T> Allocator<Q, T> {
         }
         self.openings += 1;
         self.spaces.insert(id, Open::new(ring, called, role, self.openings));
+        self.tell_borrowers(now, self.loans_in(id));
         self.drain(now, id);
         true
     }
@@ -72,10 +73,11 @@ impl<Q, T> Allocator<Q, T> {
         self.with(now, id, |open| open.ring.release(now, number));
     }
 
-    /// This node gave these numbers before it started, and they are in use.
+    /// These numbers are in use on this node: it gave them before it started, or they moved here with their endpoint.
     pub fn keep(&mut self, now: Time, id: SpaceId, numbers: Vec<u128>) {
         if self.spaces.contains_key(&id) {
             self.with(now, id, |open| numbers.iter().for_each(|number| open.ring.keep(*number)));
+            self.write_loans(id);
         } else {
             self.kept.entry(id).or_default().extend(numbers);
         }

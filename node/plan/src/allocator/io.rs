@@ -21,6 +21,13 @@ pub enum Output<Q, T> {
         /// What it becomes.
         value: Option<Vec<u8>>,
     },
+    /// Write or delete this row of the table [`BORROWED`](super::BORROWED). If that fails, it is asked for again.
+    Borrowed {
+        /// Which row.
+        key: Vec<u8>,
+        /// Whether it is to be there.
+        in_use: bool,
+    },
     /// Ask a node under the topic [`RANGES`], then call [`Allocator::handle_answer`].
     Ask {
         /// Names the question.

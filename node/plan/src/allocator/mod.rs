@@ -6,12 +6,14 @@
 //! | module | what it owns |
 //! | --- | --- |
 //! | `ahead` | when a node looks for numbers before anybody asks it for one |
+//! | `borrowed` | numbers in use here that are in ranges of other nodes |
 //! | `commands` | what the services of the node ask for: spaces, numbers, their users |
 //! | `message` | what nodes ask each other, with the space that it is about |
 //! | `open` | one space that this node takes part in: its ring, who waits, who uses which number |
 //! | `takeover` | ranges that go to other nodes: taken over, or handed over before this one leaves |
 
 mod ahead;
+mod borrowed;
 mod commands;
 mod io;
 mod message;
@@ -28,12 +30,13 @@ use alloc::{
 
 use netdb_core::{
     entry::Entry,
-    node::{MemberState, NetworkInfo},
+    node::{MemberState, NetworkInfo, Roster},
     view::Event,
 };
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
 pub use self::{
+    borrowed::BORROWED,
     io::{Output, Ticket},
     message::question_in,
     open::{Role, Source},
@@ -47,6 +50,8 @@ use crate::{
 
 /// The table of ranges in the cluster network, and the topic under which nodes ask each other about them.
 pub const RANGES: &str = "ranges";
+/// How often the owner hands in the cluster without an event: the roster also changes as time passes.
+pub const ROSTER_PERIOD: core::time::Duration = core::time::Duration::from_secs(5);
 /// Questions of other nodes that wait for an answer. The oldest goes first; its asker asks again.
 pub const MAX_QUESTIONS: usize = 1024;
 
@@ -70,9 +75,13 @@ pub struct Allocator<Q, T> {
     due: BTreeSet<(Time, SpaceId)>,
     /// The table of ranges as this node shows it, also of spaces that are not open.
     rows: BTreeMap<(SpaceId, u128), Row>,
+    /// The table of borrowed numbers.
+    loans: BTreeSet<borrowed::Loan>,
+    /// When to compare it with the numbers in use.
+    review_at: Time,
     /// The cluster as the rings know it.
     peers: Peers,
-    /// Nodes that are about to leave it, or left by themselves.
+    /// Nodes that are about to leave it.
     departing: BTreeSet<NodeId>,
     /// The cluster as it is, while the table is read.
     next_peers: Option<Peers>,
@@ -96,6 +105,8 @@ impl<Q, T> Allocator<Q, T> {
             openings: 0,
             due: BTreeSet::new(),
             rows: BTreeMap::new(),
+            loans: BTreeSet::new(),
+            review_at: now + borrowed::REVIEW,
             peers: Peers::default(),
             departing: BTreeSet::new(),
             next_peers: None,
@@ -125,6 +136,7 @@ impl<Q, T> Allocator<Q, T> {
             self.with(now, id, |open| open.ring.handle_timeout(now));
         }
         self.look_ahead(now);
+        self.review_loans(now);
     }
 
     /// Whether numbers are given, as far as that depends on what this node knows of the cluster.
@@ -173,14 +185,15 @@ impl<Q, T> Allocator<Q, T> {
     }
 
     /// The cluster looks like this from now on: `cluster` says how its network stands here, and was read after
-    /// `members`.
+    /// `members` and `roster`.
     pub fn handle_cluster(
         &mut self,
         now: Time,
         cluster: Option<&NetworkInfo>,
         members: impl IntoIterator<Item = (NodeId, MemberState)>,
+        roster: Arc<Roster>,
     ) {
-        let peers = Peers::new(self.me, cluster, members);
+        let peers = Peers::new(self.me, cluster, members, roster);
         if peers.is_trusted() && !self.peers.is_trusted() {
             // The rows that this node is in sync by may not have been told yet.
             self.next_peers = Some(peers);

@@ -15,6 +15,8 @@ pub enum Source {
     Endpoints,
     /// Services, of virtual addresses.
     Services,
+    /// Rows of the table [`BORROWED`](super::BORROWED).
+    Borrowed,
 }
 
 /// What this node is to a space.

@@ -56,6 +56,11 @@ impl<Q, T> Allocator<Q, T> {
         done
     }
 
+    /// The members that heirs of these nodes wait for.
+    pub fn awaited_for(&self, lost: &[NodeId]) -> Vec<NodeId> {
+        self.shared().take(1).flat_map(|(_, ring)| ring.awaited_for(lost)).collect()
+    }
+
     /// What waits for its heirs.
     pub fn inherited(&self) -> Vec<Takeover> {
         let of_ring = |(space, ring): (SpaceId, &Ring)| {
@@ -81,7 +86,7 @@ impl<Q, T> Allocator<Q, T> {
         self.shared().any(|(_, ring)| ring.is_promised_ranges())
     }
 
-    /// These nodes are about to leave the cluster, or left it by themselves: neither evicted nor given up.
+    /// These nodes are about to leave the cluster.
     pub fn handle_departing(&mut self, now: Time, nodes: BTreeSet<NodeId>) {
         if self.departing != nodes {
             let shared = self.spaces.values_mut().filter(|open| !open.alone);
@@ -92,7 +97,7 @@ impl<Q, T> Allocator<Q, T> {
     }
 
     /// The rings of spaces that other nodes take part in.
-    fn shared(&self) -> impl Iterator<Item = (SpaceId, &Ring)> {
+    pub(super) fn shared(&self) -> impl Iterator<Item = (SpaceId, &Ring)> {
         let shared = self.spaces.iter().filter(|(_, open)| !open.alone);
         shared.map(|(id, open)| (*id, &open.ring))
     }

@@ -53,7 +53,7 @@ impl Host {
         let info =
             NetworkInfo { name, synced, alone, entries, bytes, tombstones, aside, hash, peers };
         let members = [ME, OTHER].map(|node| (node, MemberState::Alive));
-        self.allocator.handle_cluster(self.now, Some(&info), members);
+        self.allocator.handle_cluster(self.now, Some(&info), members, Arc::default());
     }
 
     /// Does what is to be done, and says what is left for people and other nodes.

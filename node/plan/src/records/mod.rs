@@ -8,6 +8,7 @@
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`](crate::spaces::Pool) |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
 //! | [`LOST`] | cluster network | cluster | node id | the node's name |
+//! | [`BORROWED`](crate::allocator::BORROWED) | cluster network | cluster | space, number, node id | nothing |
 //! | [`DEPARTING`] | cluster network | owner | [`DEPARTING_KEY`] | nothing |
 //! | [`PEERS`] | the network | owner | [`PEER_KEY`] | [`PeerRecord`] |
 //! | [`MESH`] | the ingress network | owner | service id | [`MeshRecord`] |
@@ -47,7 +48,7 @@ pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
 pub use link_name::{LinkName, LinkNameError};
 pub use mac::{Mac, ParseMacError};
 pub use mesh::{IngressPort, IngressRecord, MAX_MESH_WEIGHT, MeshError, MeshRecord};
-pub use netdb_core::records::ATTACHMENTS;
+pub use netdb_core::records::{ABSENT, ATTACHMENTS};
 pub use network::{
     Driver, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6, MacvlanMode,
     NetworkError, NetworkOptions, NetworkRecord, Parent,

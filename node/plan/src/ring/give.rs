@@ -39,15 +39,37 @@ impl Ring {
 
     /// Releases a number, which rests a while. False if this node had not given it.
     pub fn release(&mut self, now: Time, number: u128) -> bool {
-        self.numbers.release(number, now + self.config.rest)
+        let was_given = self.numbers.release(number, now + self.config.rest);
+        if was_given {
+            self.note_released(number);
+        }
+        was_given
     }
 
-    /// Marks a number as in use that this node gave before it started.
+    /// Marks a number as in use that this node gave before it started, or that moved here with its endpoint.
     pub fn keep(&mut self, number: u128) {
         if number < self.space.size() {
             self.stocked = false;
             self.numbers.give(number);
+            if !self.is_borrowed(number) {
+                self.cursor = self.cursor.max(number + 1);
+            }
         }
+    }
+
+    /// The node that decides about a number.
+    pub fn holder_of(&self, number: u128) -> Option<NodeId> {
+        self.ranges.of(number).map(|(_, row)| row.holder)
+    }
+
+    /// Whether a number is in use on this node, and not in one of its ranges.
+    pub fn is_borrowed(&self, number: u128) -> bool {
+        self.numbers.is_given(number) && self.holder_of(number) != Some(self.me)
+    }
+
+    /// All such numbers.
+    pub fn borrowed(&self) -> impl Iterator<Item = u128> {
+        self.numbers.given_in(0..self.space.size()).filter(|number| self.is_borrowed(*number))
     }
 
     /// How many numbers this node could give now to requests that name none.
@@ -128,14 +150,12 @@ impl Ring {
             }
             let found = match wish {
                 Wish::Any if exhausted => None,
+                Wish::Any if self.space.recycles() => self.longest_free(),
                 Wish::Any => self.lowest_free(),
                 Wish::Exact(n) => Some(n).filter(|n| self.is_mine(*n)),
             };
             if let Some(number) = found {
-                self.stocked = false;
-                self.numbers.give(number);
-                self.requests.remove(&request);
-                self.outputs.push_back(Output::Given { request, number });
+                self.give(request, number);
             } else if wish == Wish::Any {
                 exhausted = true;
                 self.begin_search(now, 1, false);
@@ -143,12 +163,19 @@ impl Ring {
         }
     }
 
+    pub(super) fn give(&mut self, request: u64, number: u128) {
+        self.stocked = false;
+        self.numbers.give(number);
+        self.requests.remove(&request);
+        self.outputs.push_back(Output::Given { request, number });
+    }
+
     fn lowest_free(&self) -> Option<u128> {
         let busy = self.numbers.busy();
         self.usable().find_map(|(_, span)| busy.first_gap(&self.in_window(&span)))
     }
 
-    fn is_mine(&self, n: u128) -> bool {
+    pub(super) fn is_mine(&self, n: u128) -> bool {
         let range = self.ranges.of(n);
         range.is_some_and(|(start, row)| self.is_usable(start, row))
     }
@@ -165,6 +192,7 @@ impl Ring {
             over.map(|(id, request)| (*id, request.wish)).collect();
         for (id, wish) in over {
             let why = match wish {
+                _ if self.roster.is_fenced => Refusal::Fenced,
                 _ if !self.synced => Refusal::NotSynced,
                 Wish::Any => self.why_none_free(),
                 Wish::Exact(n) => match self.ranges.of(n) {

@@ -67,6 +67,7 @@ impl Ring {
                 self.reply(handle, Reply::Heard);
             }
             _ if !self.synced || self.leaving => self.reply(handle, later(TICK)),
+            _ if !self.may_trade_with(from) => self.reply(handle, later(TICK)),
             Ask::Share { least, most } => self.grant_share(now, from, least..=most.max(1), handle),
             Ask::Exact(n) => self.grant_exact(from, n, handle),
         }
@@ -116,7 +117,8 @@ impl Ring {
         let Some((start, _)) = range.filter(|(_, holder)| *holder == self.me) else {
             return self.reply(handle, Reply::NotMine);
         };
-        if let Some(by) = self.taken_by(n) {
+        // The asker may use it already, for an endpoint that moved there.
+        if let Some(by) = self.taken_by(n).filter(|by| *by != to) {
             return self.reply(handle, Reply::Taken(by));
         }
         let usable = self.ranges.get(start).is_some_and(|row| self.is_usable(start, row));

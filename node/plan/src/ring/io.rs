@@ -9,7 +9,7 @@ use super::row::Row;
 /// The number that a caller asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// Any number of the window, the lowest that is free here.
+    /// Any number of the window: the lowest that is free here, or of addresses the one that was free longest.
     Any,
     /// This number.
     Exact(u128),
@@ -95,6 +95,11 @@ pub enum Refusal {
     /// This node does not know yet whether its disk is the latest; it must hear a peer first.
     #[error("this node has not yet compared its ranges with another node since it started")]
     NotSynced,
+    /// This node has been in the minority for so long that the others may have given it up.
+    #[error(
+        "this node has been cut off from most of the cluster for so long that its ranges may have been taken over"
+    )]
+    Fenced,
     /// This node is leaving.
     #[error("this node is leaving and gives nothing more")]
     Leaving,
@@ -158,7 +163,4 @@ pub enum TakeoverError {
     /// for good as well.
     #[error("{} other nodes are not here: they must be back or be down for good as well", .0.len())]
     Absent(Vec<NodeId>),
-    /// More than [`MAX_DOWN`](super::MAX_DOWN) nodes at once.
-    #[error("too many nodes at once")]
-    TooMany,
 }

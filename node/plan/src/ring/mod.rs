@@ -17,6 +17,8 @@
 //!    [`Ring::handle_synced`]; [`Peers`] says when that is.
 //! 5. *Ranges that are taken over rest.* An heir waits until all nodes that are not called down have been here for a
 //!    while and the tables are at rest, then accepts. Numbers that endpoints still name stay reserved.
+//! 6. *A minority does not trade with nodes that went missing before it.* So an heir need not wait for a node that failed
+//!    at another time than the lost one: neither has a range of the other.
 
 mod asks;
 mod give;
@@ -27,6 +29,7 @@ mod moves;
 mod numbers;
 mod peers;
 mod ranges;
+mod recycle;
 mod reserve;
 mod row;
 mod runs;
@@ -39,10 +42,12 @@ mod tidy;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
     vec::Vec,
 };
 use core::{ops::Range, time::Duration};
 
+use netdb_core::node::Roster;
 use netdb_gossip_core::identity::NodeId;
 pub use netdb_gossip_core::time::Time;
 
@@ -80,6 +85,7 @@ const TIDY: Duration = Duration::from_secs(10);
 /// [`poll_timeout`](Self::poll_timeout) when to call [`handle_timeout`](Self::handle_timeout) at the latest. Nothing
 /// that a peer sends makes a call fail.
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent facts, not one state")]
 pub struct Ring {
     me: NodeId,
     space: Space,
@@ -92,10 +98,15 @@ pub struct Ring {
     members: BTreeMap<NodeId, Option<Time>>,
     /// Nodes that left the cluster.
     left: BTreeSet<NodeId>,
-    /// Nodes that are about to leave it, and those that left by themselves: they take no ranges any more.
+    /// Nodes that are about to leave it: they take no ranges any more.
     departing: BTreeSet<NodeId>,
-    /// Former members that nothing was heard of for so long that they are not listed any more.
-    forgotten: BTreeSet<NodeId>,
+    roster: Arc<Roster>,
+    /// How many members are recorded as absent.
+    absent: usize,
+    /// The tables agree with those of all nodes that are here, however few these are.
+    agrees: bool,
+    /// Where the search for a number that was never used goes on.
+    cursor: u128,
     /// Own writes that are not durable yet, by row.
     unsettled: BTreeMap<u128, u64>,
     /// Rows of those writes, by write.
@@ -155,7 +166,10 @@ impl Ring {
             members: BTreeMap::new(),
             left: BTreeSet::new(),
             departing: BTreeSet::new(),
-            forgotten: BTreeSet::new(),
+            roster: Arc::default(),
+            absent: 0,
+            agrees: false,
+            cursor: 0,
             unsettled: BTreeMap::new(),
             writes: BTreeMap::new(),
             unwritten: BTreeMap::new(),
@@ -312,6 +326,7 @@ impl Ring {
         let before = self.numbers.set_user(number, user);
         if before.is_some() && user.is_none() {
             self.numbers.rest(number, now + self.config.rest);
+            self.note_released(number);
         }
     }
 
@@ -424,6 +439,11 @@ impl Ring {
 
     /// Whether a node takes ranges that it is promised.
     fn takes_ranges(&self, node: NodeId) -> bool {
-        self.is_alive(node) && !self.departing.contains(&node)
+        self.is_alive(node) && !self.departing.contains(&node) && self.may_trade_with(node)
+    }
+
+    /// Rule 6.
+    fn may_trade_with(&self, node: NodeId) -> bool {
+        self.roster.has_majority || self.recorded_at(node).is_none()
     }
 }

@@ -12,6 +12,8 @@ use super::{Ask, MAX_ROWS, Ring, Row, State, asks::Purpose};
 const MAX_CONFIRMATIONS: usize = 256;
 /// The most questions of this kind that are open at one time.
 const MAX_REMINDERS: usize = 64;
+/// The most borrowed numbers that are asked for in one round.
+const MAX_TRANSFERS: usize = 8;
 
 /// Free numbers are handed over apart from those that rest if they are this part of a small range: a few are not worth a
 /// range of their own.
@@ -49,7 +51,7 @@ impl Ring {
             }
             let promised = row.state == State::Promised(self.me)
                 && (row.holder, row.version) == (from, version);
-            if promised && !self.unsettled.contains_key(&start) {
+            if promised && !self.unsettled.contains_key(&start) && self.may_trade_with(from) {
                 self.confirmations.remove(&start);
                 // Rows inside are left over from before the holder joined them into one range.
                 for inner in self.ranges.inside(start..row.end) {
@@ -57,6 +59,15 @@ impl Ring {
                 }
                 self.hold(start, now, rests);
             }
+        }
+    }
+
+    /// Asks the holders of [borrowed](Self::borrowed) numbers to transfer them.
+    pub fn ask_for_borrowed(&mut self) {
+        let holders = self.borrowed().filter_map(|n| Some((n, self.holder_of(n)?)));
+        let due = holders.filter(|(_, holder)| self.takes_ranges(*holder)).take(MAX_TRANSFERS);
+        for (n, holder) in due.collect::<Vec<_>>() {
+            self.ask(holder, &Ask::Exact(n), Purpose::Borrowed);
         }
     }
 

@@ -5,7 +5,7 @@ use core::ops::Range;
 
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
-use super::runs::Runs;
+use super::{recycle::Released, runs::Runs};
 
 /// The reasons why one number is not free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,6 +31,9 @@ pub(super) struct Numbers {
     status: BTreeMap<u128, Status>,
     resting: BTreeSet<(Time, u128)>,
     busy: Runs,
+    released: Released,
+    /// Busy numbers and released ones.
+    recent: Runs,
 }
 
 impl Numbers {
@@ -39,6 +42,7 @@ impl Numbers {
         for n in reserved {
             numbers.busy.insert(*n);
         }
+        numbers.recent = numbers.busy.clone();
         numbers
     }
 
@@ -64,6 +68,45 @@ impl Numbers {
             self.status.insert(n, status);
             self.busy.insert(n);
         }
+        if status.is_used() {
+            self.released.remove(n);
+        }
+        self.index_recent(n);
+    }
+
+    fn index_recent(&mut self, n: u128) {
+        if self.busy.end_of(n).is_some() || self.released.contains(n) {
+            self.recent.insert(n);
+        } else {
+            self.recent.remove(n);
+        }
+    }
+
+    /// Puts a number that is not in use behind all that were released before.
+    pub(super) fn note_released(&mut self, n: u128) {
+        if !self.is_used(n) {
+            let dropped = self.released.push(n);
+            dropped.into_iter().chain([n]).for_each(|n| self.index_recent(n));
+        }
+    }
+
+    fn is_used(&self, n: u128) -> bool {
+        self.status.get(&n).is_some_and(Status::is_used)
+    }
+
+    /// Released numbers, the oldest first.
+    pub(super) fn released(&self) -> impl Iterator<Item = u128> {
+        self.released.iter()
+    }
+
+    /// Numbers that are busy only because they rest, the oldest first.
+    pub(super) fn resting(&self) -> impl Iterator<Item = u128> {
+        let resting = self.resting.iter().map(|(_, n)| *n);
+        resting.filter(|n| !self.is_used(*n) && !self.reserved.contains(n))
+    }
+
+    pub(super) fn recent(&self) -> &Runs {
+        &self.recent
     }
 
     /// Given by this node from now on; it no longer rests.
@@ -136,8 +179,7 @@ impl Numbers {
 
     /// When the first number of a range has rested, of those that rest and are not in use.
     pub(super) fn rested(&self, within: &Range<u128>) -> Option<Time> {
-        let rests =
-            |n: &u128| within.contains(n) && !self.status.get(n).is_some_and(Status::is_used);
+        let rests = |n: &u128| within.contains(n) && !self.is_used(*n);
         self.resting.iter().find(|(_, n)| rests(n)).map(|(until, _)| *until)
     }
 

@@ -1,9 +1,12 @@
 //! The other nodes of the cluster, and the one rule for when a node gives numbers. Must never trust a disk alone, which
 //! may be an old copy.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use netdb_core::node::{MemberState, NetworkInfo};
+use netdb_core::node::{MemberState, NetworkInfo, Roster};
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use super::Ring;
@@ -15,19 +18,22 @@ pub struct Peers {
     others: BTreeMap<NodeId, bool>,
     /// All others that have left.
     left: BTreeSet<NodeId>,
+    roster: Arc<Roster>,
+    agrees: bool,
     trusted: bool,
 }
 
 impl Peers {
-    /// `cluster` says how the cluster network stands at node `me`, and was read after `members`.
+    /// `cluster` says how the cluster network stands at node `me`, and was read after `members` and `roster`.
     ///
     /// Once a node was in sync with a peer it goes on with what it holds, also alone. One that starts cut off does not:
     /// others may have taken over what it held. The same holds for a few that start together, as long as they are not
-    /// most of the cluster.
+    /// most of the cluster, and for a minority whose lease has ended.
     pub fn new(
         me: NodeId,
         cluster: Option<&NetworkInfo>,
         members: impl IntoIterator<Item = (NodeId, MemberState)>,
+        roster: Arc<Roster>,
     ) -> Self {
         let (mut others, mut left) = (BTreeMap::new(), BTreeSet::new());
         for (id, state) in members.into_iter().filter(|(id, _)| *id != me) {
@@ -38,9 +44,11 @@ impl Peers {
             }
         }
         let here = others.values().filter(|alive| **alive).count() + 1;
-        let are_most = 2 * here > others.len() + 1;
+        let are_most = 2 * here > others.len() + 1 || roster.has_majority;
         let trusted = cluster.is_some_and(|info| info.synced && (are_most || !info.alone));
-        Self { others, left, trusted }
+        let (trusted, agrees) =
+            (trusted && !roster.is_fenced, cluster.is_some_and(|info| info.synced));
+        Self { others, left, roster, agrees, trusted }
     }
 
     /// How many other nodes belong to the cluster.
@@ -57,11 +65,11 @@ impl Peers {
 impl Ring {
     /// The cluster looks like this from now on.
     pub fn handle_peers(&mut self, now: Time, peers: &Peers) {
-        self.forgotten.extend(self.members.keys().copied());
         self.handle_members(now, peers.others.iter().map(|(node, alive)| (*node, *alive)));
         self.left.clone_from(&peers.left);
-        let is_listed = |node: &NodeId| self.members.contains_key(node) || self.left.contains(node);
-        self.forgotten.retain(|node| !is_listed(node));
+        (self.roster, self.agrees) = (Arc::clone(&peers.roster), peers.agrees);
+        let down = self.members.iter().filter(|(_, since)| since.is_none());
+        self.absent = down.filter(|(node, _)| self.recorded_at(**node).is_some()).count();
         if peers.trusted {
             self.handle_synced(now);
         } else {
@@ -69,7 +77,7 @@ impl Ring {
         }
     }
 
-    /// These nodes are about to leave the cluster, or left it by themselves.
+    /// These nodes are about to leave the cluster.
     pub fn handle_departing(&mut self, nodes: &BTreeSet<NodeId>) {
         self.departing.clone_from(nodes);
     }
@@ -90,7 +98,7 @@ mod tests {
         let id = |n: usize| NodeId([u8::try_from(n).unwrap(); 16]);
         let members = others.iter().enumerate().map(|(n, state)| (id(n + 1), *state));
         let members = members.chain([(id(0), MemberState::Alive)]);
-        Peers::new(id(0), Some(&info), members).is_trusted()
+        Peers::new(id(0), Some(&info), members, Arc::default()).is_trusted()
     }
 
     #[test]

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// The most bytes of a space's id.
 pub const MAX_SPACE_ID: usize = 128;
-/// The most nodes that one takeover may call down for good.
+/// The most nodes that a row names as down for good. Its heir learns of further ones from the roster.
 pub const MAX_DOWN: usize = 64;
 
 /// A range of numbers.

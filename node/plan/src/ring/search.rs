@@ -3,7 +3,10 @@
 //! Rows of endpoints and services say which numbers are in use, so only holders of numbers without a known user are
 //! asked. In a full space nobody is.
 
-use alloc::{collections::BTreeMap, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
 use core::{ops::Range, time::Duration};
 
 use netdb_core::rendezvous;
@@ -35,6 +38,8 @@ pub(super) struct RangeSearch {
     /// How many holders may be asked at once.
     width: usize,
     asked: BTreeMap<NodeId, Outcome>,
+    /// Holders that were asked for a resting number a moment ago.
+    pressed: BTreeSet<NodeId>,
     /// When holders whose promise did not arrive are asked again.
     again: Time,
     /// For a search ahead of need, for which no request waits: how many holders may still be asked.
@@ -87,8 +92,9 @@ impl Ring {
         let place = rendezvous::bid(&self.next_id.to_be_bytes(), &self.me);
         let place = window.start + u128::from(place) % (window.end - window.start);
         let (until, again) = (now + self.config.patience, now + OVERDUE);
-        let asked = BTreeMap::new();
-        self.search = Some(RangeSearch { until, least, place, width: 1, asked, again, ahead });
+        let (asked, pressed) = (BTreeMap::new(), BTreeSet::new());
+        self.search =
+            Some(RangeSearch { until, least, place, width: 1, asked, pressed, again, ahead });
     }
 
     /// The answer to a question, or none.
@@ -123,7 +129,7 @@ impl Ring {
             Purpose::Take(start, version) if reply == Some(Reply::NotMine) => {
                 self.take_back(from, start, version);
             }
-            Purpose::Take(..) | Purpose::Relay(_) => {}
+            Purpose::Take(..) | Purpose::Relay(_) | Purpose::Borrowed => {}
         }
         self.advance(now);
         self.continue_search(now);
@@ -212,10 +218,16 @@ impl Ring {
         {
             search.asked.insert(holder, Outcome::Open);
             open += 1;
-            let ask = Ask::Share { least: search.least, most: self.fair_share() };
+            let ask = Ask::Share { least: search.least, most: self.wanted_share() };
             self.ask(holder, &ask, Purpose::Share(search.least));
         }
         let ahead = search.ahead.is_some();
+        if open == 0 && !ahead && self.space.recycles() {
+            if self.serve_resting() {
+                return;
+            }
+            open += usize::from(self.ask_for_resting(&mut search));
+        }
         // A holder that expects free numbers before the search ends is asked again.
         let expects = |known: &Exhausted| known.soon && known.until < search.until;
         let is_over = open == 0 && !self.exhausted.values().any(expects);
@@ -223,6 +235,24 @@ impl Ring {
         if open == 0 && !ahead {
             self.conclude();
         }
+    }
+
+    /// Asks a holder for a number that rests there, as for one that a user named. False if there is none.
+    fn ask_for_resting(&mut self, search: &mut RangeSearch) -> bool {
+        let is_new =
+            |node: &NodeId| !search.asked.contains_key(node) && !search.pressed.contains(node);
+        let holders = self.ranges.holders().filter(|node| self.takes_ranges(*node) && is_new(node));
+        let found = holders.into_iter().find_map(|holder| {
+            let n = self.unused_at(holder)?;
+            // This node saw it released, or the holder said that one rests.
+            let is_soon = self.exhausted.get(&holder).is_some_and(|known| known.soon);
+            (is_soon || self.numbers.rests_in(&(n..n + 1))).then_some((holder, n))
+        });
+        let Some((holder, n)) = found else { return false };
+        search.asked.insert(holder, Outcome::Open);
+        search.pressed.insert(holder);
+        self.ask(holder, &Ask::Exact(n), Purpose::Share(1));
+        true
     }
 
     /// The next holder to ask, among those of numbers without a known user. Holders that can give a fair share come
@@ -281,10 +311,17 @@ impl Ring {
         None
     }
 
-    /// An equal share of the space for each node.
+    /// An equal share of the space for each node. It shrinks with every absent member: hosts that die one after the other
+    /// would otherwise take the whole space along before the first is given up.
     pub(super) fn fair_share(&self) -> u128 {
-        let nodes = u128::try_from(self.members.len() + 1).unwrap_or(1);
-        (self.space.dynamic() / nodes).max(1)
+        let parts = (self.members.len() + 1).saturating_mul(self.absent + 1);
+        (self.space.dynamic() / u128::try_from(parts).unwrap_or(1)).max(1)
+    }
+
+    /// The most numbers to ask for. Where shares have shrunk, a busy node grows by a quarter each time.
+    fn wanted_share(&self) -> u128 {
+        let used = if self.absent > 0 { self.report().used } else { 0 };
+        self.fair_share().max(used / 4)
     }
 
     /// Every holder was asked: the waiting requests are refused, unless numbers may become free soon.
@@ -344,6 +381,7 @@ impl Ring {
     pub(super) fn promise_arrived(&mut self) {
         if let Some(search) = &mut self.search {
             search.asked.retain(|_, outcome| *outcome != Outcome::Promised);
+            search.pressed.clear();
         }
     }
 
@@ -352,6 +390,7 @@ impl Ring {
         self.exhausted.retain(|_, known| known.until > now);
         self.search = self.search.take().filter(|search| search.until > now);
         let Some(search) = &mut self.search else { return };
+        search.pressed.clear();
         if search.count(Outcome::Open) > 0 {
             search.widen();
         }

@@ -14,6 +14,7 @@ pub struct Space {
     size: u128,
     window: Range<u128>,
     reserved: BTreeSet<u128>,
+    recycles: bool,
 }
 
 /// The reason why a space makes no sense.
@@ -51,7 +52,7 @@ impl Space {
         if reserved.len() > MAX_RESERVED {
             return Err(SpaceError::Reserved);
         }
-        Ok(Self { size, window, reserved })
+        Ok(Self { size, window, reserved, recycles: false })
     }
 
     /// A space whose numbers are all alike.
@@ -60,6 +61,17 @@ impl Space {
     /// It is empty.
     pub fn plain(size: u128) -> Result<Self, SpaceError> {
         Self::new(size, 0..size, [])
+    }
+
+    /// The same space, for addresses: the number that was free longest is given instead of the lowest, and a resting
+    /// one when no other is left.
+    #[must_use]
+    pub fn recycling(self) -> Self {
+        Self { recycles: true, ..self }
+    }
+
+    pub(super) fn recycles(&self) -> bool {
+        self.recycles
     }
 
     /// How many numbers there are.

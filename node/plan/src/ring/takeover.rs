@@ -1,15 +1,21 @@
-//! Takeover: ranges of a node that is down for good go to heirs, because an administrator says so.
+//! Takeover: ranges of a node that is down for good go to heirs, because it was given up or an administrator says so.
 //!
 //! Must never let two nodes give from one range: all nodes name the same heir, and the heir waits until all others have
 //! been here, and the tables at rest, for longer than a partition stays unnoticed.
 
 use alloc::{collections::BTreeMap, vec::Vec};
-use core::ops::Range;
+use core::{ops::Range, time::Duration};
 
 use netdb_core::rendezvous;
-use netdb_gossip_core::{identity::NodeId, time::Time};
+use netdb_gossip_core::{
+    identity::NodeId,
+    time::{Time, Wall},
+};
 
 use super::{MAX_DOWN, Ring, Row, State, TakeoverError};
+
+/// A node that was seen to fail so long after a row was written has that row: failures are noticed sooner.
+const NOTICED: Duration = Duration::from_secs(15);
 
 /// The heir of ranges that are taken over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,21 +63,13 @@ impl Ring {
     pub fn lost_with(&self, down: &[NodeId]) -> Result<Vec<(NodeId, Range<u128>)>, TakeoverError> {
         // If no other node is left, there is none to be in sync with.
         let alone = !self.members.is_empty() && self.members.keys().all(|node| down.contains(node));
-        if self.leaving || !(self.synced || alone) {
+        if self.leaving || !(self.synced || self.agrees || alone) {
             return Err(TakeoverError::NotSynced);
-        }
-        if down.len() > MAX_DOWN {
-            return Err(TakeoverError::TooMany);
         }
         if let Some(alive) = down.iter().find(|node| self.is_alive(**node) || **node == self.me) {
             return Err(TakeoverError::Alive(*alive));
         }
-        let absent: Vec<NodeId> = self
-            .members
-            .iter()
-            .filter(|(node, since)| since.is_none() && !down.contains(node))
-            .map(|(node, _)| *node)
-            .collect();
+        let absent: Vec<NodeId> = self.awaited_for(down).collect();
         if !absent.is_empty() {
             return Err(TakeoverError::Absent(absent));
         }
@@ -79,6 +77,27 @@ impl Ring {
         let lost =
             rows.filter_map(|(start, row)| Some((self.lost(row, down)?, self.ranges.span(start)?)));
         Ok(lost.collect())
+    }
+
+    /// The members that are not here, and may have got ranges from these nodes without this one hearing of it.
+    pub fn awaited_for(&self, lost: &[NodeId]) -> impl Iterator<Item = NodeId> {
+        let absent = self.members.iter().filter(|(n, since)| since.is_none() && !lost.contains(n));
+        let absent = absent.map(|(node, _)| *node);
+        absent.filter(|node| !lost.iter().all(|lost| self.failed_apart(*node, *lost)))
+    }
+
+    /// Whether the majority has recorded a node's absence, and one of the two knew of the other's when it failed.
+    fn failed_apart(&self, absent: NodeId, lost: NodeId) -> bool {
+        let down_since = |node| self.roster.nodes.get(&node)?.down_since;
+        let knew = |later, earlier| {
+            let is_before = |at| down_since(later).is_none_or(|since| at + NOTICED < since);
+            self.recorded_at(earlier).is_some_and(is_before)
+        };
+        self.recorded_at(absent).is_some() && (knew(absent, lost) || knew(lost, absent))
+    }
+
+    pub(super) fn recorded_at(&self, node: NodeId) -> Option<Wall> {
+        self.roster.nodes.get(&node)?.recorded_at
     }
 
     /// The ranges that wait for their heirs.
@@ -96,31 +115,36 @@ impl Ring {
             return;
         };
         let Some(from) = self.lost(row, down) else { return };
-        let anyone = || self.heir_of(start, down);
+        let anyone = || self.heir_of(start, from);
         let holder = match heir {
             // A range that was promised to a node that is down stays with its holder.
             _ if !self.is_gone(&row.holder, down) => row.holder,
             Heir::Me => self.me,
             Heir::Anyone => anyone().unwrap_or(self.me),
         };
-        let state = State::Inherited { from, down: down.to_vec() };
+        let state = State::Inherited { from, down: down.iter().copied().take(MAX_DOWN).collect() };
         let (version, free_bits) = (row.version + 1, row.free_bits);
         self.write(start, Some(Row { end: span.end, version, holder, state, free_bits }));
     }
 
-    /// The node that ranks first for a range, of all that stay.
-    fn heir_of(&self, start: u128, down: &[NodeId]) -> Option<NodeId> {
-        let stays = |node: &&NodeId| !down.contains(node) && !self.departing.contains(node);
-        let others = self.members.keys().filter(stays).copied();
-        rendezvous::winner(&start.to_be_bytes(), others.chain([self.me]))
+    /// The node that ranks first for a range, of all that are here and stay. Nodes that joined before the lost one come
+    /// first: they outlived it, whereas a spot machine would soon be lost with the range again.
+    fn heir_of(&self, start: u128, lost: NodeId) -> Option<NodeId> {
+        let here = self.members.keys().copied().filter(|node| self.takes_ranges(*node));
+        let here = here.chain([self.me]);
+        let joined = |node| self.roster.nodes.get(&node).map(|entry| entry.admitted_at);
+        let older = here.clone().filter(|node| joined(*node) < joined(lost));
+        let place = start.to_be_bytes();
+        rendezvous::winner(&place, older).or_else(|| rendezvous::winner(&place, here))
     }
 
-    /// Ranges that leaving nodes did not hand over in time go to those that stay, without an administrator: who left by
-    /// itself gives nothing any more. Each node sees to those that it gets, once their rows were at rest for long enough
-    /// while all nodes were here.
+    /// Ranges of nodes that were given up, or that left without handing them over, go to those that stay, without an
+    /// administrator. Each node sees to those that it gets, once their rows were at rest for long enough while all nodes
+    /// were here.
     pub(super) fn inherit_stranded(&mut self, now: Time) {
         let mut stranded = BTreeMap::new();
-        for (start, row) in self.left.iter().flat_map(|node| self.ranges.held_by(*node)) {
+        let former = self.ranges.holders().filter(|node| self.is_former(node));
+        for (start, row) in former.flat_map(|node| self.ranges.held_by(node)) {
             stranded.insert(start, row.version);
         }
         for (start, row) in self.ranges.moving() {
@@ -130,24 +154,23 @@ impl Ring {
         self.stranded_since.retain(|start, (version, _)| stranded.get(start) == Some(version));
         for (start, version) in stranded {
             let (_, since) = *self.stranded_since.entry(start).or_insert((version, now));
-            if self.forgotten.is_empty() && self.were_all_here(now, since, &[]) {
+            let lost = self.ranges.get(start).and_then(|row| self.lost(row, &[]));
+            if lost.is_some_and(|lost| self.were_all_here(now, since, &[lost])) {
                 self.pass_on(start, &[], Heir::Me);
             }
         }
     }
 
-    /// The node that gets a range because its holder or its taker left.
+    /// The node that gets a range because its holder or its taker left, or was given up.
     fn successor(&self, start: u128) -> Option<NodeId> {
         let row = self.ranges.get(start)?;
-        let has_left = |node: &NodeId| self.left.contains(node) && self.departing.contains(node);
+        let stays = |node: &NodeId| !self.is_gone(node, &[]);
         match row.state {
             // The taker knows whether it has the range already.
-            State::Promised(to) if has_left(&row.holder) && !self.left.contains(&to) => Some(to),
-            State::Promised(to) if has_left(&to) && !self.left.contains(&row.holder) => {
-                Some(row.holder)
-            }
-            State::Promised(to) if !has_left(&to) => None,
-            _ if has_left(&row.holder) => self.heir_of(start, &[]),
+            State::Promised(to) if self.is_former(&row.holder) && stays(&to) => Some(to),
+            State::Promised(to) if self.is_former(&to) && stays(&row.holder) => Some(row.holder),
+            State::Promised(to) if !self.is_former(&to) => None,
+            _ if self.is_former(&row.holder) => self.heir_of(start, row.holder),
             _ => None,
         }
     }
@@ -160,7 +183,10 @@ impl Ring {
             .held_by(self.me)
             .filter(|(start, _)| !self.unsettled.contains_key(start))
             .filter(|(start, row)| match &row.state {
-                State::Inherited { down, .. } => self.has_settled(now, *start, row.version, down),
+                State::Inherited { from, down } => {
+                    let lost = if down.is_empty() { core::slice::from_ref(from) } else { down };
+                    self.has_settled(now, *start, row.version, lost)
+                }
                 _ => false,
             })
             .map(|(start, _)| start)
@@ -191,11 +217,12 @@ impl Ring {
         })
     }
 
-    /// Whether `since` is long ago, and all nodes that are not down were here as long.
-    fn were_all_here(&self, now: Time, since: Time, down: &[NodeId]) -> bool {
+    /// Whether `since` is long ago, and all nodes that may know more of the lost ones were here as long.
+    fn were_all_here(&self, now: Time, since: Time, lost: &[NodeId]) -> bool {
         let long_ago = |since: Time| since + self.config.settle <= now;
-        let mut others = self.members.iter().filter(|(node, _)| !down.contains(node));
-        long_ago(since) && others.all(|(_, since)| since.is_some_and(long_ago))
+        long_ago(since)
+            && self.members.values().flatten().all(|since| long_ago(*since))
+            && self.awaited_for(lost).next().is_none()
     }
 
     /// The node that a range is lost with, if it is lost.
@@ -208,7 +235,14 @@ impl Ring {
         deciders.find(|node| self.is_gone(node, down))
     }
 
-    fn is_gone(&self, node: &NodeId, down: &[NodeId]) -> bool {
-        down.contains(node) || self.left.contains(node)
+    /// Whether a node is one of `down`, or no member any more.
+    pub(crate) fn is_gone(&self, node: &NodeId, down: &[NodeId]) -> bool {
+        down.contains(node) || self.left.contains(node) || self.is_former(node)
+    }
+
+    /// Whether a node left by itself or was given up. An evicted one may go on giving numbers.
+    fn is_former(&self, node: &NodeId) -> bool {
+        let entry = self.roster.nodes.get(node).filter(|_| *node != self.me);
+        entry.is_some_and(|e| e.has_left || e.is_given_up) && !self.members.contains_key(node)
     }
 }

@@ -2,6 +2,7 @@
 
 mod laws;
 mod net;
+mod recycling;
 
 use alloc::{vec, vec::Vec};
 use core::time::Duration;
@@ -218,6 +219,39 @@ fn two_administrators_reclaim_at_once() {
     net.run(Duration::from_secs(1));
     assert_eq!(net.ring(0).free(), 0);
     assert!(net.take(0, Wish::Any).is_ok(), "it is given a share as any node");
+}
+
+/// The majority has recorded that a host failed at this second.
+fn record_absence(ring: &mut Ring, host: usize, second: u64) {
+    let entry = Arc::make_mut(&mut ring.roster).nodes.entry(node(host)).or_default();
+    let at = |second| Some(netdb_gossip_core::time::Wall(second * 1_000_000));
+    (entry.down_since, entry.recorded_at) = (at(second), at(second + 15));
+}
+
+#[test]
+fn a_takeover_waits_only_for_hosts_that_failed_with_the_lost_one() {
+    for (second, waits) in [(0, false), (90, true), (110, true), (200, false)] {
+        let mut net = Net::new(3, &space(64));
+        net.kill(0);
+        net.kill(2);
+        net.run(Duration::from_secs(1));
+        net.with(1, |ring, _| record_absence(ring, 0, 100));
+        net.with(1, |ring, _| record_absence(ring, 2, second));
+        assert_eq!(net.reclaim(1, &[0], Heir::Anyone).is_err(), waits);
+        net.run(Duration::from_mins(2));
+        assert_eq!(net.ring(1).free() == 0, waits);
+    }
+}
+
+#[test]
+fn a_minority_trades_with_no_host_that_went_missing_before_it() {
+    for (knows, missing) in [(0, 1), (1, 0)] {
+        let mut net = Net::new(2, &space(64));
+        net.with(knows, |ring, _| record_absence(ring, missing, 0));
+        assert!(net.take(1, Wish::Any).is_err() && net.take(1, Wish::Exact(3)).is_err());
+        net.with(knows, |ring, _| Arc::make_mut(&mut ring.roster).has_majority = true);
+        assert!(net.take(1, Wish::Any).is_ok());
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use netnode_api::{
     client::Client,
     ipam::{Reclaim, Takeover, Takeovers},
-    node::Who,
+    node::{MemberState, Who},
 };
 
 use super::super::{called, confirm, print_items, print_json};
@@ -36,12 +36,25 @@ pub(super) struct How {
     pub(super) json: bool,
 }
 
+/// All failed members: by name, or by id where that is not enough.
+pub(super) async fn failed(client: &Client) -> Result<Vec<String>, Failure> {
+    let members = client.members().await?;
+    let is_unique =
+        |name: &&String| members.iter().filter(|one| one.name.as_ref() == Some(name)).count() == 1;
+    let failed = members.iter().filter(|one| one.state == MemberState::Failed);
+    Ok(failed.map(|one| one.name.as_ref().filter(is_unique).unwrap_or(&one.id).clone()).collect())
+}
+
 pub(super) async fn reclaim(
     client: &Client,
     io: &mut Io<'_>,
     nodes: Vec<String>,
     how: How,
 ) -> Result<(), Failure> {
+    if nodes.is_empty() {
+        let none = Takeovers { ranges: Vec::new(), waits_for: Vec::new() };
+        return tell(io, &none, how.json, "no host has failed");
+    }
     let wanted = Reclaim { nodes, check: true };
     let lost = client.reclaim(&wanted).await?;
     if !how.yes {

@@ -285,12 +285,16 @@ impl Net {
         let members: Vec<(NodeId, bool)> =
             members.map(|n| (node(n), self.reach(host, n))).collect();
         let departing = self.leaving.iter().filter(|n| self.reach(host, **n));
-        let departing = departing.chain(&self.left).map(|n| node(*n)).collect();
+        let departing = departing.map(|n| node(*n)).collect();
         let now = self.now;
         if let Some(ring) = self.hosts[host].ring.as_mut() {
             ring.handle_members(now, members);
             ring.left.extend(gone.into_iter().map(node));
             ring.handle_departing(&departing);
+            for left in &self.left {
+                Arc::make_mut(&mut ring.roster).nodes.entry(node(*left)).or_default().has_left =
+                    true;
+            }
         }
     }
 

@@ -1,0 +1,54 @@
+//! The order in which addresses are given again.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::{
+    super::{recycle::MAX_RELEASED, *},
+    net::Net,
+};
+
+fn addresses(hosts: usize, size: u128) -> Net {
+    Net::new(hosts, &Space::plain(size).unwrap().recycling())
+}
+
+fn job(net: &mut Net, host: usize) -> u128 {
+    let number = net.take(host, Wish::Any).unwrap();
+    net.release(host, number);
+    net.run(Duration::from_millis(200));
+    number
+}
+
+#[test]
+fn the_address_that_was_free_longest_is_given() {
+    for pause in [Duration::ZERO, Duration::from_mins(2)] {
+        let mut net = addresses(1, 5);
+        (0..3).for_each(|n| assert_eq!(net.take(0, Wish::Any), Ok(n)));
+        for number in [2, 0, 1] {
+            net.release(0, number);
+            net.run(Duration::from_secs(1));
+        }
+        net.run(pause);
+        let given: Vec<u128> = (0..7).map(|_| job(&mut net, 0)).collect();
+        assert_eq!(given, [3, 4, 2, 0, 1, 3, 4]);
+    }
+}
+
+#[test]
+fn resting_addresses_come_after_free_ones_of_any_host() {
+    let mut net = addresses(2, 8);
+    let mut given: Vec<u128> = (0..8).map(|_| job(&mut net, 1)).collect();
+    given.sort_unstable();
+    assert_eq!(given, [0, 1, 2, 3, 4, 5, 6, 7]);
+    // All of them rest on the other host.
+    (0..8).for_each(|_| assert!(net.take(0, Wish::Any).is_ok()));
+    assert!(net.take(0, Wish::Any).is_err());
+}
+
+#[test]
+fn the_order_of_a_limited_number_is_kept() {
+    let mut released = recycle::Released::default();
+    let dropped: Vec<u128> =
+        (0..).take(MAX_RELEASED + 2).filter_map(|n| released.push(n)).collect();
+    assert_eq!((dropped.as_slice(), released.iter().count()), (&[0, 1][..], MAX_RELEASED));
+}

@@ -1,0 +1,91 @@
+//! Addresses that are given again: after short jobs and after their host was given up, and never after a move.
+
+use std::collections::BTreeSet;
+
+use netnode_api::{
+    endpoints::{AttachEndpoint, EndpointState},
+    ipam::Reclaim,
+};
+
+use crate::{
+    daemon::{Daemon, addresses, cluster, create_small, until},
+    lab::{Lab, by_hand},
+    ping::answers,
+};
+
+fn wanted(lab: &Lab, name: &str, sandbox: &str) -> AttachEndpoint {
+    let netns = lab.namespace(sandbox).to_str().unwrap().to_owned();
+    AttachEndpoint { network: "web".into(), name: name.into(), netns, ..Default::default() }
+}
+
+fn names(daemon: &Daemon) -> Vec<String> {
+    daemon.ask(daemon.client.endpoints()).unwrap().into_iter().map(|one| one.name).collect()
+}
+
+#[test]
+fn short_jobs_take_turns_in_a_small_subnet() {
+    let Some(lab) = Lab::new("short_jobs_take_turns_in_a_small_subnet", 2) else { return };
+    let daemons = cluster(&lab, 2);
+    let (daemon, sandbox) = (&daemons[0], lab.namespace("job"));
+    create_small(&daemons);
+    let job = |_| {
+        let endpoint = daemon.attach("small", "job", &sandbox);
+        daemon.ask(daemon.client.detach_endpoint("small", "job")).unwrap();
+        addresses(&endpoint)[0].to_string()
+    };
+    let given: Vec<String> = (0..7).map(job).collect();
+    assert_eq!(given[..5].iter().collect::<BTreeSet<_>>().len(), 5, "{given:?}");
+    assert_eq!(given[5..], given[..2]);
+}
+
+#[test]
+fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart() {
+    let test = "a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart";
+    let Some(lab) = Lab::new(test, 3) else { return };
+    let mut daemons = cluster(&lab, 3);
+    let address = addresses(&daemons[0].attach("web", "db", &lab.namespace("old")))[0];
+    let moved = AttachEndpoint { move_here: true, ..wanted(&lab, "db", "new") };
+    daemons[1].ask(daemons[1].client.attach_endpoint(&moved)).unwrap();
+    until("its old host has let go", || names(&daemons[0]).is_empty());
+    // All that reached the host before is on its disk with this.
+    daemons[0].create("overlay", "other", false);
+    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
+    [0, 2].into_iter().for_each(|host| daemons[host].kill());
+    [0, 2].into_iter().for_each(|host| daemons[host].start());
+    let (any, exact) = (wanted(&lab, "any", "any"), wanted(&lab, "exact", "exact"));
+    let attach = |wanted| daemons[0].ask(daemons[0].client.attach_endpoint(wanted));
+    until("addresses are given", || attach(&any).is_ok());
+    let exact = AttachEndpoint { addresses: vec![address.to_string()], ..exact };
+    let refused = attach(&exact).unwrap_err().to_string();
+    assert!(refused.contains("n1"), "{refused}");
+}
+
+#[test]
+fn a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away() {
+    let test = "a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    let kept = lab.namespace("kept");
+    daemons[1].attach("web", "kept", &kept);
+    let address = addresses(&daemons[1].attach("web", "old", &lab.namespace("old")))[0];
+    daemons.iter_mut().for_each(Daemon::kill);
+    daemons[0].set("NETNODE_ADDRESS_REST", "0s");
+    daemons[0].set("NETNODE_TAKEOVER_AFTER", "1s");
+    daemons[0].start();
+    let lost = Reclaim { nodes: vec!["n1".into()], check: false };
+    until("it is given up", || daemons[0].ask(daemons[0].client.reclaim(&lost)).is_ok());
+    let new = AttachEndpoint { addresses: vec![address.to_string()], ..wanted(&lab, "new", "new") };
+    until("its address is given", || {
+        daemons[0].ask(daemons[0].client.attach_endpoint(&new)).is_ok()
+    });
+    daemons[1].start();
+    until("it says what it lost", || {
+        let warnings = daemons[1].ask(daemons[1].client.status()).unwrap().warnings;
+        warnings.iter().any(|told| told.contains(&format!("{address} went to endpoint new")))
+    });
+    assert_eq!(names(&daemons[1]), ["kept"]);
+    until("the new endpoint has it", || {
+        let all = daemons[0].ask(daemons[0].client.endpoints()).unwrap();
+        all[0].state == EndpointState::Ready && answers(&kept, address, 56)
+    });
+}

@@ -1,0 +1,130 @@
+//! Addresses of hosts that are cut off for longer than rows, members and keys are remembered.
+
+use std::time::Duration;
+
+use netnode_plan::ring::Wish;
+
+use super::{Scenario, addresses};
+use crate::{
+    broken::Outcome,
+    seed::MILLION,
+    world::{Disk, Options, Stop, World},
+};
+
+pub(super) const MINORITY: Scenario = Scenario {
+    name: "addresses-given-up",
+    about: "a minority is cut off until it is given up: it stops giving first, and finds the others again",
+    nodes: 5,
+    tune,
+    run: minority,
+};
+
+pub(super) const MOVED: Scenario = Scenario {
+    name: "addresses-moved",
+    about: "addresses move to a host that is then cut off, and all others restart: none twice",
+    nodes: 4,
+    tune,
+    run: moved,
+};
+
+const REMEMBERED: Duration = Duration::from_mins(1);
+const GIVEN_UP: Duration = Duration::from_mins(8);
+/// Few addresses per host, so that they can be used up.
+const EACH: u128 = 4;
+
+fn tune(options: &mut Options) {
+    let config = &mut options.config;
+    (config.purge_failed_after, config.gossip.forget_down_after) = (REMEMBERED, REMEMBERED);
+    (config.give_up_after, config.key_rotation) = (Some(GIVEN_UP), Some(REMEMBERED * 3));
+}
+
+fn minority(world: &mut World) -> Outcome {
+    addresses::start(world, EACH)?;
+    for restarts in [false, true] {
+        let mut few = world.running();
+        world.draws.shuffle(&mut few);
+        let most = few.split_off((few.len() - 1) / 2);
+        world.partition(std::slice::from_ref(&few));
+        world.run_for(REMEMBERED * 3)?;
+        if let ([lost, _, ..], [admin, ..]) = (few.as_slice(), most.as_slice())
+            && world.reclaim(*admin, &[*lost])?
+        {
+            return Err(
+                world.broken("takeover", "it waits for no host that failed with the lost one")
+            );
+        }
+        if restarts {
+            restart_all(world, &few)?;
+        }
+        if (use_up(world, &few)? == 0) != restarts {
+            let what = "a minority is to give addresses unless it started cut off";
+            return Err(world.broken("share", what));
+        }
+        release_all(world)?;
+        world.run_for(GIVEN_UP)?;
+        let (used, all) = (use_up(world, &most)?, EACH * world.hosts().len() as u128);
+        if used as u128 != all {
+            return Err(world.broken("takeover", format!("the majority got {used} of {all}")));
+        }
+        use_up(world, &few)?;
+        world.heal();
+        use_up(world, &few)?;
+        world.settle(Duration::from_mins(2))?;
+        release_all(world)?;
+        world.run_for(REMEMBERED * 2)?;
+    }
+    Ok(())
+}
+
+fn moved(world: &mut World) -> Outcome {
+    addresses::start(world, EACH)?;
+    for (old, new, is_down) in [(0, 1, false), (2, 3, true)] {
+        world.take_number(old, Wish::Any)?;
+        world.run_for(Duration::from_secs(6))?;
+        let given = world.host(old).and_then(|host| host.given.first().copied());
+        let n = given.ok_or_else(|| world.broken("share", format!("n{old} got no address")))?;
+        if is_down {
+            world.stop(old, Stop::PowerOff)?;
+        }
+        world.move_number(n, old, new)?;
+        world.run_for_between(0, 15_000_000)?;
+        world.partition(&[vec![new]]);
+        let others: Vec<usize> = (0..world.hosts().len()).filter(|host| *host != new).collect();
+        if is_down || world.draws.chance(MILLION / 2) {
+            restart_all(world, &others)?;
+        }
+        world.run_for(REMEMBERED * 3)?;
+        use_up(world, &others)?;
+        world.heal();
+        world.await_until("transfer", Duration::from_mins(3), |world| {
+            let holder = world.host(old)?.ring()?.holder_of(n).and_then(|id| world.index_of(id));
+            (holder != Some(new)).then(|| format!("{n} is held by {holder:?}"))
+        })?;
+        release_all(world)?;
+        world.run_for(REMEMBERED)?;
+    }
+    Ok(())
+}
+
+fn restart_all(world: &mut World, hosts: &[usize]) -> Outcome {
+    hosts.iter().try_for_each(|host| world.stop(*host, Stop::Kill))?;
+    hosts.iter().try_for_each(|host| world.restart(*host, Disk::Kept))
+}
+
+/// These hosts ask for more addresses than there are. Returns how many they use then.
+fn use_up(world: &mut World, hosts: &[usize]) -> Outcome<usize> {
+    let asks = usize::try_from(EACH).unwrap_or(0) * world.hosts().len() * 2;
+    for host in hosts.iter().cycle().take(asks) {
+        world.take_number(*host, Wish::Any)?;
+        world.run_for(Duration::from_millis(500))?;
+    }
+    world.run_for(Duration::from_secs(6))?;
+    Ok(hosts.iter().filter_map(|host| world.host(*host)).map(|host| host.given.len()).sum())
+}
+
+fn release_all(world: &mut World) -> Outcome {
+    for host in world.running() {
+        while world.release_number(host)? {}
+    }
+    Ok(())
+}

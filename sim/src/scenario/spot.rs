@@ -1,0 +1,135 @@
+//! Spot machines: hosts join, take addresses and die without leaving, day after day, and nobody types a command.
+//!
+//! A day lasts minutes here, and the settings that count in days shrink with it. All steps are real ones.
+
+use std::time::Duration;
+
+use netdb_core::{node::CLUSTER_NETWORK, records::SEALED_KEYS, view::Filter};
+use netnode_plan::ring::{Ring, Space, Wish};
+
+use super::Scenario;
+use crate::{
+    broken::Outcome,
+    world::{Disk, Options, Stop, World},
+};
+
+pub(super) const WEEKS: Scenario = Scenario {
+    name: "spot",
+    about: "machines die daily without leaving: new ones get addresses, none twice, nothing grows (also: spot-year)",
+    nodes: LASTING + 2,
+    tune: |options| {
+        tune(options, 1);
+        options.config.max_members = 20;
+    },
+    run: |world| run(world, 1, 40),
+};
+
+/// 50 machines a day, with the default limit of members.
+pub(super) const YEAR: Scenario = Scenario {
+    name: "spot-year",
+    nodes: LASTING + 5,
+    tune: |options| tune(options, 10),
+    run: |world| run(world, 10, 365),
+    ..WEEKS
+};
+
+/// The first hosts are no spot machines. The last of them is off now and then, until it is given up.
+const LASTING: usize = 3;
+const SLEEPER: usize = LASTING - 1;
+/// How long each set of machines lives.
+const LIFE: Duration = Duration::from_mins(1);
+const CONTAINERS: usize = 3;
+/// Addresses of a subnet from the default pool.
+const ADDRESSES: u128 = 4096;
+const SIZES: [&str; 4] = ["rows", "writers", "bytes on disk", "sealed keys"];
+
+fn tune(options: &mut Options, lives_per_day: u32) {
+    let (config, day) = (&mut options.config, LIFE * lives_per_day);
+    (config.purge_failed_after, config.gossip.forget_down_after) = (day, day);
+    config.give_up_after = Some(day * 3);
+    config.key_rotation = Some((day / 2).max(LIFE * 2));
+    (config.key_retire_after, config.tombstone_life) = (LIFE / 4, LIFE / 2);
+    options.watched = 1;
+}
+
+fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
+    world.forgets_tombstones = true;
+    world.start()?;
+    let space = Space::plain(ADDRESSES).map_err(|what| world.broken("script", what.to_string()))?;
+    world.found_space(0, space.recycling())?;
+    let mut sizes = Vec::new();
+    for day in 0..days {
+        match day % 20 {
+            10 => world.stop(SLEEPER, Stop::PowerOff)?,
+            15 => world.restart(SLEEPER, Disk::Kept)?,
+            19 => {
+                world.stop(0, Stop::Terminate)?;
+                world.restart(0, Disk::Kept)?;
+            }
+            _ => {}
+        }
+        (0..lives_per_day).try_for_each(|_| one_life(world))?;
+        sizes.push(measure(world)?);
+    }
+    check_flat(world, &sizes)?;
+    // The last machines are given up, and their ranges find heirs.
+    world.run_for(LIFE * (3 * lives_per_day + 3))?;
+    let holders = world.host(0).and_then(|host| host.ring()).map(|ring| ring.usage().holders);
+    match holders.unwrap_or_default().into_keys().find(|node| world.index_of(*node).is_none()) {
+        Some(dead) => Err(world.broken("takeover", format!("{dead} is dead, and holds addresses"))),
+        None => Ok(()),
+    }
+}
+
+/// All spot machines die, and new ones take their places.
+fn one_life(world: &mut World) -> Outcome {
+    let (spots, end) = (LASTING..world.hosts().len(), world.now() + LIFE);
+    world.run_for(Duration::from_secs(5))?;
+    spots.clone().try_for_each(|host| world.stop(host, Stop::PowerOff))?;
+    world.run_for(Duration::from_secs(8))?;
+    for host in spots.clone() {
+        world.replace_machine(host)?;
+        world.figures.count("machines");
+    }
+    let lacks = |world: &World, host| world.host(host).is_none_or(|h| h.given.len() < CONTAINERS);
+    while world.now() < end {
+        world.run_for(Duration::from_secs(1))?;
+        for host in spots.clone() {
+            let is_ready = world.host(host).and_then(|h| h.ring()).is_some_and(Ring::is_synced);
+            if is_ready && lacks(world, host) {
+                world.take_number(host, Wish::Any)?;
+            }
+        }
+    }
+    match spots.into_iter().find(|host| lacks(world, *host)) {
+        Some(host) => Err(world.broken("share", format!("the new n{host} got too few addresses"))),
+        None => Ok(()),
+    }
+}
+
+/// The [`SIZES`] on the first host.
+fn measure(world: &mut World) -> Outcome<[usize; 4]> {
+    let disk = world.fabric.disk(0).iter().map(|(key, value)| key.len() + value.len()).sum();
+    let cluster = world.name(CLUSTER_NETWORK)?;
+    let sealed = Filter { table: Some(world.name(SEALED_KEYS)?), ..Filter::default() };
+    world.on(0, |node, _| {
+        let rows = node.network(&cluster).map_or(0, |info| info.entries + info.tombstones);
+        [rows, node.received(&cluster).len(), disk, node.rows(&sealed).len()]
+    })
+}
+
+/// Steady growth would double each size from the first half of the run to the second.
+fn check_flat(world: &mut World, sizes: &[[usize; 4]]) -> Outcome {
+    let (early, late) = sizes.split_at(sizes.len() / 2);
+    for (place, what) in SIZES.into_iter().enumerate() {
+        let peak =
+            |days: &[[usize; 4]]| days.iter().filter_map(|day| day.get(place)).max().copied();
+        let (early, late) = (peak(early).unwrap_or(0), peak(late).unwrap_or(0));
+        world.figures.number(&format!("most {what}, first half"), early as u64);
+        world.figures.number(&format!("most {what}, second half"), late as u64);
+        if late > early + early / 3 + 2 * world.hosts().len() {
+            return Err(world.broken("bounds", format!("{what} grew from {early} to {late}")));
+        }
+    }
+    Ok(())
+}
