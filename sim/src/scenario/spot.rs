@@ -21,7 +21,7 @@ pub(super) const WEEKS: Scenario = Scenario {
         tune(options, 1);
         options.config.max_members = 20;
     },
-    run: |world| run(world, 1, 40),
+    run: |world| run(world, 1, 80),
 };
 
 /// 50 machines a day, with the default limit of members.
@@ -41,7 +41,7 @@ const LIFE: Duration = Duration::from_mins(1);
 const CONTAINERS: usize = 3;
 /// Addresses of a subnet from the default pool.
 const ADDRESSES: u128 = 4096;
-const SIZES: [&str; 4] = ["rows", "writers", "bytes on disk", "sealed keys"];
+const SIZES: [&str; 4] = ["rows", "writers", "bytes on disk", "copies of a key"];
 
 fn tune(options: &mut Options, lives_per_day: u32) {
     let (config, day) = (&mut options.config, LIFE * lives_per_day);
@@ -49,6 +49,8 @@ fn tune(options: &mut Options, lives_per_day: u32) {
     config.give_up_after = Some(day * 3);
     config.key_rotation = Some((day / 2).max(LIFE * 2));
     (config.key_retire_after, config.tombstone_life) = (LIFE / 4, LIFE / 2);
+    // A dead host is called as often in a day as with real days, or more.
+    config.gossip.announce_down_max = day / 2;
     options.watched = 1;
 }
 
@@ -114,7 +116,8 @@ fn measure(world: &mut World) -> Outcome<[usize; 4]> {
     let sealed = Filter { table: Some(world.name(SEALED_KEYS)?), ..Filter::default() };
     world.on(0, |node, _| {
         let rows = node.network(&cluster).map_or(0, |info| info.entries + info.tombstones);
-        [rows, node.received(&cluster).len(), disk, node.rows(&sealed).len()]
+        let prefix = node.gossip().keyring().primary().id().0.to_vec();
+        [rows, node.received(&cluster).len(), disk, node.rows(&Filter { prefix, ..sealed }).len()]
     })
 }
 

@@ -101,7 +101,7 @@ pub struct Ring {
     /// Nodes that are about to leave it: they take no ranges any more.
     departing: BTreeSet<NodeId>,
     roster: Arc<Roster>,
-    /// How many members are recorded as absent.
+    /// How many members are not here.
     absent: usize,
     /// The tables agree with those of all nodes that are here, however few these are.
     agrees: bool,

@@ -68,8 +68,7 @@ impl Ring {
         self.handle_members(now, peers.others.iter().map(|(node, alive)| (*node, *alive)));
         self.left.clone_from(&peers.left);
         (self.roster, self.agrees) = (Arc::clone(&peers.roster), peers.agrees);
-        let down = self.members.iter().filter(|(_, since)| since.is_none());
-        self.absent = down.filter(|(node, _)| self.recorded_at(**node).is_some()).count();
+        self.absent = self.members.values().filter(|since| since.is_none()).count();
         if peers.trusted {
             self.handle_synced(now);
         } else {
