@@ -170,9 +170,11 @@ impl Disk {
     }
 
     pub(super) fn put_attachment(&mut self, network: &Name, attachment: Attachment) {
-        let mut key = alloc::vec![kind::ATTACHMENT];
-        key.extend_from_slice(network.as_str().as_bytes());
-        self.put(key, &attachment);
+        self.put(attachment_key(network), &attachment);
+    }
+
+    pub(super) fn remove_attachment(&mut self, network: &Name) {
+        self.pending.insert(attachment_key(network), None);
     }
 
     pub(super) fn put_row(&mut self, network: &Name, entry: &Entry, age: Duration, now: Wall) {
@@ -211,6 +213,10 @@ fn peer_key(node: NodeId) -> Vec<u8> {
 /// The peer in a record, if it is the record of a peer.
 pub(super) fn peer_in((key, value): &(Vec<u8>, Vec<u8>)) -> Option<Member> {
     codec::decode(value).ok().filter(|_| key.first() == Some(&kind::PEER))
+}
+
+fn attachment_key(network: &Name) -> Vec<u8> {
+    [&[kind::ATTACHMENT], network.as_str().as_bytes()].concat()
 }
 
 fn row_key(network: &Name, row: &RowKey) -> Vec<u8> {

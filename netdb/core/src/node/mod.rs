@@ -113,7 +113,7 @@ pub struct Node {
     dismissed: BTreeMap<NodeId, Time>,
     /// Attached nodes by network, according to the cluster network.
     attachments: Shared<BTreeMap<Name, Attached>>,
-    /// This node's own attachments, past ones included.
+    /// This node's own attachments, and one record for all past ones.
     own_attachments: BTreeMap<Name, disk::Attachment>,
     /// Members stored on disk, contacted at the start; by id.
     saved_peers: Shared<Vec<Member>>,

@@ -22,6 +22,9 @@ use crate::{
     view::DeleteReason,
 };
 
+/// The reserved name under which one record stands for all attachments that have ended.
+const DETACHED: &str = "_detached";
+
 impl Node {
     /// Attaches to a network: fetches its tables from the attached nodes, and keeps them in sync.
     ///
@@ -35,7 +38,7 @@ impl Node {
         if self.networks.len() >= MAX_NETWORKS {
             return Err(AttachError::TooMany(MAX_NETWORKS));
         }
-        let number = self.own_attachments.get(name).map_or(0, |a| a.number) + 1;
+        let number = self.last_detached() + 1;
         let record = Attachment { number, attached: true };
         self.own_attachments.insert(name.clone(), record);
         self.disk.put_attachment(name, record);
@@ -75,11 +78,27 @@ impl Node {
             for (writer, _) in network.replica.digest().retired() {
                 self.disk.remove_writer(&name, writer);
             }
-            let record = Attachment { number: network.attachment, attached: false };
-            self.own_attachments.insert((*name).clone(), record);
-            self.disk.put_attachment(&name, record);
         }
+        self.forget_attachment(&name);
         Ok(())
+    }
+
+    /// The highest number of all attachments that have ended.
+    fn last_detached(&self) -> u32 {
+        let record = Name::new(DETACHED).ok().and_then(|name| self.own_attachments.get(&name));
+        record.map_or(0, |record| record.number)
+    }
+
+    /// Forgets an attachment that has ended. Later ones, to whichever network, get higher numbers.
+    pub(super) fn forget_attachment(&mut self, name: &Name) {
+        let Some(detached) = Name::new(DETACHED).ok().filter(|own| own != name) else { return };
+        let Some(Attachment { number, .. }) = self.own_attachments.remove(name) else { return };
+        self.disk.remove_attachment(name);
+        if number > self.last_detached() {
+            let record = Attachment { number, attached: false };
+            self.disk.put_attachment(&detached, record);
+            self.own_attachments.insert(detached, record);
+        }
     }
 
     fn may_attach(&self, name: &Name) -> Result<(), AttachError> {

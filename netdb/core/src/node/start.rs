@@ -20,7 +20,7 @@ use super::{
     relayed_pushes::RelayedPushes,
     timers::{Timer, Timers},
 };
-use crate::{clock::Clock, watch::Watchers};
+use crate::{clock::Clock, entry::Entry, watch::Watchers};
 
 /// How long a node with stored peers waits for one of them before it believes itself alone.
 const BOOT_WAIT: Duration = Duration::from_secs(2);
@@ -106,14 +106,27 @@ impl Node {
     fn restore(&mut self, now: Now, loaded: Loaded) {
         let Loaded { mut rows, mut writers, attachments, .. } = loaded;
         let cluster = Arc::clone(&self.cluster_name);
+        // Earlier releases keep a record of every network that was ever attached.
+        for (name, _) in attachments.iter().filter(|(_, a)| !a.attached) {
+            self.forget_attachment(name);
+        }
         let attached = attachments.into_iter().filter(|(_, a)| a.attached);
         let attached = attached.map(|(name, _)| Arc::new(name));
         for name in core::iter::once(cluster).chain(attached) {
             let network = self.open_network(now, &name);
             let rows = rows.remove(&*name).unwrap_or_default();
             let writers = writers.remove(&*name).unwrap_or_default();
-            fill(network, now, rows, writers);
+            for expired in fill(network, now, rows, writers) {
+                self.disk.remove_row(&name, &expired.row);
+                self.unsaved.insert((Arc::clone(&name), expired.dot.writer));
+            }
             self.schedule_purge(&name);
+        }
+        // Earlier releases leave expired tombstones behind when they detach.
+        for (name, rows) in rows {
+            for row in rows {
+                self.disk.remove_row(&name, &row.entry.row);
+            }
         }
         self.read_roll();
     }
@@ -177,10 +190,20 @@ fn by_id(peers: &[Member]) -> Vec<Member> {
     by_id.into_values().collect()
 }
 
-fn fill(network: &mut Network, now: Now, rows: Vec<LoadedRow>, writers: Vec<LoadedWriter>) {
+/// Loads a network. Returns the tombstones that expired on disk.
+fn fill(
+    network: &mut Network,
+    now: Now,
+    rows: Vec<LoadedRow>,
+    writers: Vec<LoadedWriter>,
+) -> Vec<Arc<Entry>> {
+    let mut expired = Vec::new();
     for LoadedRow { entry, age } in rows {
         // Writes accepted once are accepted again, whatever the clock says at boot.
-        network.replica.apply(now.mono, Wall(u64::MAX), entry, age);
+        network.replica.apply(now.mono, Wall(u64::MAX), Arc::clone(&entry), age);
+        if entry.is_tombstone() && network.replica.get(&entry.row).is_none() {
+            expired.push(entry);
+        }
     }
     for LoadedWriter { writer, contiguous, purged, retired } in writers {
         let digest = network.replica.digest_mut();
@@ -189,4 +212,5 @@ fn fill(network: &mut Network, now: Now, rows: Vec<LoadedRow>, writers: Vec<Load
             digest.retire(&writer);
         }
     }
+    expired
 }

@@ -3,6 +3,7 @@
 mod diff;
 mod evictions;
 mod forged;
+mod growth;
 mod hosts;
 mod laws;
 mod learn;

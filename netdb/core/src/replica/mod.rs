@@ -6,6 +6,7 @@
 mod index;
 mod recent;
 mod streams;
+mod table_names;
 #[cfg(test)]
 mod tests;
 mod tombstone_expiry;
@@ -23,6 +24,7 @@ pub use self::recent::Recent;
 use self::{
     index::{ByRow, ByStamp},
     streams::Streams,
+    table_names::TableNames,
     tombstone_expiry::TombstoneExpiry,
 };
 use crate::{
@@ -75,7 +77,7 @@ pub struct Replica {
     places: BTreeMap<(u64, u64), Arc<Entry>>,
     /// `Cluster` writes stamped too far ahead, by stamp.
     aside: BTreeSet<ByStamp>,
-    tables: BTreeSet<Arc<str>>,
+    tables: TableNames,
     expiry: TombstoneExpiry,
     digest: Digest,
     recent: Recent,
@@ -92,7 +94,7 @@ impl Replica {
             streams: Streams::default(),
             places: BTreeMap::new(),
             aside: BTreeSet::new(),
-            tables: BTreeSet::new(),
+            tables: TableNames::default(),
             expiry: TombstoneExpiry::new(tombstone_life, max_tombstones),
             digest: Digest::default(),
             recent: Recent::default(),
@@ -192,19 +194,14 @@ impl Replica {
     /// The key of the row that `node` writes under `key`, with the shared copy of the table name if
     /// there is one.
     pub fn row(&self, table: &Name, lifetime: Lifetime, key: &[u8], node: NodeId) -> RowKey {
-        let known = self.tables.get(table.as_str()).cloned();
+        let known = self.tables.get(table.as_str());
         let table = known.unwrap_or_else(|| table.as_str().into());
         RowKey::within(table, lifetime, key, node)
     }
 
     /// The shared copy of a table's name.
     pub fn intern(&mut self, table: &str) -> Arc<str> {
-        if let Some(known) = self.tables.get(table) {
-            return known.clone();
-        }
-        let table: Arc<str> = table.into();
-        self.tables.insert(table.clone());
-        table
+        self.tables.intern(table)
     }
 
     /// Merges one write. `age` is how long ago a tombstone was written, and ignored for other writes.

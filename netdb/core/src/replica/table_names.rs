@@ -1,0 +1,51 @@
+//! One shared copy of each table's name, for as long as a row has it.
+
+use alloc::{collections::BTreeSet, sync::Arc};
+
+/// Names beyond twice those in use, at which the unused ones are dropped.
+const MAX_SPARE: usize = 16;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct TableNames {
+    names: BTreeSet<Arc<str>>,
+    /// The number of names that the last sweep left.
+    used: usize,
+}
+
+impl TableNames {
+    pub(super) fn get(&self, table: &str) -> Option<Arc<str>> {
+        self.names.get(table).cloned()
+    }
+
+    /// The shared copy of a name, which is made if there is none.
+    pub(super) fn intern(&mut self, table: &str) -> Arc<str> {
+        if let Some(known) = self.get(table) {
+            return known;
+        }
+        if self.names.len() >= 2 * self.used + MAX_SPARE {
+            self.names.retain(|name| Arc::strong_count(name) > 1);
+            self.used = self.names.len();
+        }
+        let table: Arc<str> = table.into();
+        self.names.insert(Arc::clone(&table));
+        table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::string::ToString;
+
+    use super::*;
+
+    #[test]
+    fn only_names_in_use_are_kept() {
+        let mut names = TableNames::default();
+        let used = names.intern("used");
+        for n in 0..1000 {
+            names.intern(&n.to_string());
+            assert!(names.names.len() <= 2 + MAX_SPARE);
+        }
+        assert!(Arc::ptr_eq(&used, &names.intern("used")));
+    }
+}
