@@ -93,8 +93,11 @@ impl World {
     }
 
     /// Starts a host's node again. With an empty disk it has to join anew; if no node can let it in, it
-    /// stays down.
+    /// stays down. A node that is still there, such as a paused one, is killed first.
     pub fn restart(&mut self, host: usize, disk: Disk) -> Outcome {
+        if self.node(host).is_some() {
+            self.stop(host, Stop::Kill)?;
+        }
         let Some(entry) = self.hosts.get(host) else { return Ok(()) };
         let (member, copy) = (entry.member, entry.copy.clone());
         match (disk, copy) {
@@ -332,5 +335,23 @@ impl World {
     /// The latest time at which a stream without any answer gives up.
     pub fn streams_give_up(&self) -> Time {
         self.now() + streams::GIVE_UP
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::world::{Options, Table};
+
+    #[test]
+    fn rows_of_a_paused_node_end_with_its_restart() {
+        let mut world = World::new(Options::lan(1, 2));
+        world.start().unwrap();
+        world.attach(0, "net").unwrap();
+        world.put(0, &Table::owner("net", "endpoints"), "web", "here").unwrap();
+        world.pause(0, Duration::from_secs(1));
+        world.restart(0, Disk::Kept).unwrap();
+        // Checks run meanwhile, and the row is not published again.
+        world.run_for(Duration::from_secs(5)).unwrap();
     }
 }
