@@ -1,7 +1,7 @@
 //! Events of all hosts as one stream: each host keeps its own, and is asked for them while somebody follows.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -11,7 +11,7 @@ use axum::{
     extract::{Query, State, rejection::QueryRejection},
     response::Response,
 };
-use netdb::{EventsError, MemberState, NodeEvent, NodeId, Stopped};
+use netdb::{EventsError, MemberInfo, MemberState, NodeEvent, NodeId, Stopped};
 use netnode_api::{
     client::HEARTBEAT,
     endpoints::{Endpoint, EndpointState},
@@ -99,8 +99,9 @@ impl Following {
     async fn news(&mut self) -> Result<Vec<HostEvent>, Stopped> {
         let (told, since_us) = (self.told.clone(), self.since_us);
         let after = move |node| told.get(&node).copied().unwrap_or(0);
-        let members = self.control.db.members().await?.len();
-        let limits = (since_us, (MOST / members.max(1)).max(LEAST));
+        let members = self.control.db.members().await?;
+        keep_members(&mut self.told, &members);
+        let limits = (since_us, (MOST / members.len().max(1)).max(LEAST));
         let own = self.control.db.id();
         let here = self.control.journal.since(after(own), since_us, limits.1);
         let all = self.control.all_events(here, after, limits).await?;
@@ -126,6 +127,8 @@ pub(crate) async fn observe(control: Arc<Control>) {
         tokio::select! {
             _ = joins.tick() => {
                 let Ok(stats) = control.db.stats().await else { return };
+                let Ok(known) = control.db.members().await else { return };
+                keep_members(&mut members, &known);
                 let news = stats.transport.joins_refused.saturating_sub(turned_away);
                 turned_away = stats.transport.joins_refused;
                 if news > 0 {
@@ -161,6 +164,12 @@ pub(crate) async fn observe(control: Arc<Control>) {
             }
         }
     }
+}
+
+/// Drops the entries of hosts that the node has forgotten.
+fn keep_members<T>(of_hosts: &mut BTreeMap<NodeId, T>, members: &[MemberInfo]) {
+    let known: BTreeSet<NodeId> = members.iter().map(|info| info.member.id).collect();
+    of_hosts.retain(|node, _| known.contains(node));
 }
 
 async fn note_member(control: &Control, node: NodeId, state: MemberState) {

@@ -48,6 +48,7 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
             // Another service may get the port next, so slow clients are cut off.
             let _ = timeout(SHUTDOWN_TIMEOUT, server.ended()).await;
         }
+        told.retain(|port| wanted.contains_key(port));
         let mut missing = false;
         for (port, name) in wanted {
             if open.contains_key(&port) {

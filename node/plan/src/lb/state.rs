@@ -123,7 +123,7 @@ impl Balances {
         }
         let after = on.current_copy(id);
         if before == after {
-            return;
+            return self.drop_if_empty(network);
         }
         let addresses = |of: &Option<(NodeId, Member)>| {
             of.as_ref().map(|(_, member)| member.addresses.clone()).unwrap_or_default()
@@ -146,6 +146,16 @@ impl Balances {
         let concerned = [before, after].into_iter().flatten().chain(beside);
         for name in concerned.collect::<BTreeSet<Name>>() {
             self.settle(network, &name);
+        }
+        self.drop_if_empty(network);
+    }
+
+    fn drop_if_empty(&mut self, network: NetworkId) {
+        let is_empty = |on: &Network| {
+            on.members.is_empty() && on.fronts.is_empty() && on.remembered.is_empty()
+        };
+        if self.networks.get(&network).is_some_and(is_empty) {
+            self.networks.remove(&network);
         }
     }
 
@@ -172,6 +182,9 @@ impl Balances {
         }
         for (_, new) in new() {
             self.settle(new.network, &new.name);
+        }
+        for old in changes.iter().filter_map(|(_, old, _)| old.as_ref()) {
+            self.drop_if_empty(old.network);
         }
     }
 

@@ -70,6 +70,20 @@ fn ready(number: u8) -> EndpointRecord {
     endpoint(number, Some(backend(1, 1)), 0)
 }
 
+#[test]
+fn nothing_is_kept_of_a_network_without_endpoints_and_services() {
+    for services_go_first in [false, true] {
+        let (mut all, id) = (balances(&[], false), EndpointId([2; 16]));
+        all.put_endpoint(NETWORK, HERE, id, Some((&ready(2), OwnerState::Alive)));
+        if services_go_first {
+            all.put_services(&Services::default());
+        }
+        all.put_endpoint(NETWORK, HERE, id, None);
+        all.put_services(&Services::default());
+        assert_eq!(format!("{all:?}"), format!("{:?}", Balances::new(HERE)));
+    }
+}
+
 fn balances(rows: &[(u8, &EndpointRecord, OwnerState)], local: bool) -> Balances {
     let mut balances = Balances::new(HERE);
     balances.put_services(&Services::new([service(1, local)]));
