@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
+    time::{Duration, SystemTime},
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -56,6 +57,12 @@ impl StateFile {
             return Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, told)));
         }
         serde_json::from_slice(&bytes).map_err(unreadable)
+    }
+
+    /// How far the clock was set back, at least, since the file was saved.
+    pub(crate) fn saved_ahead(&self) -> Duration {
+        let saved = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
+        saved.and_then(|at| at.duration_since(SystemTime::now()).ok()).unwrap_or_default()
     }
 
     /// Replaces the file; the new content is durable when this returns.

@@ -442,6 +442,11 @@ impl Gossip {
         self.links.offset()
     }
 
+    /// Whether the clock of any peer counts in [`cluster_offset`](Self::cluster_offset).
+    pub fn has_clock_offsets(&self) -> bool {
+        self.links.has_offsets()
+    }
+
     /// All counters.
     pub fn stats(&self) -> Stats {
         Stats { membership: *self.membership.stats(), link: *self.links.stats(), ..self.stats }

@@ -170,7 +170,8 @@ pub(crate) struct Links {
     rtt: Rtt,
     offsets: Offsets,
     offset: i64,
-    offset_skew: i64,
+    /// The own skew that `offset` was computed with; `None` if the measurements have changed since.
+    offset_skew: Option<i64>,
     stats: LinkStats,
 }
 
@@ -189,7 +190,7 @@ impl Links {
             rtt: Rtt::default(),
             offsets: Offsets::default(),
             offset: 0,
-            offset_skew: 0,
+            offset_skew: None,
             stats: LinkStats::default(),
         }
     }
@@ -231,6 +232,10 @@ impl Links {
 
     pub(crate) fn offset(&self) -> i64 {
         self.offset
+    }
+
+    pub(crate) fn has_offsets(&self) -> bool {
+        !self.offsets.is_empty()
     }
 
     /// Checks an opened packet for replays. A higher generation of the sender resets the link.
@@ -454,7 +459,7 @@ impl Links {
             }
             self.reindex(id);
         }
-        if clock::skew(now).abs_diff(self.offset_skew) >= SKEW_STEP {
+        if self.offset_skew.is_none_or(|skew| clock::skew(now).abs_diff(skew) >= SKEW_STEP) {
             self.measure_offset(now);
         }
     }
@@ -567,11 +572,12 @@ impl Links {
         if peer.counted_offset != ahead {
             self.offsets.replace(peer.counted_offset, ahead);
             peer.counted_offset = ahead;
+            self.offset_skew = None;
         }
     }
 
     fn measure_offset(&mut self, now: Now) {
-        self.offset_skew = clock::skew(now);
-        self.offset = self.offsets.median(now.mono, self.offset_skew);
+        self.offset_skew = Some(clock::skew(now));
+        self.offset = self.offsets.median(now.mono, clock::skew(now));
     }
 }

@@ -2,14 +2,21 @@
 //!
 //! Readings never repeat and never go back, except when a clock that stood far ahead is corrected.
 //! Remote readings pull the clock forward, but never further than [`MAX_AHEAD`] beyond cluster time, so
-//! that no wrong clock can pin a row for ever.
+//! that a wrong clock affects only the rows that it wrote. Stamps of a row never go down: a copy that
+//! still held the higher one would discard the lower one, and report it as deleted.
 
 use core::time::Duration;
 
 use netdb_gossip_core::time::{Wall, micros};
 
-/// A stamp further ahead of cluster time than this is set aside until its time comes.
+use crate::entry::{Entry, Lifetime};
+
+/// A stamp further ahead of cluster time than this comes from a wrong clock, and is not adopted.
 pub const MAX_AHEAD: Duration = Duration::from_mins(1);
+
+/// No clock is wrong by 10,000 years: a stamp beyond that is forged, and its write is set aside. The
+/// limit moves with time, so there is always a higher stamp than an accepted one.
+pub(crate) const HORIZON: Duration = Duration::from_hours(10_000 * 365 * 24);
 
 /// The last reading given or adopted.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,9 +43,25 @@ impl Clock {
         self.last
     }
 
-    /// Whether a stamp is too far ahead to take effect now.
+    /// Whether a stamp is more than [`MAX_AHEAD`] ahead of this time.
     pub fn is_ahead(cluster_time: Wall, at: u64) -> bool {
         at > cluster_time.0.saturating_add(micros(MAX_AHEAD))
+    }
+
+    /// Whether a write may still be on its way. A stamp from a wrong clock doesn't say so.
+    pub(crate) fn is_recent(settled_before: u64, at: u64) -> bool {
+        at > settled_before && !Self::is_ahead(Wall(settled_before), at)
+    }
+
+    /// The age that counts for a tombstone: none before the time of its stamp. Until then, a write that
+    /// creates the row again needs it to get a stamp above that of the deleted row.
+    pub(crate) fn tombstone_age(cluster_time: Wall, entry: &Entry, age: Duration) -> Duration {
+        if Self::waits(cluster_time, entry) { Duration::ZERO } else { age }
+    }
+
+    /// Whether a tombstone has not begun to age.
+    pub(crate) fn waits(cluster_time: Wall, entry: &Entry) -> bool {
+        entry.row.lifetime == Lifetime::Cluster && Self::is_ahead(cluster_time, entry.at)
     }
 
     /// Adopts a remote reading, unless it [`is_ahead`](Self::is_ahead).

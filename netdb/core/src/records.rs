@@ -8,6 +8,7 @@
 //! | `_keys` | cluster | key id | [`KeyRecord`]: the rotation stage of a key |
 //! | `_sealed_keys` | cluster | key id, node id | the key, sealed to the node |
 //! | `_tokens` | cluster | `current` | [`TokenRecord`]: the right to join |
+//! | `_token_terms` | cluster | `current` | [`TokenTermRecord`]: the token's time after a clock was set back |
 //! | `_versions` | owner | `self` | [`VersionsRecord`]: the protocol versions that the node speaks |
 //! | `_addresses` | owner | `self` | [`AddressesRecord`]: further addresses of the node |
 //! | `_protocol` | cluster | `agreed` | [`ProtocolRecord`]: the version that the cluster follows |
@@ -36,6 +37,8 @@ pub const KEYS: &str = "_keys";
 pub const SEALED_KEYS: &str = "_sealed_keys";
 /// Table of [`TokenRecord`]s.
 pub const TOKENS: &str = "_tokens";
+/// Table of the only [`TokenTermRecord`].
+pub const TOKEN_TERMS: &str = "_token_terms";
 
 /// Table of [`VersionsRecord`]s.
 pub const VERSIONS: &str = "_versions";
@@ -48,7 +51,7 @@ pub const PROTOCOL: &str = "_protocol";
 pub const SELF_KEY: &[u8] = b"self";
 /// Key of the only row in [`PROTOCOL`].
 pub const AGREED: &[u8] = b"agreed";
-/// Key of the only row in [`TOKENS`].
+/// Key of the only row in [`TOKENS`] and [`TOKEN_TERMS`].
 pub const CURRENT_TOKEN: &[u8] = b"current";
 
 const VERSION: u8 = 1;
@@ -132,6 +135,18 @@ pub struct TokenRecord {
     pub secret: [u8; 16],
     /// When it expires, microseconds since the Unix epoch by cluster time.
     pub expires: Option<u64>,
+}
+
+/// The time in which a join token is valid, where the stamp and the expiry of its row don't tell it.
+/// All in microseconds since the Unix epoch by cluster time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenTermRecord {
+    /// The token that is meant, by its [`TokenRecord::expires`].
+    pub token: u64,
+    /// The start.
+    pub from: u64,
+    /// The end.
+    pub until: u64,
 }
 
 /// The protocol versions that a node speaks.
@@ -256,6 +271,10 @@ pub fn describe(table: &str, key: &[u8], value: &[u8]) -> Option<Vec<(&'static s
             let record: TokenRecord = decode(value).ok()?;
             let expires = record.expires.map_or("never".into(), |at| at.to_string());
             Some(alloc::vec![("expires", expires)])
+        }
+        TOKEN_TERMS => {
+            let TokenTermRecord { from, until, .. } = decode(value).ok()?;
+            Some(alloc::vec![("from", from.to_string()), ("until", until.to_string())])
         }
         VERSIONS => {
             let record: VersionsRecord = decode(value).ok()?;

@@ -1,6 +1,9 @@
 //! Backends of services on this host: health, draining, disabling.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use netdb::Name;
 use netnode_plan::{
@@ -12,8 +15,10 @@ use tokio::time::sleep;
 
 use super::{AttachError, Endpoint, Endpoints, store::now_s};
 
-/// Period in seconds of looks for backends whose draining is over: the clock may be set.
-const LOOK_S: u64 = 60;
+/// Period of looks at draining backends: the clock may be set.
+const LOOK: Duration = Duration::from_mins(1);
+/// A stored end of draining that is further off, in seconds, is from before the clock was set.
+const MAX_DRIFT_S: u64 = 5;
 
 /// Why a backend was not changed. A change that was stored but not published is published soon.
 #[derive(Debug, thiserror::Error)]
@@ -67,27 +72,23 @@ impl Endpoints {
     /// Disables backends whose draining is over, until the node stops.
     pub(super) async fn end_drains(self) {
         let mut shown = self.shown.clone();
+        let mut drains = Drains::default();
         loop {
-            let drains = shown.borrow_and_update().locals.clone();
-            let mut drains: Vec<(u64, EndpointId)> =
-                drains.iter().filter_map(|(id, local)| Some((local.drained_s?, *id))).collect();
-            drains.sort_unstable();
-            let now = now_s();
-            for (_, id) in drains.iter().filter(|(end, _)| *end <= now) {
-                let disabled = Some(BackendState::Disabled);
-                let wanted = Served { state: disabled, ..Served::default() };
+            let locals = shown.borrow_and_update().locals.clone();
+            let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
+            let (changes, wait) = drains.review(ends, Instant::now(), now_s());
+            for (id, wanted) in changes {
                 match self.serve(&id.to_string(), wanted).await {
+                    Ok(_) if wanted.grace_s.is_some() => {}
                     Ok(endpoint) => {
                         tracing::info!(name = %endpoint.local.name, "its time to drain is over");
                     }
                     Err(error) => tracing::warn!(endpoint = %id, "it goes on draining: {error}"),
                 }
             }
-            let next = drains.iter().map(|(end, _)| *end).find(|end| *end > now);
-            let wait = next.map_or(LOOK_S, |end| end.saturating_sub(now).clamp(1, LOOK_S));
             tokio::select! {
                 changed = shown.changed() => if changed.is_err() { return },
-                () = sleep(Duration::from_secs(wait)) => {}
+                () = sleep(wait) => {}
             }
         }
     }
@@ -131,6 +132,40 @@ impl Endpoints {
     }
 }
 
+/// Draining backends by their stored end: when each was first seen, and the seconds that it had left then. The monotonic
+/// clock counts these, so setting the host's clock neither cuts connections nor keeps them.
+#[derive(Default)]
+struct Drains(BTreeMap<(EndpointId, u64), (Instant, u64)>);
+
+impl Drains {
+    /// The backends to disable or to store with a corrected end, and the time until the next look.
+    fn review(
+        &mut self,
+        ends: impl IntoIterator<Item = (EndpointId, u64)>,
+        now: Instant,
+        now_s: u64,
+    ) -> (Vec<(EndpointId, Served)>, Duration) {
+        let before = std::mem::take(&mut self.0);
+        let (mut changes, mut wait) = (Vec::new(), LOOK);
+        for (id, end_s) in ends {
+            let stored_s = end_s.saturating_sub(now_s);
+            let (since, had_s) = before.get(&(id, end_s)).copied().unwrap_or((now, stored_s));
+            self.0.insert((id, end_s), (since, had_s));
+            let left = Duration::from_secs(had_s).saturating_sub(now.duration_since(since));
+            let to = |state, grace_s| (id, Served { state: Some(state), grace_s, health: None });
+            if left.is_zero() {
+                changes.push(to(BackendState::Disabled, None));
+                continue;
+            }
+            wait = wait.min(left);
+            if left.as_secs().abs_diff(stored_s) > MAX_DRIFT_S {
+                changes.push(to(BackendState::Draining, Some(left.as_secs())));
+            }
+        }
+        (changes, wait)
+    }
+}
+
 impl From<AttachError> for ServeError {
     fn from(error: AttachError) -> Self {
         Self::Attach(Box::new(error))
@@ -158,4 +193,24 @@ pub(crate) struct Service {
     /// Name of this backend within the service; by default that of the endpoint.
     pub(crate) task: Option<Name>,
     pub(crate) weight: Option<u16>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn draining_takes_its_time_wherever_the_clock_is_set() {
+        for set_to_s in [0, 90_000] {
+            let (mut drains, start) = (Drains::default(), Instant::now());
+            let mut after = |passed_s, now_s| {
+                let now = start + Duration::from_secs(passed_s);
+                let (mut changes, _) = drains.review([(EndpointId([1; 16]), 5_300)], now, now_s);
+                changes.pop().map(|(_, to)| (to.state.unwrap(), to.grace_s))
+            };
+            assert_eq!((after(0, 5_000), after(50, 5_050)), (None, None));
+            assert_eq!(after(100, set_to_s), Some((BackendState::Draining, Some(200))));
+            assert_eq!(after(300, set_to_s + 200), Some((BackendState::Disabled, None)));
+        }
+    }
 }

@@ -69,7 +69,11 @@ impl Store {
 
     /// The endpoints from when this host last ran.
     pub(super) fn load(&self) -> Result<(Locals, Vec<Resting>), StateFileError> {
-        let Content { endpoints, mut resting } = self.file.load()?;
+        let Content { mut endpoints, mut resting } = self.file.load()?;
+        let ahead_s = self.file.saved_ahead().as_secs();
+        for end_s in endpoints.iter_mut().filter_map(|(_, local)| local.drained_s.as_mut()) {
+            *end_s = end_s.saturating_sub(ahead_s);
+        }
         self.wake(&mut resting);
         Ok((endpoints.into_iter().collect(), resting))
     }
@@ -179,6 +183,10 @@ mod tests {
         }
         store.save(&other, &all, &[]).unwrap();
         assert_eq!(store.load().unwrap().0, other);
+        // The clock was set back since: draining doesn't wait for it.
+        let file = fs::File::open(folder.path().join(FILE)).unwrap();
+        file.set_modified(SystemTime::now() + Duration::from_hours(3)).unwrap();
+        assert!(store.load().unwrap().0.values().all(|local| local.drained_s == Some(0)));
     }
 
     #[test]

@@ -18,14 +18,14 @@ pub(super) const FEW: Scenario = Scenario {
 
 pub(super) const MANY: Scenario = Scenario {
     name: "forged-flood",
-    about: "the same with more writes from the future than are kept aside",
+    about: "the same with 100 keys written in the future",
     nodes: 10,
     tune: untuned,
     run: |world| run(world, 100),
 };
 
 const UPDATES: usize = 100;
-/// Too far ahead to be accepted at once, near enough for the run to reach that time.
+/// Too far ahead to be adopted into a clock, near enough for the run to reach that time.
 const AHEAD: Duration = Duration::from_mins(2);
 
 fn run(world: &mut World, keys: usize) -> Outcome {
@@ -58,7 +58,7 @@ fn run(world: &mut World, keys: usize) -> Outcome {
     world.figures.number("later updates seen, of 100", seen);
     first_unseen?;
 
-    // Once its time has come, the write takes effect like any other and can be replaced.
+    // Once its time has come, the write can still be replaced.
     world.run_for(AHEAD + Duration::from_secs(10))?;
     world.settle(Duration::from_mins(1))?;
     for n in 0..keys {

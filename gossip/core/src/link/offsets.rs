@@ -50,6 +50,10 @@ impl Offsets {
         self.note_age(new);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_value.is_empty()
+    }
+
     fn note_age(&mut self, ahead: Ahead) {
         self.by_age.push_back((ahead.at, ahead.micros));
         if self.by_age.len() > 2 * self.by_value.len() + MAX_STALE {

@@ -170,7 +170,7 @@ impl Node {
         let value = rows.iter().find(|e| *e.row.key == *records::CURRENT_TOKEN)?.value.clone()?;
         let record: TokenRecord = records::decode(&value).ok()?;
         let secret = self.evictions.token_secret(record.secret);
-        Some((Token::new(self.cluster, secret), record.expires.map(Wall)))
+        Some((Token::new(self.cluster, secret), self.token_expiry()))
     }
 
     /// The answer about a token id that a joiner presents.
@@ -204,6 +204,7 @@ impl Node {
         let record = TokenRecord { secret, expires: expires.map(|at| at.0) };
         let value = records::encode(&record);
         self.write_record(now, records::TOKENS, records::CURRENT_TOKEN, Some(value));
+        self.begin_token_term(now);
         let info = TokenInfo { text: token.to_text().to_string(), id: token.id(), expires };
         (info, self.disk.next_commit())
     }

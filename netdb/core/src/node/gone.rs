@@ -18,6 +18,7 @@ use netdb_gossip_core::{
 
 use super::{Node, network::SETTLE};
 use crate::{
+    clock::Clock,
     entry::{Dot, Entry, Lifetime, Writer},
     view::DeleteReason,
     wire::{Gone, Holding, Message, Part, PartContent},
@@ -146,7 +147,10 @@ impl Node {
     fn rewrite_row(&mut self, now: Now, name: &Arc<Name>, dot: &Dot) {
         let settled = self.cluster_time(now).0.saturating_sub(micros(SETTLE));
         let Some(network) = self.networks.get(name) else { return };
-        let standing = network.replica.dot(dot).filter(|e| !e.is_tombstone() && e.at < settled);
+        let standing = network
+            .replica
+            .dot(dot)
+            .filter(|e| !e.is_tombstone() && !Clock::is_recent(settled, e.at));
         if let Some(entry) = standing.cloned() {
             self.write_again(now, name, alloc::vec![entry]);
         }

@@ -69,6 +69,8 @@ pub(super) fn believed(mut keyring: Keyring) -> Keyring {
 pub(super) struct Rotation {
     /// The newest key and its stage, and when this node learnt of them.
     stage: Option<(KeyId, KeyStage, Time)>,
+    /// A key that is dated in the future, and the cluster time at which this node noticed that.
+    misdated: Option<(KeyId, u64)>,
     asked_at: Option<Time>,
     /// When this node last contacted failed nodes that lack the current key.
     contacted_at: Option<Time>,
@@ -214,6 +216,7 @@ impl Node {
         }
         self.apply_rotation(now);
         self.advance_rotation(now);
+        self.correct_token_term(now);
         self.ask_if_isolated(now);
         self.contact_outdated(now);
         self.timers.set(now.mono + IDLE_CHECK, Timer::Keys);
@@ -335,8 +338,15 @@ impl Node {
 
     fn begin_if_due(&mut self, now: Now, id: KeyId, made_at: u64) {
         let Some(every) = self.config.key_rotation else { return };
-        let left = |due: u64| due.saturating_sub(self.cluster_time(now).0);
-        let due = made_at.saturating_add(micros(every));
+        let time = self.cluster_time(now).0;
+        let left = |due: u64| due.saturating_sub(time);
+        let noticed = self.rotation.misdated.take().filter(|(key, at)| *key == id && *at <= time);
+        let due = if self.is_yet_to_come(now, made_at) {
+            // A clock was set back, so the key's age is unknown.
+            self.rotation.misdated.insert(noticed.unwrap_or((id, time))).1
+        } else {
+            made_at.saturating_add(micros(every))
+        };
         // Later than the next idle check: leave it to that, since the clock may be corrected meanwhile.
         if left(due) > micros(IDLE_CHECK) {
             return;

@@ -9,6 +9,7 @@ mod address;
 mod admission;
 mod compare;
 mod conflicts;
+mod deadlines;
 mod debug;
 mod disk;
 mod duplicate;

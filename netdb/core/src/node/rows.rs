@@ -14,7 +14,7 @@ use super::{
     timers::Timer,
 };
 use crate::{
-    clock::MAX_AHEAD,
+    clock::{Clock, HORIZON, MAX_AHEAD},
     config::Config,
     entry::{Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey},
     records,
@@ -22,9 +22,6 @@ use crate::{
     view::{DeleteReason, Filter, Row},
     wire::Unpacked,
 };
-
-/// The highest stamp accepted in the node's own tables, so that there is always a higher one.
-const HEADROOM: u64 = u64::MAX / 2;
 
 /// Whether a peer's write may come in. A node writes none into a full network, so of a single one there
 /// can't be more than fit, and of all together only as many more as were written at the same time.
@@ -232,11 +229,12 @@ impl Node {
         if entry.row.lifetime == Lifetime::Cluster {
             self.clock.observe(cluster_time, entry.at);
         }
-        // Admissions and keys can't wait until the time of a wrong clock has come.
-        let applied = if **name == *self.cluster_name && entry.at <= HEADROOM {
-            network.replica.apply_believed(now.mono, cluster_time, Arc::clone(entry), age)
-        } else {
+        let age = Clock::tombstone_age(cluster_time, entry, age);
+        // The write is in effect on its node: waiting for the time of a wrong clock would hide it here.
+        let applied = if Clock::is_ahead(cluster_time + HORIZON, entry.at) {
             network.replica.apply(now.mono, cluster_time, Arc::clone(entry), age)
+        } else {
+            network.replica.apply_believed(now.mono, cluster_time, Arc::clone(entry), age)
         };
         if applied.refused {
             network.refuse(now.mono, entry.dot.writer);
@@ -304,8 +302,9 @@ impl Node {
 
     /// Purges tombstones that are due.
     pub(super) fn purge_due(&mut self, now: Now, name: &Arc<Name>) {
+        let cluster_time = self.cluster_time(now);
         let Some(network) = self.networks.get_mut(name) else { return };
-        for entry in network.replica.purge(now.mono) {
+        for entry in network.replica.purge_at(now.mono, cluster_time) {
             if entry.row.lifetime == Lifetime::Cluster {
                 self.disk.remove_row(name, &entry.row);
                 self.unsaved.insert((Arc::clone(name), entry.dot.writer));
@@ -325,7 +324,7 @@ impl Node {
     pub(super) fn release_due(&mut self, now: Now, name: &Arc<Name>) {
         let cluster_time = self.cluster_time(now);
         let Some(network) = self.networks.get_mut(name) else { return };
-        for change in network.replica.release_aside(now.mono, cluster_time) {
+        for change in network.replica.release_aside(now.mono, cluster_time + HORIZON) {
             self.row_changed(now, name, &change, DeleteReason::Deleted);
         }
         self.watch_aside(now, name);
@@ -337,7 +336,7 @@ impl Node {
         let Some(network) = self.networks.get(name) else { return };
         if let Some(first) = network.replica.aside().next() {
             let ahead = first.at.saturating_sub(self.cluster_time(now).0);
-            let wait = Duration::from_micros(ahead).saturating_sub(MAX_AHEAD);
+            let wait = Duration::from_micros(ahead).saturating_sub(HORIZON + MAX_AHEAD);
             self.timers.set(now.mono + wait.min(MAX_AHEAD), Timer::Release(Arc::clone(name)));
         }
     }

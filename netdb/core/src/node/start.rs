@@ -199,6 +199,7 @@ fn fill(
 ) -> Vec<Arc<Entry>> {
     let mut expired = Vec::new();
     for LoadedRow { entry, age } in rows {
+        let age = Clock::tombstone_age(now.wall, &entry, age);
         // Writes accepted once are accepted again, whatever the clock says at boot.
         network.replica.apply(now.mono, Wall(u64::MAX), Arc::clone(&entry), age);
         if entry.is_tombstone() && network.replica.get(&entry.row).is_none() {

@@ -1,5 +1,6 @@
 //! First tests of the protocol: a few nodes in virtual time. The simulator covers the rest.
 
+mod clocks;
 mod diff;
 mod evictions;
 mod forged;
@@ -478,11 +479,13 @@ fn refused_writes_are_not_fetched_with_every_comparison() {
     let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));
-    // It writes before probes can reveal how wrong its clock is.
-    net.hosts[0].skew = 120_000_000;
-    for n in 0..200 {
-        net.write(0, Lifetime::Cluster, &n.to_string(), Operation::Create, b"1").unwrap();
-    }
+    let at = (net.now().wall + crate::clock::HORIZON + Duration::from_mins(2)).0;
+    let dot = Dot { writer: Writer::first_of(net.id(0), Lifetime::Cluster), sequence: 1 };
+    let forged = (0..200_u8).map(|n| {
+        let row = crate::entry::RowKey::shared("t", &[n]);
+        Arc::new(Entry::new(row, dot, at, Some([1].into())))
+    });
+    net.call(0, |node, now| node.write_again(now, &name("net"), forged.collect()));
     net.run(Duration::from_secs(1));
     let served = |net: &Net| net.node(0).stats().chunks_served;
     assert!(net.node(1).networks()[1].aside >= 64);

@@ -309,9 +309,17 @@ impl Replica {
 
     /// Purges expired tombstones, and the oldest ones beyond the limit. Returns them.
     pub fn purge(&mut self, now: Time) -> Vec<Arc<Entry>> {
+        self.purge_at(now, Wall(u64::MAX))
+    }
+
+    /// The same, but tombstones stamped ahead of `cluster_time` get another life while there is room.
+    pub(crate) fn purge_at(&mut self, now: Time, cluster_time: Wall) -> Vec<Arc<Entry>> {
         let mut purged = Vec::new();
         while let Some(dot) = self.expiry.next(now) {
             let Some(entry) = self.dot(&dot).cloned() else { break };
+            if Clock::waits(cluster_time, &entry) && self.expiry.renew(now, &entry) {
+                continue;
+            }
             self.rows.remove(&entry.row);
             self.unindex(&entry);
             self.digest.note_purged(&dot.writer, dot.sequence);

@@ -35,6 +35,12 @@ impl TombstoneExpiry {
         true
     }
 
+    /// Starts a tombstone's life anew. False if there are too many.
+    pub(super) fn renew(&mut self, now: Time, entry: &Entry) -> bool {
+        self.remove(entry);
+        self.due.len() < self.limit && now + self.life > now && self.add(now, entry, Duration::ZERO)
+    }
+
     /// Removes a tombstone.
     pub(super) fn remove(&mut self, entry: &Entry) {
         if let Some(due) = self.by_dot.remove(&entry.dot) {

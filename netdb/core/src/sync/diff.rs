@@ -11,6 +11,7 @@ use alloc::{
 use netdb_gossip_core::identity::Name;
 
 use crate::{
+    clock::Clock,
     entry::Writer,
     wire::{
         Want,
@@ -452,6 +453,6 @@ fn row(
         left: side(left, right, |diff| diff.left),
         right: side(right, left, |diff| diff.right),
         at,
-        on_its_way: at > scope.settled_before,
+        on_its_way: Clock::is_recent(scope.settled_before, at),
     })
 }

@@ -1,0 +1,93 @@
+//! Clocks that are wrong by months, and then set right.
+
+use super::*;
+
+const MONTHS_US: i64 = 300 * 24 * 3_600_000_000;
+const MINUTE: Duration = Duration::from_mins(1);
+const HOUR: Duration = Duration::from_hours(1);
+
+fn set_clocks(net: &mut Net, skew: i64) {
+    net.hosts.iter_mut().for_each(|host| host.skew = skew);
+    net.run(MINUTE * 2);
+}
+
+fn expiry(net: &Net, host: usize) -> Wall {
+    net.node(host).token().unwrap().expires.unwrap()
+}
+
+fn epoch(net: &Net) -> u64 {
+    net.node(0).gossip.keyring().highest_epoch()
+}
+
+#[test]
+fn a_token_from_the_future_lasts_its_interval_and_so_does_the_next() {
+    for hosts in [1, 3] {
+        let mut net = Net::new(hosts);
+        set_clocks(&mut net, MONTHS_US);
+        let (token, _) = net.call(0, |node, now| node.rotate_token(now, Some(HOUR)));
+        set_clocks(&mut net, 0);
+        let (now, end) = (net.now().wall, expiry(&net, 0));
+        let last = net.node(hosts - 1);
+        assert!(matches!(last.token_answer(token.id, now), TokenAnswer::Psk(_)));
+        assert!(matches!(last.token_answer(token.id, now + HOUR), TokenAnswer::Expired));
+        net.start(0);
+        net.run(MINUTE);
+        assert_eq!(expiry(&net, 0), end, "a restart doesn't prolong it");
+        let (next, _) = net.call(0, |node, now| node.rotate_token(now, Some(HOUR * 24 * 365)));
+        net.run(MINUTE);
+        assert_eq!(Some(expiry(&net, hosts - 1)), next.expires);
+    }
+}
+
+#[test]
+fn a_key_from_the_future_is_rotated_once() {
+    let mut net = Net::new(3);
+    set_clocks(&mut net, MONTHS_US);
+    net.run(MINUTE * 2);
+    let before = epoch(&net);
+    set_clocks(&mut net, 0);
+    net.run(MINUTE * 4);
+    assert_eq!(epoch(&net), before + 1);
+}
+
+#[test]
+fn one_host_that_boots_in_the_past_ends_neither_token_nor_key() {
+    for hosts in [2, 3] {
+        let mut net = Net::new(hosts);
+        net.run(MINUTE);
+        let before = (epoch(&net), expiry(&net, 0));
+        net.hosts[1].skew = -MONTHS_US;
+        net.start(1);
+        net.run(MINUTE * 2);
+        assert_eq!((epoch(&net), expiry(&net, 0)), before);
+    }
+}
+
+#[test]
+fn the_clock_of_a_failed_peer_does_not_count() {
+    let mut net = Net::new(2);
+    net.hosts[1].skew = -MONTHS_US;
+    net.until(MINUTE, |net| net.node(0).info().clock_offset < -MONTHS_US / 3);
+    net.hosts[1].node = None;
+    net.until(MINUTE, |net| net.node(0).info().clock_offset == 0);
+}
+
+#[test]
+fn a_row_created_again_wins_over_its_deleted_self_from_the_future() {
+    let mut net = Net::with(2, |config| config.tombstone_life = Duration::from_secs(4));
+    net.attach_all();
+    set_clocks(&mut net, MONTHS_US);
+    net.write(0, Lifetime::Cluster, "k", Operation::Create, b"old").unwrap();
+    set_clocks(&mut net, 0);
+    net.hosts[1].node = None;
+    net.write(0, Lifetime::Cluster, "k", Operation::Delete, b"").unwrap();
+    net.run(MINUTE);
+    net.start(0);
+    net.run(MINUTE);
+    net.write(0, Lifetime::Cluster, "k", Operation::Create, b"new").unwrap();
+    net.start(1);
+    net.run(MINUTE);
+    for host in 0..2 {
+        assert_eq!(net.values(host), [(b"k".to_vec(), b"new".to_vec())]);
+    }
+}
