@@ -1,7 +1,7 @@
 //! Examines this host for causes of lost connections, with the commands that help.
 
 pub(crate) mod back;
-mod networks;
+pub(crate) mod networks;
 mod reach;
 pub(crate) mod refused;
 
@@ -35,7 +35,7 @@ use crate::{
 
 /// With less free space in the state directory there is a warning: a network may take that much.
 const LEAST_SPACE: u64 = 256 << 20;
-/// A clock that is further off is a fault: writes with later stamps are kept aside.
+/// A clock that is further off is a fault: stamps settle concurrent writes, and tokens expire by it.
 const CLOCK_OFF_US: u64 = 60_000_000;
 /// After a start, the other hosts have their tunnels by then.
 const AFTER_START: Duration = Duration::from_secs(15);
@@ -102,6 +102,8 @@ async fn look_around(
     findings.extend(closed.into_iter().map(|(_, finding)| finding));
     findings.extend(of_host?);
     findings.extend(networks::removed(endpoints));
+    findings.extend(networks::conflicts(&networks.catalog()));
+    findings.extend(networks::set_aside(&db.networks().await?));
     Ok((findings, reach.down))
 }
 
@@ -163,7 +165,7 @@ pub(crate) fn of_node(
         findings.push(fault(Cause::Disk, format!("{unsaved} changes are not on disk: {error}")));
     }
     if info.node.clock_offset.unsigned_abs() > CLOCK_OFF_US {
-        let what = "this host's clock is more than a minute off: set it";
+        let what = "this host's clock is more than a minute off from the others': set the one that is wrong";
         findings.push(fault(Cause::Clock, what));
     }
     for member in members.iter().filter(|member| member.conflict) {

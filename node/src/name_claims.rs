@@ -1,11 +1,12 @@
 //! Claims of names: the creation of everything with the same name goes through one node, the name's keeper, which
-//! rendezvous hashing chooses among the live nodes.
+//! rendezvous hashing chooses among the live nodes. VNIs and subnets are claimed like names.
 //!
 //! The two sides of a partition choose different keepers, and a keeper that doesn't answer delays nobody for long:
 //! duplicates that result are settled by the rows.
 
 use std::{
     collections::BTreeMap,
+    marker::PhantomData,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -33,24 +34,52 @@ const MAX_CLAIMS: usize = 4096;
 /// The random id of an object with a name.
 type Id = [u8; 16];
 /// Finds the id that has a name according to the rows, which all nodes share.
-type Holder<T> = fn(&T, &Name) -> Option<Id>;
+type Holder<T, N> = fn(&T, &N) -> Option<Id>;
+
+/// A name, or something else that only one object can have.
+pub(crate) trait Unique: Ord + Sized + Send + Sync + 'static {
+    /// Its form in a request.
+    fn to_text(&self) -> String;
+
+    fn from_text(text: &str) -> Option<Self>;
+
+    /// The text that chooses the keeper: the same for all that exclude each other.
+    fn keeper_key(&self) -> String {
+        self.to_text()
+    }
+
+    fn excludes(&self, other: &Self) -> bool {
+        self == other
+    }
+}
+
+impl Unique for Name {
+    fn to_text(&self) -> String {
+        self.as_str().to_owned()
+    }
+
+    fn from_text(text: &str) -> Option<Self> {
+        Self::new(text).ok()
+    }
+}
 
 /// Claims of the names of one kind of object.
 #[derive(Clone, Debug)]
-pub(crate) struct NameClaims {
+pub(crate) struct NameClaims<N = Name> {
     db: NetDb,
     /// The topic of requests between nodes.
     topic: &'static str,
+    of: PhantomData<N>,
 }
 
-impl NameClaims {
+impl<N: Unique> NameClaims<N> {
     /// Answers claims of other nodes from now on. `holder` finds the id that has a name in `shown`, which is derived
     /// from the rows.
     pub(crate) async fn serve<T: Send + Sync + 'static>(
         db: &NetDb,
         topic: &'static str,
         mut shown: watch::Receiver<Arc<T>>,
-        holder: Holder<T>,
+        holder: Holder<T, N>,
     ) -> Result<Self, ServeError> {
         let mut claims = Claims { holder, claims: BTreeMap::new() };
         let mut requests = db.serve(topic).await?;
@@ -69,14 +98,14 @@ impl NameClaims {
                 }
             }
         });
-        Ok(Self { db: db.clone(), topic })
+        Ok(Self { db: db.clone(), topic, of: PhantomData })
     }
 
     /// Claims a name for `id`. Returns the id that has it: `id`, or another one. `shown` finds that id in this node's
     /// own rows. If these and the keeper disagree, a row or its removal is on its way to one of them.
     pub(crate) async fn claim(
         &self,
-        name: &Name,
+        name: &N,
         id: Id,
         shown: impl Fn() -> Option<Id>,
     ) -> Result<Id, Stopped> {
@@ -99,19 +128,19 @@ impl NameClaims {
     }
 
     /// Drops a claim, because its object was not created or was removed.
-    pub(crate) async fn forget(&self, name: &Name, id: Id) -> Result<(), Stopped> {
+    pub(crate) async fn forget(&self, name: &N, id: Id) -> Result<(), Stopped> {
         self.ask(FORGET, name, id).await.map(|_| ())
     }
 
     /// Asks the keeper of a name; `None` if it doesn't answer.
-    async fn ask(&self, what: u8, name: &Name, id: Id) -> Result<Option<Id>, Stopped> {
+    async fn ask(&self, what: u8, name: &N, id: Id) -> Result<Option<Id>, Stopped> {
         let members = self.db.members().await?;
         let alive = members.iter().filter(|info| info.state == MemberState::Alive);
         let alive = alive.map(|info| info.member.id);
-        let Some(keeper) = rendezvous::winner(name.as_str().as_bytes(), alive) else {
+        let Some(keeper) = rendezvous::winner(name.keeper_key().as_bytes(), alive) else {
             return Ok(None);
         };
-        let body = [&[what], id.as_slice(), name.as_str().as_bytes()].concat();
+        let body = [&[what], id.as_slice(), name.to_text().as_bytes()].concat();
         let answer = timeout(TIMEOUT, self.db.ask(keeper, self.topic, body)).await;
         Ok(answer.ok().and_then(Result::ok).and_then(|answer| answer.try_into().ok()))
     }
@@ -119,13 +148,13 @@ impl NameClaims {
 
 /// The claims that this node remembers as a keeper.
 #[derive(Debug)]
-struct Claims<T> {
-    holder: Holder<T>,
+struct Claims<T, N> {
+    holder: Holder<T, N>,
     /// Claims whose rows are not here yet.
-    claims: BTreeMap<Name, (Id, Instant)>,
+    claims: BTreeMap<N, (Id, Instant)>,
 }
 
-impl<T> Claims<T> {
+impl<T, N: Unique> Claims<T, N> {
     async fn handle_request(&mut self, rows: &T, request: Request) {
         let holder = match parse(request.body()) {
             Some((CLAIM, id, name)) => self.claim(rows, name, id, Instant::now()),
@@ -140,11 +169,14 @@ impl<T> Claims<T> {
     }
 
     /// The id that has a name: the first one that claimed it.
-    fn claim(&mut self, rows: &T, name: Name, id: Id, now: Instant) -> Id {
+    fn claim(&mut self, rows: &T, name: N, id: Id, now: Instant) -> Id {
         if let Some(holder) = (self.holder)(rows, &name) {
             return holder;
         }
         self.claims.retain(|_, (_, at)| now.duration_since(*at) < CLAIM_LIFETIME);
+        if let Some((_, (first, _))) = self.claims.iter().find(|(other, _)| other.excludes(&name)) {
+            return *first;
+        }
         if self.claims.len() >= MAX_CLAIMS {
             return id;
         }
@@ -157,17 +189,17 @@ impl<T> Claims<T> {
     }
 
     /// Drops one claim: its row may have come and gone unseen.
-    fn forget(&mut self, name: &Name, id: Id) {
+    fn forget(&mut self, name: &N, id: Id) {
         if self.claims.get(name).is_some_and(|(holder, _)| *holder == id) {
             self.claims.remove(name);
         }
     }
 }
 
-fn parse(body: &[u8]) -> Option<(u8, Id, Name)> {
+fn parse<N: Unique>(body: &[u8]) -> Option<(u8, Id, N)> {
     let (what, rest) = body.split_first()?;
     let (id, name) = rest.split_first_chunk::<16>()?;
-    Some((*what, *id, Name::new(str::from_utf8(name).ok()?).ok()?))
+    Some((*what, *id, N::from_text(str::from_utf8(name).ok()?)?))
 }
 
 #[cfg(test)]
@@ -177,7 +209,7 @@ mod tests {
     /// The ids of names.
     type Rows = BTreeMap<Name, Id>;
 
-    fn no_claims() -> Claims<Rows> {
+    fn no_claims() -> Claims<Rows, Name> {
         Claims { holder: |rows, name| rows.get(name).copied(), claims: BTreeMap::new() }
     }
 
@@ -215,7 +247,7 @@ mod tests {
         let body = [&[CLAIM], [7; 16].as_slice(), b"web"].concat();
         let web = Name::new("web").unwrap();
         assert_eq!(parse(&body), Some((CLAIM, [7; 16], web)));
-        assert_eq!(parse(&[CLAIM; 16]), None);
-        assert_eq!(parse(&[0xff; 20]), None);
+        assert_eq!(parse::<Name>(&[CLAIM; 16]), None);
+        assert_eq!(parse::<Name>(&[0xff; 20]), None);
     }
 }

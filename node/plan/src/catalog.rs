@@ -1,7 +1,9 @@
-//! All networks, of the cluster and of this host alone, and which of them has a name or VNI that several claim.
+//! All networks, of the cluster and of this host alone, and which of them has a name, VNI or subnet that several claim.
 //!
-//! The older creation has it, on every node. The other network shows the conflict, and keeps working by its id. A
-//! host's own networks come after those of the cluster, so that a name means the same on every host that does not use it
+//! The older creation has it, on every node. The other network shows the conflict, and keeps working by its id if
+//! it lost only the name.
+//!
+//! A host's own networks come after those of the cluster, so that a name means the same on every host that does not use it
 //! for a network of its own.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
@@ -60,6 +62,8 @@ pub enum Claim {
     Name(Name),
     /// The VXLAN network identifier, by which hosts tell the packets of networks apart.
     Vni(u32),
+    /// The addresses of a macvlan's subnet. Names of parents don't tell which wires are one, so all count as the same.
+    Subnet(IpNet),
 }
 
 impl fmt::Display for Claim {
@@ -67,6 +71,7 @@ impl fmt::Display for Claim {
         match self {
             Self::Name(name) => write!(f, "the name {name}"),
             Self::Vni(vni) => write!(f, "VNI {vni}"),
+            Self::Subnet(subnet) => write!(f, "addresses of {subnet}"),
         }
     }
 }
@@ -75,11 +80,17 @@ impl claims::Claim for Claim {
     type Place = Self;
 
     fn place(&self) -> Self {
-        self.clone()
+        match self {
+            Self::Subnet(_) => Self::Subnet(IpNet::default()),
+            Self::Name(_) | Self::Vni(_) => self.clone(),
+        }
     }
 
     fn clashes(&self, other: &Self) -> bool {
-        self == other
+        match (self, other) {
+            (Self::Subnet(one), Self::Subnet(other)) => one.contains(other) || other.contains(one),
+            _ => self == other,
+        }
     }
 }
 
@@ -125,6 +136,23 @@ pub struct Overlap {
     pub other: IpNet,
     /// The name of the one that is there.
     pub name: Name,
+}
+
+/// A network whose VNI or subnet another one has: their packets or addresses would mix.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "network {name} is in conflict with network {holder}, which has {claim}: move its containers to another network, \
+     and run `netdbctl network rm {}`", id.short()
+)]
+pub struct Displaced {
+    /// Its id.
+    pub id: NetworkId,
+    /// Its name.
+    pub name: Name,
+    /// The claim that it lost.
+    pub claim: Claim,
+    /// The name of the other one.
+    pub holder: Name,
 }
 
 /// All networks, by id. A copy costs a few microseconds, however many there are.
@@ -197,6 +225,14 @@ impl Catalog {
         self.claims.holder(claim)
     }
 
+    /// The conflict of a network that has lost more than its name.
+    pub fn displaced(&self, id: NetworkId) -> Option<Displaced> {
+        let Listed { record, conflicts, .. } = self.get(id)?;
+        let lost = conflicts.iter().find(|lost| !matches!(lost.claim, Claim::Name(_)))?;
+        let holder = self.get(lost.with)?.record.name.clone();
+        Some(Displaced { id, name: record.name.clone(), claim: lost.claim.clone(), holder })
+    }
+
     /// Whether the subnets of a new network may be beside those of the others: macvlans share the wire
     /// outside, and the host has one route to each address of its bridges. Overlays are apart.
     ///
@@ -234,8 +270,14 @@ impl Catalog {
 }
 
 fn claims(record: &NetworkRecord) -> Vec<Claim> {
-    let vni = record.options.vni.map(Claim::Vni);
-    core::iter::once(Claim::Name(record.name.clone())).chain(vni).collect()
+    core::iter::once(Claim::Name(record.name.clone())).chain(claimed_numbers(record)).collect()
+}
+
+/// The claims of a network beside its name.
+pub fn claimed_numbers(record: &NetworkRecord) -> BTreeSet<Claim> {
+    let on_wire = record.subnets.iter().filter(|_| record.driver == Driver::Macvlan);
+    let subnets = on_wire.map(|subnet| Claim::Subnet(subnet.prefix));
+    subnets.chain(record.options.vni.map(Claim::Vni)).collect()
 }
 
 #[cfg(test)]

@@ -82,7 +82,14 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
                 there.extend(age.clone().map(|age| Claimed { age, id, claim, with: None }));
             }
             there.sort_by(|one, other| (&one.age, one.id).cmp(&(&other.age, other.id)));
-            settle(&mut there, &mut changed);
+            // Thousands of subnets share a place, and settling compares each with all others.
+            let is_rival = |of: &Claimed<C, A, I>| {
+                let mut own = before.iter().chain(&now).filter(|claim| claim.place() == place);
+                of.id != id && own.any(|claim| claim.clashes(&of.claim))
+            };
+            if there.iter().any(is_rival) {
+                settle(&mut there, &mut changed);
+            }
             if there.is_empty() {
                 self.places.remove(&place);
             } else {

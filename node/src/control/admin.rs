@@ -7,7 +7,7 @@ use axum::{
     body::Bytes,
     extract::{State, rejection::BytesRejection},
 };
-use netdb::{KeysInfo, MemberInfo, NetworkInfo, TOKEN_LASTS, TokenInfo};
+use netdb::{KeysInfo, MemberInfo, TOKEN_LASTS, TokenInfo};
 use netnode_api::{
     doctor::{Cause, Diagnosis, Finding},
     error::{Code, Problem},
@@ -25,7 +25,7 @@ use super::{
     upgrade,
 };
 use crate::{
-    doctor::{examine, fault, of_node, refused::refused_by},
+    doctor::{examine, fault, networks::set_aside, of_node, refused::refused_by},
     duplicates,
     endpoints::Endpoint,
     kernel::unprivileged_ports,
@@ -43,7 +43,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     let refused_by = refused_by(&control.db, &info, &infos).await?;
     let findings = of_node(&info, &infos, refused_by.as_deref()).into_iter();
     let mut warnings: Vec<String> = findings.map(|finding| finding.what).collect();
-    warnings.extend(aside(&networks));
+    warnings.extend(set_aside(&networks).map(|finding| finding.what));
     warnings.extend(last_epoch(&keys));
     warnings.extend(endpoints::conflicts(&control));
     warnings.extend(open_tunnels(&control));
@@ -68,13 +68,6 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         warnings,
         upgrade: Some(upgrade),
     }))
-}
-
-fn aside(networks: &[NetworkInfo]) -> impl Iterator<Item = String> {
-    networks.iter().filter(|network| network.aside > 0).map(|network| {
-        let (name, aside) = (&network.name, network.aside);
-        format!("network {name}: {aside} writes are stamped too far ahead and wait")
-    })
 }
 
 /// A warning where users can send from the ports of tunnels: they could send frames in their place.

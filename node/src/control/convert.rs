@@ -157,7 +157,7 @@ pub(super) fn member(info: &MemberInfo, this: NodeId) -> node::Member {
 pub(super) fn scope(info: &NetworkInfo) -> node::Scope {
     node::Scope {
         name: info.name.to_string(),
-        synced: info.synced,
+        synced: info.synced && info.aside == 0,
         entries: info.entries,
         bytes: info.bytes,
         tombstones: info.tombstones,

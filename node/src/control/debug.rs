@@ -75,7 +75,7 @@ impl Shown<'_> {
         };
         NetworkDebug {
             name: network.name.to_string(),
-            synced: network.synced,
+            synced: network.synced && network.aside.is_empty(),
             attachment: network.attachment,
             written: network.written,
             received: format!("{:016x}", network.received),

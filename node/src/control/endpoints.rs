@@ -368,6 +368,7 @@ impl From<AttachError> for Refused {
             AttachError::Find(error) => error.clone().into(),
             AttachError::Gone(GoneError::Detached(_))
             | AttachError::OwnLan(_)
+            | AttachError::Displaced(_)
             | AttachError::SameSubnet(_)
             | AttachError::Scope(_)
             | AttachError::Gateway(_) => with(Code::Conflict).into(),

@@ -211,6 +211,7 @@ impl From<CreateError> for Refused {
                 .with_hint("name another, or none: one is chosen then")
                 .into(),
             CreateError::Exists { .. }
+            | CreateError::Claimed { .. }
             | CreateError::Overlaps(_)
             | CreateError::Local(LocalError::Exists { .. } | LocalError::Overlaps(_)) => {
                 Problem::new(Code::Exists, error).into()

@@ -1,6 +1,8 @@
-//! Endpoints of this host on networks that were removed from the cluster, as by force while this host was away.
+//! Faults of networks: removed with endpoints of this host on them, in conflict, or with writes set aside.
 
+use netdb::NetworkInfo;
 use netnode_api::doctor::{Cause, Finding};
+use netnode_plan::catalog::Catalog;
 
 use super::fault;
 use crate::{endpoints::Endpoints, members::in_short};
@@ -16,4 +18,21 @@ pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
         fault(Cause::Network, what)
     };
     endpoints.on_removed_networks().into_iter().map(told).collect()
+}
+
+/// A fault for each network whose VNI or subnet another one has.
+pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
+    let lost = catalog.iter().filter_map(|(id, _)| catalog.displaced(id));
+    lost.map(|lost| fault(Cause::Network, lost.to_string())).collect()
+}
+
+/// A fault for each copy that doesn't show all writes that it received.
+pub(crate) fn set_aside(networks: &[NetworkInfo]) -> impl Iterator<Item = Finding> {
+    networks.iter().filter(|network| network.aside > 0).map(|NetworkInfo { name, aside, .. }| {
+        let what = format!(
+            "network {name} is not in sync: {aside} writes are stamped too far ahead and set aside; `netdbctl debug` \
+             names their writer"
+        );
+        fault(Cause::Clock, what)
+    })
 }

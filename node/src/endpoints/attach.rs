@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use netdb::{AttachError as ScopeError, Lifetime, Name, NameError, Stopped, WriteError};
 use netnode_plan::{
     bridge::GATEWAY,
-    catalog::{FindError, Listed, Overlap, Scope},
+    catalog::{Displaced, FindError, Listed, Overlap, Scope},
     firewall::Family,
     host::{HOST, waiting_name},
     host_nets::{OwnLan, overlap},
@@ -110,6 +110,8 @@ pub(crate) enum AttachError {
     NoIpsec,
     #[error(transparent)]
     OwnLan(#[from] OwnLan),
+    #[error(transparent)]
+    Displaced(#[from] Box<Displaced>),
     #[error("{0}, which the sandbox is on as well: an address would be in both")]
     SameSubnet(#[from] Overlap),
     #[error(transparent)]
@@ -216,6 +218,7 @@ impl Endpoints {
         if wish.hand_over {
             check_hand_over(&wish)?;
         }
+        self.networks.check_claims(network)?;
         self.networks.check_host(&listed.record, for_host).await??;
         let all = self.in_sandbox(&wish.sandbox).into_iter();
         let there = all.filter(|other| !wish.hand_over && !other.local.is_waiting());

@@ -42,6 +42,9 @@ pub(crate) enum CreateError {
     /// Two networks with one VNI would get each other's packets.
     #[error("network {name} has the VNI {vni} already")]
     Vni { vni: u32, name: Name },
+    /// The row of the network that has it is not here yet.
+    #[error("network {by}, which is just being created, has {claim} already")]
+    Claimed { claim: Claim, by: NetworkId },
     /// Two networks would give the same addresses on one wire.
     #[error(transparent)]
     Overlaps(#[from] Overlap),
@@ -76,6 +79,7 @@ const HEARING: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct Taken {
     numbers: Vec<(SpaceId, u128)>,
+    claims: Vec<Claim>,
     /// Subnets whose addresses the allocator has opened.
     founded: u8,
 }
@@ -135,6 +139,7 @@ impl Networks {
         let created = self.fill_and_write(id, request, ipv6, &mut taken).await;
         if created.is_err() {
             self.names.forget(&name, id.0).await?;
+            self.forget_numbers(id, taken.claims).await?;
             for place in 0..taken.founded {
                 self.ipam.close(SpaceId::Subnet(id, place), true).await?;
             }
@@ -170,14 +175,7 @@ impl Networks {
             let vni = self.number(&What::Vni, SpaceId::Vni, taken).await?;
             record.options.vni = u32::try_from(vni).ok();
         }
-        let catalog = self.catalog();
-        let holder = record.options.vni.and_then(|vni| catalog.holder(&Claim::Vni(vni)));
-        if let (Some(vni), Some(holder)) =
-            (record.options.vni, holder.and_then(|id| catalog.get(id)))
-        {
-            return Err(CreateError::Vni { vni, name: holder.record.name.clone() });
-        }
-        catalog.check_overlaps(&record)?;
+        self.claim_numbers(id, &record, &mut taken.claims).await?;
         for (place, subnet) in (0..).zip(&record.subnets) {
             let (name, prefix) = (record.name.clone(), subnet.prefix);
             let what = What::Subnet { network: id, name, subnet: prefix };

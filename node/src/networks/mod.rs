@@ -4,6 +4,7 @@
 //! | module | what it owns |
 //! | --- | --- |
 //! | `away` | hosts that don't answer, and may have endpoints on a network |
+//! | `claims` | VNIs and subnets that only one network can have |
 //! | `create` | from a request to a row: name, subnets and VNI claimed, then written |
 //! | `named` | what people call the spaces of numbers |
 //! | `own` | the networks of this host alone, on disk |
@@ -14,6 +15,7 @@
 //! A name decides nothing but what people call a network: rows are keyed by random ids.
 
 mod away;
+mod claims;
 mod create;
 mod named;
 mod own;
@@ -28,7 +30,7 @@ use netdb::{
     WatchError, WriteError, WriteRefused,
 };
 use netnode_plan::{
-    catalog::{Catalog, Claim, FindError, Listed, Scope},
+    catalog::{Catalog, Claim, FindError, Listed, Scope, claimed_numbers},
     host_nets::OwnLan,
     records::{NETWORKS, NetworkId, NetworkRecord, ROUTES},
     ring::{Ring, SpaceError},
@@ -103,6 +105,7 @@ pub(crate) struct Networks {
     reached: watch::Receiver<routes::Told>,
     orders: mpsc::Sender<Order>,
     names: NameClaims,
+    numbers: NameClaims<Claim>,
     catalog: watch::Receiver<Arc<Catalog>>,
     removed: Removed,
 }
@@ -132,7 +135,9 @@ impl Networks {
         let removed = cache.removed.clone();
         let catalog = cache.keep_up(sources).await?;
         let names = NameClaims::serve(db, NAMES, catalog.clone(), holder).await?;
-        Ok(Self { db: db.clone(), table, ipam, pools, reached, orders, names, catalog, removed })
+        let numbers = NameClaims::serve(db, claims::TOPIC, catalog.clone(), claims::holder).await?;
+        let db = db.clone();
+        Ok(Self { db, table, ipam, pools, reached, orders, names, numbers, catalog, removed })
     }
 
     /// The allocator of their numbers.
@@ -226,6 +231,7 @@ impl Networks {
         }
         until_shown(&self.catalog, |catalog| catalog.get(id).is_none()).await;
         self.names.forget(&listed.record.name, id.0).await?;
+        self.forget_numbers(id, claimed_numbers(&listed.record)).await?;
         for (place, _) in (0..).zip(&listed.record.subnets) {
             self.ipam.close(SpaceId::Subnet(id, place), true).await?;
         }
@@ -248,6 +254,5 @@ impl Networks {
 
 /// The network of the cluster that has a name: what this host alone calls so is nobody else's business.
 fn holder(catalog: &Catalog, name: &Name) -> Option<[u8; 16]> {
-    let id = catalog.holder(&Claim::Name(name.clone()))?;
-    catalog.get(id).filter(|listed| listed.scope == Scope::Cluster).map(|_| id.0)
+    claims::holder(catalog, &Claim::Name(name.clone()))
 }

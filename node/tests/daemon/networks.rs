@@ -66,6 +66,36 @@ fn a_name_is_free_the_moment_that_its_removal_is_acknowledged() {
 }
 
 #[test]
+fn of_networks_made_at_once_one_gets_the_vni_or_the_subnet() {
+    let hosts = cluster(&["one", "two"]);
+    let mut refused = 0;
+    for n in 0..6 {
+        let options = |host: usize| match n % 2 {
+            0 => format!("-o vni=500{n} --subnet 10.9{n}.{host}.0/24"),
+            _ => format!("-d macvlan -o parent=lan0 --subnet 10.9{n}.0.0/2{host}"),
+        };
+        let done = std::thread::scope(|threads| {
+            let running = [0, 1].map(|at| {
+                let (host, line) =
+                    (&hosts[at], format!("network create {} n{n}-{at}", options(at)));
+                threads.spawn(move || host.ctl(&line))
+            });
+            running.map(|thread| thread.join().unwrap())
+        });
+        assert!(done.iter().any(|done| done.code == 0), "{done:?}");
+        for done in done.iter().filter(|done| done.code != 0) {
+            assert!(done.err.contains("already") || done.err.contains("overlaps"), "{done:?}");
+            refused += 1;
+        }
+    }
+    // A keeper that stalls for a second is passed over, and the rows settle it.
+    assert!(refused > 3, "{refused} of 6");
+    until("the rest are in conflict", || {
+        hosts[0].ok("network ls").matches("conflict").count() == 6 - refused
+    });
+}
+
+#[test]
 fn a_network_can_be_made_the_moment_that_the_node_answers() {
     let mut one = Host::running("one");
     one.ok("network create web");

@@ -39,6 +39,7 @@ mod moves;
 mod names;
 mod neighbours;
 mod one_number;
+mod one_vni;
 mod outer;
 mod overlay;
 mod own_rows;

@@ -117,7 +117,7 @@ fn networks(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         };
         vec![
             Cell::new(&*network.name),
-            sync_state(network.synced),
+            sync_state(network.synced, network.aside.len()),
             Cell::new(network.writer_count.to_string()),
             Cell::new(network.retired.to_string()),
             Cell::new(network.aside_count.to_string()),

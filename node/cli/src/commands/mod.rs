@@ -228,8 +228,10 @@ fn confirm(io: &mut Io<'_>, question: &str) -> Result<(), Failure> {
 }
 
 /// Progress of a node's copy of a network.
-fn sync_state(synced: bool) -> Cell {
-    if synced {
+fn sync_state(synced: bool, aside: usize) -> Cell {
+    if aside > 0 {
+        Cell::new("rows set aside").look(Look::Bad)
+    } else if synced {
         Cell::new("in sync").look(Look::Good)
     } else {
         Cell::new("syncing").look(Look::Doubtful)

@@ -68,7 +68,7 @@ async fn ls(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fail
     for network in attached {
         let cells = vec![
             Cell::new(&*network.name),
-            sync_state(network.synced),
+            sync_state(network.synced, network.aside),
             Cell::new(network.entries.to_string()),
             Cell::new(text::size(network.bytes)),
             Cell::new(network.tombstones.to_string()),
@@ -114,6 +114,10 @@ async fn attach(
             Some(found) if found.synced && json => return print_json(io, found),
             Some(found) if found.synced => {
                 return Ok(writeln!(io.out, "in sync: {} rows", found.entries)?);
+            }
+            Some(found) if found.aside > 0 => {
+                let told = format!("network {network} has rows set aside: see `netdbctl doctor`");
+                return Err(Failure::Failed(told));
             }
             Some(_) => tokio::time::sleep(POLL).await,
             None => {

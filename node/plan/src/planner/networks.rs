@@ -14,7 +14,9 @@ use super::{Local, Plan, Planner, State, egress::Exits};
 use crate::{
     bridge,
     desired::Desired,
-    external, ipsec, macvlan,
+    external,
+    host::Kind,
+    ipsec, macvlan,
     overlay::{self, Clash, Holder, Rival, Row},
     records::{Driver, EndpointId, EndpointRecord, NetworkId, NetworkRecord, Parent},
     tables::Rows,
@@ -94,11 +96,16 @@ impl Planner {
             attached: self.on(id).map(|(id, local)| (id, local.attached())).collect(),
             heard: self.heard,
         };
-        let outcome = overlay::desired(&network);
+        let mut outcome = overlay::desired(&network);
         plan.mtus.insert(id, outcome.mtu);
         self.note_rivals(&outcome.clashes, &network.endpoints, plan);
         for fault in outcome.faults.iter().filter(|fault| **fault == overlay::Fault::NoVni) {
             self.blame(id, &State::Pending(fault.to_string()), plan);
+        }
+        if let Some(displaced) = self.catalog.displaced(id) {
+            self.blame(id, &State::Conflict(displaced.to_string()), plan);
+            remove_tunnel(&mut outcome.wanted);
+            return outcome.wanted;
         }
         // Of several networks that two hosts share, the first will do.
         for (path, way) in network.ways(outcome.mtu) {
@@ -202,4 +209,12 @@ impl Planner {
         let rows = networks.into_iter().filter_map(|network| self.tables.of(network));
         overlay::moved_away(rows.flat_map(Rows::records), self.host.node, &own)
     }
+}
+
+/// Leaves a VNI to the network that has it. Containers keep their interfaces, and reach those of this host.
+fn remove_tunnel(wanted: &mut Desired) {
+    for links in wanted.links.values_mut() {
+        links.retain(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));
+    }
+    wanted.firewalls.values_mut().for_each(|firewall| firewall.frames.clear());
 }

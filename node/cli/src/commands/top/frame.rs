@@ -130,7 +130,7 @@ const NETWORKS: [Column; 7] = [
 fn network(network: &netnode_api::node::Scope) -> Vec<Cell> {
     vec![
         Cell::new(&*network.name),
-        sync_state(network.synced),
+        sync_state(network.synced, network.aside),
         Cell::new(network.entries.to_string()),
         Cell::new(text::size(network.bytes)),
         Cell::new(network.tombstones.to_string()),
