@@ -13,6 +13,7 @@ mod blind;
 mod burst;
 mod bystanders;
 mod churn;
+mod clock_jumps;
 mod clock_skew;
 mod cold_start;
 mod concurrent;
@@ -27,10 +28,12 @@ mod join_populated;
 mod kill;
 mod large;
 mod leave;
+mod leftovers;
 mod long_partition;
 mod lost_push;
 mod moves;
 mod names;
+mod networks_at_once;
 mod old_disk;
 mod partition;
 mod pauses;
@@ -95,6 +98,10 @@ pub fn all() -> Vec<Scenario> {
         forged_future::MANY,
         clock_skew::SKEW,
         clock_skew::OFF,
+        clock_jumps::AHEAD,
+        clock_jumps::JUMPS,
+        leftovers::SCENARIO,
+        networks_at_once::SCENARIO,
         rotation::LOAD,
         rotation::ASLEEP,
         rotation::APART,

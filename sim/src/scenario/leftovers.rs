@@ -1,0 +1,50 @@
+//! Rows and networks come and go, and a host is off while tombstones expire: no disk keeps any of them.
+
+use std::time::Duration;
+
+use super::{Scenario, start_attached};
+use crate::{
+    broken::Outcome,
+    world::{Disk, Stop, Table, World},
+};
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    name: "leftovers",
+    about: "rows and networks come and go, hosts are off while tombstones expire: disks keep none of them",
+    nodes: 4,
+    tune: |options| options.config.tombstone_life = TOMBSTONE_LIFE,
+    run,
+};
+
+const TOMBSTONE_LIFE: Duration = Duration::from_secs(10);
+const WITHIN: Duration = Duration::from_mins(1);
+/// The start of the names of all that goes.
+const GONE: &str = "short-lived";
+
+fn run(world: &mut World) -> Outcome {
+    let table = Table::cluster("net", "jobs");
+    start_attached(world)?;
+    for host in 0..3 {
+        for n in 0..10 {
+            let name = format!("{GONE}-{host}-{n}");
+            world.attach(host, &name)?;
+            world.put(host, &table, &name, "runs")?;
+            world.delete(host, &table, &name)?;
+            world.detach(host, &name)?;
+        }
+        world.settle(WITHIN)?;
+        world.stop(host, Stop::Terminate)?;
+        world.run_for(TOMBSTONE_LIFE * 2)?;
+        world.restart(host, Disk::Kept)?;
+        world.settle(WITHIN)?;
+    }
+    let left = |world: &World| {
+        world.running().into_iter().find_map(|host| {
+            let disk = world.fabric.disk(host);
+            let keys = disk.iter().map(|(key, _)| String::from_utf8_lossy(key));
+            let count = keys.filter(|key| key.contains(GONE)).count();
+            (count > 0).then(|| format!("n{host} stores {count} rows and networks that are gone"))
+        })
+    };
+    world.await_until("bounds", WITHIN, left).map(drop)
+}
