@@ -51,6 +51,8 @@ fn ahead(world: &mut World) -> Outcome {
     world.jump_clock(0, by, true);
     if world.draws.chance(MILLION / 2) {
         restart(world, 0)?;
+    } else {
+        world.run_for(Duration::from_mins(1))?;
     }
     for host in 1..world.hosts().len() {
         join(world, host)?;
@@ -101,7 +103,8 @@ fn jumps(world: &mut World) -> Outcome {
         }
         world.settle(WITHIN)?;
     }
-    Ok(())
+    // The last jump may begin a rotation, once it is measured.
+    world.run_for(WITHIN * 2)
 }
 
 fn join(world: &mut World, host: usize) -> Outcome {

@@ -364,15 +364,16 @@ impl Node {
                 gone.push(Gone { dot, by: None });
                 continue;
             };
+            if Clock::is_recent(settled_before, standing.at) {
+                // Still on its way to the peer as well.
+                continue;
+            }
             // Digests cover contiguous sequences only, so a deletion beyond a gap has to be sent.
             let counted =
                 standing.dot.sequence <= replica.digest().contiguous(&standing.dot.writer);
-            // A recent write is still on its way to the peer. One stamped ahead is not, but an earlier
-            // release keeps it aside, and would be left without the row.
-            let is_settled = standing.at < settled_before;
             if counted || !standing.is_tombstone() {
-                gone.extend(is_settled.then_some(Gone { dot, by: Some(standing.dot) }));
-            } else if !Clock::is_recent(settled_before, standing.at) {
+                gone.push(Gone { dot, by: Some(standing.dot) });
+            } else {
                 let age = replica.age(now.mono, standing);
                 overtaking.push(Unpacked { entry: Arc::clone(standing), age });
             }

@@ -105,6 +105,14 @@ impl Node {
     /// Opens the networks that this node was attached to, and loads their rows.
     fn restore(&mut self, now: Now, loaded: Loaded) {
         let Loaded { mut rows, mut writers, attachments, .. } = loaded;
+        if !self.saved_peers.is_empty() {
+            // Only the clock at boot says that these have expired. If it is wrong, peers still have them,
+            // and would discard a row that is created here below their stamp: they get one more life.
+            let life = self.config.tombstone_life;
+            for row in rows.values_mut().flatten().filter(|row| row.age >= life) {
+                row.age = Duration::ZERO;
+            }
+        }
         let cluster = Arc::clone(&self.cluster_name);
         // Earlier releases keep a record of every network that was ever attached.
         for (name, _) in attachments.iter().filter(|(_, a)| !a.attached) {

@@ -91,3 +91,21 @@ fn a_row_created_again_wins_over_its_deleted_self_from_the_future() {
         assert_eq!(net.values(host), [(b"k".to_vec(), b"new".to_vec())]);
     }
 }
+
+#[test]
+fn a_boot_in_the_future_does_not_end_tombstones_that_peers_still_have() {
+    let mut net = Net::new(3);
+    net.attach_all();
+    for (skew, operation) in [(MONTHS_US, Operation::Create), (2 * MONTHS_US, Operation::Delete)] {
+        net.hosts[0].skew = skew;
+        net.start(0);
+        net.write(0, Lifetime::Cluster, "k", operation, b"old").unwrap();
+        net.run(MINUTE);
+    }
+    net.hosts[0].skew = 3 * MONTHS_US;
+    net.start(0);
+    net.run(MINUTE);
+    net.write(0, Lifetime::Cluster, "k", Operation::Create, b"new").unwrap();
+    net.run(MINUTE);
+    assert!((0..3).all(|host| net.values(host).len() == 1));
+}

@@ -31,11 +31,23 @@ fn tombstones_that_expire_while_the_node_is_off_leave_the_disk_and_their_rows_st
     net.run(LIFE * 2);
     assert_eq!(stored(&net, 0, "deleted"), 1);
     net.start(0);
-    assert_eq!(stored(&net, 0, "deleted"), 0);
+    net.until(LIFE * 2, |net| stored(net, 0, "deleted") == 0);
     net.start(0);
     net.start(1);
     assert_eq!(net.values(1).len(), 1);
     net.until(Duration::from_secs(30), |net| net.agree() && net.values(1).is_empty());
+}
+
+#[test]
+fn a_node_without_peers_drops_expired_tombstones_at_its_start() {
+    let mut net = Net::with(1, |config| config.tombstone_life = LIFE);
+    net.attach_all();
+    net.write(0, Lifetime::Cluster, "deleted", Operation::Create, b"v").unwrap();
+    net.write(0, Lifetime::Cluster, "deleted", Operation::Delete, b"").unwrap();
+    net.hosts[0].node = None;
+    net.run(LIFE * 2);
+    net.start(0);
+    assert_eq!(stored(&net, 0, "deleted"), 0);
 }
 
 #[test]
