@@ -76,8 +76,8 @@ impl Endpoints {
         loop {
             let locals = shown.borrow_and_update().locals.clone();
             let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
-            let (changes, wait) = drains.review(ends, Instant::now(), now_s());
-            for (id, wanted) in changes {
+            let (due, wait) = drains.review(ends, Instant::now(), now_s());
+            for (id, wanted) in due {
                 match self.serve(&id.to_string(), wanted).await {
                     Ok(_) if wanted.grace_s.is_some() => {}
                     Ok(endpoint) => {

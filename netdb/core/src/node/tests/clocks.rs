@@ -33,9 +33,9 @@ fn a_token_from_the_future_lasts_its_interval_and_so_does_the_next() {
         net.start(0);
         net.run(MINUTE);
         assert_eq!(expiry(&net, 0), end, "a restart doesn't prolong it");
-        let (next, _) = net.call(0, |node, now| node.rotate_token(now, Some(HOUR * 24 * 365)));
+        let (later, _) = net.call(0, |node, now| node.rotate_token(now, Some(HOUR * 24 * 365)));
         net.run(MINUTE);
-        assert_eq!(Some(expiry(&net, hosts - 1)), next.expires);
+        assert_eq!(Some(expiry(&net, hosts - 1)), later.expires);
     }
 }
 
