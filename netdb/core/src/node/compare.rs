@@ -15,6 +15,7 @@ use super::{
     timers::Timer,
 };
 use crate::{
+    clock::Clock,
     config::Config,
     digest::MAX_SEQUENCE,
     entry::{Dot, Writer},
@@ -364,7 +365,7 @@ impl Node {
                 gone.push(Gone { dot, by: None });
                 continue;
             };
-            if standing.at >= settled_before {
+            if Clock::is_recent(settled_before, standing.at) {
                 // Still on its way to the peer as well.
                 continue;
             }

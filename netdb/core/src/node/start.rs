@@ -20,7 +20,7 @@ use super::{
     relayed_pushes::RelayedPushes,
     timers::{Timer, Timers},
 };
-use crate::{clock::Clock, watch::Watchers};
+use crate::{clock::Clock, entry::Entry, watch::Watchers};
 
 /// How long a node with stored peers waits for one of them before it believes itself alone.
 const BOOT_WAIT: Duration = Duration::from_secs(2);
@@ -108,7 +108,19 @@ impl Node {
     /// Opens the networks that this node was attached to, and loads their rows.
     fn restore(&mut self, now: Now, loaded: Loaded) {
         let Loaded { mut rows, mut writers, attachments, .. } = loaded;
+        if !self.saved_peers.is_empty() {
+            // Only the clock at boot says that these have expired. If it is wrong, peers still have them,
+            // and would discard a row that is created here below their stamp: they get one more life.
+            let life = self.config.tombstone_life;
+            for row in rows.values_mut().flatten().filter(|row| row.age >= life) {
+                row.age = Duration::ZERO;
+            }
+        }
         let cluster = Arc::clone(&self.cluster_name);
+        // Earlier releases keep a record of every network that was ever attached.
+        for (name, _) in attachments.iter().filter(|(_, a)| !a.attached) {
+            self.forget_attachment(name);
+        }
         let attached = attachments.into_iter().filter(|(_, a)| a.attached);
         let attached = attached.map(|(name, _)| Arc::new(name));
         for name in core::iter::once(cluster).chain(attached) {
@@ -116,13 +128,23 @@ impl Node {
             let rows = rows.remove(&*name).unwrap_or_default();
             let writers = writers.remove(&*name).unwrap_or_default();
             let mut surplus: Vec<_> = writers.iter().map(|stored| stored.writer).collect();
-            fill(network, now, rows, writers);
+            let expired = fill(network, now, rows, writers);
             // The digest keeps a limited number of retired writers, and so does the disk.
             surplus.retain(|writer| network.replica.digest().progress(writer).is_none());
             for writer in &surplus {
                 self.disk.remove_writer(&name, writer);
             }
+            for expired in expired {
+                self.disk.remove_row(&name, &expired.row);
+                self.unsaved.insert((Arc::clone(&name), expired.dot.writer));
+            }
             self.schedule_purge(&name);
+        }
+        // Earlier releases leave expired tombstones behind when they detach.
+        for (name, rows) in rows {
+            for row in rows {
+                self.disk.remove_row(&name, &row.entry.row);
+            }
         }
         self.read_roll();
     }
@@ -184,10 +206,21 @@ fn by_id(peers: &[Member]) -> Vec<Member> {
     by_id.into_values().collect()
 }
 
-fn fill(network: &mut Network, now: Now, rows: Vec<LoadedRow>, writers: Vec<LoadedWriter>) {
+/// Loads a network. Returns the tombstones that expired on disk.
+fn fill(
+    network: &mut Network,
+    now: Now,
+    rows: Vec<LoadedRow>,
+    writers: Vec<LoadedWriter>,
+) -> Vec<Arc<Entry>> {
+    let mut expired = Vec::new();
     for LoadedRow { entry, age } in rows {
+        let age = Clock::tombstone_age(now.wall, &entry, age);
         // Writes accepted once are accepted again, whatever the clock says at boot.
-        network.replica.apply(now.mono, Wall(u64::MAX), entry, age);
+        network.replica.apply(now.mono, Wall(u64::MAX), Arc::clone(&entry), age);
+        if entry.is_tombstone() && network.replica.get(&entry.row).is_none() {
+            expired.push(entry);
+        }
     }
     for LoadedWriter { writer, contiguous, purged, retired } in writers {
         let digest = network.replica.digest_mut();
@@ -196,4 +229,5 @@ fn fill(network: &mut Network, now: Now, rows: Vec<LoadedRow>, writers: Vec<Load
             digest.retire(&writer);
         }
     }
+    expired
 }
