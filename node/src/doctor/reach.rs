@@ -42,7 +42,15 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo]) -> Reach {
         others.filter(|info| info.state != MemberState::Left).collect();
     others.sort_by_key(|info| info.state == MemberState::Alive);
     others.truncate(MAX_MEMBERS);
-    let connected = connected(db, &others).await;
+    let mut connected = connected(db, &others).await;
+    // A connection says nothing of a dead member whose address another one has.
+    let alive = members.iter().filter(|info| info.state == MemberState::Alive);
+    let in_use: BTreeSet<_> = alive.map(|info| info.member.addr).collect();
+    for info in others.iter().filter(|info| info.state == MemberState::Failed) {
+        if in_use.contains(&info.member.addr) {
+            connected.remove(&info.member.id);
+        }
+    }
     let mut silent = silent(db).await;
     let closed = others.iter().filter(|info| !connected.contains(&info.member.id));
     silent.extend(unheard(db, closed.map(|info| info.member.id)).await);
@@ -54,7 +62,9 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo]) -> Reach {
         };
         others.iter().filter(is_so).copied().collect::<Vec<_>>()
     };
-    let (no_tcp, no_udp, down) = (those(true, false), those(false, true), those(false, false));
+    let (no_tcp, mut no_udp, down) = (those(true, false), those(false, true), those(false, false));
+    // A node that restarts listens before it takes part, and may be back with a release that is left out.
+    no_udp.retain(|info| info.state != MemberState::Restarting);
     let is_alone = no_tcp.is_empty() && those(true, true).is_empty();
     let refused_by = if is_alone { refusing(db, &no_udp).await } else { None };
     let port = |found: &[&MemberInfo]| Some(found.first()?.member.addr.port());

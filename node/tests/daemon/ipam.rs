@@ -250,6 +250,22 @@ fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
 }
 
 #[test]
+fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
+    let mut hosts = cluster(&["one", "two"]);
+    let status: Value = serde_json::from_str(&hosts[1].ok("status --json")).unwrap();
+    let mut three = Host::joined("three", &hosts[0]);
+    three.stop();
+    hosts[1].signal(Signal::SIGKILL);
+    hosts[1].ended();
+    three.start(&["--listen", status["address"].as_str().unwrap()]);
+    until("three has its place", || {
+        ["two", "three"].map(|name| state(&hosts[0], name)) == ["failed", "alive"]
+    });
+    let told = hosts[0].ctl("doctor").out;
+    assert!(told.contains("host two can't be reached at all"), "{told}");
+}
+
+#[test]
 fn a_host_installed_anew_takes_over_its_own() {
     let mut hosts = cluster(&["one", "two"]);
     hosts[0].signal(Signal::SIGKILL);
