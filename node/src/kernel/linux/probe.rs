@@ -90,6 +90,8 @@ fn ask(
     // The link's own link-local address needs no detection, which would come first. Fails without IPv6, which has
     // none.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{LINK}/accept_dad"), "0");
+    // The link must neither solicit routers nor take an address from them.
+    settings::write(&name, Setting::AcceptRa, 0)?;
     let counts = [(Setting::McastSolicit, MCAST_SOLICIT), (Setting::McastSolicitV6, MCAST_SOLICIT)];
     let intervals =
         [(Setting::RetransTime, RETRANS_TIME_MS), (Setting::RetransTimeV6, RETRANS_TIME_MS)];
@@ -106,7 +108,7 @@ fn ask(
     all(&mut socket, addresses.iter().map(|address| probe_request(index, *address)))?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let found = answers(&mut socket)?;
+        let found = answers(&mut socket, addresses)?;
         if found.len() >= addresses.len() || Instant::now() >= deadline {
             return Ok(found);
         }
@@ -131,15 +133,15 @@ fn probe_request(index: u32, address: IpAddr) -> Request {
     (RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE)
 }
 
-/// The addresses that were resolved.
-fn answers(socket: &mut Socket) -> io::Result<BTreeMap<IpAddr, Mac>> {
+/// Those of the addresses that were resolved. The kernel also has entries for routers and others that spoke unasked.
+fn answers(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Unspec;
     let all = socket.dump(&RouteNetlinkMessage::GetNeighbour(message))?;
     let answered = all.into_iter().filter_map(|message| {
         let RouteNetlinkMessage::NewNeighbour(found) = message else { return None };
         let (address, mac) = pair(&found);
-        let address = address.filter(|address: &IpAddr| !address.is_multicast())?;
+        let address = address.filter(|address| asked.contains(address))?;
         Some((address, mac.filter(|mac| mac.is_an_interfaces())?))
     });
     Ok(answered.collect())
