@@ -59,8 +59,8 @@ pub(crate) struct Fault {
 /// The paths that don't work.
 pub(crate) type Faults = BTreeMap<Path, Fault>;
 
-/// A received packet, the network that it came by, and whether its checksum was right.
-type Received = (NetworkId, Packet, bool);
+/// A network, and a packet that came by it with whether its checksum was right; `None` if the socket has ended.
+type Received = (NetworkId, Option<(Packet, bool)>);
 
 /// Starts the tests, which run until the sender of `wants` is gone.
 pub(crate) async fn start(
@@ -138,9 +138,11 @@ impl Tests {
                     }
                     self.open_sockets().await;
                 }
-                Some((network, packet, is_intact)) = received.recv() => {
-                    self.paths.handle_packet(self.now(), network, packet, is_intact);
-                }
+                Some((network, packet)) = received.recv() => match packet {
+                    Some((packet, is_intact)) => self.paths.handle_packet(self.now(), network, packet, is_intact),
+                    // Its links are made anew, as after a change of this host's address.
+                    None => drop(self.open.remove(&network)),
+                },
                 request = requests.next() => match request {
                     Some(request) => self.handle_question(request),
                     None => return,
@@ -174,18 +176,15 @@ impl Tests {
     }
 
     fn lacks_socket(&self) -> bool {
-        let has_ended = |socket: &Socket| socket.receiving.is_finished();
         let is_whole = self.open.len() >= self.wants.borrow().networks.len();
-        self.sockets.is_some() && (!is_whole || self.open.values().any(has_ended))
+        self.sockets.is_some() && !is_whole
     }
 
     /// Closes and opens sockets, so that there is one for each network, and has paths tested that have one.
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
         let Wants { mut ways, networks, tests, .. } = self.wants.borrow_and_update().clone();
-        self.open.retain(|network, socket| {
-            networks.contains(network) && !socket.receiving.is_finished()
-        });
+        self.open.retain(|network, _| networks.contains(network));
         let missing: Vec<NetworkId> =
             networks.into_iter().filter(|network| !self.open.contains_key(network)).collect();
         let mut no_offload = self.no_offload;
@@ -195,10 +194,12 @@ impl Tests {
             no_offload |=
                 missing.iter().any(|network| matches!(sockets.has_offload(*network), Ok(false)));
             let open = |network| {
-                if no_offload {
+                // The socket first: it tells of a tunnel that is made anew, with offload, from then on.
+                let socket = sockets.open(network);
+                if no_offload && socket.is_ok() {
                     stop_offload(&sockets, network);
                 }
-                (network, sockets.open(network))
+                (network, socket)
             };
             (no_offload, missing.into_iter().map(open).collect::<Vec<_>>())
         };
@@ -222,11 +223,13 @@ impl Tests {
         let (socket, packets) = (Arc::new(socket), self.packets.clone());
         let from = Arc::clone(&socket);
         let receiving = tokio::spawn(async move {
-            while let Ok((packet, is_intact)) = from.receive().await {
-                if packets.send((network, packet, is_intact)).await.is_err() {
+            while let Ok(packet) = from.receive().await {
+                if packets.send((network, Some(packet))).await.is_err() {
                     return;
                 }
             }
+            // It fails only if the node is stopping.
+            let _ = packets.send((network, None)).await;
         });
         Socket { socket, receiving: receiving.abort_handle() }
     }

@@ -54,7 +54,7 @@ fn on_switch(command: &str) {
     assert!(done.status.success(), "{command}: {done:?}");
 }
 
-fn faults(daemon: &Daemon) -> Vec<Finding> {
+pub(crate) fn faults(daemon: &Daemon) -> Vec<Finding> {
     doctor(daemon).findings.into_iter().filter(|finding| finding.is_fault).collect()
 }
 
@@ -265,6 +265,12 @@ fn a_network_card_that_writes_wrong_checksums_is_spared() {
     daemons[0].attach("later", "c", &here);
     let d = SocketAddr::new(addresses(&daemons[1].attach("later", "d", &there))[0], 80);
     until("it is so here as well", || connects(&here, d, &there));
+    // So have tunnels that are made anew.
+    for namespace in daemons[0].namespaces() {
+        by_hand(&namespace, "ip link delete vxlan0");
+    }
+    by_hand(&lab.hosts[0].namespace, "nft delete table inet netnode");
+    until("it is so again", || connects(&here, d, &there));
 }
 
 #[test]

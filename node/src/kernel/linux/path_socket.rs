@@ -53,11 +53,14 @@ sockopt_impl!(
 #[derive(Debug)]
 pub struct PathSockets(Namespaces);
 
-/// A socket in the namespace of one overlay, which it keeps alive.
+/// A socket in the namespace of one overlay, which it keeps alive. It knows bridge and tunnel by their indexes, so it
+/// ends with either of them.
 #[derive(Debug)]
 pub struct PathSocket {
     fd: AsyncFd<OwnedFd>,
     tunnel: LinkAddr,
+    /// Bound to the tunnel, whose frames all go to the bridge: it only gets an error, when the tunnel goes.
+    sentinel: AsyncFd<OwnedFd>,
 }
 
 impl PathSockets {
@@ -76,13 +79,14 @@ impl PathSockets {
     /// The network has no namespace or no tunnel on this host.
     pub fn open(&self, network: NetworkId) -> io::Result<PathSocket> {
         let namespace = self.0.open(&Place::Network(network))?;
-        let (fd, tunnel) = inside(&namespace, open)??;
+        let (fds, tunnel) = inside(&namespace, open)??;
         #[expect(
             deprecated,
             reason = "what is owned here stays open; its successor is unsafe to call"
         )]
-        let fd = AsyncFd::with_interest(fd, Interest::READABLE)?;
-        Ok(PathSocket { fd, tunnel })
+        let [fd, sentinel] =
+            fds.map(|fd| AsyncFd::with_interest(fd, Interest::READABLE | Interest::ERROR));
+        Ok(PathSocket { fd: fd?, tunnel, sentinel: sentinel? })
     }
 
     /// Whether the network card calculates the checksums of what goes through a network's tunnel.
@@ -121,12 +125,16 @@ impl PathSocket {
     /// The next test packet, and whether its checksum is right.
     ///
     /// # Errors
-    /// The bridge is down or gone.
+    /// The bridge or the tunnel is down or gone.
     pub async fn receive(&self) -> io::Result<(Packet, bool)> {
         let mut bytes = vec![0; ROOM];
         loop {
             let read = |fd: &OwnedFd| Ok(recv(fd.as_raw_fd(), &mut bytes, MsgFlags::MSG_DONTWAIT)?);
-            let length = self.fd.async_io(Interest::READABLE, read).await?;
+            let length = tokio::select! {
+                length = self.fd.async_io(Interest::READABLE, read) => length?,
+                _ = self.fd.ready(Interest::ERROR) => return Err(io::ErrorKind::NetworkDown.into()),
+                _ = self.sentinel.ready(Interest::ERROR) => return Err(io::ErrorKind::NetworkDown.into()),
+            };
             let frame = bytes.get(..length).and_then(|bytes| bytes.split_at_checked(HEADER));
             let Some(([flags, ..], frame)) = frame else { continue };
             if let Some((packet, is_right)) = Packet::decode(frame) {
@@ -138,9 +146,10 @@ impl PathSocket {
 }
 
 /// Runs on a thread that is in the namespace.
-fn open() -> io::Result<(OwnedFd, LinkAddr)> {
+fn open() -> io::Result<([OwnedFd; 2], LinkAddr)> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let fd = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthIp)?;
+    let new = || socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthIp);
+    let (fd, sentinel) = (new()?, new()?);
     setsockopt(&fd, NetworkHeader, &true)?;
     let link = |name: &str| -> io::Result<LinkAddr> {
         let found = getifaddrs()?.filter(|link| link.interface_name == name);
@@ -148,5 +157,7 @@ fn open() -> io::Result<(OwnedFd, LinkAddr)> {
         found.next().ok_or_else(|| io::ErrorKind::NotFound.into())
     };
     bind(fd.as_raw_fd(), &link(BRIDGE)?)?;
-    Ok((fd, link(VXLAN)?))
+    let tunnel = link(VXLAN)?;
+    bind(sentinel.as_raw_fd(), &tunnel)?;
+    Ok(([fd, sentinel], tunnel))
 }
