@@ -4,6 +4,7 @@ pub(crate) mod back;
 mod networks;
 mod reach;
 pub(crate) mod refused;
+mod routing;
 
 use std::{
     collections::BTreeSet,
@@ -101,6 +102,7 @@ async fn look_around(
     findings.extend([reach.no_tcp, reach.no_udp, reach.unreached, back].into_iter().flatten());
     findings.extend(closed.into_iter().map(|(_, finding)| finding));
     findings.extend(of_host?);
+    findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
     Ok((findings, reach.down))
 }

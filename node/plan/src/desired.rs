@@ -5,7 +5,7 @@ use alloc::collections::{BTreeSet, btree_map::Entry};
 use crate::{
     firewall::{self, Egress, Family},
     host::{self, Place},
-    policy::Policy,
+    policy::{Policy, Routing},
 };
 
 /// The wanted state.
@@ -17,6 +17,8 @@ pub struct Desired {
     pub firewalls: firewall::Wanted,
     /// Policy routing of the host's own namespace.
     pub policy: Option<Policy>,
+    /// Rules that fit all of this in with those of others. They are planned last, for the whole host.
+    pub routing: Routing,
 }
 
 impl Desired {

@@ -17,6 +17,7 @@ pub mod firewall;
 pub mod host;
 pub mod host_nets;
 pub mod host_ports;
+pub mod host_setup;
 pub mod ipsec;
 pub mod lb;
 pub mod local;

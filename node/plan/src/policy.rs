@@ -6,8 +6,10 @@
 //! writes the right one over it. Two more rules answer `rp_filter`, which only IPv4 has, when it asks by which link
 //! the source of a packet is reached.
 //!
-//! Our rules and routes are known by their protocol; those of others are never touched.
+//! Our rules and routes are known by their protocol; those of others are never touched. `foreign.rs` fits ours in
+//! with them.
 
+mod foreign;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +18,10 @@ use alloc::{
     vec::Vec,
 };
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+pub use foreign::{Fit, ForeignRule, Routing};
 
 use crate::{
     firewall::{Family, mark},
@@ -26,7 +32,7 @@ use crate::{
 /// Number of our routing table: "nn".
 pub const TABLE: u32 = 0x6e6e;
 /// Priority of the first of our rules, which the others follow: before the main table (32766), and before rules that
-/// others put right in front of it.
+/// others put right in front of it. It is lower where others have earlier ones.
 pub const PRIORITY: u32 = 30_077;
 
 /// The main table (`RT_TABLE_MAIN`).
@@ -47,7 +53,7 @@ pub struct Policy {
     pub families: BTreeSet<Family>,
 }
 
-/// A routing rule that looks at marks.
+/// A routing rule of ours.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     /// IP version of the packets.
@@ -62,6 +68,17 @@ pub struct Rule {
     pub from: Option<LinkName>,
     /// The routing table that is looked up.
     pub table: u32,
+    /// The destinations that it is for.
+    pub to: Option<IpNet>,
+    /// Routes with a prefix of up to this length don't count.
+    pub suppress: Option<u8>,
+}
+
+impl Rule {
+    /// A rule for all packets.
+    pub fn new(family: Family, priority: u32, table: u32) -> Self {
+        Self { family, priority, mark: 0, mask: 0, from: None, table, to: None, suppress: None }
+    }
 }
 
 /// A route outside of the main table.
@@ -103,10 +120,10 @@ impl Policy {
         self.families.iter().map(|family| (gateway(*family), GATEWAY)).collect()
     }
 
-    fn rules(&self) -> Vec<Rule> {
+    fn rules(&self, routing: &Routing) -> Vec<Rule> {
         let rule = |family, nth, mark, from, table| {
-            let (priority, mask) = (PRIORITY.saturating_add(nth), mark::KIND);
-            Rule { family, priority, mark, mask, from, table }
+            let priority = routing.mesh.get(&family).unwrap_or(&PRIORITY).saturating_add(nth);
+            Rule { mark, mask: mark::KIND, from, ..Rule::new(family, priority, table) }
         };
         let back = |family| rule(family, 0, mark::BACK, None, TABLE);
         let mut rules: Vec<Rule> = self.families.iter().copied().map(back).collect();
@@ -132,10 +149,11 @@ fn gateway(family: Family) -> IpAddr {
     }
 }
 
-/// The steps to take, given the host's links. After them, another comparison gives none. Nothing is wanted before the
+/// The steps to take, given the host's links. After them, another comparison gives none. The mesh has nothing before its
 /// link exists, is ours and is up: the kernel accepts no route before that.
 pub fn plan(
     wanted: Option<&Policy>,
+    routing: &Routing,
     seen: &Seen,
     links: &BTreeMap<LinkName, SeenLink>,
 ) -> Vec<Change> {
@@ -143,9 +161,9 @@ pub fn plan(
         links.get(&policy.link).is_some_and(|link| link.mark.is_some() && link.up)
     };
     let wanted = wanted.filter(is_there);
-    let rules = wanted.map(Policy::rules).unwrap_or_default();
+    let mut left = wanted.map(|policy| policy.rules(routing)).unwrap_or_default();
+    left.extend(routing.rules.iter().cloned());
     let routes = wanted.map(Policy::routes).unwrap_or_default();
-    let mut left = rules.clone();
     let mut stale = seen.rules.clone();
     stale.retain(|rule| match left.iter().position(|wanted| wanted == rule) {
         Some(at) => {

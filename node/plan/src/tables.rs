@@ -13,9 +13,9 @@ use crate::{
     mesh,
     overlay::{Holder, Row},
     records::{
-        self, ENDPOINTS, EndpointId, EndpointRecord, INGRESS_PORTS, IngressRecord, MESH,
-        MeshRecord, NETWORKS, NetworkId, NetworkRecord, PEERS, PeerRecord, Record, RecordError,
-        SERVICES, ServiceId, ServiceRecord,
+        self, AddressesRecord, ENDPOINTS, EndpointId, EndpointRecord, INGRESS_HOSTS, INGRESS_PORTS,
+        IngressRecord, MESH, MeshRecord, NETWORKS, NetworkId, NetworkRecord, PEERS, PeerRecord,
+        Record, RecordError, SERVICES, ServiceId, ServiceRecord,
     },
 };
 
@@ -34,6 +34,8 @@ pub enum Change {
     Share(NetworkId, (NodeId, ServiceId), Option<Held<MeshRecord>>),
     /// The ports by which a node takes connections to a service in the routing mesh.
     IngressPorts(NetworkId, (NodeId, ServiceId), Option<Held<IngressRecord>>),
+    /// The addresses of a node's host in the routing mesh.
+    Addresses(NetworkId, NodeId, Option<Held<AddressesRecord>>),
 }
 
 /// A row that its owner may take along.
@@ -102,6 +104,9 @@ impl Change {
                 Some(decoded(value, |row| Self::Endpoint(network, place, held(row, state))))
             }
             PEERS => Some(decoded(value, |row| Self::Peer(network, owner, held(row, state)))),
+            INGRESS_HOSTS => {
+                Some(decoded(value, |row| Self::Addresses(network, owner, held(row, state))))
+            }
             MESH => {
                 let of = (owner, ServiceId(id()?));
                 Some(decoded(value, |row| Self::Share(network, of, held(row, state))))
@@ -136,6 +141,7 @@ pub struct Rows {
     peers: BTreeMap<NodeId, Held<PeerRecord>>,
     shares: BTreeMap<(NodeId, ServiceId), Held<MeshRecord>>,
     announced: BTreeMap<(NodeId, ServiceId), Held<IngressRecord>>,
+    addresses: BTreeMap<NodeId, Held<AddressesRecord>>,
 }
 
 /// The rows of all networks whose tables this node replicates.
@@ -152,6 +158,9 @@ impl Tables {
             }
             Change::Peer(network, node, row) => {
                 (network, put(&mut self.rows(network).peers, node, row))
+            }
+            Change::Addresses(network, node, row) => {
+                (network, put(&mut self.rows(network).addresses, node, row))
             }
             Change::Share(network, of, row) => {
                 (network, put(&mut self.rows(network).shares, of, row))
@@ -226,7 +235,16 @@ impl Rows {
         let shares = self.shares.range(of.clone()).map(|((_, id), held)| (*id, *held.record));
         let announced = self.announced.range(of);
         let announced = announced.map(|((_, id), held)| (*id, IngressRecord::clone(&held.record)));
-        mesh::Rows { shares: shares.collect(), announced: announced.collect() }
+        mesh::Rows {
+            shares: shares.collect(),
+            announced: announced.collect(),
+            host: self.host(node).cloned().unwrap_or_default(),
+        }
+    }
+
+    /// The addresses of a node's host, if this is the network of the routing mesh.
+    pub fn host(&self, node: NodeId) -> Option<&AddressesRecord> {
+        self.addresses.get(&node).map(|held| &*held.record)
     }
 
     /// The nodes that take part.
@@ -244,6 +262,7 @@ impl Rows {
             peers.entry(*owner).or_insert_with(|| mesh::Peer {
                 state: held.state,
                 endpoint: &held.record,
+                host: self.host(*owner).map_or(&[], |host| &host.addresses),
                 shares: shares.collect(),
                 announced: announced.collect(),
             });

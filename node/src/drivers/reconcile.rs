@@ -6,7 +6,7 @@ use netnode_plan::{
     desired::Desired,
     firewall::{self, Blocked},
     host::{Action, Kind, Obstacle, Place, Plan, Seen},
-    policy::{self, Policy},
+    policy,
 };
 
 use super::{
@@ -78,7 +78,7 @@ fn compare(
         report.obstacles = plan.obstacles;
         let mut steps = kept.plan(kernel, &wanted.firewalls, &view)?;
         report.pending.extend(in_order(plan.actions, &mut steps));
-        report.pending.extend(rules(kernel, wanted.policy.as_ref(), seen)?);
+        report.pending.extend(rules(kernel, wanted, seen)?);
         let end_led = kept.end_led(&wanted.firewalls, mended);
         report.pending.extend(end_led.clone());
         let settled = report.is_settled();
@@ -130,12 +130,13 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
 /// What has to be done about the host's policy routing.
 fn rules(
     kernel: &mut impl Kernel,
-    wanted: Option<&Policy>,
+    wanted: &Desired,
     seen: &Seen,
 ) -> Result<Vec<Action>, KernelError> {
     let none = BTreeMap::new();
     let links = seen.get(&Place::Host).unwrap_or(&none);
-    let changes = policy::plan(wanted, &kernel.policy(links)?, links);
+    let changes =
+        policy::plan(wanted.policy.as_ref(), &wanted.routing, &kernel.policy(links)?, links);
     Ok(changes.into_iter().map(Action::Policy).collect())
 }
 
@@ -265,6 +266,7 @@ impl Comparer {
     fn only_entries(&self, settled: &Settled, wanted: &Desired, plan: &Plan) -> Option<Vec<Step>> {
         let alike = others(&settled.wanted.firewalls, &wanted.firewalls)
             && settled.wanted.policy == wanted.policy
+            && settled.wanted.routing == wanted.routing
             && plan.obstacles.is_empty()
             && plan.actions.iter().all(Action::is_entry);
         alike.then(|| self.kept.follow(&wanted.firewalls)).flatten()
@@ -384,7 +386,7 @@ mod tests {
         let links = BTreeMap::from([(name.clone(), link)]);
         let mut wanted: Desired = BTreeMap::from([(Place::Host, links)]).into();
         comparer.compare(&mut kernel, &wanted.clone().into()).unwrap();
-        wanted.policy = Some(Policy { link: name, families: [Family::V4].into() });
+        wanted.policy = Some(policy::Policy { link: name, families: [Family::V4].into() });
         let report = comparer.follow(&mut kernel, &wanted.clone().into()).unwrap();
         assert_eq!((report.steps, report.is_settled()), (4, true));
         assert_eq!(kernel.model.policy.rules.len(), 3);

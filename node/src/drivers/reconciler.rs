@@ -82,7 +82,8 @@ pub async fn run<K: Kernel + 'static>(
         }
         let pause = if came.report.as_ref().is_ok_and(Report::is_settled) {
             retry = RETRY;
-            rest
+            // Comparisons of what changed don't put the next look off.
+            rest.saturating_sub(looked.elapsed())
         } else {
             retry = retry.saturating_mul(2);
             retry.min(period)

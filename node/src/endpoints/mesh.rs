@@ -8,8 +8,8 @@ use netnode_plan::{
     mesh::{self, INGRESS},
     planner,
     records::{
-        self, ANNOUNCES, INGRESS_PORTS, IngressRecord, LinkName, MESH, MeshRecord, NetworkId,
-        Record, ServiceId,
+        self, ANNOUNCES, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, LinkName, MESH, MeshRecord,
+        NetworkId, PEER_KEY, Record, ServiceId,
     },
 };
 use tokio::time::sleep;
@@ -150,7 +150,15 @@ impl Endpoints {
         let shown = self.shown.borrow().clone();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
         let rows = planner::mesh_rows(&services, &catalog, &shown.locals, &shown.entrances);
-        // Who is told a port uses it in place of the published one.
+        let host = shown.setup.record();
+        if host != said.host {
+            scope
+                .table(INGRESS_HOSTS, Lifetime::Owner)?
+                .upsert(PEER_KEY, records::encode(&host))
+                .await?;
+            said.host = host;
+        }
+        // A node that is told a port uses it in place of the published one.
         let entrances = scope.table(INGRESS_PORTS, Lifetime::Owner)?;
         say(&entrances, &rows.announced, &mut said.announced).await?;
         say(&scope.table(MESH, Lifetime::Owner)?, &rows.shares, &mut said.shares).await

@@ -26,6 +26,7 @@
 //! | `states` | states of endpoints, put together |
 //! | `store` | this host's endpoints on disk |
 //! | `survey` | state of the host, apart from our own links |
+//! | `watches` | the tables that `planning` follows |
 //! | `wire` | addresses in use on the wire of a macvlan |
 
 mod attach;
@@ -53,6 +54,7 @@ mod serving;
 mod states;
 mod store;
 mod survey;
+mod watches;
 mod wire;
 
 use std::{
@@ -71,7 +73,9 @@ use netnode_plan::{
     paths::{Advice, Cause},
     planner::{Busy, ETHERNET_MTU, Host, Local, Locals, State},
     publish::Published,
-    records::{ENDPOINTS, EndpointId, INGRESS_PORTS, MESH, NetworkId, PEERS, ServiceId},
+    records::{
+        ENDPOINTS, EndpointId, INGRESS_HOSTS, INGRESS_PORTS, MESH, NetworkId, PEERS, ServiceId,
+    },
     tunnels::Tunnels,
     used_numbers::{Changes, UsedNumbers},
 };
@@ -92,12 +96,13 @@ use flows::Flows;
 pub(crate) use moves::GoneError;
 use path_tests::PathTests;
 pub(crate) use planning::{AddError, Shown};
-use planning::{Command, Planning, Reconciler, Surroundings, Watches};
+use planning::{Command, Planning, Reconciler, Surroundings};
 use ports::HeldPorts;
 pub(crate) use ports::PortError;
 use protection::Protection;
 pub(crate) use serving::{ServeError, Served, Service};
 use store::{Resting, Store};
+use watches::Watches;
 
 use crate::{
     drivers::reconciler::Comparison,
@@ -423,7 +428,7 @@ impl Endpoints {
             self.scopes.wait_synced(network).await;
         }
         let mut rows = Vec::new();
-        for table in [ENDPOINTS, PEERS, MESH, INGRESS_PORTS] {
+        for table in [ENDPOINTS, PEERS, MESH, INGRESS_PORTS, INGRESS_HOSTS] {
             let Ok(filter) = scopes::in_all(table) else { return };
             let Ok(mut of_table) = self.db.rows(filter).await else { return };
             rows.append(&mut of_table);

@@ -139,6 +139,8 @@ impl Endpoints {
     /// What other hosts know of the backends here.
     async fn shares_said(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
         Ok(mesh::Rows {
+            // Unknown, and so written again.
+            host: records::AddressesRecord::default(),
             shares: self.said(scope, MESH).await?,
             announced: self.said(scope, INGRESS_PORTS).await?,
         })

@@ -10,10 +10,11 @@ use std::{
 
 use futures_util::FutureExt;
 use ipnet::IpNet;
-use netdb::{Event, NetDb, NetworkRow, NodeId, Stopped, Watch};
+use netdb::{Event, NetDb, NetworkRow, NodeId, Stopped};
 use netnode_plan::{
     catalog::Catalog,
     desired::Desired,
+    host_setup::HostSetup,
     lb::Explained,
     mesh::IngressPorts,
     overlay::Holder,
@@ -21,9 +22,9 @@ use netnode_plan::{
     planner::{
         Busy, Host, Local, Locals, MeshPorts, OwnRow, Planner, State, Taken, WayOut, settle,
     },
+    policy::Fit,
     publish::Published,
-    records::{ENDPOINTS, EndpointId, INGRESS_PORTS, MESH, NetworkId, PEERS, ServiceId},
-    services::Services,
+    records::{EndpointId, NetworkId, ServiceId},
     spaces::SpaceId,
     tables::{Change, Rows},
     used_numbers::{Changes, UsedNumbers},
@@ -34,7 +35,6 @@ use tokio::{
 };
 
 use super::{
-    StartError,
     entrances::EntranceStore,
     external::Programs,
     path_tests::{PathFaults, PathTests},
@@ -42,6 +42,7 @@ use super::{
     protection::Protection,
     store::{Resting, Store},
     survey::Survey,
+    watches::Watches,
 };
 use crate::{
     drivers::reconciler::{self, Comparison, DesiredSender, PERIOD},
@@ -148,6 +149,10 @@ pub(crate) struct Shown {
     pub(super) entrances: IngressPorts,
     /// Faults of paths to other hosts.
     pub(crate) paths: PathFaults,
+    /// The host's own setup.
+    pub(crate) setup: Arc<HostSetup>,
+    /// How our links fit in with its routing rules.
+    pub(crate) fit: Arc<Fit>,
 }
 
 impl Shown {
@@ -158,33 +163,6 @@ impl Shown {
         let entrances = planner.latest().mesh.entrances.clone();
         let entrances = if has_entrances { entrances } else { IngressPorts::new() };
         Arc::new(Self { locals, tunnel_mtu, entrances, ..Self::default() })
-    }
-}
-
-/// The sources of rows.
-pub(super) struct Watches {
-    pub(super) endpoints: Watch,
-    pub(super) peers: Watch,
-    pub(super) shares: Watch,
-    pub(super) entrances: Watch,
-    pub(super) catalog: watch::Receiver<Arc<Catalog>>,
-    pub(super) services: watch::Receiver<Arc<Services>>,
-}
-
-impl Watches {
-    pub(super) async fn start(
-        db: &NetDb,
-        networks: &Networks,
-        services: &crate::services::Services,
-    ) -> Result<Self, StartError> {
-        Ok(Self {
-            endpoints: db.watch(scopes::in_all(ENDPOINTS)?).await?,
-            peers: db.watch(scopes::in_all(PEERS)?).await?,
-            shares: db.watch(scopes::in_all(MESH)?).await?,
-            entrances: db.watch(scopes::in_all(INGRESS_PORTS)?).await?,
-            catalog: networks.watch(),
-            services: services.watch(),
-        })
     }
 }
 
@@ -255,6 +233,7 @@ impl Planning {
                 event = watches.peers.next() => event.map(|event| self.handle_rows(event)),
                 event = watches.shares.next() => event.map(|event| self.handle_rows(event)),
                 event = watches.entrances.next() => event.map(|event| self.handle_rows(event)),
+                event = watches.hosts.next() => event.map(|event| self.handle_rows(event)),
                 changed = watches.services.changed() => {
                     let services = watches.services.borrow_and_update().clone();
                     self.planner.handle_services(services);
@@ -347,7 +326,8 @@ impl Planning {
             }
             Command::Survey { survey, shown } => {
                 let host = self.planner.host().clone();
-                let Survey { underlay, routes, sources, foreign: links, .. } = survey;
+                let Survey { underlay, routes, sources, foreign: links, setup, .. } = survey;
+                self.planner.handle_setup(setup);
                 let tunnels = host.tunnels.moved(underlay.from, routes, sources);
                 self.planner.handle_host(Host { tunnels, uplink_mtu: underlay.mtu, links, ..host });
                 self.replan();
@@ -444,8 +424,8 @@ impl Planning {
 
     /// An event that is there already. After many of them there is none for once: tokio lets other tasks go on.
     fn waiting(&mut self) -> Option<Event> {
-        let Watches { endpoints, peers, shares, entrances, .. } = &mut self.watches;
-        let mut all = [endpoints, peers, shares, entrances].into_iter();
+        let Watches { endpoints, peers, shares, entrances, hosts, .. } = &mut self.watches;
+        let mut all = [endpoints, peers, shares, entrances, hosts].into_iter();
         all.find_map(|watch| watch.next().now_or_never().flatten())
     }
 
@@ -529,6 +509,8 @@ impl Planning {
         let news = Shown {
             locals: Arc::clone(self.planner.locals()),
             mtus: plan.mtus.clone(),
+            setup: Arc::clone(self.planner.setup()),
+            fit: Arc::clone(&plan.fit),
             tunnel_mtu: self.planner.host().tunnel_mtu(),
             left: self.planner.left().clone(),
             moved: plan.moved.clone(),

@@ -1,4 +1,4 @@
-//! State of the host apart from our own links: read when members, links or addresses change, and periodically, since the
+//! State of the host apart from our own links: read when members, links, addresses or rules change, and periodically, since the
 //! kernel sends no notice of a changed MTU on a route. Ports that services publish at an address of the host are tried
 //! again then.
 
@@ -11,6 +11,7 @@ use std::{
 
 use netdb::{EventsError, Member, NodeEvent, NodeId};
 use netnode_plan::{
+    host_setup::HostSetup,
     planner::ETHERNET_MTU,
     records::{LinkName, NetworkId},
 };
@@ -21,7 +22,7 @@ use tokio::{
 };
 
 use super::{Endpoints, planning::Command};
-use crate::kernel::{HostChanges, KernelError, Underlay, Uplinks, uplinks};
+use crate::kernel::{HostChanges, KernelError, Underlay, Uplinks, host_setup, uplinks};
 
 /// Period of looks without a notice.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -43,6 +44,8 @@ pub(super) struct Survey {
     pub(super) foreign: BTreeMap<LinkName, u32>,
     /// Tables of `iptables-legacy` that are in use.
     pub(super) legacy: BTreeSet<String>,
+    /// Its addresses, routing rules and `br_netfilter`.
+    pub(super) setup: HostSetup,
 }
 
 impl Endpoints {
@@ -155,5 +158,12 @@ fn look(own: IpAddr, others: &[IpAddr]) -> Result<Survey, KernelError> {
     let mtu = underlays.values().map(|underlay| underlay.mtu).min().unwrap_or(ETHERNET_MTU);
     let sources = underlays.into_iter().map(|(to, underlay)| (to, underlay.from)).collect();
     let routes = BTreeMap::new();
-    Ok(Survey { underlay: Underlay { from: own, mtu }, routes, sources, foreign, legacy })
+    Ok(Survey {
+        underlay: Underlay { from: own, mtu },
+        routes,
+        sources,
+        foreign,
+        legacy,
+        setup: host_setup()?,
+    })
 }

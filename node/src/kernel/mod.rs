@@ -24,9 +24,9 @@ pub use fake::Fake;
 pub use linux::{
     DnsSockets, EGRESS, Ends, FlowCount, FlowCounter, FlowCounters, Hold, HostChanges, Linux,
     MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket, PathSockets, Sandboxes, Taken,
-    Uplinks, Xfrm, ask_engine, foreign_links, has_ipsec, has_v6, holders, host_nets, input_filters,
-    is_dockers_mount, is_roots_port, missing_feature, missing_features, open_dns_sockets,
-    reuse_dns_sockets, swarm_nets, unprivileged_ports, uplinks,
+    Uplinks, Xfrm, ask_engine, foreign_links, has_ipsec, has_v6, holders, host_nets, host_setup,
+    input_filters, is_dockers_mount, is_roots_port, missing_feature, missing_features,
+    open_dns_sockets, rejects_marked, reuse_dns_sockets, swarm_nets, unprivileged_ports, uplinks,
 };
 
 /// A host's kernel. Calls block until the kernel answers: never make them on a thread that serves other tasks.
@@ -69,7 +69,7 @@ pub trait Kernel: Send {
     /// The links can't be read or changed.
     fn forward(&mut self, families: &BTreeSet<Family>, seen: &Seen) -> Result<(), KernelError>;
 
-    /// Waits until another program may have changed our packet filter or routing rules since the last look. Changes
+    /// Waits until another program may have changed our packet filter, routing or addresses since the last look. Changes
     /// that the kernel doesn't report are found by the next full comparison.
     fn changed_by_others(&mut self) -> impl Future<Output = ()> + Send;
 

@@ -57,7 +57,7 @@ fn publish(site: &Site, on: &[usize]) {
     }
 }
 
-fn plug(site: &Site, host: usize) {
+pub(crate) fn plug(site: &Site, host: usize) {
     let name = format!("api-{}", host + 1);
     let sandbox = site.lab.namespace(&name);
     serve_as(&sandbox, "[::]:80", &name);
@@ -188,15 +188,52 @@ fn a_host_that_asks_another_one_is_led_back_to_its_own_backends() {
     // A container has its host's address on the way to another host.
     let sandbox = site.sandbox("client");
     site.daemons[0].attach("web", "client", &sandbox);
-    let other = at(1)[0].parse().unwrap();
+    // Addresses that the cluster doesn't use, and that come later.
+    by_hand(site.host(0), "ip address add 198.51.100.1/24 dev eth0");
+    by_hand(site.host(1), "ip address add 198.51.100.2/24 dev eth0");
     for from in [site.host(0), &sandbox] {
-        until("the other host leads there", || Call::to(from, other).is_ok());
-        for _ in 0..8 {
-            let hello = Call::to(from, other).unwrap().hello;
-            assert!(hello.starts_with("api-1 "), "{hello}");
-            assert!(ask_udp(from, &at(1)[0]).is_some());
+        for to in ["192.0.2.2:8080", "[2001:db8::2]:8080", "198.51.100.2:8080"] {
+            let other = to.parse().unwrap();
+            until(to, || Call::to(from, other).is_ok());
+            for _ in 0..8 {
+                let hello = Call::to(from, other).unwrap().hello;
+                assert!(hello.starts_with("api-1 "), "{hello}");
+                assert!(ask_udp(from, to).is_some());
+            }
         }
     }
+}
+
+#[test]
+fn a_host_without_its_last_backend_passes_connections_on() {
+    let test = "a_host_without_its_last_backend_passes_connections_on";
+    let Some(mut site) = Site::new(test, HOSTS) else { return };
+    by_hand(site.host(1), "sysctl -qw net.ipv4.conf.all.rp_filter=1");
+    by_hand(site.host(1), "ip route add default via 192.0.2.4");
+    publish(&site, &[0, 1, 2]);
+    // This host hears of nothing from now on, and its kernel goes on as it is.
+    site.daemons[0].stop();
+    let second = &site.daemons[1];
+    let all_are_served = || {
+        for from in [site.outside(), site.host(0)] {
+            for to in at(0).iter().cycle().take(60) {
+                let hello = Call::to(from, to.parse().unwrap()).expect(to).hello;
+                assert!(!hello.starts_with("api-2 "), "{hello}");
+                let is_client = hello.ends_with("192.0.2.4") || hello.ends_with("2001:db8::4");
+                assert_eq!(is_client, from == site.outside(), "{hello}");
+                assert!(ask_udp(from, to).is_some(), "{to}");
+            }
+        }
+    };
+    let drain = ChangeBackend { state: Some("draining".into()), ..ChangeBackend::default() };
+    second.ask(second.client.change_backend("api-2", &drain)).unwrap();
+    until("no port leads to it", || {
+        let map = by_hand(site.host(1), "nft list map inet netnode address-ports-v4");
+        !map.split([' ', ',']).any(|word| word == "80")
+    });
+    all_are_served();
+    second.ask(second.client.detach_endpoint("web", "api-2")).unwrap();
+    all_are_served();
 }
 
 /// Whether a connection is refused at once.

@@ -209,7 +209,7 @@ impl Evaluation<'_> {
                     Meta::Protocol => vec![TCP],
                     Meta::Mark => packet.mark.to_ne_bytes().into(),
                     Meta::InType => ETHERNET.to_ne_bytes().into(),
-                    Meta::Secured => vec![0],
+                    Meta::Secured | Meta::PacketType => vec![0],
                     // Nobody who sends here is one of the users that rules name.
                     Meta::SocketUser => return false,
                 };
@@ -220,6 +220,8 @@ impl Evaluation<'_> {
                     Ct::State => state::NEW,
                     Ct::Status if packet.translated => status::DNAT,
                     Ct::Status | Ct::Mark | Ct::Direction => 0,
+                    // No simulated host is routed by source.
+                    Ct::Destination(_) => return false,
                 };
                 registers.put(*into, &value.to_ne_bytes());
             }

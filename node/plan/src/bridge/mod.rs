@@ -115,6 +115,21 @@ pub fn desired(network: &Network<'_>) -> Desired {
     desired
 }
 
+/// For hosts with `br_netfilter`: leaves it to the packet filter to isolate the bridge ports that published ports lead
+/// to. The bridge would drop connections from endpoints beside them.
+pub fn isolate_by_filter(desired: &mut Desired) {
+    let Some(firewall) = desired.firewalls.get_mut(&Place::Host) else { return };
+    for (name, link) in desired.links.get_mut(&Place::Host).into_iter().flatten() {
+        if let Some((_, port)) = &mut link.port_of
+            && port.isolated
+            && port.hairpin
+        {
+            port.isolated = false;
+            firewall.isolated_ports.insert(name.clone());
+        }
+    }
+}
+
 /// The bridge, with the gateways' addresses. Its hardware address follows from the network's id. Otherwise it would
 /// take one of its ports' addresses and change as ports come and go, while neighbours keep the old one.
 fn bridge(network: &Network<'_>, mtu: u32) -> Link {
@@ -149,6 +164,9 @@ fn firewall(network: &Network<'_>, name: LinkName) -> Firewall {
             IpAddr::V6(gateway) => Some(gateway),
             IpAddr::V4(_) => None,
         });
+    }
+    if record.name.as_str() == GATEWAY {
+        firewall.isolating.insert(name.clone());
     }
     firewall.bridges.insert(name, firewall::Bridge { subnets, egress });
     for endpoint in network.endpoints.values() {

@@ -159,6 +159,8 @@ pub enum Meta {
     Secured,
     /// User id of the socket that sent the packet, 32 bits. Nothing matches without a socket of the same namespace.
     SocketUser,
+    /// The kind of hardware address that the frame was sent to (`PACKET_*`), one byte.
+    PacketType,
 }
 
 /// Conntrack metadata.
@@ -172,6 +174,8 @@ pub enum Ct {
     Mark,
     /// Direction of the packet, one byte: 0 is original, 1 is reply.
     Direction,
+    /// The address that the connection was made to, before any translation.
+    Destination(Family),
 }
 
 /// A header of a packet.

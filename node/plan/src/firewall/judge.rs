@@ -5,7 +5,10 @@
 
 use alloc::{string::String, vec, vec::Vec};
 
-use super::{Ct, Expr, Family, Header, LINK_NAME, Meta, Register, Rule, Set, Table, Verdict};
+use super::{
+    Ct, Expr, Family, Header, LINK_NAME, Meta, Register, Rule, Set, Table, Verdict,
+    render::address_field,
+};
 use crate::records::LinkName;
 
 /// Nested jumps that the kernel allows (`NFT_JUMP_STACK_SIZE`).
@@ -210,7 +213,10 @@ impl Registers {
             Expr::Meta(Meta::Protocol, into) => {
                 self.put(*into, &[packet.carries.map_or((0, 0), |(protocol, _)| (protocol, 0xff))]);
             }
-            Expr::Meta(Meta::Secured, into)
+            Expr::Ct(Ct::Destination(of), into) => {
+                self.put(*into, &vec![(0, 0); address_field(*of).bytes()]);
+            }
+            Expr::Meta(Meta::Secured | Meta::PacketType, into)
             | Expr::RouteSecured(into)
             | Expr::Ct(Ct::Direction, into) => {
                 self.put(*into, &[(0, 0)]);

@@ -8,7 +8,7 @@
 //! | `mesh-in` | prerouting, mangle + 5 | marks connections with the node that they came by (`mesh-marks`), and their replies with the same |
 //! | `mesh-out` | output, mangle + 5 | marks replies that this host sends itself, such as errors |
 //! | `mesh-own` | input, filter + 5 | rejects connections by the link to this host's own ports |
-//! | `forward` | filter + 5 | lowers TCP's maximum segment size to what fits the link; only connections to published ports go by it, and what comes by it leads to backends here |
+//! | `forward` | filter + 5 | lowers TCP's maximum segment size to what fits the link; only connections to published ports go by it, and only these come by it |
 //! | `postrouting` | srcnat + 5 | masquerades what this host sends by the link, connections that are led back to the host they came from (`mesh-hosts-v4`, `mesh-hosts-v6`) and, if asked to, all to published ports |
 //! | `mesh-back` | egress of the link, in the `netdev` table | sends marked frames to the hardware address of their node (`mesh-macs`) |
 //!
@@ -64,6 +64,10 @@ pub mod mark {
     pub const BACK: u32 = 0x4d00_0000;
     /// A packet that came by the mesh, with a source address that is routed elsewhere.
     pub const CAME: u32 = 0x4e00_0000;
+    /// A packet of a connection to an address that the host routes by source.
+    pub const UPLINK: u32 = 0x8000_0000;
+    /// The bits of such a mark that tell which rules apply. Lower bits would match rules of others.
+    pub const UPLINK_NUMBER: u32 = 0x1f00_0000;
 }
 
 /// The link to backends on other nodes.
@@ -78,7 +82,7 @@ pub struct Mesh {
     /// numbers have the same lower 16 bits share a conntrack zone: a client that comes by both from one port is mixed
     /// up. Empty if this host's kernel can't send replies back ([`Hook::Egress`]).
     pub nodes: BTreeMap<Mac, u32>,
-    /// Each other node's host address with one of its addresses on the link. A host drops packets with its own
+    /// Each address of another node's host with one of its addresses on the link. A host drops packets with its own
     /// address as the source: if its request is led back to it, this node's address takes that place.
     pub hosts: BTreeSet<(IpAddr, IpAddr)>,
     /// Whether connections to other nodes get this node's address. Their replies need no mark.
@@ -142,7 +146,7 @@ impl Mesh {
         rule
     }
 
-    /// Comes after the rules that let connections pass to backends here.
+    /// Comes after the rules that let connections pass to backends.
     fn goes_no_further(&self) -> Rule {
         let new = ct_has(Ct::State, state::NEW);
         [self.came(), new, vec![Expr::Verdict(Verdict::Drop)]].concat()
@@ -310,7 +314,7 @@ fn looked_up(map: &str) -> Expr {
     Expr::Lookup { set: map.into(), key: FIRST, into: Some(FIRST) }
 }
 
-fn direction(which: u8) -> [Expr; 2] {
+pub(super) fn direction(which: u8) -> [Expr; 2] {
     [Expr::Ct(Ct::Direction, FIRST), equals(vec![which])]
 }
 
@@ -342,6 +346,6 @@ fn to_its_node() -> Rule {
 }
 
 /// Clears the mark, which has a meaning on this host alone: the link may lead to another of its namespaces.
-fn unmarked() -> Rule {
+pub(super) fn unmarked() -> Rule {
     vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]
 }

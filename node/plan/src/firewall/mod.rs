@@ -1,8 +1,8 @@
 //! The packet filter that a node wants, and the nftables tables that implement it.
 //!
 //! Drivers describe what they want as a [`Firewall`]; [`Firewall::tables`] renders that as tables of `nf_tables`;
-//! [`plan`] compares them with what was read back. Ours are `inet netnode` and, for the routing mesh, `netdev
-//! netnode`; no other table is changed, but for one rule in a chain that is
+//! [`plan`] compares them with what was read back. Ours are `inet netnode`, `netdev netnode` for the routing mesh,
+//! and `bridge netnode` (`isolation.rs`); no other table is changed, but for one rule in a chain that is
 //! there for such. `render.rs` lists the chains, their hooks and the reasons.
 //!
 //! Bridges and ports are elements of sets and maps: ten thousand of them need no more rules than one, and a change
@@ -20,6 +20,7 @@ mod flush;
 mod frames;
 mod input;
 mod invalid;
+mod isolation;
 mod judge;
 mod localhost;
 mod mesh;
@@ -31,6 +32,7 @@ mod render;
 mod table;
 #[cfg(test)]
 mod tests;
+mod uplinks;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -55,6 +57,7 @@ pub use mesh::{Mesh, has_entrances, mark};
 pub use names::routers;
 pub use others::{Blocked, Other, Scope, blocked};
 pub use table::{Base, Chain, Elements, Field, Hook, Kind, Layer, Set, Table, Tables};
+pub use uplinks::Uplinks;
 
 pub use crate::records::Protocol;
 use crate::{
@@ -75,6 +78,12 @@ pub struct Firewall {
     /// Bridges with endpoints behind them. From anywhere else, other bridges included, only replies and connections
     /// to published ports get there.
     pub bridges: BTreeMap<LinkName, Bridge>,
+    /// Those of them whose endpoints reach each other by published ports only.
+    pub isolating: BTreeSet<LinkName>,
+    /// Ports of these that the packet filter isolates in place of the bridge.
+    pub isolated_ports: BTreeSet<LinkName>,
+    /// Marks for replies from addresses that the host routes by source.
+    pub uplinks: Uplinks,
     /// Links by which the host itself is on a network, each with the egress of that network. They are protected like
     /// bridges: the host is a member there, and no router.
     pub own_links: BTreeMap<LinkName, Egress>,
@@ -208,7 +217,12 @@ impl Firewall {
     pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
         let packets = self.table().map(|table| (Layer::Packets, table));
         let frames = self.mesh.as_ref().and_then(|mesh| mesh.frames(links));
-        packets.into_iter().chain(frames.map(|table| (Layer::Frames, table))).collect()
+        let bridges = isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table));
+        packets
+            .into_iter()
+            .chain(frames.map(|table| (Layer::Frames, table)))
+            .chain(bridges)
+            .collect()
     }
 
     /// Merges what another driver or network wants of the same namespace. If both define a bridge or port, the first
@@ -216,6 +230,11 @@ impl Firewall {
     pub fn absorb(&mut self, other: Self) {
         for (name, bridge) in other.bridges {
             self.bridges.entry(name).or_insert(bridge);
+        }
+        self.isolating.extend(other.isolating);
+        self.isolated_ports.extend(other.isolated_ports);
+        if self.uplinks.marks.is_empty() {
+            self.uplinks = other.uplinks;
         }
         self.own_links.extend(other.own_links);
         self.endpoints.extend(other.endpoints);

@@ -15,7 +15,7 @@
 //!
 //! Other files have chains of their own: frames of overlays (`frames.rs`), load balancing (`balance.rs`), the routing
 //! mesh (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`) and invalid packets (`invalid.rs`).
-//! `ports.rs` has the backends of published ports.
+//! `ports.rs` has the backends of published ports, and `uplinks.rs` marks for their replies.
 //!
 //! Each chain comes just after the priority at which administrators have their own rules by custom: their address
 //! translation goes before ours.
@@ -28,7 +28,7 @@ use ipnet::IpNet;
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
     Protocol, Register, Rule, Set, Table, USER, Verdict, balance, expr::LOCAL, frames, invalid,
-    localhost, mesh, names, ports, state, status,
+    localhost, mesh, names, ports, state, status, uplinks,
 };
 use crate::{host::LOOPBACK as LOOPBACK_LINK, lb::Balance, records::LinkName};
 
@@ -36,7 +36,7 @@ use crate::{host::LOOPBACK as LOOPBACK_LINK, lb::Balance, records::LinkName};
 pub(super) const BRIDGES: &str = "bridges";
 /// Bridges and links of internal networks.
 const CLOSED: &str = "closed";
-/// Pairs of each bridge with itself.
+/// Pairs of each bridge with itself, if its endpoints may reach each other.
 const WITHIN: &str = "within";
 const PUBLISH: &str = "publish";
 
@@ -96,6 +96,7 @@ impl Firewall {
         table.chains.extend(self.localhost_via.into_iter().flat_map(localhost::chains));
         table.sets.extend(named(self.bridge_sets()));
         table.sets.extend(ports::sets(&self.published));
+        uplinks::render(&self.uplinks, table);
     }
 
     /// Drops what lacks IPsec. The policies of IPsec do so, too, but only once they are there and until somebody
@@ -117,8 +118,10 @@ impl Firewall {
         let mut closed = bridges.clone();
         let mut within = Set::new(&[Field::Link, Field::Link], &[]);
         for (name, bridge) in &self.bridges {
+            if !self.isolating.contains(name) {
+                within.elements.insert(link(name).repeat(2), Vec::new());
+            }
             let name = link(name);
-            within.elements.insert([name.clone(), name.clone()].concat(), Vec::new());
             if bridge.egress == Egress::Closed {
                 closed.elements.insert(name.clone(), Vec::new());
             }
@@ -315,7 +318,7 @@ pub(super) fn sender(of: Family) -> Expr {
 }
 
 /// Matches source addresses in a subnet.
-fn source(subnet: &IpNet) -> Vec<Expr> {
+pub(super) fn source(subnet: &IpNet) -> Vec<Expr> {
     address_in(subnet, sender(family_of(subnet)))
 }
 
@@ -325,7 +328,7 @@ pub(super) fn source_v6(address: Ipv6Addr) -> [Expr; 2] {
     [sender(Family::V6), equals(bytes)]
 }
 
-fn address_in(subnet: &IpNet, loaded: Expr) -> Vec<Expr> {
+pub(super) fn address_in(subnet: &IpNet, loaded: Expr) -> Vec<Expr> {
     let (network, mask) = (address(subnet.network()), address(subnet.netmask()));
     vec![loaded, Expr::Mask(FIRST, mask), equals(network)]
 }

@@ -12,6 +12,8 @@ pub enum Layer {
     Packets,
     /// `netdev`: frames that leave by a link.
     Frames,
+    /// `bridge`: frames between ports of a bridge.
+    Bridges,
 }
 
 /// Those of our tables that exist.

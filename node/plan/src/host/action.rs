@@ -5,7 +5,7 @@ use core::{fmt, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::{Link, Mark, Neighbour, Place, Port, Route, Setting};
+use super::{Implied, Link, Mark, Neighbour, Place, Port, Route, Setting};
 use crate::{
     firewall::{ConntrackFlush, Edits},
     lb::Balance,
@@ -154,6 +154,8 @@ pub enum Change {
     AddAddress(IpNet),
     /// Removes an address.
     RemoveAddress(IpNet),
+    /// Adds a route or an address again that the kernel had made.
+    Restore(Implied),
     /// Adds a route.
     PutRoute(Route),
     /// Removes a route.
@@ -189,6 +191,7 @@ impl fmt::Display for Change {
             Self::Up => f.write_str("setting up"),
             Self::AddAddress(net) => write!(f, "adding the address {net}"),
             Self::RemoveAddress(net) => write!(f, "removing the address {net}"),
+            Self::Restore(lost) => write!(f, "restoring {lost}"),
             Self::PutRoute(route) => write!(f, "adding the route to {}", route.to),
             Self::RemoveRoute(route) => write!(f, "removing the route to {}", route.to),
             Self::PutFdbRemote(mac, to) => write!(f, "setting the forwarding entry {mac} to {to}"),

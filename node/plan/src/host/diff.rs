@@ -271,6 +271,9 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<Change> {
             changes.push(Change::RemoveAddress(*address));
         }
     }
+    // Before our routes, whose gateways are reached by these.
+    let lost = there.lost.iter().filter(|lost| lost.is_needed_by(link));
+    changes.extend(lost.copied().map(Change::Restore));
     changes.extend(link.routes.difference(&there.routes).cloned().map(Change::PutRoute));
     changes.extend(there.routes.difference(&link.routes).cloned().map(Change::RemoveRoute));
     // There may be ten thousand of each: both maps are walked once, in order.

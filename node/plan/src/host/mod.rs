@@ -8,6 +8,7 @@ mod announce;
 mod default_route;
 mod diff;
 mod fresh;
+mod implied;
 mod mark;
 mod model;
 mod part;
@@ -28,6 +29,7 @@ pub use action::{Action, Change};
 pub use announce::{Neighbour, frame};
 pub use default_route::default_routes;
 pub use diff::{Obstacle, Plan, plan};
+pub use implied::Implied;
 pub use mark::{Mark, NotAMark};
 pub use model::Model;
 pub use part::Part;
@@ -295,6 +297,8 @@ pub struct SeenLink {
     pub addresses: BTreeMap<IpNet, bool>,
     /// Our routes over it.
     pub routes: BTreeSet<Route>,
+    /// Routes and addresses of the kernel's making that it should have, and lacks.
+    pub lost: BTreeSet<Implied>,
     /// Settings that this kernel has.
     pub settings: BTreeMap<Setting, u32>,
     /// VXLAN forwarding entries, and whether each is ours.

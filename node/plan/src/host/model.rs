@@ -163,6 +163,7 @@ fn apply_change(link: &mut SeenLink, change: &Change) {
         Change::Up => link.up = true,
         Change::AddAddress(address) => drop(link.addresses.insert(*address, true)),
         Change::RemoveAddress(address) => drop(link.addresses.remove(address)),
+        Change::Restore(lost) => drop(link.lost.remove(lost)),
         Change::PutRoute(route) => drop(link.routes.insert(route.clone())),
         Change::RemoveRoute(route) => drop(link.routes.remove(route)),
         Change::PutFdbRemote(mac, tunnel) => {

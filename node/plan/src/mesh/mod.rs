@@ -3,8 +3,9 @@
 //! The nodes are connected by an overlay network of their own, [`INGRESS`]. Each has an endpoint there, in its host's
 //! namespace, and publishes the total weight of its backends for each service. So a node that accepts a connection
 //! from outside needs to know nothing of the service's own network: it chooses by weight among its own backends and
-//! the other nodes, and the chosen node chooses among its backends. That is one hop at most: a connection that came
-//! by the mesh never leaves by it. `numbers` has the ports by which the nodes reach each other's backends.
+//! the other nodes, and the chosen node chooses among its backends. That is one hop, but for the moment in which a
+//! node has lost its last backend and the others have yet to hear of it: then it passes their connections on.
+//! `numbers` has the ports by which the nodes reach each other's backends.
 
 mod numbers;
 #[cfg(test)]
@@ -27,9 +28,9 @@ use crate::{
     host_ports::NoWay,
     lb::{Kept, slots},
     records::{
-        ANNOUNCES, Backend, BackendState, Driver, EndpointRecord, ExternalTraffic, IngressPort,
-        IngressRecord, MAX_MESH_WEIGHT, Mac, MeshRecord, NetworkId, Protocol, PublishMode,
-        PublishedPort, ServiceId, ServiceRecord,
+        ANNOUNCES, AddressesRecord, Backend, BackendState, Driver, EndpointRecord, ExternalTraffic,
+        IngressPort, IngressRecord, MAX_MESH_WEIGHT, Mac, MeshRecord, NetworkId, Protocol,
+        PublishMode, PublishedPort, ServiceId, ServiceRecord,
     },
     services::{Claim, Listed, Services},
 };
@@ -65,6 +66,8 @@ pub struct Peer<'a> {
     pub state: OwnerState,
     /// Its endpoint there.
     pub endpoint: &'a EndpointRecord,
+    /// The addresses of its host; none if it is of an earlier release.
+    pub host: &'a [IpAddr],
     /// Weights of its backends, by service: those that the published port leads to.
     pub shares: BTreeMap<ServiceId, MeshRecord>,
     /// The same with the ports that lead there, as nodes announce them since there is [`ANNOUNCES`].
@@ -115,7 +118,7 @@ pub struct Mesh {
     pub peers: BTreeMap<Mac, u32>,
     /// Neighbour entries for the other nodes on the ingress network.
     pub neighbours: BTreeMap<IpAddr, Mac>,
-    /// Each other node's host address with one of its addresses on that network.
+    /// Each address of another node's host with one of its addresses on that network.
     pub hosts: BTreeSet<(IpAddr, IpAddr)>,
     /// Backends on other nodes whose connections are kept.
     pub leads: BTreeSet<PortBackend>,
@@ -157,9 +160,11 @@ pub struct Rows {
     pub shares: BTreeMap<ServiceId, MeshRecord>,
     /// For the others.
     pub announced: BTreeMap<ServiceId, IngressRecord>,
+    /// The addresses of its host.
+    pub host: AddressesRecord,
 }
 
-/// The rows of a node that has chosen these ports.
+/// The rows about the backends of a node that has chosen these ports.
 pub fn rows(services: &Services, own: &[Own<'_>], ports: &IngressPorts) -> Rows {
     let mut shares = shares(services, own);
     let announce = |(id, share): (&ServiceId, &MeshRecord)| {
@@ -171,7 +176,7 @@ pub fn rows(services: &Services, own: &[Own<'_>], ports: &IngressPorts) -> Rows 
     for service in ByNumber::new(services).misled(services) {
         shares.remove(&service);
     }
-    Rows { shares, announced }
+    Rows { shares, announced, ..Rows::default() }
 }
 
 /// The weights of this node's backends, for each service that has ports in the mesh.
@@ -229,12 +234,21 @@ pub fn settle(
             let at = reached.iter().map(|net| SocketAddr::new(net.addr(), port.target));
             to_own.extend(at.map(|at| (at, usize::from(backend.weight))));
         }
-        // Connections from other nodes go no further, and are refused if there is no backend here.
+        let others = match record.external {
+            ExternalTraffic::Cluster => {
+                let entrance = |peer: &Peer<'_>| peer.entrance((id, record), &port, &numbers);
+                to_others(node, peers, to_own.is_empty(), entrance)
+            }
+            ExternalTraffic::Local => Vec::new(),
+        };
         let by_number = numbers.leads(id, &port).then_some(port.published);
         let entrance = entrances.get(&Target::new(id, &port)).copied();
         for net in peers.get(&node).iter().flat_map(|peer| &peer.endpoint.addresses) {
-            let of_family = to_own.iter().filter(|(to, _)| to.is_ipv4() == net.addr().is_ipv4());
-            let backs = backs(of_family.copied());
+            let fits = |(to, _): &(SocketAddr, usize)| to.is_ipv4() == net.addr().is_ipv4();
+            // Only a node that had backends has an entrance, and gets connections that it can't serve.
+            let passes_on = entrance.is_some() && !to_own.iter().any(fits);
+            let to = if passes_on { &others } else { &to_own };
+            let backs = backs(to.iter().copied().filter(fits));
             for number in by_number.into_iter().chain(entrance) {
                 let front = front(Bind::Address(net.addr()), port.protocol, number);
                 mesh.published.insert(front, backs.clone());
@@ -243,13 +257,6 @@ pub fn settle(
         if closed.contains(&port) {
             continue;
         }
-        let others = match record.external {
-            ExternalTraffic::Cluster => {
-                let entrance = |peer: &Peer<'_>| peer.entrance((id, record), &port, &numbers);
-                to_others(node, peers, to_own.is_empty(), entrance)
-            }
-            ExternalTraffic::Local => Vec::new(),
-        };
         let bind = match port.bind.filter(|bind| !bind.is_unspecified()) {
             Some(bind) => Bind::Address(bind),
             None => Bind::Any,
@@ -265,11 +272,11 @@ pub fn settle(
             there.or_default().absorb(backs);
         }
     }
-    for (_, Peer { endpoint, .. }) in peers.iter().filter(|(id, _)| **id != node) {
+    for (_, Peer { endpoint, host, .. }) in peers.iter().filter(|(id, _)| **id != node) {
         mesh.peers.insert(endpoint.mac, number(endpoint));
         let at = endpoint.addresses.iter().map(IpNet::addr);
-        let hosts = endpoint.tunnels.iter();
-        mesh.hosts.extend(hosts.flat_map(|host| at.clone().map(move |at| (*host, at))));
+        let hosts = endpoint.tunnels.iter().chain(*host).copied().chain(at.clone());
+        mesh.hosts.extend(hosts.flat_map(|host| at.clone().map(move |at| (host, at))));
         mesh.kept.extend(at.clone().map(|at| (at, Kept::Connections)));
         mesh.neighbours.extend(at.map(|at| (at, endpoint.mac)));
     }

@@ -64,7 +64,7 @@ fn endpoint(number: u8) -> EndpointRecord {
 
 fn peer(endpoint: &EndpointRecord, weight: u32, state: OwnerState) -> Peer<'_> {
     let share = MeshRecord { v4: weight, v6: 0 };
-    Peer { state, endpoint, shares: [(WEB, share)].into(), announced: BTreeMap::new() }
+    Peer { state, endpoint, host: &[], shares: [(WEB, share)].into(), announced: BTreeMap::new() }
 }
 
 /// The mesh as the first node has it.

@@ -70,7 +70,7 @@ impl Planner {
             }
             self.note_misled(&peers, plan);
             let (state, shares, announced) = (OwnerState::Alive, BTreeMap::new(), BTreeMap::new());
-            peers.insert(self.host.node, Peer { state, endpoint, shares, announced });
+            peers.insert(self.host.node, Peer { state, endpoint, host: &[], shares, announced });
         }
         plan.mesh.entrances = mesh::choose(&self.services, &own, &self.plan.mesh.entrances);
         let closed = plan.mesh.closed.keys().chain(&plan.mesh.elsewhere);
@@ -141,7 +141,8 @@ fn settings(local: &Local) -> impl Iterator<Item = (Setting, u32)> {
     let v6 = local.addresses.iter().any(|net| net.addr().is_ipv6());
     let v4 = [
         (Setting::Forwarding, 1),
-        (Setting::RpFilter, 0),
+        // Loose, which overrides a strict filter of the host: a connection that is passed on leaves by the same link.
+        (Setting::RpFilter, 2),
         (Setting::SrcValidMark, 1),
         (Setting::RouteLocalnet, 1),
     ];

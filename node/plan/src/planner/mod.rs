@@ -9,6 +9,7 @@
 //! | `own_rows` | rows of this host that differ from what it has |
 //! | `ports` | ports of this host that services publish |
 //! | `ingress` | the routing mesh |
+//! | `setup` | fitting in with the host's routing rules and `br_netfilter` |
 //!
 //! A plan follows from the inputs and from the plan before it, which matters only where something is given to one of
 //! several with an equal claim: it stays where it is. Nothing here asks the host; what has to be observed is an input.
@@ -19,6 +20,7 @@ mod local;
 mod networks;
 mod own_rows;
 mod ports;
+mod setup;
 #[cfg(test)]
 mod tests;
 
@@ -47,11 +49,13 @@ use crate::{
     firewall::{Firewall, routers},
     host::{HOST, Place},
     host_ports::HostPorts,
+    host_setup::HostSetup,
     ipsec,
     lb::{Balance, Balances, Explained, Remembered},
     mesh::IngressPorts,
     overlay::{self, Claim, Rival},
     paths::{Path, Way},
+    policy::Fit,
     records::{EndpointId, LinkName, NetworkId, ServiceId},
     services::Services,
     tables::{Change, Tables},
@@ -122,12 +126,15 @@ pub struct Plan {
     pub sealed: BTreeMap<NetworkId, ipsec::Peers>,
     /// How the tunnels to other hosts are tested.
     pub ways: BTreeMap<Path, Way>,
+    /// How its links fit in with routing rules of others.
+    pub fit: Arc<Fit>,
 }
 
 /// Plans for one host. Inputs change what the next plan follows from.
 #[derive(Clone, Debug)]
 pub struct Planner {
     host: Host,
+    setup: Arc<HostSetup>,
     locals: Arc<Locals>,
     tables: Tables,
     catalog: Arc<Catalog>,
@@ -157,6 +164,7 @@ impl Planner {
         let (plan, stale) = (Plan::default(), true);
         Self {
             host,
+            setup: Arc::default(),
             locals,
             tables,
             catalog,
@@ -322,6 +330,7 @@ impl Planner {
         self.plan_second_routes(&exits, Arc::make_mut(&mut plan.desired));
         self.plan_balances(Arc::make_mut(&mut plan.desired));
         self.plan_ingress(&exits, &mut plan);
+        self.plan_setup(&mut plan);
         plan.moved = self.moved();
         (self.plan, self.stale) = (plan, false);
         &self.plan

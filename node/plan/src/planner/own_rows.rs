@@ -65,6 +65,7 @@ impl Planner {
 
     fn rows_of_mesh(&self) -> mesh::Rows {
         let entrances = &self.plan.mesh.entrances;
-        mesh_rows(&self.services, &self.catalog, &self.locals, entrances)
+        let rows = mesh_rows(&self.services, &self.catalog, &self.locals, entrances);
+        mesh::Rows { host: self.setup.record(), ..rows }
     }
 }

@@ -25,11 +25,11 @@ fn model() -> Model {
 
 /// Carries out the plan, and checks that nothing is left to do.
 fn settle(model: &mut Model, wanted: Option<&Policy>) -> Vec<Change> {
-    let changes = plan(wanted, &model.policy, &model.seen[&Place::Host]);
+    let changes = plan(wanted, &Routing::default(), &model.policy, &model.seen[&Place::Host]);
     for change in &changes {
         model.apply(&Action::Policy(change.clone())).unwrap();
     }
-    assert_eq!(plan(wanted, &model.policy, &model.seen[&Place::Host]), []);
+    assert_eq!(plan(wanted, &Routing::default(), &model.policy, &model.seen[&Place::Host]), []);
     changes
 }
 

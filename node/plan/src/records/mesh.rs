@@ -1,6 +1,7 @@
 //! A node's share of a service's connections from outside the cluster, and where it takes them.
 
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +40,17 @@ pub struct IngressPort {
     pub port: u16,
 }
 
-/// Why a [`MeshRecord`] or an [`IngressRecord`] is invalid.
+/// The most addresses that a node publishes of its host.
+pub const MAX_HOST_ADDRESSES: usize = 256;
+
+/// The addresses of a node's host. A connection from one of them that is led back there needs another source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressesRecord {
+    /// In ascending order.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// Why one of these records is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MeshError {
     /// Over [`MAX_MESH_WEIGHT`].
@@ -51,6 +62,18 @@ pub enum MeshError {
     /// There is no port 0.
     #[error("port 0 on the ingress network")]
     NoPort,
+    /// Over [`MAX_HOST_ADDRESSES`].
+    #[error("{0} addresses of one host, {MAX_HOST_ADDRESSES} at most")]
+    Addresses(usize),
+}
+
+impl Record for AddressesRecord {
+    type Error = MeshError;
+
+    fn check(&self) -> Result<(), MeshError> {
+        let count = self.addresses.len();
+        if count > MAX_HOST_ADDRESSES { Err(MeshError::Addresses(count)) } else { Ok(()) }
+    }
 }
 
 impl Record for MeshRecord {
@@ -83,6 +106,13 @@ mod tests {
 
     use super::*;
     use crate::records::{decode, encode};
+
+    #[test]
+    fn addresses_are_bounded() {
+        let of = |count| encode(&AddressesRecord { addresses: vec![[1; 16].into(); count] });
+        assert!(decode::<AddressesRecord>(&of(MAX_HOST_ADDRESSES)).is_ok());
+        assert!(decode::<AddressesRecord>(&of(MAX_HOST_ADDRESSES + 1)).is_err());
+    }
 
     #[test]
     fn weights_and_ports_are_bounded() {

@@ -12,6 +12,7 @@
 //! | [`PEERS`] | the network | owner | [`PEER_KEY`] | [`PeerRecord`] |
 //! | [`MESH`] | the ingress network | owner | service id | [`MeshRecord`] |
 //! | [`INGRESS_PORTS`] | the ingress network | owner | service id, or [`ANNOUNCES`] | [`IngressRecord`] |
+//! | [`INGRESS_HOSTS`] | the ingress network | owner | [`PEER_KEY`] | [`AddressesRecord`] |
 //!
 //! A row comes from another node, which may be faulty or malicious. Everything that this module decodes has been
 //! checked, so its users need not check again.
@@ -46,7 +47,10 @@ pub use external::{ExternalTraffic, ParseExternalTrafficError};
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
 pub use link_name::{LinkName, LinkNameError};
 pub use mac::{Mac, ParseMacError};
-pub use mesh::{IngressPort, IngressRecord, MAX_MESH_WEIGHT, MeshError, MeshRecord};
+pub use mesh::{
+    AddressesRecord, IngressPort, IngressRecord, MAX_HOST_ADDRESSES, MAX_MESH_WEIGHT, MeshError,
+    MeshRecord,
+};
 pub use netdb_core::records::ATTACHMENTS;
 pub use network::{
     Driver, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6, MacvlanMode,
@@ -72,6 +76,8 @@ pub const PEER_KEY: &[u8] = b"self";
 pub const MESH: &str = "mesh";
 /// Table of [`IngressRecord`]s. Nodes of earlier releases pass it on unread.
 pub const INGRESS_PORTS: &str = "ingress-ports";
+/// Table of [`AddressesRecord`]s. Nodes of earlier releases pass it on unread.
+pub const INGRESS_HOSTS: &str = "ingress-hosts";
 /// Key of an empty row in [`INGRESS_PORTS`] that each node has which announces its ports there. It is no service's id.
 pub const ANNOUNCES: ServiceId = ServiceId([0; 16]);
 /// Table of [`ServiceRecord`]s.

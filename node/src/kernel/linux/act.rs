@@ -305,7 +305,7 @@ fn changes_at(actions: &[Action]) -> &[Action] {
 /// themselves.
 fn is_done(action: &Action, error: &io::Error) -> bool {
     let gone = [Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
-    if matches!(action, Action::Change { change: Change::PutRoute(_), .. }) {
+    if matches!(action, Action::Change { change: Change::PutRoute(_) | Change::Restore(_), .. }) {
         return error.raw_os_error() == Some(Errno::EEXIST as i32);
     }
     let goes = match action {

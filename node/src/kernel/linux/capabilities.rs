@@ -77,6 +77,11 @@ const IPSEC: MissingFeature = MissingFeature {
     option: "CONFIG_INET_ESP",
     without: "encrypted overlays do not work",
 };
+const BRIDGE_FILTER: MissingFeature = MissingFeature {
+    what: "packet filter for bridges",
+    option: "CONFIG_NF_TABLES_BRIDGE",
+    without: "with br_netfilter, containers on overlays get no answer from published ports that lead to their own host",
+};
 /// A [`Mesh`](netnode_plan::firewall::Mesh) needs it if it names nodes.
 pub const EGRESS: MissingFeature = MissingFeature {
     what: "packet filter for frames that leave",
@@ -113,6 +118,15 @@ pub fn has_v6() -> bool {
 /// # Errors
 /// Nothing can be tried: this process may not create namespaces.
 pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
+    set_apart(attempt)
+}
+
+/// Whether this kernel has tables of the family `bridge`.
+pub(super) fn has_bridge_tables() -> bool {
+    set_apart(|own| has_chains(&own, Layer::Bridges, Hook::Forward)).unwrap_or(false)
+}
+
+fn set_apart<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Result<T> {
     thread::scope(|scope| {
         let tried = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -156,24 +170,27 @@ fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
         }
     }
     missing.extend(filter);
-    let lacks_egress = filter.is_none() && !has_egress(&namespaces, name("lo")?)?;
-    missing.extend(lacks_egress.then_some(EGRESS));
+    // Every namespace has a loopback link.
+    let egress = (EGRESS, Layer::Frames, Hook::Egress(name("lo")?));
+    for (feature, layer, hook) in [egress, (BRIDGE_FILTER, Layer::Bridges, Hook::Forward)] {
+        if filter.is_none() && !has_chains(&namespaces.open(&Place::Host)?, layer, hook)? {
+            missing.push(feature);
+        }
+    }
     missing.extend((!has_v6()).then_some(V6));
     let has_ipsec = can_encrypt(namespaces.open(&Place::Host)?, Family::V4);
     missing.extend((!has_ipsec).then_some(IPSEC));
     Ok(missing)
 }
 
-/// Tries it on the loopback link, which every namespace has.
-fn has_egress(namespaces: &Namespaces, link: LinkName) -> io::Result<bool> {
-    let own = namespaces.open(&Place::Host)?;
-    let base =
-        Base { kind: ChainKind::Filter, hook: Hook::Egress(link), priority: 0, drops: false };
-    let edits = vec![Edit::AddTable, Edit::AddChain("egress".into(), Some(base))];
-    let mut socket = inside(&own, Socket::netfilter)??;
+/// Tries to make a chain at a hook.
+fn has_chains(own: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
+    let base = Base { kind: ChainKind::Filter, hook, priority: 0, drops: false };
+    let edits = vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))];
+    let mut socket = inside(own, Socket::netfilter)??;
     let generation = filter::generation(&mut socket)?;
-    let tried = filter::edit(&mut socket, generation, &[(Layer::Frames, edits)].into());
-    // The kernel has no egress chains, or not even their family.
+    let tried = filter::edit(&mut socket, generation, &[(layer, edits)].into());
+    // The kernel has no such chains, or not even their family.
     let unknown = [Errno::EOPNOTSUPP, Errno::ENOENT].map(|code| Some(code as i32));
     Ok(!tried.is_err_and(|error| unknown.contains(&error.raw_os_error())))
 }

@@ -11,7 +11,7 @@ use std::{
 
 use netnode_plan::{firewall::Family, host::SeenLink, records::LinkName};
 
-use super::{read, socket::Socket};
+use super::{nets, read, socket::Socket};
 
 const CONF: &str = "/proc/sys/net/ipv6/conf";
 
@@ -24,14 +24,19 @@ pub(super) fn forward(
     let mut changed = BTreeSet::new();
     for family in families {
         let uplinks = read::uplinks(&mut socket, *family)?;
-        let theirs = links.iter().filter(|(_, link)| link.mark.is_none());
-        let theirs = theirs.filter(|(_, link)| uplinks.contains(&link.index));
-        for (name, _) in theirs.filter(|(name, _)| name.as_str() != "lo") {
+        // A VPN's link may be newer than what is known of the host.
+        let theirs = uplinks.into_iter().filter_map(|index| {
+            match links.iter().find(|(_, link)| link.index == index) {
+                Some((name, link)) => link.mark.is_none().then(|| name.clone()),
+                None => nets::foreign(&mut socket, index),
+            }
+        });
+        for name in theirs.filter(|name| name.as_str() != "lo") {
             let done = match family {
                 Family::V4 => switch_on(&format!("/proc/sys/net/ipv4/conf/{name}/forwarding"))?,
-                Family::V6 => forward_v6(name)?,
+                Family::V6 => forward_v6(&name)?,
             };
-            changed.extend(done.then(|| name.clone()));
+            changed.extend(done.then_some(name));
         }
     }
     Ok(changed)

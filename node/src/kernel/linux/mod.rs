@@ -25,8 +25,10 @@ mod policy;
 mod probe;
 mod processes;
 mod read;
+mod removals;
 mod sandboxes;
 mod settings;
+mod setup;
 mod socket;
 mod udp_ports;
 mod write;
@@ -66,6 +68,7 @@ pub use path_socket::{PathSocket, PathSockets};
 pub use probe::holders;
 pub use read::MarkedLink;
 pub use sandboxes::{Ends, Hold, Sandboxes, Taken, is_dockers_mount};
+pub use setup::{host_setup, rejects_marked};
 pub use udp_ports::is_roots_port;
 pub use xfrm::{Xfrm, has_ipsec};
 
@@ -218,8 +221,11 @@ fn underlay(
 impl Kernel for Linux {
     fn look(&mut self, sandboxes: &BTreeSet<String>) -> Result<Seen, KernelError> {
         self.watches.close_ended(&self.namespaces);
+        self.watches.begin_links();
         let host = self.namespaces.open(&Place::Host).and_then(|host| read::look(&host, None));
         let host = host.map_err(|error| KernelError::new("reading the host's links", error))?;
+        let marked = host.values().filter(|link| link.mark.is_some());
+        self.watches.handle_links(marked.map(|link| link.index));
         let parents = read::names(&host);
         let below = |index| parents.get(&index).cloned();
         let mut seen: Seen = [(Place::Host, host)].into();

@@ -50,7 +50,7 @@ pub fn swarm_nets() -> Vec<IpNet> {
     nets.flatten().map(|(_, net)| net.trunc()).collect()
 }
 
-fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)>> {
+pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)>> {
     let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let nets = socket.dump(&message)?.into_iter().filter_map(|message| {
         let RouteNetlinkMessage::NewAddress(found) = message else { return None };
@@ -79,7 +79,7 @@ fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)>> {
 }
 
 /// The name of a link that is not ours; `None` if it is ours or gone.
-fn foreign(socket: &mut Socket, index: u32) -> Option<LinkName> {
+pub(super) fn foreign(socket: &mut Socket, index: u32) -> Option<LinkName> {
     let mut message = LinkMessage::default();
     message.header.index = index;
     match socket.ask(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST).ok()? {

@@ -1,6 +1,6 @@
-//! The kernel's notifications about packet filters and routing rules: what other programs do to ours is repaired at
-//! once, not only by the periodic comparison. And those about links and addresses of the host, which ports and networks
-//! may wait for.
+//! The kernel's notifications about packet filters, routing rules, addresses and routes: what other programs do to ours
+//! is repaired at once, not only by the periodic comparison. And those about links, addresses and routing rules of the
+//! host, which plans depend on.
 //!
 //! A notification only says that it is time to look. A socket keeps its namespace alive, so those in sandboxes are
 //! closed soon after the path leads elsewhere.
@@ -36,6 +36,7 @@ use super::{
     filter,
     namespace::{Namespaces, inside},
     policy,
+    removals::Removals,
     socket::{Socket, split},
 };
 
@@ -45,6 +46,8 @@ const FILTERS: u32 = 1 << (7 - 1);
 const ROUTING: u32 = 1 << (8 - 1) | 1 << (19 - 1);
 /// `RTNLGRP_LINK`, `RTNLGRP_IPV4_IFADDR` and `RTNLGRP_IPV6_IFADDR`.
 const ADDRESSES: u32 = 1 | 1 << (5 - 1) | 1 << (9 - 1);
+/// `RTNLGRP_IPV4_ROUTE` and `RTNLGRP_IPV6_ROUTE`.
+const ROUTES: u32 = 1 << (7 - 1) | 1 << (11 - 1);
 /// Buffer for one notification; the beginning of a longer one is enough.
 const ROOM: usize = 64 * 1024;
 /// Bytes of notifications that wait to be read; beyond them the kernel reports that it dropped some.
@@ -57,6 +60,8 @@ const AT_ONCE: usize = 64;
 const HOST: u64 = 0;
 /// The epoll token of the host's routing rules.
 const RULES: u64 = 1;
+/// The epoll token of the host's links, with their addresses and routes.
+const LINKS: u64 = 2;
 
 /// A subscription to notifications in one namespace.
 #[derive(Debug)]
@@ -86,6 +91,8 @@ pub(super) struct Watches {
     host: Option<Notices>,
     /// `None` if the kernel has no routing rules.
     rules: Option<Notices>,
+    links: Option<Notices>,
+    removals: Removals,
     sandboxes: BTreeMap<String, Watched>,
     next: u64,
     /// When ended sandboxes were last looked for.
@@ -97,14 +104,24 @@ impl Watches {
     pub(super) fn new(host: &File) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let rules = inside(host, Notices::of_rules).flatten().ok();
+        let links = inside(host, Notices::of_links).flatten().ok();
         let host = inside(host, Notices::of_filter).flatten().ok();
-        for (token, notices) in [(HOST, &host), (RULES, &rules)] {
+        for (token, notices) in [(HOST, &host), (RULES, &rules), (LINKS, &links)] {
             if let Some(Notices { fd, .. }) = notices {
                 epoll.add(fd, EpollEvent::new(EpollFlags::EPOLLIN, token))?;
             }
         }
-        let (sandboxes, next, looked) = (BTreeMap::new(), RULES + 1, Instant::now());
-        Ok(Self { epoll, host, rules, sandboxes, next, looked })
+        let (sandboxes, next, looked) = (BTreeMap::new(), LINKS + 1, Instant::now());
+        Ok(Self {
+            epoll,
+            host,
+            rules,
+            links,
+            removals: Removals::default(),
+            sandboxes,
+            next,
+            looked,
+        })
     }
 
     /// Discards notifications about the host's packet filter, which is read next.
@@ -115,6 +132,16 @@ impl Watches {
     /// The same for the host's routing rules.
     pub(super) fn begin_rules(&self) {
         self.rules.iter().for_each(Notices::forget);
+    }
+
+    /// The same for the host's links.
+    pub(super) fn begin_links(&self) {
+        self.links.iter().for_each(Notices::forget);
+    }
+
+    /// The host has links of ours with these indexes.
+    pub(super) fn handle_links(&mut self, ours: impl Iterator<Item = u32>) {
+        self.removals = Removals::new(ours.collect());
     }
 
     /// Subscribes to notifications about a sandbox's packet filter, and discards earlier ones. If that fails, only the
@@ -170,7 +197,7 @@ impl Watches {
         });
     }
 
-    /// Waits until one of our tables or routing rules was changed.
+    /// Waits until one of our tables or routing rules was changed, or a link of ours on the host has lost something.
     ///
     /// # Errors
     /// The kernel's notifications can't be waited for.
@@ -195,13 +222,18 @@ impl Watches {
     }
 
     /// Reads all pending notifications; whether any is about our tables or rules.
-    fn is_told(&self) -> io::Result<bool> {
+    fn is_told(&mut self) -> io::Result<bool> {
         let mut told = [EpollEvent::empty(); AT_ONCE];
         loop {
             let count = self.epoll.wait(&mut told, EpollTimeout::ZERO)?;
             let mut is_ours = false;
             for event in told.iter().take(count) {
                 is_ours |= self.notices(event.data()).is_some_and(Notices::about_ours);
+            }
+            if let Some(links) = &self.links {
+                // Dropped notifications are left to the periodic comparison: a router has floods of them.
+                links.take(|told| self.removals.handle(told.unwrap_or_default()));
+                is_ours |= self.removals.take_harmed();
             }
             if is_ours || count == 0 {
                 return Ok(is_ours);
@@ -219,7 +251,7 @@ impl Watches {
     }
 }
 
-/// Tells when links or addresses of the host have come, changed or gone.
+/// Tells when links, addresses or routing rules of the host have come, changed or gone.
 #[derive(Debug)]
 pub struct HostChanges(AsyncFd<Notices>);
 
@@ -231,7 +263,7 @@ impl HostChanges {
     pub fn new() -> io::Result<Self> {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         let host = File::open("/proc/self/ns/net")?;
-        let open = || Notices::open(SockProtocol::NetlinkRoute, ADDRESSES, |_, _| true);
+        let open = || Notices::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTING, |_, _| true);
         #[allow(
             deprecated,
             reason = "what is owned here stays open; its successor is unsafe to call"
@@ -267,6 +299,10 @@ impl Watched {
 impl Notices {
     fn of_filter() -> io::Result<Self> {
         Self::open(SockProtocol::NetlinkNetFilter, FILTERS, filter::is_about_ours)
+    }
+
+    fn of_links() -> io::Result<Self> {
+        Self::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTES, |_, _| false)
     }
 
     fn of_rules() -> io::Result<Self> {

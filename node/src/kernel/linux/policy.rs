@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fs::File, io};
 
+use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -68,14 +69,7 @@ fn is_ours(found: &RouteMessage) -> bool {
 /// Decodes a rule of ours; `None` if it has a condition that ours never have.
 fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
     let mut protocol = None;
-    let mut rule = Rule {
-        family,
-        priority: 0,
-        mark: 0,
-        mask: 0,
-        from: None,
-        table: found.header.table.into(),
-    };
+    let mut rule = Rule::new(family, 0, found.header.table.into());
     for attribute in &found.attributes {
         match attribute {
             RuleAttribute::Priority(priority) => rule.priority = *priority,
@@ -84,8 +78,9 @@ fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
             RuleAttribute::Iifname(name) => rule.from = Some(LinkName::new(name).ok()?),
             RuleAttribute::Table(table) => rule.table = *table,
             RuleAttribute::Protocol(of) => protocol = Some(*of),
+            RuleAttribute::Destination(at) => rule.to = IpNet::new(*at, found.header.dst_len).ok(),
+            RuleAttribute::SuppressPrefixLen(length) => rule.suppress = u8::try_from(*length).ok(),
             RuleAttribute::Source(_)
-            | RuleAttribute::Destination(_)
             | RuleAttribute::Oifname(_)
             | RuleAttribute::UidRange(_)
             | RuleAttribute::IpProtocol(_)
@@ -127,6 +122,11 @@ fn message(rule: &Rule) -> RuleMessage {
     ];
     let from = rule.from.as_ref().map(|link| RuleAttribute::Iifname(link.as_str().to_owned()));
     message.attributes.extend(from);
+    if let Some(to) = rule.to {
+        message.header.dst_len = to.prefix_len();
+        message.attributes.push(RuleAttribute::Destination(to.addr()));
+    }
+    message.attributes.extend(rule.suppress.map(u32::from).map(RuleAttribute::SuppressPrefixLen));
     message
 }
 
@@ -140,7 +140,7 @@ fn route_message(index: u32, entry: &TableRoute) -> RouteMessage {
     message
 }
 
-fn family_of(family: Family) -> AddressFamily {
+pub(super) fn family_of(family: Family) -> AddressFamily {
     match family {
         Family::V4 => AddressFamily::Inet,
         Family::V6 => AddressFamily::Inet6,

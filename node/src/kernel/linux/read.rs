@@ -10,10 +10,10 @@ use std::{
 use ipnet::IpNet;
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    address::{AddressAttribute, AddressMessage, AddressProtocol, AddressScope},
+    address::{AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope},
     link::{
         InfoBridgePort, InfoData, InfoKind, InfoMacVlan, InfoPortData, InfoVlan, InfoVxlan,
-        LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode,
+        LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode, State,
     },
     neighbour::{
         NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -22,7 +22,7 @@ use netlink_packet_route::{
 };
 use netnode_plan::{
     firewall::{Family, SOURCE_PORTS},
-    host::{Kind, Mark, Port, Route, SeenLink},
+    host::{Implied, Kind, Mark, Port, Route, SeenLink, Setting},
     records::{LinkName, Mac, MacvlanMode},
 };
 
@@ -153,6 +153,12 @@ fn link(found: &LinkMessage, names: &Parents, below: Below<'_>) -> SeenLink {
     }
     if link.mark.is_some() {
         link.settings = settings::of_link(&found.attributes);
+        let has_carrier = found.attributes.contains(&LinkAttribute::OperState(State::Up));
+        let is = |setting, value| link.settings.get(&setting) == Some(&value);
+        if has_carrier && is(Setting::DisableV6, 0) && !is(Setting::AddrGenMode, 1) {
+            // Until it is found among the addresses.
+            link.lost.extend(link.mac.map(Implied::LinkLocal));
+        }
     }
     link.port_of = bridge.map(|bridge| (bridge, port));
     link.kind = kind(found, || below(parent?));
@@ -247,15 +253,13 @@ fn addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Res
     let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     for message in socket.dump(&message)? {
         let RouteNetlinkMessage::NewAddress(found) = message else { continue };
-        // The kernel adds link-local addresses by itself.
-        if found.header.scope == AddressScope::Link {
-            continue;
-        }
+        let mut flags = AddressFlags::empty();
         let (mut address, mut local, mut ours) = (None, None, false);
         for attribute in &found.attributes {
             match attribute {
                 AddressAttribute::Address(there) => address = Some(*there),
                 AddressAttribute::Local(there) => local = Some(*there),
+                AddressAttribute::Flags(all) => flags = *all,
                 AddressAttribute::Protocol(protocol) => {
                     ours = *protocol == AddressProtocol::Other(PROTOCOL);
                 }
@@ -263,8 +267,16 @@ fn addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Res
             }
         }
         let net = local.or(address).and_then(|it| IpNet::new(it, found.header.prefix_len).ok());
-        if let (Some(net), Some(link)) = (net, at(links, names, found.header.index)) {
+        let (Some(net), Some(link)) = (net, at(links, names, found.header.index)) else { continue };
+        if link.up && !flags.intersects(AddressFlags::Tentative | AddressFlags::Noprefixroute) {
+            // Until they are found among the routes.
+            link.lost.extend(Implied::by(net));
+        }
+        // The kernel adds link-local addresses by itself.
+        if found.header.scope != AddressScope::Link {
             link.addresses.insert(net, ours);
+        } else if net.addr().is_ipv6() {
+            link.lost.retain(|lost| !matches!(lost, Implied::LinkLocal(_)));
         }
     }
     Ok(())
@@ -275,16 +287,21 @@ fn routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
         let mut message = RouteMessage::default();
         message.header.address_family = family;
         let Ok(found) = socket.dump(&RouteNetlinkMessage::GetRoute(message)) else {
-            // A kernel without IPv6 has no routes of it.
+            // A kernel without IPv6 has no routes of it. Routes that can't be read aren't known to be lost.
+            let is_other =
+                |lost: &Implied| lost.net().addr().is_ipv4() != (family == AddressFamily::Inet);
+            for link in links.values_mut() {
+                link.lost.retain(is_other);
+            }
             continue;
         };
         for message in found {
             let RouteNetlinkMessage::NewRoute(found) = message else { continue };
-            if found.header.protocol == RouteProtocol::Other(PROTOCOL)
-                && main_table(&found)
-                && let Some((index, route)) = route(&found)
-                && let Some(link) = at(links, names, index)
-            {
+            let Some((index, route)) = route(&found) else { continue };
+            let Some(link) = at(links, names, index) else { continue };
+            // In any table: CNI plugins such as `sbr` and `vrf` move them on purpose.
+            link.lost.retain(|lost| lost.net() != route.to);
+            if found.header.protocol == RouteProtocol::Other(PROTOCOL) && main_table(&found) {
                 link.routes.insert(route);
             }
         }

@@ -6,7 +6,7 @@ use std::{
     os::fd::{AsRawFd, RawFd},
 };
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressProtocol},
@@ -22,7 +22,7 @@ use netlink_packet_route::{
 };
 use netnode_plan::{
     firewall::SOURCE_PORTS,
-    host::{Change, Kind, Link, Port, Route},
+    host::{Change, Implied, Kind, Link, Port, Route},
     records::{LinkName, Mac, MacvlanMode},
 };
 
@@ -31,6 +31,9 @@ use super::{GROUP, PROTOCOL, route_address, socket::Request};
 /// A forwarding entry that neither ages nor is the bridge's own address: `NUD_NOARP | NUD_REACHABLE`, as `bridge fdb
 /// add … static` has it.
 const STATIC: u16 = 0x42;
+
+/// The metric of the kernel's own routes for IPv6 (`IP6_RT_PRIO_ADDRCONF`).
+const ADDRCONF: u32 = 256;
 
 /// The surroundings of a new link.
 pub(super) struct Placement<'a> {
@@ -157,6 +160,7 @@ pub(super) fn change(index: u32, change: &Change, bridge: Option<u32>) -> Option
             let flags = if way.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
             (RouteNetlinkMessage::NewRoute(route(index, way)), flags)
         }
+        Change::Restore(lost) => restore(index, *lost),
         Change::RemoveRoute(way) => (RouteNetlinkMessage::DelRoute(route(index, way)), 0),
         Change::PutFdbRemote(mac, to) => put(tunnel(index, *mac, Some(*to))),
         Change::RemoveFdbRemote(mac) => take(tunnel(index, *mac, None)),
@@ -238,6 +242,30 @@ pub(super) fn route(index: u32, way: &Route) -> RouteMessage {
     message.attributes.push(RouteAttribute::Oif(index));
     message.attributes.push(RouteAttribute::Priority(way.metric));
     message
+}
+
+/// Adds a route or an address as the kernel does. A route that somebody has put in its place stays in front of it.
+fn restore(index: u32, lost: Implied) -> Request {
+    const LOCAL: u8 = nix::libc::RT_TABLE_LOCAL;
+    let to = lost.net();
+    let (table, kind, scope) = match lost {
+        Implied::Subnet(_) => (RouteHeader::RT_TABLE_MAIN, RouteType::Unicast, RouteScope::Link),
+        Implied::Local(_) => (LOCAL, RouteType::Local, RouteScope::Host),
+        Implied::Broadcast(_) => (LOCAL, RouteType::Broadcast, RouteScope::Link),
+        Implied::Multicast => (LOCAL, RouteType::Multicast, RouteScope::Universe),
+        Implied::LinkLocal(_) => {
+            let message = address(index, to.addr(), to.prefix_len());
+            return (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL);
+        }
+    };
+    let metric = if to.addr().is_ipv4() { 0 } else { ADDRCONF };
+    let mut message = route(index, &Route { to, via: None, metric });
+    let header = &mut message.header;
+    (header.table, header.kind, header.scope) = (table, kind, scope);
+    header.protocol = RouteProtocol::Kernel;
+    let source = lost.address().map(|net| net.addr()).filter(IpAddr::is_ipv4);
+    message.attributes.extend(source.map(route_address).map(RouteAttribute::PrefSource));
+    (RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_APPEND)
 }
 
 /// Our own entries are marked as "externally learnt": they don't age, and those that an administrator adds by hand

@@ -268,7 +268,8 @@ impl Daemon {
             let mut steps = firewall::plan(&wanted.firewalls, &self.kernel.firewalls, seen);
             steps.extend(host::plan(&wanted.links, seen).actions);
             let links = seen.get(&Place::Host).cloned().unwrap_or_default();
-            let rules = policy::plan(wanted.policy.as_ref(), &self.kernel.policy, &links);
+            let rules =
+                policy::plan(wanted.policy.as_ref(), &wanted.routing, &self.kernel.policy, &links);
             steps.extend(rules.into_iter().map(Action::Policy));
             if steps.is_empty() {
                 self.planner.handle_settled();

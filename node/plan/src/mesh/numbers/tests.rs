@@ -104,7 +104,7 @@ impl Host {
     fn peer(&self) -> Peer<'_> {
         let announced = self.rows.announced.iter().map(|(id, row)| (*id, row)).collect();
         let (state, shares) = (OwnerState::Alive, self.rows.shares.clone());
-        Peer { state, endpoint: &self.endpoint, shares, announced }
+        Peer { state, endpoint: &self.endpoint, host: &[], shares, announced }
     }
 
     /// The published ports of its kernel, from the rows of all hosts.
@@ -165,13 +165,10 @@ fn reached(meshes: &[Mesh], to: SocketAddr) -> Vec<(u8, u16)> {
             let n = u8::try_from(at.segments()[7]).unwrap();
             backs(&meshes[host(n)], Bind::Address(to.ip()), to.port())
         }
-        _ => vec![to],
+        IpAddr::V4(at) => return vec![(at.octets()[3], to.port())],
+        IpAddr::V6(at) => return vec![(u8::try_from(at.segments()[7]).unwrap(), to.port())],
     };
-    let service = |at: SocketAddr| match at.ip() {
-        IpAddr::V4(ip) => (ip.octets()[3], at.port()),
-        IpAddr::V6(ip) => (u8::try_from(ip.segments()[7]).unwrap(), at.port()),
-    };
-    ends.into_iter().map(service).collect()
+    ends.into_iter().flat_map(|next| reached(meshes, next)).collect()
 }
 
 fn all_services(ports: &[Ports]) -> Services {

@@ -177,6 +177,7 @@ fn meta(read: Read<'_>) -> Option<Expr> {
         expr::L4PROTO => Meta::Protocol,
         expr::MARK => Meta::Mark,
         expr::IIFTYPE => Meta::InType,
+        expr::PKTTYPE => Meta::PacketType,
         expr::SECPATH => Meta::Secured,
         expr::SKUID => Meta::SocketUser,
         _ => return None,
@@ -200,6 +201,8 @@ fn connection(read: Read<'_>) -> Option<Expr> {
         expr::CT_STATUS => Ct::Status,
         expr::CT_MARK => Ct::Mark,
         expr::CT_WAY => Ct::Direction,
+        expr::CT_DST_IP if way == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V4),
+        expr::CT_DST_IP6 if way == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V6),
         _ => return None,
     };
     Some(Expr::Ct(what, at(expr::CT_DREG)?))

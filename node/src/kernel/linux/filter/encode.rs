@@ -203,10 +203,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             "meta",
             new().number(expr::META_KEY, meta_key(*meta)).number(expr::META_DREG, register(*into)),
         ),
-        Expr::Ct(what, into) => {
-            let key = new().number(expr::CT_KEY, ct_key(*what));
-            ("ct", key.number(expr::CT_DREG, register(*into)))
-        }
+        Expr::Ct(what, into) => ("ct", ct_key(*what).number(expr::CT_DREG, register(*into))),
         Expr::DestinationType(into) => {
             let result = new().number(expr::FIB_RESULT, expr::ADDRTYPE);
             (
@@ -282,12 +279,16 @@ fn lookup(set: &str, key: Register, into: Option<u32>) -> Attributes {
     }
 }
 
-fn ct_key(what: Ct) -> u32 {
+fn ct_key(what: Ct) -> Attributes {
+    let key = |key| Attributes::default().number(expr::CT_KEY, key);
+    let original = |of| key(of).bytes(expr::CT_DIRECTION, &[expr::ORIGINAL]);
     match what {
-        Ct::State => expr::CT_STATE,
-        Ct::Status => expr::CT_STATUS,
-        Ct::Mark => expr::CT_MARK,
-        Ct::Direction => expr::CT_WAY,
+        Ct::State => key(expr::CT_STATE),
+        Ct::Status => key(expr::CT_STATUS),
+        Ct::Mark => key(expr::CT_MARK),
+        Ct::Direction => key(expr::CT_WAY),
+        Ct::Destination(Family::V4) => original(expr::CT_DST_IP),
+        Ct::Destination(Family::V6) => original(expr::CT_DST_IP6),
     }
 }
 
@@ -299,6 +300,7 @@ fn meta_key(meta: Meta) -> u32 {
         Meta::Protocol => expr::L4PROTO,
         Meta::Mark => expr::MARK,
         Meta::InType => expr::IIFTYPE,
+        Meta::PacketType => expr::PKTTYPE,
         Meta::Secured => expr::SECPATH,
         Meta::SocketUser => expr::SKUID,
     }

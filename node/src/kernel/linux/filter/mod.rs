@@ -27,9 +27,9 @@ use netnode_plan::firewall::{
 pub use self::flows::{FlowCount, FlowCounter, FlowCounters};
 pub(super) use self::names::{ENGINE, ENGINE_MARK, is_redirected, redirect};
 use self::numbers::{
-    BATCH_BEGIN, BATCH_END, BATCH_GENID, DELRULE, GEN_ID, GETCHAIN, GETGEN, GETRULE, GETSET,
-    GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NFTABLES, UNSPEC, chain, rule,
-    set, table,
+    BATCH_BEGIN, BATCH_END, BATCH_GENID, BRIDGE, DELRULE, GEN_ID, GETCHAIN, GETGEN, GETRULE,
+    GETSET, GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NFTABLES, UNSPEC, chain,
+    rule, set, table,
 };
 use super::{
     attributes::{Attributes, Read},
@@ -112,7 +112,7 @@ pub(super) fn generation(socket: &mut Socket) -> io::Result<u32> {
 /// Our tables, as far as they exist.
 fn tables(socket: &mut Socket) -> io::Result<Tables> {
     let mut tables = Tables::new();
-    for layer in [Layer::Packets, Layer::Frames] {
+    for layer in [Layer::Packets, Layer::Frames, Layer::Bridges] {
         tables.extend(ours(socket, layer)?.map(|table| (layer, table)));
     }
     Ok(tables)
@@ -122,6 +122,7 @@ fn family(layer: Layer) -> u8 {
     match layer {
         Layer::Packets => INET,
         Layer::Frames => NETDEV,
+        Layer::Bridges => BRIDGE,
     }
 }
 

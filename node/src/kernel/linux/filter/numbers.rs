@@ -139,6 +139,7 @@ pub(super) mod expr {
     pub(in super::super) const NFPROTO: u32 = 15;
     pub(in super::super) const L4PROTO: u32 = 16;
     pub(in super::super) const SKUID: u32 = 10;
+    pub(in super::super) const PKTTYPE: u32 = 19;
     pub(in super::super) const SECPATH: u32 = 25;
     pub(in super::super) const CT_DREG: u16 = 1;
     pub(in super::super) const CT_KEY: u16 = 2;
@@ -149,6 +150,8 @@ pub(super) mod expr {
     pub(in super::super) const CT_STATUS: u32 = 2;
     pub(in super::super) const CT_MARK: u32 = 3;
     pub(in super::super) const CT_ZONE: u32 = 17;
+    pub(in super::super) const CT_DST_IP: u32 = 20;
+    pub(in super::super) const CT_DST_IP6: u32 = 22;
     /// `IP_CT_DIR_ORIGINAL`.
     pub(in super::super) const ORIGINAL: u8 = 0;
     pub(in super::super) const FIB_DREG: u16 = 1;

@@ -1,0 +1,41 @@
+//! Isolation of bridge ports that published ports lead to, on hosts with `br_netfilter`.
+//!
+//! There the kernel translates a packet while it is on the bridge. If the new destination is on the same bridge, the
+//! packet is bridged and not routed, and never passes between two isolated ports. So these ports lack that flag, and
+//! our `bridge` table isolates them instead.
+//!
+//! | set or chain | hook, priority | purpose |
+//! | --- | --- | --- |
+//! | `ports` | – | these ports |
+//! | `isolate` | forward, filter + 5 | drops frames from and to them, unless they were sent to the bridge itself |
+
+use alloc::{collections::BTreeSet, vec, vec::Vec};
+
+use super::{
+    Expr, Field, Hook, Kind, Meta, Set, Table, Verdict,
+    render::{FIRST, chain, known, link},
+};
+use crate::records::LinkName;
+
+const PORTS: &str = "ports";
+/// Just after the priority that `nft` calls `filter` in a `bridge` table.
+const FILTER: i32 = -195;
+/// `PACKET_HOST`: the frame was sent to the bridge's own address. Only a translation makes a bridge forward it.
+const TO_HOST: u8 = 0;
+
+/// The `bridge` table; `None` without such ports.
+pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
+    if ports.is_empty() {
+        return None;
+    }
+    let mut set = Set::new(&[Field::Link], &[]);
+    set.elements.extend(ports.iter().map(|port| (link(port), Vec::new())));
+    let rule = |end| {
+        let direct = Expr::Compare { from: FIRST, equal: false, value: vec![TO_HOST] };
+        let drop = vec![Expr::Meta(Meta::PacketType, FIRST), direct, Expr::Verdict(Verdict::Drop)];
+        [known(end, PORTS), drop].concat()
+    };
+    let rules = [Meta::InLink, Meta::OutLink].map(rule).into();
+    let isolate = chain(Kind::Filter, Hook::Forward, FILTER, rules);
+    Some(Table { sets: [(PORTS.into(), set)].into(), chains: [("isolate".into(), isolate)].into() })
+}

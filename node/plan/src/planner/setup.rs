@@ -1,0 +1,35 @@
+//! Fits a plan in with the host's own setup: its routing rules, and `br_netfilter`.
+
+use alloc::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::{Plan, Planner};
+use crate::{bridge, host::Place, host_setup::HostSetup, policy::Fit};
+
+impl Planner {
+    /// The host is set up like this from now on.
+    pub fn handle_setup(&mut self, setup: HostSetup) {
+        self.stale |= *self.setup != setup;
+        self.setup = Arc::new(setup);
+    }
+
+    /// The host's setup as it was described last.
+    pub fn setup(&self) -> &Arc<HostSetup> {
+        &self.setup
+    }
+
+    /// Comes last, when all links are planned.
+    pub(super) fn plan_setup(&self, plan: &mut Plan) {
+        let wanted = Arc::make_mut(&mut plan.desired);
+        if self.setup.filters_bridges {
+            bridge::isolate_by_filter(wanted);
+        }
+        let links = wanted.links.get(&Place::Host).into_iter().flatten();
+        let ours = links.flat_map(|(_, link)| &link.addresses).map(IpNet::trunc).collect();
+        let fit = Fit::new(&self.setup, &ours);
+        wanted.routing = fit.routing.clone();
+        wanted.firewalls.entry(Place::Host).or_default().uplinks = fit.uplinks.clone();
+        plan.fit = Arc::new(fit);
+    }
+}

@@ -1,0 +1,62 @@
+//! Tells from the kernel's notifications whether a link of ours on the host has lost an address or a route.
+
+use std::collections::BTreeSet;
+
+use nix::libc::{IFLA_GROUP, RTA_OIF, RTM_DELADDR, RTM_DELLINK, RTM_DELROUTE, RTM_NEWLINK};
+
+use super::{
+    GROUP,
+    attributes::Read,
+    socket::{HEADER, split},
+};
+
+/// Bytes of `struct ifinfomsg`.
+const LINK_HEADER: usize = 16;
+/// Bytes of `struct rtmsg`.
+const ROUTE_HEADER: usize = 12;
+/// Offset of the link's index in `struct ifinfomsg` and `struct ifaddrmsg`.
+const INDEX: usize = 4;
+
+/// Links by their indexes.
+#[derive(Debug, Default)]
+pub(super) struct Removals {
+    ours: BTreeSet<u32>,
+    /// Those of them that have lost something.
+    harmed: BTreeSet<u32>,
+}
+
+impl Removals {
+    /// For a host with these links of ours. Later ones are known by their notifications.
+    pub(super) fn new(ours: BTreeSet<u32>) -> Self {
+        Self { ours, harmed: BTreeSet::new() }
+    }
+
+    /// Handles a datagram of notifications.
+    pub(super) fn handle(&mut self, mut bytes: &[u8]) {
+        while let Some((header, message, rest)) = split(bytes) {
+            self.handle_one(header.message_type, message.get(HEADER..).unwrap_or_default());
+            bytes = rest;
+        }
+    }
+
+    /// Whether a link that is still there has lost something since the last call.
+    pub(super) fn take_harmed(&mut self) -> bool {
+        !std::mem::take(&mut self.harmed).is_disjoint(&self.ours)
+    }
+
+    fn handle_one(&mut self, kind: u16, body: &[u8]) -> Option<()> {
+        let number = |bytes: &[u8]| bytes.first_chunk().copied().map(u32::from_ne_bytes);
+        let attribute = |header, kind| number(Read(body.get(header..)?).get(kind)?);
+        let index = match kind {
+            RTM_DELROUTE => attribute(ROUTE_HEADER, RTA_OIF)?,
+            _ => number(body.get(INDEX..)?)?,
+        };
+        match kind {
+            RTM_NEWLINK if attribute(LINK_HEADER, IFLA_GROUP)? == GROUP => self.ours.insert(index),
+            RTM_DELLINK => self.ours.remove(&index),
+            RTM_DELADDR | RTM_DELROUTE if self.ours.contains(&index) => self.harmed.insert(index),
+            _ => false,
+        };
+        Some(())
+    }
+}

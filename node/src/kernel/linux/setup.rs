@@ -1,0 +1,86 @@
+//! Reads the host's own network setup: addresses, routing rules of others, and `br_netfilter`.
+
+use std::{io, sync::OnceLock};
+
+use ipnet::IpNet;
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    route::RouteProtocol,
+    rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
+};
+use netnode_plan::{
+    firewall::Family, host_setup::HostSetup, policy::ForeignRule, records::LinkName,
+};
+
+use super::{
+    KernelError, PROTOCOL, capabilities::has_bridge_tables, forwarding::read_number, nets,
+    policy::family_of, socket::Socket,
+};
+
+/// Reads the setup.
+///
+/// # Errors
+/// The kernel can't be read.
+pub fn host_setup() -> Result<HostSetup, KernelError> {
+    let read = || -> io::Result<HostSetup> {
+        let mut socket = Socket::route()?;
+        let addresses = nets::addresses(&mut socket)?.into_iter().map(|(_, net)| net).collect();
+        let rules = Family::BOTH.into_iter().flat_map(|of| rules(&mut socket, of)).collect();
+        Ok(HostSetup { addresses, rules, filters_bridges: filters_bridges() })
+    };
+    read().map_err(|error| KernelError::new("reading the host's addresses and rules", error))
+}
+
+/// Whether a link has a strict reverse path filter that takes no notice of marks.
+pub fn rejects_marked(link: &LinkName) -> bool {
+    let setting = |name| {
+        let of = |link: &str| read_number(&format!("/proc/sys/net/ipv4/conf/{link}/{name}"));
+        of("all").max(of(link.as_str()))
+    };
+    setting("rp_filter") == Some(1) && setting("src_valid_mark") == Some(0)
+}
+
+fn filters_bridges() -> bool {
+    static HAS_TABLES: OnceLock<bool> = OnceLock::new();
+    let is_on =
+        |name| read_number(&format!("/proc/sys/net/bridge/bridge-nf-call-{name}")) == Some(1);
+    (is_on("iptables") || is_on("ip6tables")) && *HAS_TABLES.get_or_init(has_bridge_tables)
+}
+
+fn rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {
+    let mut asked = RuleMessage::default();
+    asked.header.family = family_of(family);
+    // A kernel without IPv6 or without policy routing has none.
+    let all = socket.dump(&RouteNetlinkMessage::GetRule(asked)).unwrap_or_default();
+    let rules = all.iter().filter_map(|message| match message {
+        RouteNetlinkMessage::NewRule(found) => rule(family, found),
+        _ => None,
+    });
+    rules.collect()
+}
+
+/// Decodes a rule of others that looks up a table.
+fn rule(family: Family, found: &RuleMessage) -> Option<ForeignRule> {
+    let header = &found.header;
+    let mut rule = ForeignRule::new(family, 0, header.table.into());
+    rule.is_selective = header.tos != 0;
+    for attribute in &found.attributes {
+        match attribute {
+            RuleAttribute::Protocol(RouteProtocol::Other(PROTOCOL)) => return None,
+            RuleAttribute::Priority(priority) => rule.priority = *priority,
+            RuleAttribute::Table(table) => rule.table = *table,
+            RuleAttribute::Source(at) => rule.from = IpNet::new(*at, header.src_len).ok(),
+            RuleAttribute::Destination(at) => rule.to = IpNet::new(*at, header.dst_len).ok(),
+            RuleAttribute::SuppressPrefixLen(length) => rule.suppress = u8::try_from(*length).ok(),
+            // It stands for the host's own packets.
+            RuleAttribute::Iifname(name) if name == "lo" => {}
+            RuleAttribute::Protocol(_) | RuleAttribute::Realm(_) => {}
+            _ => rule.is_selective = true,
+        }
+    }
+    // All packets but a few, as in `not fwmark 51820`.
+    if header.flags.contains(RuleFlags::Invert) {
+        (rule.from, rule.to, rule.is_selective) = (None, None, false);
+    }
+    (header.action == RuleAction::ToTable && header.family == family_of(family)).then_some(rule)
+}
