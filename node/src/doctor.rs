@@ -5,6 +5,7 @@ pub(crate) mod networks;
 mod reach;
 pub(crate) mod refused;
 pub(crate) mod roster;
+mod routing;
 
 use std::{
     collections::BTreeSet,
@@ -102,6 +103,7 @@ async fn look_around(
     findings.extend([reach.no_tcp, reach.no_udp, reach.unreached, back].into_iter().flatten());
     findings.extend(closed.into_iter().map(|(_, finding)| finding));
     findings.extend(of_host?);
+    findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
     findings.extend(roster::minority(db, members).await?);
     findings.extend(endpoints.given_away().into_iter().map(|told| warning(Cause::Network, told)));
