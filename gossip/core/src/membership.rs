@@ -8,6 +8,7 @@
 //!
 //! - **Probing** (`probing`): each node probes the next live member on the ring of ids, and now and
 //!   then a random one. When one fails, the next on the ring is probed at once.
+//! - **Indirect probes** (`indirect`): through random relays, and through those that worked before.
 //! - **Suspicion** (`suspicion`): runs at the accuser and, with a longer timeout, at every node that
 //!   learns of it, so that it also ends when the accuser dies.
 //! - **Dissemination** (`dissemination`): updates go to all members at once, down a tree, and by random
@@ -26,6 +27,7 @@ mod compare;
 mod dissemination;
 mod health;
 mod incoming;
+mod indirect;
 mod member;
 mod probing;
 mod reconnect;
@@ -132,6 +134,7 @@ pub(crate) struct Membership {
     timers: TimerQueue<Timer>,
     health: LocalHealth,
     probes: Probes,
+    paths: indirect::Paths,
     suspicions: Suspicions,
     reconnects: Reconnects,
     renewal: renewal::Renewal,
@@ -166,6 +169,7 @@ impl Membership {
             timers: TimerQueue::new(),
             health: LocalHealth::default(),
             probes: Probes::default(),
+            paths: indirect::Paths::default(),
             suspicions: Suspicions::default(),
             reconnects: Reconnects::new(config.announce_down_min, config.announce_down_max),
             renewal: renewal::Renewal::default(),
@@ -367,6 +371,7 @@ impl Membership {
             }
             None => {
                 self.probes.remove(change.id);
+                self.paths.remove(change.id);
                 self.dissemination.remove(change.id);
                 self.forgotten.push(change.id);
             }

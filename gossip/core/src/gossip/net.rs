@@ -3,7 +3,12 @@
 //! Nodes are numbered from 0; a packet reaches every running node at its address that is in the
 //! sender's group (so two nodes can share an address).
 
-use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
 use core::{net::SocketAddr, time::Duration};
 
 use rand::{RngExt, SeedableRng};
@@ -44,6 +49,8 @@ pub(crate) struct Net {
     pub(crate) config: Config,
     pub(crate) loss_percent: u32,
     pub(crate) delay: Duration,
+    /// Packets from the first node to the second are lost.
+    pub(crate) cuts: BTreeSet<(usize, usize)>,
     wire: BTreeMap<(Time, u64), (usize, SocketAddr, Vec<u8>)>,
     sequence: u64,
     rng: ChaCha8Rng,
@@ -95,6 +102,7 @@ impl Net {
             config,
             loss_percent: 0,
             delay: Duration::from_millis(1),
+            cuts: BTreeSet::new(),
             wire: BTreeMap::new(),
             sequence: 0,
             rng: ChaCha8Rng::seed_from_u64(seed),
@@ -224,7 +232,8 @@ impl Net {
             let is_near = node.further.contains(&to);
             let is_there = node.gossip.me().addr == to || is_near;
             let source = near.filter(|_| is_near).unwrap_or(told);
-            if !node.up || node.group != group || !is_there || index == from {
+            let is_cut = node.group != group || self.cuts.contains(&(from, index));
+            if !node.up || is_cut || !is_there || index == from {
                 continue;
             }
             if let Some(kept) = &mut node.paused {

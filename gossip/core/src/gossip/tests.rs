@@ -396,3 +396,43 @@ fn the_core_may_move_to_the_task_that_owns_it() {
     fn is_send_and_sync<T: Send + Sync>() {}
     is_send_and_sync::<super::Gossip>();
 }
+
+/// A cluster a minute after node 0 lost its paths from all but node 1, and perhaps those to them.
+fn with_one_neighbour(count: usize, seed: u64, both_ways: bool) -> Net {
+    let mut net = lan(count, seed);
+    net.cuts.extend((2..count).map(|other| (other, 0)));
+    net.cuts.extend((2..count).filter(|_| both_ways).map(|other| (0, other)));
+    net.run(60 * SECOND);
+    net.nodes.iter_mut().for_each(|node| node.events.clear());
+    net
+}
+
+#[test]
+fn a_node_with_one_neighbour_stays_in() {
+    for (count, seed) in [(3, 1), (8, 2), (8, 3), (8, 4), (16, 5), (16, 6), (40, 7), (40, 8)] {
+        let mut net = with_one_neighbour(count, seed, seed % 2 == 0);
+        net.run(120 * SECOND);
+        for at in all(&net) {
+            let failed = net.count(at, |event| matches!(event, MemberEvent::Down(_)));
+            assert_eq!(failed, 0, "seed {seed}, at {at}");
+            assert_ne!(net.state(at, 0), Some(MemberState::Down), "seed {seed}, at {at}");
+            // In a larger cluster, a prober may miss the neighbour in its search.
+            let suspected = net.count(at, |event| matches!(event, MemberEvent::Suspected(_)));
+            assert!(count > 16 || suspected <= 1, "seed {seed}, at {at}: {suspected}");
+        }
+    }
+}
+
+#[test]
+fn a_node_with_one_neighbour_bears_loss_and_fails_with_that_neighbour() {
+    let mut net = with_one_neighbour(8, 1, true);
+    net.loss_percent = 5;
+    net.run(300 * SECOND);
+    for at in all(&net) {
+        assert_eq!(net.count(at, |event| matches!(event, MemberEvent::Down(_))), 0, "at {at}");
+    }
+    net.loss_percent = 0;
+    net.nodes[1].up = false;
+    let rest: Vec<usize> = (2..8).collect();
+    net.until(15 * SECOND, "both are down", |net| net.agree(&rest, &[0, 1], MemberState::Down));
+}

@@ -91,6 +91,7 @@ impl Membership {
             }
             return;
         }
+        self.note_path(now, src.id, header.message);
         let news = self.filter_updates(now, updates.clone());
         changed.append(&mut self.apply_updates(now, news));
         if let Message::Relay(rest) = header.message {
@@ -115,13 +116,15 @@ impl Membership {
         match message {
             Message::Ping(number) => self.send(src, Message::Ack(number), &[]),
             Message::PingReq { target, probe_number } => {
-                self.send(target, Message::IndirectPing { origin: src, probe_number }, &[]);
+                let ping = Message::IndirectPing { origin: src, probe_number };
+                self.send(target, ping, &self.accusation(target.id));
             }
             Message::IndirectPing { origin, probe_number } => {
                 self.send(src, Message::IndirectAck { target: origin, probe_number }, &[]);
             }
             Message::IndirectAck { target, probe_number } => {
-                self.send(target, Message::ForwardedAck { origin: src, probe_number }, &[]);
+                let ack = Message::ForwardedAck { origin: src, probe_number };
+                self.send(target, ack, &self.refutation(src.id));
             }
             Message::Announce => {
                 self.send_active(src);

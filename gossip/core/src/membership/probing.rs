@@ -1,14 +1,11 @@
 //! Probes: targets, timing, and the verdict on a silent one.
 //!
 //! A probe pings its target at once, then twice more a probe timeout apart, and asks other members for
-//! indirect pings along with the second. Any packet of the target ends the probe well. If none came
+//! indirect pings along with those two. Any packet of the target ends the probe well. If none came
 //! after three timeouts the target is suspected, unless no other node was heard either: then this node
 //! doubts itself first.
 
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    vec::Vec,
-};
+use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
 
 use foca::ProbeNumber;
@@ -125,20 +122,9 @@ impl Membership {
             return self.judge(now, target, heard_others);
         }
         self.ping(target, number);
-        if steps == 1 {
-            self.ask_relays(target, number);
-        }
+        self.ask_relays(target, number, steps == 1);
         let timeout = self.health.stretch(self.config.probe_timeout);
         self.timers.set(now + timeout, Timer::ProbeStep(id));
-    }
-
-    fn ask_relays(&mut self, target: Member, probe_number: ProbeNumber) {
-        let mut asked = BTreeSet::from([target.id]);
-        while asked.len() <= self.config.indirect_probes {
-            let Some(relay) = self.random_active(&asked) else { break };
-            asked.insert(relay.id);
-            self.send(relay, Message::PingReq { target, probe_number }, &[]);
-        }
     }
 
     /// The verdict after three timeouts without a packet of the target.
@@ -181,7 +167,7 @@ impl Membership {
         rtt
     }
 
-    /// Handles an ack through another member: the target renewal, but this node's own path may be faulty,
+    /// Handles an ack through another member: the target lives, but this node's own path may be faulty,
     /// so its health does not improve.
     pub(super) fn probe_acked_indirectly(&mut self, id: NodeId, number: ProbeNumber) {
         if self.probes.running.get(&id).is_some_and(|probe| probe.number == number) {
@@ -191,14 +177,7 @@ impl Membership {
 
     /// Pings; a suspect gets the suspicion along with it, so that it can refute.
     pub(super) fn ping(&mut self, target: Member, number: ProbeNumber) {
-        let accusation: Vec<Update> = self
-            .view
-            .get(target.id)
-            .filter(|known| known.state == MemberState::Suspect)
-            .map(super::view::Known::update)
-            .into_iter()
-            .collect();
-        self.send(target, Message::Ping(number), &accusation);
+        self.send(target, Message::Ping(number), &self.accusation(target.id));
     }
 
     /// Queues a message. A peer can name any receiver in an indirect ping, this node included: that is

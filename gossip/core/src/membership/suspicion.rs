@@ -17,6 +17,8 @@ use crate::{identity::NodeId, time::Time};
 
 /// The most that local health stretches a suspicion: beyond that a dead node would stay too long.
 const MAX_STRETCH: u8 = 3;
+/// With more suspicions than this, as in a partition, reminders go directly only: they would flood a relay.
+const MAX_RELAYED: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
@@ -84,6 +86,9 @@ impl Membership {
         if accuser {
             self.stats.accusations += 1;
             self.remind_suspect(now, id);
+        } else if self.is_neighbour(now, id) {
+            // This node may be the only one that can tell the suspect.
+            self.timers.set(now + self.config.probe_timeout, Timer::RemindSuspect(id));
         } else {
             // By then the accuser's verdict or the refutation should be here. If neither is, it may
             // have been lost: ping the suspect before judging.
@@ -111,6 +116,11 @@ impl Membership {
         let member = known.member;
         let number = self.probes.next_number();
         self.ping(member, number);
+        if self.suspicions.running.len() <= MAX_RELAYED
+            && let Some(relay) = self.known_relay(id)
+        {
+            self.ping_through(relay, member, number);
+        }
         self.timers.set(now + self.config.probe_timeout * 2, Timer::RemindSuspect(id));
     }
 

@@ -1,0 +1,126 @@
+//! Indirect probes: the choice of relays, so that a member stays alive as long as one other reaches it.
+//!
+//! Random relays, as in SWIM, rarely include the only neighbour of a member behind a firewall. So a relay
+//! that worked is asked again, and suspicions and refutations travel along with indirect pings. Must
+//! never delay the verdict on a member that no node reaches.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+
+use foca::ProbeNumber;
+
+use super::{
+    Member, MemberState, Membership,
+    codec::{Message, Update},
+    health::MAX_SCORE,
+    view::Known,
+};
+use crate::{identity::NodeId, time::Time};
+
+/// Probe periods for which a member counts as a neighbour: two probes of a node in the worst health.
+const NEIGHBOUR_PERIODS: u32 = 2 * (MAX_SCORE as u32 + 1);
+/// A search for a relay asks this many times the usual number.
+const SEARCH_FACTOR: usize = 5;
+
+/// Paths that worked lately. Each map has at most one entry for a member.
+#[derive(Debug, Default)]
+pub(crate) struct Paths {
+    /// Members that exchanged probes or announcements with this node directly, and when last.
+    neighbours: BTreeMap<NodeId, Time>,
+    /// The sender of the latest message.
+    last_heard: Option<NodeId>,
+    /// The relay that last forwarded an ack, by target.
+    relays: BTreeMap<NodeId, NodeId>,
+    /// The same of any target.
+    last_relay: Option<NodeId>,
+}
+
+impl Paths {
+    pub(crate) fn remove(&mut self, id: NodeId) {
+        self.neighbours.remove(&id);
+        self.relays.remove(&id);
+    }
+}
+
+impl Membership {
+    /// Notes the path that a live member's message proves.
+    pub(super) fn note_path(&mut self, now: Time, from: NodeId, message: Message) {
+        self.paths.last_heard = Some(from);
+        match message {
+            Message::Gossip | Message::Relay(_) => return,
+            Message::ForwardedAck { origin, .. } if self.view.get(origin.id).is_some() => {
+                self.paths.relays.insert(origin.id, from);
+                self.paths.last_relay = Some(from);
+            }
+            _ => {}
+        }
+        self.paths.neighbours.insert(from, now);
+    }
+
+    /// Whether this node was in direct contact with a member lately.
+    pub(super) fn is_neighbour(&self, now: Time, id: NodeId) -> bool {
+        let limit = self.config.probe_period * NEIGHBOUR_PERIODS;
+        self.paths.neighbours.get(&id).is_some_and(|at| now.since(*at) < limit)
+    }
+
+    /// Asks other members to ping a target that missed its `first` ping, or its second.
+    pub(super) fn ask_relays(&mut self, target: Member, probe_number: ProbeNumber, first: bool) {
+        let usual = self.config.indirect_probes;
+        // A member that has refuted a suspicion before may be alive behind a few relays only.
+        let has_refuted = self.view.get(target.id).is_some_and(|known| known.incarnation > 0);
+        let random = match (first, has_refuted) {
+            (true, _) => usual,
+            (false, true) => usual * SEARCH_FACTOR,
+            (false, false) => 0,
+        };
+        let mut asked = BTreeSet::from([target.id]);
+        while asked.len() <= random {
+            let Some(relay) = self.random_active(&asked) else { break };
+            asked.insert(relay.id);
+            self.send(relay, Message::PingReq { target, probe_number }, &[]);
+        }
+        // This node may be the one with a single neighbour.
+        let last_heard = self.paths.last_heard.filter(|_| !first);
+        for relay in [self.known_relay(target.id), last_heard].into_iter().flatten() {
+            if asked.insert(relay) {
+                self.ping_through(relay, target, probe_number);
+            }
+        }
+    }
+
+    /// The relay that is most likely to reach a target.
+    pub(super) fn known_relay(&self, target: NodeId) -> Option<NodeId> {
+        self.paths.relays.get(&target).copied().or(self.paths.last_relay)
+    }
+
+    /// Asks one relay for a ping, which takes a suspicion of the target along.
+    pub(super) fn ping_through(
+        &mut self,
+        relay: NodeId,
+        target: Member,
+        probe_number: ProbeNumber,
+    ) {
+        if self.config.indirect_probes == 0 || relay == target.id {
+            return;
+        }
+        if let Some(relay) = self.view.get(relay).filter(|known| known.is_active()) {
+            let request = Message::PingReq { target, probe_number };
+            self.send(relay.member, request, &self.accusation(target.id));
+        }
+    }
+
+    /// The suspicion of a member, if there is one.
+    pub(super) fn accusation(&self, id: NodeId) -> Vec<Update> {
+        let suspect = self.view.get(id).filter(|known| known.state == MemberState::Suspect);
+        suspect.map(Known::update).into_iter().collect()
+    }
+
+    /// The latest refutation of a member, if there is one.
+    pub(super) fn refutation(&self, id: NodeId) -> Vec<Update> {
+        let has_refuted =
+            |known: &&Known| known.state == MemberState::Alive && known.incarnation > 0;
+        self.view.get(id).filter(has_refuted).map(Known::update).into_iter().collect()
+    }
+}
