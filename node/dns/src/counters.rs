@@ -66,7 +66,7 @@ counters! {
     refused_connections,
     /// TCP connections ended because the client was silent, slow or sent too long a query.
     cut_connections,
-    /// Questions sent to upstream resolvers, retries included.
+    /// Attempts at upstream resolvers, including those that only wait longer for an answer.
     upstream_tries,
     /// Attempts without an answer in time.
     upstream_silent,

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::process::{Resource, getrlimit};
+
 /// The largest answer over UDP that is sent or requested, in bytes: passes every link unfragmented (DNS
 /// flag day 2020).
 pub const UDP_SIZE: u16 = 1_232;
@@ -17,21 +19,28 @@ pub const BATCH: usize = 32;
 /// Batches of one socket before other tasks get their turn.
 pub const TURNS: usize = 4;
 
-/// TCP connections of one sandbox; further ones are closed.
-pub const MAX_CONNECTIONS: usize = 16;
+/// TCP connections of one sandbox; further ones wait, and are closed after a question's deadline.
+pub const MAX_CONNECTIONS: usize = 1_024;
+/// Connections of one sandbox that wait to be accepted; the kernel makes further ones try again.
+pub const BACKLOG: i32 = 4_096;
+/// Bytes of datagrams that wait in a sandbox's socket; the kernel drops further ones. It doubles this, and
+/// counts about 800 bytes for a query.
+pub const RECEIVE_BUFFER: usize = 4 << 20;
 /// Queries of one connection that wait for an upstream; the next is read when one is answered.
-pub const MAX_PIPELINED: usize = 16;
+pub const MAX_PIPELINED: usize = 128;
 /// How long a connection may stay open without a complete query (RFC 7766, section 6.2.3).
 pub const IDLE: Duration = Duration::from_secs(10);
 /// How long a client may take to accept one answer over TCP.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Queries of one sandbox that wait for an upstream; further ones are refused.
-pub const MAX_WAITING: usize = 64;
+pub const MAX_WAITING: usize = 8_192;
+/// Those among them that are asked at a time; the others wait their turn, until a question's deadline.
+pub const MAX_ASKING: usize = 1_024;
 /// Those among them that are forwarded even while too many questions are in flight.
 pub const RESERVED: usize = 4;
-/// Different questions in flight; beyond that, only reserved ones are sent.
-pub const MAX_IN_FLIGHT: usize = 512;
+/// Different questions in flight; beyond that, all but the reserved ones wait their turn.
+pub const MAX_IN_FLIGHT: usize = 4_096;
 
 /// Bytes copied from the host's `resolv.conf` to a sandbox's; further entries are left out.
 pub const MAX_KEPT: usize = 4_096;
@@ -56,3 +65,32 @@ pub const MAX_TTL: u32 = 86_400;
 pub const MAX_NEGATIVE_TTL: u32 = 300;
 /// How long a failure is cached (RFC 9520, section 3.2).
 pub const FAILURE_LIFE: Duration = Duration::from_secs(1);
+
+/// The limits on queries and connections that are in force.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub(crate) connections: usize,
+    pub(crate) waiting: usize,
+    pub(crate) asking: usize,
+    pub(crate) in_flight: usize,
+}
+
+impl Limits {
+    /// Limits that a test reaches with few sockets.
+    #[cfg(test)]
+    pub(crate) const SMALL: Self =
+        Self { connections: 16, waiting: 160, asking: 50, in_flight: 100 };
+
+    /// The limits above, or lower ones if this process may open few files: each question in flight and each
+    /// connection takes one or two, and the rest of the process needs some as well.
+    pub(crate) fn of_process() -> Self {
+        let files = getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok());
+        let files: usize = files.unwrap_or(usize::MAX);
+        Self {
+            connections: MAX_CONNECTIONS.min(files / 16),
+            waiting: MAX_WAITING,
+            asking: MAX_ASKING.min(files / 16),
+            in_flight: MAX_IN_FLIGHT.min(files / 4),
+        }
+    }
+}

@@ -9,8 +9,11 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::socket::{setsockopt, sockopt};
+
 use crate::{
     daemon::{Daemon, until},
+    hostile::{connection, query, socket},
     lab::{Lab, inside},
     names::{dig, short, site, status},
     resolvers::Dnsmasq,
@@ -19,7 +22,7 @@ use crate::{
 /// The address in honest answers, and that in forged ones.
 const TRUTH: [u8; 4] = [198, 51, 100, 1];
 const LIE: [u8; 4] = [203, 0, 113, 66];
-/// Delays above and below the 1 s that the daemon waits for an answer.
+/// Delays above and below the 1 s that the daemon waits before it asks again.
 const LATE: Duration = Duration::from_millis(1_500);
 const SLOW: Duration = Duration::from_millis(600);
 /// The length of a header, after which the question's name begins; a pointer to that name (RFC 1035, 4.1.4).
@@ -37,6 +40,7 @@ fn replies(query: &[u8], over_tcp: bool) -> (Duration, Vec<Vec<u8>>) {
     let now = Duration::ZERO;
     match label.as_str() {
         "silent" => (now, vec![]),
+        "far" => (SLOW / 3, vec![truth]),
         "slow" => (SLOW, vec![truth]),
         "late" => (LATE, vec![truth]),
         "wrongid" => (now, vec![wrong_id(query)]),
@@ -106,9 +110,15 @@ fn looping(query: &[u8]) -> Vec<u8> {
 
 /// Starts such a resolver on a host at this address; it ends with the test.
 pub(crate) fn serve(host: &Path, at: &str) {
-    let at = format!("{at}:53");
+    serve_at(host, &format!("{at}:53"));
+}
+
+/// The same at an address and port.
+pub(crate) fn serve_at(host: &Path, at: &str) {
     let (udp, tcp) =
-        inside(host, || (UdpSocket::bind(&at).unwrap(), TcpListener::bind(&at).unwrap()));
+        inside(host, || (UdpSocket::bind(at).unwrap(), TcpListener::bind(at).unwrap()));
+    // Room for the bursts of a busy container.
+    setsockopt(&udp, sockopt::RcvBufForce, &(8 << 20)).unwrap();
     thread::spawn(move || {
         let mut query = [0; 2_048];
         loop {
@@ -195,12 +205,12 @@ fn forged_upstream_answers_never_reach_a_container() {
     let Some((_lab, daemons, sandbox)) = started(test) else { return };
     let pid = daemons[0].pid();
     // Each query is repeated until the time is over, and then fails.
-    let liars = ["silent", "late", "wrongid", "wrongquestion", "garbage", "looping"];
+    let liars = ["silent", "wrongid", "wrongquestion", "garbage", "looping"];
     for (label, end) in liars.iter().zip(ends(&sandbox, &liars)) {
         assert_eq!(end, ("SERVFAIL".to_owned(), BTreeSet::new()), "{label}");
     }
     // An honest answer is accepted after forged ones, and after a delay.
-    let honest = ["lied", "slow", "plain"];
+    let honest = ["lied", "slow", "late", "plain"];
     for (label, end) in honest.iter().zip(ends(&sandbox, &honest)) {
         let truth = BTreeSet::from(["198.51.100.1".to_owned()]);
         assert_eq!(end, ("NOERROR".to_owned(), truth), "{label}");
@@ -240,5 +250,30 @@ fn another_upstream_is_asked_where_one_is_silent_or_lies() {
         assert_eq!(daemons[0].events("upstream_silent"), 1, "{label}");
         // The resolver that answered last is asked first: a restart gives the bad one its turn again.
         asking(&mut daemons[0], "192.0.2.1,192.0.2.2", &sandbox, "client");
+    }
+}
+
+#[test]
+fn a_busy_container_gets_all_its_answers() {
+    const QUERIES: u16 = 600;
+    let test = "a_busy_container_gets_all_its_answers";
+    let Some((_lab, _daemons, sandbox)) = started(test) else { return };
+    let has_address = |answer: &[u8]| answer[6..8] == [0, 1];
+    let socket = socket(&sandbox);
+    setsockopt(&socket, sockopt::RcvBufForce, &(4 << 20)).unwrap();
+    for id in 0..QUERIES {
+        socket.send(&query(id, &format!("far.{id}.example"))).unwrap();
+    }
+    let mut answer = [0; 512];
+    for nth in 0..QUERIES {
+        socket.recv(&mut answer).unwrap();
+        assert!(has_address(&answer), "{nth}: {:?}", &answer[..HEADER]);
+    }
+    let mut streams: Vec<_> = (0..50).map(|_| connection(&sandbox)).collect();
+    let asked = query(7, "client");
+    for stream in &mut streams {
+        stream.write_all(&[&[0, u8::try_from(asked.len()).unwrap()], &asked[..]].concat()).unwrap();
+        stream.read_exact(&mut answer[..2 + HEADER]).unwrap();
+        assert!(has_address(&answer[2..]));
     }
 }

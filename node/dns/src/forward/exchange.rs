@@ -16,12 +16,12 @@ use hickory_proto::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
-    task::spawn_blocking,
     time::{Instant, timeout_at},
 };
 
 use super::{
     answer::{self, Answer, Parsed},
+    engine::Engine,
     query::ForwardedQuery,
 };
 use crate::{
@@ -71,28 +71,33 @@ pub(super) enum Resolver<'a> {
     /// One of the host's, from this process's own namespace.
     Upstream(SocketAddr),
     /// The one of a container engine, in a sandbox.
-    Engine(&'a OpenSocket),
+    Engine(&'a Engine),
 }
 
 impl Resolver<'_> {
     async fn datagrams(self) -> io::Result<UdpSocket> {
         match self {
             Self::Upstream(address) => connected(address).await,
-            Self::Engine(open) => UdpSocket::from_std(open_within(open, Via::Udp).await?.into()),
+            Self::Engine(engine) => UdpSocket::from_std(engine.open(Via::Udp).await?.into()),
         }
     }
 
     async fn stream(self) -> io::Result<TcpStream> {
         match self {
             Self::Upstream(address) => TcpStream::connect(address).await,
-            Self::Engine(open) => TcpStream::from_std(open_within(open, Via::Tcp).await?.into()),
+            Self::Engine(engine) => TcpStream::from_std(engine.open(Via::Tcp).await?.into()),
         }
     }
 }
 
-async fn open_within(open: &OpenSocket, via: Via) -> io::Result<OwnedFd> {
-    let open = Arc::clone(open);
-    spawn_blocking(move || open(via)).await?
+/// The socket and id of an attempt that timed out. The next attempt at that resolver uses them again, so that a late
+/// answer still counts.
+#[derive(Debug)]
+pub(super) struct Unanswered {
+    socket: UdpSocket,
+    id: u16,
+    /// Whether that attempt sends the question, or only waits.
+    pub(super) sends: bool,
 }
 
 /// Asks over UDP until `until`, and over TCP until `longer` if the answer was truncated.
@@ -101,12 +106,24 @@ pub(super) async fn exchange(
     question: &Question,
     plain: bool,
     (until, longer): (Instant, Instant),
+    unanswered: &mut Option<Unanswered>,
     counters: &Counters,
 ) -> Attempt {
-    let Some((id, message)) = message(question, plain) else { return Attempt::Unreachable };
+    let id = unanswered.as_ref().map(|earlier| earlier.id).or_else(random_id);
+    let Some((id, message)) = id.and_then(|id| Some((id, message(question, id, plain)?))) else {
+        return Attempt::Unreachable;
+    };
     counters.upstream_tries.add(1);
-    let looked = match timeout_at(until, datagram(resolver, question, id, &message, counters)).await
-    {
+    let asking = async {
+        let sent = match unanswered.take() {
+            Some(earlier) => earlier,
+            None => Unanswered { socket: resolver.datagrams().await?, id, sends: true },
+        };
+        let looked = datagram(unanswered.insert(sent), question, &message, counters).await;
+        *unanswered = None;
+        looked
+    };
+    let looked = match timeout_at(until, asking).await {
         Ok(Ok(Parsed::Truncated)) => {
             counters.upstream_truncated.add(1);
             timeout_at(longer, stream(resolver, question, id, &message)).await
@@ -135,10 +152,13 @@ pub(super) async fn exchange(
     }
 }
 
-/// The message with an unpredictable id; `None` if the system has no random bytes.
-fn message(question: &Question, plain: bool) -> Option<(u16, Vec<u8>)> {
+/// An unpredictable id; `None` if the system has no random bytes.
+fn random_id() -> Option<u16> {
     let [a, b, ..] = getrandom::u32().ok()?.to_be_bytes();
-    let id = u16::from_be_bytes([a, b]);
+    Some(u16::from_be_bytes([a, b]))
+}
+
+fn message(question: &Question, id: u16, plain: bool) -> Option<Vec<u8>> {
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.metadata.checking_disabled = question.checking_disabled;
@@ -151,24 +171,24 @@ fn message(question: &Question, plain: bool) -> Option<(u16, Vec<u8>)> {
         edns.set_max_payload(UDP_SIZE).set_dnssec_ok(question.dnssec_ok);
         message.set_edns(edns);
     }
-    Some((id, message.to_vec().ok()?))
+    message.to_vec().ok()
 }
 
-/// Asks from a new connected socket: the system chooses an unpredictable port, and only accepts
+/// Asks from a connected socket: the system chooses an unpredictable port, and only accepts
 /// datagrams from the upstream.
 async fn datagram(
-    resolver: Resolver<'_>,
+    Unanswered { socket, id, sends }: &Unanswered,
     question: &Question,
-    id: u16,
     message: &[u8],
     counters: &Counters,
 ) -> io::Result<Parsed> {
-    let socket = resolver.datagrams().await?;
-    socket.send(message).await?;
+    if *sends {
+        socket.send(message).await?;
+    }
     let mut buffer = vec![0; MAX_DATAGRAM];
     for _ in 0..MAX_STRAYS {
         let length = socket.recv(&mut buffer).await?;
-        match answer::parse(&question.query, id, buffer.get(..length).unwrap_or_default()) {
+        match answer::parse(&question.query, *id, buffer.get(..length).unwrap_or_default()) {
             Parsed::Stray => counters.upstream_strays.add(1),
             looked => return Ok(looked),
         }

@@ -28,14 +28,14 @@ use std::{
 };
 
 use tokio::{
-    sync::watch,
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{Instant, sleep},
 };
 
 use self::{
     answer::QuestionResult,
     cache::Cache,
-    exchange::{Attempt, Question, Resolver},
+    exchange::{Attempt, Question, Resolver, Unanswered},
     query::Key,
     quota::ClientId,
     upstream::Upstream,
@@ -47,7 +47,7 @@ pub(crate) use self::{
 pub use self::{exchange::OpenSocket, query::ForwardedQuery};
 use crate::{
     counters::{Counters, Stats},
-    limits::{MAX_IN_FLIGHT, MAX_TRIES},
+    limits::{Limits, MAX_TRIES},
     wire::{ede, rcode},
 };
 
@@ -57,7 +57,7 @@ pub struct Settings {
     /// The upstream resolvers, in the order in which each question tries them. Those beyond
     /// [`MAX_UPSTREAMS`](crate::limits::MAX_UPSTREAMS) are ignored.
     pub upstreams: Vec<SocketAddr>,
-    /// Time limit for one attempt before the next upstream is tried; twice that over TCP.
+    /// Time limit for a first attempt before the next upstream is tried; twice that over TCP.
     pub patience: Duration,
     /// Time limit for a question: below the 5 s after which clients give up (resolv.conf(5),
     /// `timeout`).
@@ -88,6 +88,9 @@ struct Inner {
     clients: AtomicU64,
     /// Questions in flight, each with a channel that will receive its result.
     in_flight: Mutex<BTreeMap<Key, InFlight>>,
+    /// One for each further question that may be in flight.
+    slots: Arc<Semaphore>,
+    limits: Limits,
     counters: Counters,
 }
 
@@ -102,6 +105,10 @@ enum Source {
 impl Forwarder {
     /// A forwarder with an empty cache.
     pub fn new(settings: Settings) -> Self {
+        Self::with_limits(settings, Limits::of_process())
+    }
+
+    pub(crate) fn with_limits(settings: Settings, limits: Limits) -> Self {
         let Settings { upstreams, patience, deadline } = settings;
         Self(Arc::new(Inner {
             upstreams: Mutex::new(upstream::all(upstreams)),
@@ -110,6 +117,8 @@ impl Forwarder {
             cache: Mutex::default(),
             clients: AtomicU64::new(0),
             in_flight: Mutex::default(),
+            slots: Arc::new(Semaphore::new(limits.in_flight)),
+            limits,
             counters: Counters::default(),
         }))
     }
@@ -136,7 +145,16 @@ impl Forwarder {
 
     /// The quota of a new client.
     pub(crate) fn new_quota(&self) -> Quota {
-        Quota::new(ClientId(self.0.clients.fetch_add(1, Relaxed)))
+        Quota::new(ClientId(self.0.clients.fetch_add(1, Relaxed)), self.0.limits)
+    }
+
+    pub(crate) fn limits(&self) -> Limits {
+        self.0.limits
+    }
+
+    /// The end of waiting for a query or connection that arrives now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.0.deadline
     }
 
     pub(crate) fn counters(&self) -> &Counters {
@@ -155,7 +173,7 @@ impl Forwarder {
     /// Answers from an upstream, within the deadline.
     pub(crate) async fn ask(&self, asked: &ForwardedQuery, permit: &Permit) -> Vec<u8> {
         self.0.counters.forwarded.add(1);
-        let found = match self.source(asked, permit) {
+        let found = match self.source(asked, permit).await {
             Some(Source::Known(found)) => Some(found),
             Some(Source::InFlight(mut flight)) => {
                 // An error means that the runtime ended the task.
@@ -171,27 +189,25 @@ impl Forwarder {
         out
     }
 
-    /// Joins the same question if it is in flight, or sends it; `None` at the limit.
-    fn source(&self, asked: &ForwardedQuery, permit: &Permit) -> Option<Source> {
+    /// Joins the same question if it is in flight, or sends it; `None` if no slot came free in time.
+    async fn source(&self, asked: &ForwardedQuery, permit: &Permit) -> Option<Source> {
         let key = asked.key();
-        let counters = &self.0.counters;
-        let mut in_flight = lock(&self.0.in_flight);
-        if let Some(flight) = in_flight.get(&key) {
-            counters.joined.add(1);
-            return Some(Source::InFlight(flight.clone()));
+        if let Some(source) = self.existing(&lock(&self.0.in_flight), &key) {
+            return Some(source);
         }
-        // A finished question is cached before it leaves the map.
-        if let Some(found) = lock(&self.0.cache).get(&key, Instant::now().into_std()) {
-            return Some(Source::Known(found));
-        }
-        if in_flight.len() >= MAX_IN_FLIGHT && !permit.is_reserved() {
-            counters.refused_by_load.add(1);
+        let Some(slot) = permit.slot(&self.0.slots).await else {
+            self.0.counters.refused_by_load.add(1);
             return None;
+        };
+        let mut in_flight = lock(&self.0.in_flight);
+        if let Some(source) = self.existing(&in_flight, &key) {
+            return Some(source);
         }
         let question = Question::of(asked)?;
         let (sender, flight) = watch::channel(None);
         in_flight.insert(Arc::clone(&key), flight.clone());
-        let guard = InFlightGuard { inner: Arc::clone(&self.0), key, client: permit.client() };
+        let (inner, client) = (Arc::clone(&self.0), permit.client());
+        let guard = InFlightGuard { inner, key, client, _slot: slot };
         // A separate task, so that other clients get the answer even if the sandbox that asked first is
         // gone.
         tokio::spawn(async move {
@@ -202,6 +218,16 @@ impl Forwarder {
         });
         Some(Source::InFlight(flight))
     }
+
+    /// The source of a question that need not be sent.
+    fn existing(&self, in_flight: &BTreeMap<Key, InFlight>, key: &Key) -> Option<Source> {
+        if let Some(flight) = in_flight.get(key) {
+            self.0.counters.joined.add(1);
+            return Some(Source::InFlight(flight.clone()));
+        }
+        // A finished question is cached before it leaves the map.
+        lock(&self.0.cache).get(key, Instant::now().into_std()).map(Source::Known)
+    }
 }
 
 /// Removes a question from those in flight, even if its task was aborted.
@@ -210,6 +236,7 @@ struct InFlightGuard {
     key: Key,
     /// The client that asked first.
     client: ClientId,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl InFlightGuard {
@@ -235,14 +262,30 @@ impl Inner {
         let deadline = begun + self.deadline;
         let (mut refused, mut unreachable) = (0, 0);
         let mut error = ede::NO_REACHABLE_AUTHORITY;
-        for upstream in upstream::order(&upstreams, begun).iter().cycle().take(MAX_TRIES) {
+        let order = upstream::order(&upstreams, begun);
+        let attempts = (1..)
+            .take(MAX_TRIES)
+            .flat_map(|round| (0..).zip(&order).map(move |next| (round, next)));
+        let attempts: Vec<(u32, (usize, _))> = attempts.take(MAX_TRIES).collect();
+        // Only the first upstream's socket stays open, so that a question has two at most.
+        let mut of_first: Option<Unanswered> = None;
+        for (round, (place, upstream)) in attempts {
             let now = Instant::now();
             if now >= deadline {
                 break;
             }
-            let limits = [1, 2].map(|times| (now + self.patience * times).min(deadline)).into();
-            match self.ask_one(upstream, question, limits).await {
+            // Each round waits longer: repeated questions add to the load of an upstream that is behind.
+            let patience = self.patience * round;
+            let unanswered = if place == 0 { &mut of_first } else { &mut None };
+            if let Some(earlier) = unanswered {
+                earlier.sends = upstream.is_overdue(now - begun);
+            }
+            let limits = [1, 2].map(|times| (now + patience * times).min(deadline)).into();
+            match self.ask_one(upstream, question, limits, unanswered).await {
                 Attempt::Answer(answer) => {
+                    if place == 0 {
+                        upstream.note_delay(begun.elapsed());
+                    }
                     let is_first =
                         upstreams.first().is_some_and(|first| std::ptr::eq(first, *upstream));
                     let answer = if is_first { answer } else { answer.of_another() };
@@ -277,21 +320,24 @@ impl Inner {
         upstream: &Upstream,
         question: &Question,
         limits: (Instant, Instant),
+        unanswered: &mut Option<Unanswered>,
     ) -> Attempt {
         let counters = &self.counters;
         let resolver = Resolver::Upstream(upstream.address);
         let asking = async {
-            match exchange::exchange(resolver, question, false, limits, counters).await {
+            match exchange::exchange(resolver, question, false, limits, unanswered, counters).await
+            {
                 // The upstream may not support EDNS (RFC 6891, section 7).
                 Attempt::Refused { form: true } => {
-                    exchange::exchange(resolver, question, true, limits, counters).await
+                    exchange::exchange(resolver, question, true, limits, unanswered, counters).await
                 }
                 tried => tried,
             }
         };
+        let begun = Instant::now();
         let checking = async {
             sleep(self.patience / 4).await;
-            exchange::responds(upstream.address, limits.0).await
+            upstream.responds(begun, limits.0).await
         };
         let (mut asking, mut checking) = (pin!(asking), pin!(checking));
         let (tried, responds) = tokio::select! {
@@ -302,6 +348,9 @@ impl Inner {
                 tried => (tried, true),
             },
         };
+        if !matches!(tried, Attempt::TimedOut) {
+            upstream.note_response();
+        }
         upstream.set_silent(matches!(tried, Attempt::TimedOut) && !responds);
         tried
     }

@@ -1,11 +1,16 @@
 //! The quota of one sandbox, so that a flood of questions only affects itself.
+//!
+//! A query first gets a place in the sandbox's queue, then its turn among the sandbox's queries, and then
+//! one of the host's slots for questions in flight. Only a full queue refuses at once.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering::Relaxed},
+use std::sync::Arc;
+
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
+    time::{Instant, timeout_at},
 };
 
-use crate::limits::{MAX_WAITING, RESERVED};
+use crate::limits::{Limits, RESERVED};
 
 /// Identifies a client of the forwarder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,26 +20,34 @@ pub(super) struct ClientId(pub(super) u64);
 #[derive(Debug)]
 pub(crate) struct Quota {
     client: ClientId,
-    waiting: AtomicUsize,
+    places: Arc<Semaphore>,
+    turns: Semaphore,
+    reserved: Arc<Semaphore>,
 }
 
 /// Allows one query to wait, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Permit {
     quota: Arc<Quota>,
-    place: usize,
+    /// A query that has not been sent by then is given up.
+    deadline: Instant,
+    _place: OwnedSemaphorePermit,
 }
 
 impl Quota {
-    pub(super) fn new(client: ClientId) -> Self {
-        Self { client, waiting: AtomicUsize::new(0) }
+    pub(super) fn new(client: ClientId, limits: Limits) -> Self {
+        Self {
+            client,
+            places: Arc::new(Semaphore::new(limits.waiting)),
+            turns: Semaphore::new(limits.asking),
+            reserved: Arc::new(Semaphore::new(RESERVED)),
+        }
     }
 
-    /// A permit for one more query, if the quota allows it.
-    pub(crate) fn enter(self: &Arc<Self>) -> Option<Permit> {
-        let more = |waiting| (waiting < MAX_WAITING).then_some(waiting + 1);
-        let before = self.waiting.fetch_update(Relaxed, Relaxed, more).ok()?;
-        Some(Permit { quota: Arc::clone(self), place: before })
+    /// A permit for one more query, unless the queue is full.
+    pub(crate) fn enter(self: &Arc<Self>, deadline: Instant) -> Option<Permit> {
+        let place = Arc::clone(&self.places).try_acquire_owned().ok()?;
+        Some(Permit { quota: Arc::clone(self), deadline, _place: place })
     }
 }
 
@@ -44,32 +57,46 @@ impl Permit {
         self.quota.client
     }
 
-    /// Whether the question may be sent even though too many are in flight.
-    pub(super) fn is_reserved(&self) -> bool {
-        self.place < RESERVED
+    /// Waits for the query's turn among those of its sandbox; `None` after the deadline.
+    pub(crate) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        timeout_at(self.deadline, self.quota.turns.acquire()).await.ok()?.ok()
     }
-}
 
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.quota.waiting.fetch_sub(1, Relaxed);
+    /// Waits for a slot of the host, or a reserved one of the sandbox; `None` after the deadline.
+    pub(super) async fn slot(&self, of_host: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+        let either = async {
+            tokio::select! {
+                biased;
+                slot = Arc::clone(of_host).acquire_owned() => slot,
+                slot = Arc::clone(&self.quota.reserved).acquire_owned() => slot,
+            }
+        };
+        timeout_at(self.deadline, either).await.ok()?.ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
-    #[test]
-    fn a_share_has_a_bound_and_its_first_places_are_reserved() {
-        let share = Arc::new(Quota::new(ClientId(1)));
-        let mut permits: Vec<Permit> = (0..MAX_WAITING).filter_map(|_| share.enter()).collect();
-        assert_eq!(permits.len(), MAX_WAITING);
-        assert_eq!(permits.iter().filter(|permit| permit.is_reserved()).count(), RESERVED);
-        assert!(share.enter().is_none());
-        permits.pop();
-        assert!(!share.enter().unwrap().is_reserved());
-        permits.clear();
-        assert!(share.enter().unwrap().is_reserved());
+    #[tokio::test(start_paused = true)]
+    async fn places_turns_and_slots_have_bounds_and_waiting_ends() {
+        let limits = Limits { waiting: 2, asking: 1, ..Limits::SMALL };
+        let quota = Arc::new(Quota::new(ClientId(1), limits));
+        let enter = || quota.enter(Instant::now() + Duration::from_secs(1));
+        let (first, second) = (enter().unwrap(), enter().unwrap());
+        assert!(enter().is_none());
+        let turn = first.turn().await;
+        assert!(turn.is_some() && second.turn().await.is_none());
+        drop((turn, second));
+        let third = enter().unwrap();
+        assert!(third.turn().await.is_some());
+        let (of_host, mut slots) = (Arc::new(Semaphore::new(1)), Vec::new());
+        while let Some(slot) = third.slot(&of_host).await {
+            slots.push(slot);
+        }
+        assert_eq!(slots.len(), 1 + RESERVED);
     }
 }

@@ -46,25 +46,18 @@ pub fn upstreams(
 /// first, so that no name in the host's domains hides a container. Without a search list, names are
 /// tried as they are (`ndots:0`, as in Docker); with one, that option would keep musl from searching at
 /// all.
-/// as it is (`ndots:0`, as Docker has it): with a search list that would keep musl from searching at all.
 pub fn of_sandbox(host: &str, at: IpAddr, domain: &str) -> String {
     let mut text =
         format!("# What was here before comes back when netnode lets go.\nnameserver {at}\n");
     let (mut left, mut has_ndots) = (MAX_KEPT, false);
-    let (mut searched, mut options) = (Vec::new(), String::new());
+    let (mut searched, mut options) = (search_list(host), String::new());
     for line in host.lines() {
         let (keyword, mut words) = split(line);
-        match keyword {
-            // The last line counts, and "domain" is a search list with one entry (resolv.conf(5)).
-            "search" => searched = words.collect(),
-            "domain" => searched = words.take(1).collect(),
-            "options" if line.len() < left => {
-                left -= line.len() + 1;
-                has_ndots |= words.any(|word| word.starts_with(NDOTS));
-                options.push_str(line.trim_ascii());
-                options.push('\n');
-            }
-            _ => {}
+        if keyword == "options" && line.len() < left {
+            left -= line.len() + 1;
+            has_ndots |= words.any(|word| word.starts_with(NDOTS));
+            options.push_str(line.trim_ascii());
+            options.push('\n');
         }
     }
     // systemd-resolved writes "." for an empty search list, and musl resolves nothing with that.
@@ -84,6 +77,22 @@ pub fn of_sandbox(host: &str, at: IpAddr, domain: &str) -> String {
         text.push_str("options ndots:0\n");
     }
     text
+}
+
+/// The search list of a `resolv.conf`, in lower case and without trailing dots.
+pub fn search_domains(text: &str) -> Vec<String> {
+    let domains = search_list(text).into_iter().map(|domain| domain.trim_end_matches('.'));
+    domains.filter(|domain| !domain.is_empty()).map(str::to_ascii_lowercase).collect()
+}
+
+/// The last line counts, and "domain" is a search list with one entry (resolv.conf(5)).
+fn search_list(text: &str) -> Vec<&str> {
+    let last = text.lines().rev().find_map(|line| match split(line) {
+        ("search", words) => Some(words.collect()),
+        ("domain", words) => Some(words.take(1).collect()),
+        _ => None,
+    });
+    last.unwrap_or_default()
 }
 
 /// The keyword of a line, and its arguments. An indented line has no keyword: the C libraries ignore

@@ -21,7 +21,7 @@ use self::upstream::Upstream;
 use super::{Forwarder, OpenSocket, Settings};
 use crate::{
     Client,
-    limits::{MAX_IN_FLIGHT, MAX_STRAYS, MAX_TRIES, MAX_WAITING, RESERVED},
+    limits::{Limits, MAX_STRAYS, MAX_TRIES, RESERVED},
     names::fake::Fake,
     wire::Via,
 };
@@ -36,7 +36,7 @@ fn forwarder(upstreams: &[&Upstream]) -> Forwarder {
 /// With a short timeout, for upstreams that are silent on purpose.
 fn with_patience(upstreams: &[&Upstream], patience: Duration) -> Forwarder {
     let upstreams = upstreams.iter().map(|upstream| upstream.address).collect();
-    Forwarder::new(Settings { upstreams, patience, deadline: patience * 4 })
+    Forwarder::with_limits(Settings { upstreams, patience, deadline: patience * 4 }, Limits::SMALL)
 }
 
 const SHORT: Duration = Duration::from_millis(200);
@@ -259,9 +259,8 @@ async fn without_an_answer_the_client_is_told_so_and_why() {
 }
 
 #[tokio::test]
-async fn late_answers_are_ignored() {
+async fn a_lost_question_is_repeated() {
     let slow = Upstream::start(|heard| {
-        // The answer to the second attempt also answers the first, whose socket is closed.
         if heard.number == 0 { Vec::new() } else { vec![heard.addresses(2).to_vec().unwrap()] }
     })
     .await;
@@ -431,11 +430,12 @@ async fn one_clients_flood_is_its_own_trouble() {
     let upstream = slow_for_some().await;
     let forwarder = forwarder(&[&upstream]);
     let (flooding, other) = (client(&forwarder), client(&forwarder));
-    let many = 10 * MAX_WAITING;
+    let Limits { waiting, asking, .. } = Limits::SMALL;
+    let many = 4 * waiting;
     let names: Vec<String> = (0..many).map(|n| format!("slow{n}.example.")).collect();
     let flood = join_all(names.iter().map(|name| ask(&flooding, name)));
     let others = async {
-        while forwarder.stats().refused_by_share < (many - MAX_WAITING) as u64 {
+        while forwarder.stats().refused_by_share < (many - waiting) as u64 {
             tokio::task::yield_now().await;
         }
         for n in 0..20 {
@@ -447,23 +447,23 @@ async fn one_clients_flood_is_its_own_trouble() {
         () = others => {}
     }
     let stats = forwarder.stats();
-    assert_eq!(stats.refused_by_share, (many - MAX_WAITING) as u64);
-    assert_eq!(stats.forwarded, (MAX_WAITING + 20) as u64);
+    assert_eq!(stats.refused_by_share, (many - waiting) as u64);
+    assert_eq!(stats.forwarded, (asking + 20) as u64);
 }
 
 #[tokio::test]
 async fn a_flood_of_all_leaves_each_its_reserve() {
     let upstream = slow_for_some().await;
     let forwarder = forwarder(&[&upstream]);
-    let floods = MAX_IN_FLIGHT / MAX_WAITING + 1;
-    let asking: Vec<_> =
-        (0..floods * MAX_WAITING).map(|n| (n, format!("slow{n}.example."))).collect();
+    let Limits { asking: each, in_flight, .. } = Limits::SMALL;
+    let floods = in_flight / each + 1;
+    let asking: Vec<_> = (0..floods * each).map(|n| (n, format!("slow{n}.example."))).collect();
     let clients: Vec<Client> = (0..floods).map(|_| client(&forwarder)).collect();
-    let flood = join_all(asking.iter().map(|(n, name)| ask(&clients[n / MAX_WAITING], name)));
+    let flood = join_all(asking.iter().map(|(n, name)| ask(&clients[n / each], name)));
     let late = client(&forwarder);
     let others = async {
-        // Only the reserved queries of the last client got through.
-        while forwarder.stats().refused_by_load < (MAX_WAITING - RESERVED) as u64 {
+        // Beyond the slots of the host, only reserved queries get through.
+        while super::lock(&forwarder.0.in_flight).len() < in_flight + RESERVED {
             tokio::task::yield_now().await;
         }
         for n in 0..20 {
@@ -474,7 +474,17 @@ async fn a_flood_of_all_leaves_each_its_reserve() {
         _ = flood => panic!("the flood waits for an upstream that is silent"),
         () = others => {}
     }
-    assert_eq!(super::lock(&forwarder.0.in_flight).len(), MAX_IN_FLIGHT + RESERVED);
+    assert!(super::lock(&forwarder.0.in_flight).len() <= in_flight + floods * RESERVED);
+}
+
+#[tokio::test]
+async fn questions_beyond_the_limits_of_sandbox_and_host_wait_their_turn() {
+    let upstream = Upstream::honest().await;
+    let forwarder = forwarder(&[&upstream]);
+    let clients = [(); 3].map(|()| client(&forwarder));
+    let names: Vec<_> = (0..3 * Limits::SMALL.waiting).map(|n| format!("n{n}.example.")).collect();
+    let asking = clients.iter().cycle().zip(&names).map(|(client, name)| ask(client, name));
+    assert!(join_all(asking).await.iter().all(|told| addresses(told) == ["192.0.2.1"]));
 }
 
 #[tokio::test]
@@ -580,4 +590,13 @@ async fn a_container_engines_resolver_answers_its_sandbox_alone() {
     assert_eq!(addresses(&told), ["192.0.2.1"]);
     let told = ask(&internal().with_engine(engine_at(closed)), "printer.").await;
     assert_eq!((code(&told), world.count()), (ResponseCode::NXDomain, before));
+}
+
+#[tokio::test]
+async fn a_question_is_not_repeated_to_an_upstream_that_is_behind() {
+    let upstream = Upstream::silent().await;
+    let forwarder = with_patience(&[&upstream], SHORT);
+    super::lock(&forwarder.0.upstreams)[0].note_delay(LIMIT);
+    ask(&client(&forwarder), "a.example.").await;
+    assert_eq!(upstream.count(), 1);
 }

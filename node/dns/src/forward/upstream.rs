@@ -11,9 +11,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
 
-use super::lock;
+use super::{exchange, lock};
 use crate::limits::MAX_UPSTREAMS;
 
 /// How long an unresponsive upstream is tried last. After that, one question tries it again.
@@ -24,11 +27,23 @@ pub(super) struct Upstream {
     pub(super) address: SocketAddr,
     /// Until then it is tried after the others.
     silent_until: Mutex<Option<Instant>>,
+    /// The time of its latest response.
+    responded: Mutex<Option<Instant>>,
+    /// The smoothed time that its answers take.
+    delay: Mutex<Duration>,
+    /// Lets one question at a time check it: a check for each would double the load of a slow upstream.
+    checking: Semaphore,
 }
 
 /// Upstreams at these addresses, up to the limit.
 pub(super) fn all(addresses: Vec<SocketAddr>) -> Arc<[Upstream]> {
-    let new = |address| Upstream { address, silent_until: Mutex::default() };
+    let new = |address| Upstream {
+        address,
+        silent_until: Mutex::default(),
+        responded: Mutex::default(),
+        delay: Mutex::default(),
+        checking: Semaphore::new(1),
+    };
     addresses.into_iter().take(MAX_UPSTREAMS).map(new).collect()
 }
 
@@ -50,6 +65,33 @@ impl Upstream {
             *silent_until = Some(now + SILENCE);
         }
         is_due
+    }
+
+    /// Whether it responds to anything between these two times.
+    pub(super) async fn responds(&self, since: Instant, until: Instant) -> bool {
+        let has_responded = || lock(&self.responded).is_some_and(|at| at >= since);
+        if let Ok(_turn) = timeout_at(until, self.checking.acquire()).await
+            && !has_responded()
+            && exchange::responds(self.address, until).await
+        {
+            self.note_response();
+        }
+        has_responded()
+    }
+
+    pub(super) fn note_response(&self) {
+        *lock(&self.responded) = Some(Instant::now());
+    }
+
+    /// Notes the time that an answer took, with the weight of RFC 6298, section 2.3.
+    pub(super) fn note_delay(&self, took: Duration) {
+        let mut delay = lock(&self.delay);
+        *delay = (*delay * 7 + took) / 8;
+    }
+
+    /// Whether a question is likely lost by now, and not just in the upstream's queue.
+    pub(super) fn is_overdue(&self, waited: Duration) -> bool {
+        waited >= *lock(&self.delay) * 2
     }
 
     /// Notes whether the upstream responds.

@@ -1,7 +1,7 @@
 //! The server of one sandbox: answers the queries on its sockets at once, or forwards them.
 //!
 //! All its tasks live inside one future, so dropping that ends everything of the sandbox. Must never
-//! make one query wait for another.
+//! make a query that the tables or the cache answer wait for a forwarded one.
 
 mod batch;
 mod tcp;
@@ -11,6 +11,7 @@ mod udp;
 
 use std::{io, net, sync::Arc, time::Duration};
 
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::Semaphore,
@@ -19,7 +20,7 @@ use tokio::{
 
 use crate::{
     forward::{Engine, ForwardedQuery, Forwarder, OpenSocket, Permit, Quota},
-    limits::MAX_CONNECTIONS,
+    limits::{BACKLOG, RECEIVE_BUFFER},
     local::{self, Outcome, Scratch},
     names::Names,
     wire::{Via, ede, rcode, reply},
@@ -59,7 +60,7 @@ struct Waiting {
 impl Client {
     /// A sandbox that sees these names, and forwards other queries through this forwarder.
     pub fn new(names: Arc<dyn Names>, forwarder: Forwarder) -> Self {
-        let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let connections = Arc::new(Semaphore::new(forwarder.limits().connections));
         let quota = Arc::new(forwarder.new_quota());
         Self { names, forwarder, quota, connections, engine: None }
     }
@@ -85,6 +86,10 @@ impl Client {
     /// # Errors
     /// If the sockets can't be used with this runtime; that shows at once. Later errors are counted.
     pub async fn serve(&self, udp: net::UdpSocket, tcp: net::TcpListener) -> io::Result<()> {
+        // Going beyond the system's limit takes a privilege.
+        setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+            .or_else(|_| setsockopt(&udp, sockopt::RcvBuf, &RECEIVE_BUFFER))?;
+        rustix::net::listen(&tcp, BACKLOG)?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
         let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
@@ -122,9 +127,8 @@ impl Client {
             counters.answered_from_cache.add(1);
             return Step::Answered;
         }
-        let Some(permit) = self.quota.enter() else {
-            counters.refused_by_share.add(1);
-            reply::failure(&asked.head(), rcode::SERV_FAIL, Some(ede::OTHER), out);
+        let Some(permit) = self.quota.enter(self.forwarder.deadline()) else {
+            self.refuse(&asked, out);
             return Step::Answered;
         };
         Step::Wait(Waiting { asked, permit, denial })
@@ -132,15 +136,27 @@ impl Client {
 
     /// Asks the container engine's resolver, then those of the host.
     async fn ask_others(&self, Waiting { asked, permit, denial }: Waiting) -> Vec<u8> {
+        let Some(_turn) = permit.turn().await else {
+            let mut out = Vec::new();
+            self.refuse(&asked, &mut out);
+            return out;
+        };
+        // Both futures are boxed, so that a query in the queue takes little memory.
         if let Some(engine) = &self.engine
             && engine.may_answer()
-            && let Some(answer) = engine.ask(&asked).await
+            && let Some(answer) = Box::pin(engine.ask(&asked)).await
         {
             return answer;
         }
         match denial {
             Some(denial) => denial,
-            None => self.forwarder.ask(&asked, &permit).await,
+            None => Box::pin(self.forwarder.ask(&asked, &permit)).await,
         }
+    }
+
+    /// Answers a query beyond the sandbox's quota.
+    fn refuse(&self, asked: &ForwardedQuery, out: &mut Vec<u8>) {
+        self.forwarder.counters().refused_by_share.add(1);
+        reply::failure(&asked.head(), rcode::SERV_FAIL, Some(ede::OTHER), out);
     }
 }

@@ -13,7 +13,7 @@ use tokio::{
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
     task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use super::{Client, ERROR_PAUSE, Step};
@@ -39,7 +39,9 @@ pub(super) async fn run(client: &Client, listener: TcpListener) -> io::Result<()
             sleep(ERROR_PAUSE).await;
             continue;
         };
-        let Ok(slot) = Arc::clone(&client.connections).try_acquire_owned() else {
+        // Later connections wait in the listener's backlog meanwhile.
+        let slot = Arc::clone(&client.connections).acquire_owned();
+        let Ok(Ok(slot)) = timeout_at(client.forwarder.deadline(), slot).await else {
             counters.refused_connections.add(1);
             continue;
         };

@@ -16,7 +16,7 @@ use tokio::{
 use super::Client;
 use crate::{
     Forwarder, Settings, Stats,
-    limits::{BATCH, MAX_CONNECTIONS, MAX_PIPELINED, MAX_TCP_QUERY, MAX_UDP_QUERY, MAX_WAITING},
+    limits::{BATCH, Limits, MAX_PIPELINED, MAX_TCP_QUERY, MAX_UDP_QUERY},
     names::fake::Fake,
 };
 
@@ -44,7 +44,8 @@ fn serve_on(address: &str, deadline: Duration) -> Served {
         (net::UdpSocket::bind(address).unwrap(), net::TcpListener::bind(address).unwrap());
     let silent = net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let upstreams = vec![silent.local_addr().unwrap()];
-    let forwarder = Forwarder::new(Settings { upstreams, patience: deadline, deadline });
+    let forwarder =
+        Forwarder::with_limits(Settings { upstreams, patience: deadline, deadline }, Limits::SMALL);
     let client = Client::new(Fake::forwarding(), forwarder.clone());
     let (udp_address, tcp_address) = (udp.local_addr().unwrap(), tcp.local_addr().unwrap());
     let task = tokio::spawn(async move { client.serve(udp, tcp).await.unwrap() });
@@ -177,10 +178,10 @@ async fn hostile_datagrams_are_answered_or_dropped() {
 async fn a_forwarded_query_delays_no_other() {
     let served = serve();
     let client = served.client().await;
-    for n in 0..MAX_WAITING {
+    for n in 0..Limits::SMALL.waiting {
         client.send(&query(1, &format!("n{n}.example."), RecordType::A)).await.unwrap();
     }
-    served.wait(|stats| stats.forwarded == MAX_WAITING as u64).await;
+    served.wait(|stats| stats.udp_queries == Limits::SMALL.waiting as u64).await;
     client.send(&query(2, "one.more.example.", RecordType::A)).await.unwrap();
     let answer = received(&client).await;
     assert_eq!((answer.metadata.id, answer.metadata.response_code), (2, ResponseCode::ServFail));
@@ -229,25 +230,34 @@ async fn a_stream_has_a_bound_of_waiting_queries() {
 }
 
 #[tokio::test]
-async fn a_sandbox_has_a_bound_of_streams() {
+async fn streams_beyond_the_bound_wait_their_turn() {
     let served = serve();
     let mut streams = Vec::new();
-    for _ in 0..MAX_CONNECTIONS {
+    for _ in 0..Limits::SMALL.connections {
         streams.push(TcpStream::connect(served.tcp).await.unwrap());
     }
-    served.wait(|stats| stats.connections == MAX_CONNECTIONS as u64).await;
+    served.wait(|stats| stats.connections == Limits::SMALL.connections as u64).await;
     let mut more = TcpStream::connect(served.tcp).await.unwrap();
-    assert!(is_closed(&mut more).await);
-    assert_eq!(served.stats().refused_connections, 1);
+    more.write_all(&framed(&query(6, "web.", RecordType::A))).await.unwrap();
     let first = &mut streams[0];
     first.write_all(&framed(&query(5, "web.", RecordType::A))).await.unwrap();
     assert_eq!(read(first).await.metadata.id, 5);
+    assert_eq!(served.stats().connections, Limits::SMALL.connections as u64);
     // A closed connection makes room.
     first.shutdown().await.unwrap();
     assert!(is_closed(first).await);
-    let mut next = TcpStream::connect(served.tcp).await.unwrap();
-    next.write_all(&framed(&query(6, "web.", RecordType::A))).await.unwrap();
-    assert_eq!(read(&mut next).await.metadata.id, 6);
+    assert_eq!(read(&mut more).await.metadata.id, 6);
+}
+
+#[tokio::test]
+async fn a_stream_whose_turn_does_not_come_is_closed() {
+    let served = serve_on("127.0.0.1:0", Duration::from_millis(50));
+    let mut streams = Vec::new();
+    for _ in 0..=Limits::SMALL.connections {
+        streams.push(TcpStream::connect(served.tcp).await.unwrap());
+    }
+    assert!(is_closed(streams.last_mut().unwrap()).await);
+    assert_eq!(served.stats().refused_connections, 1);
 }
 
 #[tokio::test(start_paused = true)]
