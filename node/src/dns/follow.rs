@@ -9,7 +9,7 @@ use std::{
 use netdb::{CLUSTER_NETWORK, Event, Filter, NetDb, NodeId, Stopped, Table, Watch};
 use netnode_plan::{
     catalog::{Catalog, Scope},
-    dns::Standing,
+    dns::{Standing, lookup_order},
     planner::seen_as,
     records::{ENDPOINTS, EndpointId, NetworkId, RecordError},
     tables::Change,
@@ -166,15 +166,13 @@ impl Follower {
         let catalog = self.catalog.borrow().clone();
         let is_own =
             |network| catalog.get(network).is_some_and(|listed| listed.scope == Scope::Local);
-        let mut sandboxes = Sandboxes::new();
+        let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         let mut own = BTreeMap::new();
         let node = self.db.id();
         for (id, local) in here.locals.iter() {
             if !local.is_waiting() {
-                let networks = sandboxes.entry(local.sandbox.clone()).or_default();
-                if !networks.contains(&local.network) {
-                    networks.push(local.network);
-                }
+                let networks = attached.entry(&local.sandbox).or_default();
+                networks.push((local.network, local.gw_priority));
             }
             own.insert(*id, local.network);
             if before.as_ref().is_some_and(|before| before.locals.get(id) == Some(local)) {
@@ -188,6 +186,10 @@ impl Follower {
             self.listed.change(|names| names.put_endpoint(*network, node, *id, None));
         }
         self.own = own;
+        let sandboxes: Sandboxes = attached
+            .into_iter()
+            .map(|(path, networks)| (path.to_owned(), lookup_order(networks, &catalog)))
+            .collect();
         let networks: BTreeSet<NetworkId> = sandboxes.values().flatten().copied().collect();
         self.sync(&networks, is_own, synced);
         if look || sandboxes != self.settled {

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{
-        Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -13,10 +13,10 @@ use ipnet::IpNet;
 use netnode_dns::{Family, Names, Verdict};
 use netnode_plan::{
     catalog::Catalog,
-    dns::{self, Seat, View, Zone, Zones},
+    dns::{self, SearchList, Searches, Seat, View, Zone, Zones},
     records::NetworkId,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use super::{Settings, query::SeenNetwork};
 
@@ -38,6 +38,8 @@ struct Known {
     catalog: Catalog,
     /// Networks that were removed while endpoints of this host were on them.
     removed: BTreeSet<NetworkId>,
+    /// The host's search list.
+    searched: Vec<String>,
 }
 
 /// All networks. It is written to for one row at a time, and read for one question at a time.
@@ -58,7 +60,7 @@ impl Listed {
     /// they are not `used` here any more.
     pub(super) fn handle_catalog(&self, catalog: &Catalog, used: impl Fn(NetworkId) -> bool) {
         let mut known = self.write();
-        let Known { zones, networks, catalog: before, removed } = &mut *known;
+        let Known { zones, networks, catalog: before, removed, .. } = &mut *known;
         for (id, _, now) in catalog.changes_since(before) {
             let Some(listed) = now else {
                 removed.insert(id);
@@ -76,6 +78,11 @@ impl Listed {
             networks.retain(|id, _| !over.contains(id));
             zones.retain(|id| !over.contains(&id));
         }
+    }
+
+    /// Replaces the host's search list.
+    pub(super) fn set_searched(&self, domains: Vec<String>) {
+        self.write().searched = domains;
     }
 
     /// Whether all rows of a network are here.
@@ -105,8 +112,11 @@ impl Listed {
 pub(super) struct Sandbox {
     listed: Arc<Listed>,
     settings: Arc<Settings>,
-    /// The networks that it is on.
-    networks: RwLock<Vec<NetworkId>>,
+    /// The networks that it is on, in the order of lookups, each with whether it was added to a running sandbox.
+    networks: RwLock<Vec<(NetworkId, bool)>>,
+    searches: Mutex<Searches>,
+    /// The zero of the times in `searches`.
+    began: Instant,
     /// The order of the next answer.
     order: AtomicU64,
 }
@@ -120,12 +130,15 @@ impl Sandbox {
         order: u64,
     ) -> Self {
         let (listed, settings) = (Arc::clone(listed), Arc::clone(settings));
-        Self { listed, settings, networks: RwLock::new(networks), order: AtomicU64::new(order) }
+        let networks = RwLock::new(networks.into_iter().map(|id| (id, false)).collect());
+        let (searches, began) = (Mutex::default(), Instant::now());
+        Self { listed, settings, networks, searches, began, order: AtomicU64::new(order) }
     }
 
     /// From now on it is on these networks.
     pub(super) fn move_to(&self, networks: Vec<NetworkId>) {
-        *self.networks.write().unwrap_or_else(PoisonError::into_inner) = networks;
+        let mut own = self.networks.write().unwrap_or_else(PoisonError::into_inner);
+        *own = networks.into_iter().map(|id| (id, !own.contains(&(id, false)))).collect();
     }
 
     /// Looks with its eyes.
@@ -134,12 +147,15 @@ impl Sandbox {
         let known = self.listed.read();
         let synced = self.listed.synced.borrow();
         let own = self.networks();
-        let seat = |id: &NetworkId| {
+        let seat = |(id, _): &(NetworkId, bool)| {
             let Network { name, subnets, .. } = known.networks.get(id).unwrap_or(&nameless);
             let zone = known.zones.get(*id).unwrap_or(&empty);
             Seat { network: name, subnets, zone, synced: synced.contains(id) }
         };
-        let seats: Vec<Seat<'_>> = own.iter().map(seat).collect();
+        // An added network comes last until its rows are here, so that names in use don't fail meanwhile.
+        let is_late = |(id, is_added): &&(NetworkId, bool)| *is_added && !synced.contains(id);
+        let ordered = own.iter().filter(|on| !is_late(on)).chain(own.iter().filter(is_late));
+        let seats: Vec<Seat<'_>> = ordered.map(seat).collect();
         look(View { seats: &seats, domain: &self.settings.domain })
     }
 
@@ -147,7 +163,7 @@ impl Sandbox {
     pub(super) fn seen(&self) -> Vec<SeenNetwork> {
         let known = self.listed.read();
         let synced = self.listed.synced.borrow();
-        let seen = |id: &NetworkId| {
+        let seen = |(id, _): &(NetworkId, bool)| {
             let Network { name, internal, .. } = known.networks.get(id)?;
             let (name, internal) = (name.clone(), *internal);
             Some(SeenNetwork { name, synced: synced.contains(id), internal })
@@ -155,7 +171,7 @@ impl Sandbox {
         self.networks().iter().filter_map(seen).collect()
     }
 
-    fn networks(&self) -> RwLockReadGuard<'_, Vec<NetworkId>> {
+    fn networks(&self) -> RwLockReadGuard<'_, Vec<(NetworkId, bool)>> {
         self.networks.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -166,9 +182,17 @@ impl Names for Sandbox {
             Family::V4 => dns::Family::V4,
             Family::V6 => dns::Family::V6,
         };
-        verdict(self.see(|view| {
+        let found = self.see(|view| {
             view.addresses(name, family, self.order.fetch_add(1, Ordering::Relaxed), out)
-        }))
+        });
+        let known = self.listed.read();
+        if known.searched.is_empty() {
+            return verdict(found);
+        }
+        let list = SearchList { own: &self.settings.domain, others: &known.searched };
+        let now_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let mut searches = self.searches.lock().unwrap_or_else(PoisonError::into_inner);
+        verdict(searches.handle(now_ms, list, (name, family), found))
     }
 
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
@@ -181,7 +205,7 @@ impl Names for Sandbox {
 
     fn may_forward(&self) -> bool {
         let known = self.listed.read();
-        self.networks().iter().any(|id| known.networks.get(id).is_none_or(|on| !on.internal))
+        self.networks().iter().any(|(id, _)| known.networks.get(id).is_none_or(|on| !on.internal))
     }
 }
 

@@ -130,7 +130,7 @@ impl Dns {
     ) -> Result<Self, StartError> {
         let settings = Arc::new(Settings::from(settings));
         let listed = Arc::new(Listed::default());
-        let forwarder = upstreams::forwarder(&settings);
+        let forwarder = upstreams::forwarder(&settings, &listed);
         let (tell, standings) = watch::channel(Standings::new());
         let (stop, stopping) = mpsc::channel(1);
         let cluster = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
@@ -169,6 +169,7 @@ impl Dns {
             return Err(NoResolvConf::Port(at));
         }
         let host = task::spawn_blocking(upstreams::text_of_host).await.map_err(|_| Stopped)?;
+        self.listed.set_searched(resolv_conf::search_domains(&host));
         Ok(resolv_conf::of_sandbox(&host, at.ip(), &self.settings.domain))
     }
 

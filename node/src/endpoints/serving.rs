@@ -5,6 +5,7 @@ use std::time::Duration;
 use netdb::Name;
 use netnode_plan::{
     claims::{FindError, find_id},
+    dns::lookup_order,
     records::{Backend, BackendState, EndpointId, Health, NetworkId},
 };
 
@@ -107,7 +108,8 @@ impl Endpoints {
             }
         };
         let beside = all.iter().filter(|e| e.local.sandbox == sandbox);
-        Ok(beside.map(|endpoint| endpoint.local.network).collect())
+        let networks = beside.map(|e| (e.local.network, e.local.gw_priority)).collect();
+        Ok(lookup_order(networks, &self.networks.watch().borrow()))
     }
 
     /// One endpoint of this host, named as in [`Self::serve`], or by its caller's id.

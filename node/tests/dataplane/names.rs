@@ -45,7 +45,7 @@ pub(crate) fn dig(sandbox: &Path, words: &str) -> Vec<String> {
 }
 
 /// The same with a DNS server at another address.
-fn dig_at(sandbox: &Path, at: &str, words: &str) -> Vec<String> {
+pub(crate) fn dig_at(sandbox: &Path, at: &str, words: &str) -> Vec<String> {
     let mut dig = Command::new("dig");
     dig.args([&*format!("@{at}"), "+time=2", "+tries=1"]).args(words.split(' '));
     let done = inside(sandbox, || dig.output().unwrap());
@@ -121,7 +121,7 @@ fn a_sandbox_sees_the_names_of_its_networks_and_of_no_others() {
     daemon.attach("back", "both", &boxes[3]);
     assert_eq!(short(&boxes[3], "one A"), [v4(&on_web)]);
     assert_eq!(short(&boxes[3], "two A"), [v4(&on_back)]);
-    assert_eq!(short(&boxes[3], "both A").len(), 2);
+    assert_eq!(short(&boxes[3], "both A").len(), 1);
     assert_eq!(short(&boxes[2], "three A"), [v4(&on_bridge)]);
     assert_eq!(short(&boxes[0], "both A").len(), 1);
     for (sandbox, foreign) in [(0, "two"), (0, "three"), (1, "one"), (2, "one"), (3, "three")] {
@@ -455,4 +455,34 @@ fn everything_else_is_asked_of_the_hosts_resolvers() {
     // Earlier answers stay cached for a while.
     assert_eq!(short(&open, "example.org A"), ["198.51.100.7"]);
     assert_eq!(status(&open, "later.example A"), "SERVFAIL");
+}
+
+#[test]
+fn of_two_networks_with_a_name_one_answers_by_priority_and_name() {
+    let test = "of_two_networks_with_a_name_one_answers_by_priority_and_name";
+    let Some((lab, daemons)) = site(test, 1) else { return };
+    let daemon = &daemons[0];
+    daemon.create("overlay", "blog", false);
+    let [of_blog, of_web] = ["blog", "web"].map(|network| {
+        [addresses(&daemon.attach(network, "db", &lab.namespace(network)))[0].to_string()]
+    });
+    for (name, networks, expected) in [
+        ("one", [("blog", 0), ("web", 0)], &of_blog),
+        ("two", [("web", 0), ("blog", 0)], &of_blog),
+        ("three", [("blog", 0), ("web", 1)], &of_web),
+    ] {
+        let sandbox = lab.namespace(name);
+        for (network, gw_priority) in networks {
+            let (network, netns) = (network.to_owned(), sandbox.to_str().unwrap().to_owned());
+            let name = name.to_owned();
+            let wanted = AttachEndpoint { network, name, netns, gw_priority, ..Default::default() };
+            daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap();
+        }
+        until("both networks are seen", || {
+            short(&sandbox, "db.blog A") == of_blog && short(&sandbox, "db.web A") == of_web
+        });
+        assert_eq!(short(&sandbox, "db A"), expected, "{name}");
+        let told = daemon.ask(daemon.client.dns_query(name, "db", "A")).unwrap();
+        assert!(told.records.len() == 1 && told.records[0].ends_with(&expected[0]), "{told:?}");
+    }
 }

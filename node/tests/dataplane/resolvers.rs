@@ -19,7 +19,7 @@ use netnode_api::{
 use crate::{
     daemon::{Daemon, addresses, until},
     lab::{Lab, inside},
-    names::{short, site},
+    names::{short, site, status},
     resolver_files::{attach_with, host_says},
 };
 
@@ -283,4 +283,35 @@ fn names_are_the_same_on_a_macvlan_and_inside_an_internal_network() {
         }
     }
     drop(upstream);
+}
+
+#[test]
+fn a_name_on_a_failed_host_does_not_lead_to_a_wildcard_of_the_search_list() {
+    let test = "a_name_on_a_failed_host_does_not_lead_to_a_wildcard_of_the_search_list";
+    let Some((lab, mut daemons)) = site(test, 2) else { return };
+    let folder = tempfile::tempdir().unwrap();
+    if !has("dnsmasq", "dnsmasq-base", test) {
+        return;
+    }
+    let _upstream = Dnsmasq::on(&lab.hosts[0].namespace, &["--address=/corp.example/198.51.100.9"]);
+    let wildcard = set(&["198.51.100.9"]);
+    host_says(folder.path(), "nameserver 192.0.2.1\nsearch other.example Corp.Example.\n");
+    daemons[0].kill();
+    daemons[0].start();
+    let client = Container::new(&lab, folder.path(), &daemons[0], "web", "client");
+    let db = Container::new(&lab, folder.path(), &daemons[1], "web", "db");
+    until("its row has come", || client.glibc("db") == db.own());
+    daemons[1].kill();
+    until("its host has failed", || {
+        status(&client.sandbox, "db A") == "NOERROR" && short(&client.sandbox, "db A").is_empty()
+    });
+    let of_docker = "nameserver 127.0.0.11\nsearch corp.example\noptions ndots:0\n";
+    for file in [&fs::read_to_string(&client.file).unwrap(), of_docker] {
+        fs::write(&client.file, file).unwrap();
+        for name in ["db", "db.web"] {
+            assert_eq!(client.glibc(name), set(&[]), "{name} by {file}");
+        }
+        until("other names are searched", || client.glibc("wiki") == wildcard);
+    }
+    until("the outside name itself resolves", || client.glibc("db.corp.example") == wildcard);
 }

@@ -5,12 +5,16 @@
 //! | `zone` | the names of one network, updated row by row |
 //! | `zones` | the zones of all networks that a node takes part in |
 //! | `check` | which names can be looked up |
+//! | `order` | the order in which a sandbox's networks are asked |
+//! | `search` | questions that a resolver's search list makes of our names |
 //! | `view` | what one sandbox sees: the zones of its networks, and which names never go to upstream resolvers |
 //!
 //! A zone is an index over rows and nothing else: the same rows give the same zone, in whatever order they came. It
 //! must never answer from a row that is gone, and never deny a name that exists.
 
 mod check;
+mod order;
+mod search;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -20,6 +24,8 @@ mod zones;
 use core::net::IpAddr;
 
 pub use check::{DnsNameError, check};
+pub use order::lookup_order;
+pub use search::{SearchList, Searches};
 pub use view::{Seat, Verdict, View};
 pub use zone::{Part, Standing, Zone};
 pub use zones::Zones;

@@ -420,3 +420,33 @@ fn a_service_is_found_by_its_further_names() {
     site.zone.put_service(ServiceId([1; 16]), None);
     assert_eq!(site.ask("front", Family::V4).1, ["10.0.0.2"]);
 }
+
+#[test]
+fn the_first_network_with_a_name_answers_alone() {
+    let zone = |addresses: &[&str], standing| {
+        let mut zone = Zone::default();
+        put(&mut zone, A, 1, &endpoint("db", addresses), standing);
+        zone
+    };
+    let shop = zone(&["10.0.1.2/24", "fd00::2/64"], Standing::Up);
+    let [up, failed] = [Standing::Up, Standing::Failed].map(|is| zone(&["10.0.0.2/24"], is));
+    let empty = Zone::default();
+    for (blog, synced, asked, family, expected) in [
+        (&up, true, "db", Family::V4, "Found [10.0.0.2]"),
+        (&up, true, "db", Family::V6, "NoData []"),
+        (&up, true, "db.shop", Family::V4, "Found [10.0.1.2]"),
+        (&failed, true, "db", Family::V4, "NoData []"),
+        (&empty, true, "db", Family::V4, "Found [10.0.1.2]"),
+        (&empty, false, "db", Family::V4, "Unsure []"),
+        (&empty, false, "db.shop", Family::V4, "Found [10.0.1.2]"),
+    ] {
+        let seats = [
+            Seat { network: "blog", subnets: &[], zone: blog, synced },
+            Seat { network: "shop", subnets: &[], zone: &shop, synced: true },
+        ];
+        let (view, mut out) = (View { seats: &seats, domain: DEFAULT_DOMAIN }, Vec::new());
+        let verdict = view.addresses(asked, family, 7, &mut out);
+        assert_eq!(format!("{verdict:?} {out:?}"), expected);
+        assert_eq!(view.parts(asked).len(), usize::from(verdict != Verdict::Unsure));
+    }
+}

@@ -38,7 +38,7 @@ pub struct Seat<'a> {
 /// The names of all networks of a sandbox, and no others.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// Its networks.
+    /// Its networks. The first one that has a name answers for it alone, even without addresses.
     pub seats: &'a [Seat<'a>],
     /// The domain of our names, in lower case and without dots at its ends.
     pub domain: &'a str,
@@ -63,6 +63,12 @@ impl View<'_> {
             known |= seat.zone.addresses(short.unwrap_or(name), family, out, &mut late);
             if let Some(own) = before(short.unwrap_or(name), seat.network) {
                 known |= seat.zone.addresses(own, family, out, &mut late);
+            }
+            if known {
+                break;
+            }
+            if self.may_arrive(seat, short.unwrap_or(name)) {
+                return Verdict::Unsure;
             }
         }
         if known {
@@ -89,7 +95,7 @@ impl View<'_> {
         }
     }
 
-    /// Explains an answer: everything behind a name, each with its network.
+    /// Explains an answer: everything behind a name on the network that answers.
     pub fn parts(&self, name: &str) -> Vec<(String, Part)> {
         let short = self.within_domain(name).unwrap_or(name);
         let mut parts = Vec::new();
@@ -97,6 +103,9 @@ impl View<'_> {
             let names = [Some(short), before(short, seat.network)];
             let found = names.into_iter().flatten().flat_map(|name| seat.zone.parts(name));
             parts.extend(found.map(|part| (String::from(seat.network), part)));
+            if !parts.is_empty() || self.may_arrive(seat, short) {
+                break;
+            }
         }
         parts
     }
@@ -129,6 +138,11 @@ impl View<'_> {
         if name == self.domain { Some("") } else { before(name, self.domain) }
     }
 
+    /// Whether a network may still get a name that another one has, which must not answer in its place.
+    fn may_arrive(&self, seat: &Seat<'_>, name: &str) -> bool {
+        !seat.synced && self.seats.iter().any(|other| other.zone.has_name(name))
+    }
+
     /// Whether an unknown name could be one of ours whose row has not come yet.
     fn may_be_ours(&self, name: &str) -> bool {
         let backends = name.strip_prefix(BACKENDS).is_some_and(|service| !service.contains('.'));
@@ -142,7 +156,7 @@ impl View<'_> {
 }
 
 /// The part of a name before `.end`.
-fn before<'n>(name: &'n str, end: &str) -> Option<&'n str> {
+pub(super) fn before<'n>(name: &'n str, end: &str) -> Option<&'n str> {
     name.strip_suffix(end)?.strip_suffix('.').filter(|rest| !rest.is_empty())
 }
 

@@ -315,6 +315,11 @@ impl Zone {
         }
     }
 
+    /// Whether a name exists, even if only on failed nodes.
+    pub(super) fn has_name(&self, name: &str) -> bool {
+        self.names.contains_key(name) || self.name_of_service(name).is_some()
+    }
+
     /// Whether there is a service of this name, or backends of it.
     pub(super) fn has_service(&self, name: &str) -> bool {
         self.aliases.contains_key(name)

@@ -1,0 +1,99 @@
+//! Keeps a resolver's search list from leading a name of ours to a stranger.
+//!
+//! After an answer without addresses for `db`, glibc asks for `db.corp.example`, whatever the response code was, and a
+//! wildcard there answers. So such a question gets no address either, if it follows at once. Must never hide an
+//! outside name from a sandbox that has not just asked for ours.
+
+use alloc::{collections::BTreeMap, string::String};
+
+use super::{Family, Verdict, view::before};
+
+/// How long a search may take to get from one domain to the next.
+const SEARCH_MS: u64 = 2_000;
+/// Searches of one sandbox that are remembered for each family; the oldest makes room.
+const MAX_SEARCHES: usize = 256;
+
+/// The names of ours for which one sandbox got no address lately: when, and with which verdict.
+#[derive(Debug, Default)]
+pub struct Searches {
+    v4: BTreeMap<String, (u64, Verdict)>,
+    v6: BTreeMap<String, (u64, Verdict)>,
+}
+
+/// The domains that a resolver appends to names, in lower case and without dots at their ends.
+#[derive(Clone, Copy, Debug)]
+pub struct SearchList<'a> {
+    /// The domain of our names.
+    pub own: &'a str,
+    /// The host's search list.
+    pub others: &'a [String],
+}
+
+impl Searches {
+    /// Handles the verdict of a [`View`](super::View) on a name, and returns the one that the sandbox gets.
+    pub fn handle(
+        &mut self,
+        now_ms: u64,
+        list: SearchList<'_>,
+        (name, family): (&str, Family),
+        verdict: Verdict,
+    ) -> Verdict {
+        let names = if family == Family::V4 { &mut self.v4 } else { &mut self.v6 };
+        let short = before(name, list.own).unwrap_or(name);
+        if matches!(verdict, Verdict::NoData | Verdict::Unsure) {
+            if let Some(known) = names.get_mut(short) {
+                *known = (now_ms, verdict);
+                return verdict;
+            }
+            if names.len() >= MAX_SEARCHES {
+                let oldest = names.values().map(|(at_ms, _)| *at_ms).min();
+                names.retain(|_, (at_ms, _)| Some(*at_ms) != oldest);
+            }
+            names.insert(short.into(), (now_ms, verdict));
+            return verdict;
+        }
+        names.remove(short);
+        if verdict != Verdict::NotOurs {
+            return verdict;
+        }
+        let mut begun = list.others.iter().filter_map(|domain| names.get(before(name, domain)?));
+        let running = begun.find(|(at_ms, _)| now_ms.saturating_sub(*at_ms) < SEARCH_MS);
+        running.map_or(verdict, |(_, verdict)| *verdict)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::format;
+
+    use super::{
+        Family::{V4, V6},
+        Verdict::{Found, NoData, NotOurs, Unsure},
+        *,
+    };
+
+    #[test]
+    fn only_the_search_for_a_name_without_addresses_stays_inside() {
+        let list = SearchList { own: "our.internal", others: &["corp.example".into()] };
+        let mut searches = Searches::default();
+        for (now_ms, name, family, of_view, expected) in [
+            (0, "db.corp.example", V4, NotOurs, NotOurs),
+            (0, "db.our.internal", V4, NoData, NoData),
+            (1, "db.corp.example", V4, NotOurs, NoData),
+            (1, "db.corp.example", V6, NotOurs, NotOurs),
+            (1, "db.other.example", V4, NotOurs, NotOurs),
+            (SEARCH_MS, "db.corp.example", V4, NotOurs, NotOurs),
+            (5_000, "db", V4, Unsure, Unsure),
+            (5_001, "db.corp.example", V4, NotOurs, Unsure),
+            (5_002, "db", V4, Found, Found),
+            (5_003, "db.corp.example", V4, NotOurs, NotOurs),
+        ] {
+            let told = searches.handle(now_ms, list, (name, family), of_view);
+            assert_eq!(told, expected, "{name} at {now_ms}");
+        }
+        for n in 0..=MAX_SEARCHES as u64 {
+            searches.handle(n, list, (&format!("n{n}"), V6), NoData);
+        }
+        assert!(searches.v6.len() == MAX_SEARCHES && !searches.v6.contains_key("n0"));
+    }
+}
