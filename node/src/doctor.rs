@@ -2,6 +2,7 @@
 
 pub(crate) mod back;
 mod networks;
+mod ports;
 mod reach;
 pub(crate) mod refused;
 
@@ -102,6 +103,7 @@ async fn look_around(
     findings.extend(closed.into_iter().map(|(_, finding)| finding));
     findings.extend(of_host?);
     findings.extend(networks::removed(endpoints));
+    findings.extend(ports::of_programs(endpoints));
     Ok((findings, reach.down))
 }
 

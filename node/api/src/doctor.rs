@@ -74,6 +74,8 @@ pub enum Cause {
     Routes,
     /// Containers are on a network that is gone, or not what their engine says.
     Network,
+    /// A service publishes a port that a program of this host uses.
+    Port,
     /// The state can't be written.
     Disk,
     /// This host's clock is wrong.
@@ -86,7 +88,7 @@ pub enum Cause {
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Address,
         Self::Copy,
         Self::Firewall,
@@ -96,6 +98,7 @@ impl Cause {
         Self::Checksums,
         Self::Routes,
         Self::Network,
+        Self::Port,
         Self::Disk,
         Self::Clock,
         Self::Down,
@@ -114,6 +117,7 @@ impl Cause {
             Self::Routes => "routes",
             Self::Network => "network",
             Self::Copy => "copy",
+            Self::Port => "port",
             Self::Disk => "disk",
             Self::Clock => "clock",
             Self::Down => "down",

@@ -10,21 +10,27 @@ use std::{
 
 use axum::{Json, Router, http::StatusCode, response::IntoResponse};
 use netnode_plan::{
-    records::{PublishedPort, ServiceId},
+    records::{Protocol, PublishedPort, ServiceId},
     services::{Claim, Services as All},
 };
 use serde_json::json;
 use tokio::{
     net::TcpListener,
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::serve::Server;
-use crate::{endpoints::Endpoints, kernel::has_v6, services::Services};
+use crate::{
+    endpoints::Endpoints,
+    kernel::{has_v6, listening_ports},
+    services::Services,
+};
 
 /// Delay before a port that is in use is tried again.
 const RETRY: Duration = Duration::from_secs(5);
+/// How long a port stays free after a program of this host listened there, so that the program can restart.
+const RESTART: Duration = Duration::from_mins(5);
 /// How long responses in progress may take when a port is closed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -39,6 +45,7 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
     let mut all = services.watch();
     let mut open: BTreeMap<(u16, ServiceId), Served> = BTreeMap::new();
     let mut told = BTreeSet::new();
+    let mut programs = Programs::default();
     loop {
         let wanted = wanted(&all.borrow_and_update().clone());
         let gone: Vec<_> =
@@ -48,12 +55,13 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
             // Another service may get the port next, so slow clients are cut off.
             let _ = timeout(SHUTDOWN_TIMEOUT, server.ended()).await;
         }
+        programs.0.retain(|port, _| wanted.keys().any(|(wanted, _)| wanted == port));
         let mut missing = false;
         for (port, name) in wanted {
             if open.contains_key(&port) {
                 continue;
             }
-            match listen(port.0).await {
+            match programs.listen(port.0).await {
                 Ok(listener) => {
                     let (stop, stopping) = watch::channel(false);
                     let router = router(name, port.1, endpoints.clone());
@@ -84,6 +92,23 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
     }
 }
 
+/// Health ports on which a program of this host listened, and when last.
+#[derive(Default)]
+struct Programs(BTreeMap<u16, Instant>);
+
+impl Programs {
+    /// Listens on a port, unless its program may be restarting.
+    async fn listen(&mut self, port: u16) -> io::Result<TcpListener> {
+        if listening_ports(Protocol::Tcp).contains(&port) {
+            self.0.insert(port, Instant::now());
+        }
+        if self.0.get(&port).is_some_and(|seen| seen.elapsed() < RESTART) {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        listen(port).await
+    }
+}
+
 /// Listens on IPv4 and IPv6, or on what the kernel has.
 async fn listen(port: u16) -> io::Result<TcpListener> {
     let any: IpAddr =
@@ -109,4 +134,22 @@ fn router(service: String, id: ServiceId, endpoints: Endpoints) -> Router {
         let told = json!({ "service": service, "serves": serves });
         async move { (status, Json(told)).into_response() }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_port_of_a_program_stays_free_for_its_restart() {
+        let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = program.local_addr().unwrap().port();
+        let mut programs = Programs::default();
+        // The kernel's list may skip a socket while others come and go.
+        for _ in 0..3 {
+            assert!(programs.listen(port).await.is_err());
+        }
+        drop(program);
+        assert!(programs.listen(port).await.is_err());
+    }
 }

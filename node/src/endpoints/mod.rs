@@ -44,6 +44,7 @@ mod own_rows;
 mod path_tests;
 mod planning;
 mod ports;
+mod program_ports;
 mod protection;
 mod remembered;
 mod removed;
@@ -207,7 +208,6 @@ impl Endpoints {
         let held = Held::again(Arc::clone(&locals)).await?;
         let (commands, queue) = mpsc::channel(MAX_COMMANDS);
         let (tell, told) = mpsc::channel(MAX_COMMANDS);
-        let (wants, _) = watch::channel(Arc::default());
         let (reconciler, kernel) = reconciler(&state_dir.join(NAMESPACES), &held, tell);
         let (host, ports) = (host(db, settings).await?, HeldPorts::default());
         let (mut planner, reconciler, has_entrances) =
@@ -227,7 +227,7 @@ impl Endpoints {
             resting: resting.clone(),
             reconciler,
             begun: false,
-            wants,
+            wants: watch::Sender::default(),
             told,
             last: None,
             protection: Protection::start(db).await?,
@@ -239,6 +239,7 @@ impl Endpoints {
             logged_paths: Vec::new(),
             ports: ports.clone(),
             busy: Busy::new(),
+            program_ports: program_ports::ProgramPorts::load(state_dir),
             entrances,
         };
         tokio::spawn(planning.run());

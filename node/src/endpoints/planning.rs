@@ -39,6 +39,7 @@ use super::{
     external::Programs,
     path_tests::{PathFaults, PathTests},
     ports::{AGAIN, HeldPorts},
+    program_ports::ProgramPorts,
     protection::Protection,
     store::{Resting, Store},
     survey::Survey,
@@ -142,6 +143,8 @@ pub(crate) struct Shown {
     pub(super) namesakes: BTreeMap<EndpointId, String>,
     /// Ports of this host that lead to endpoints since their services publish them.
     pub(super) hosted: BTreeMap<EndpointId, Vec<Published>>,
+    /// Ports of services that a program of this host had first.
+    pub(crate) program_ports: BTreeSet<Published>,
     /// Ports of the mesh.
     pub(crate) mesh: MeshPorts,
     /// Where others can hand connections to this host, since the kernel leads them on.
@@ -235,6 +238,7 @@ pub(super) struct Planning {
     pub(super) ports: HeldPorts,
     /// Ports that can't be had at the moment.
     pub(super) busy: Busy,
+    pub(super) program_ports: ProgramPorts,
     pub(super) entrances: EntranceStore,
 }
 
@@ -282,7 +286,7 @@ impl Planning {
                     Some(())
                 }
                 _ = again.tick(), if waits_for_ports => {
-                    if self.try_ports() == self.busy { self.hold_ports(false) } else { self.replan() }
+                    if self.retry_ports() { self.replan() } else { self.hold_ports(false) }
                     Some(())
                 }
                 Ok(()) = self.paths.faults.changed() => {
@@ -510,6 +514,7 @@ impl Planning {
             return;
         }
         self.busy = self.try_ports();
+        self.program_ports.update(&self.busy, &self.watches.services.borrow());
         let plan = self.planner.plan(&self.busy);
         self.entrances.keep(&plan.mesh.entrances);
         let before = Arc::clone(&self.wants.borrow());
@@ -534,6 +539,7 @@ impl Planning {
             moved: plan.moved.clone(),
             namesakes: self.planner.namesakes(),
             hosted: plan.ports.given.clone(),
+            program_ports: self.program_ports.all().clone(),
             mesh: plan.mesh.clone(),
             states: BTreeMap::new(),
             entrances: IngressPorts::new(),

@@ -1,7 +1,8 @@
 //! Published ports: which an endpoint may have, and whether another process of this host has them.
 //!
 //! A port that leads to endpoints needs no socket. It is held by one all the same: another process would listen there in
-//! vain, and a container engine would lead the port to a container of its own.
+//! vain, and a container engine would lead the port to a container of its own. Ports that a program had first are the
+//! exception: see `program_ports`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -95,9 +96,19 @@ impl Planning {
         tried.into_iter().filter_map(|port| Some((port.clone(), hindrance(&port)?))).collect()
     }
 
-    /// Whether a port opens as soon as another process gives it free.
+    /// Whether a port opens as soon as another process gives it free, or closes as soon as that is back.
     pub(super) fn waits_for_ports(&self) -> bool {
-        self.busy.values().any(|why| *why != Hindrance::NoAddress { is_free: true })
+        !self.program_ports.all().is_empty()
+    }
+
+    /// Looks at those ports again. Returns whether a new plan is needed.
+    pub(super) fn retry_ports(&mut self) -> bool {
+        for port in self.program_ports.listened_on(&self.busy) {
+            if attempt(&port).is_err() {
+                self.planner.handle_port_in_use(&port);
+            }
+        }
+        self.try_ports() != self.busy
     }
 
     /// Holds the ports that the kernel leads to endpoints, if they are new ones or some were released.
@@ -107,7 +118,10 @@ impl Planning {
             && let Some(host) = wanted.firewalls.get(&Place::Host)
         {
             // Nobody else gets to those on the link of the mesh.
-            self.ports.settle(host.published.iter().filter(|(front, _)| !host.is_entrance(front)));
+            let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
+            let left: BTreeSet<_> =
+                self.program_ports.all().iter().map(|port| number(&port.front)).collect();
+            self.ports.settle(open.filter(|(front, _)| !left.contains(&number(front))));
         }
     }
 }

@@ -1,8 +1,13 @@
 //! Published ports in mode host: open on the hosts with a backend only.
 
-use std::{io::ErrorKind, net::TcpListener};
+use std::{
+    io::ErrorKind,
+    net::{TcpListener, TcpStream, UdpSocket},
+    time::Duration,
+};
 
 use netnode_api::{
+    doctor::Cause,
     endpoints::{AttachEndpoint, ChangeBackend, Endpoint, EndpointState},
     services::{CreateService, PublishedPort, ServiceState, TargetPort, UpdateService},
 };
@@ -198,4 +203,53 @@ fn connections_by_a_port_outlive_draining_until_it_is_disabled() {
     change("disabled");
     until("what went on ends", || is_with("api-2 "));
     assert_eq!(call.goes_on().unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn a_program_of_the_host_restarts_on_a_port_that_a_service_publishes() {
+    let test = "a_program_of_the_host_restarts_on_a_port_that_a_service_publishes";
+    let Some(mut site) = Site::new(test, 1) else { return };
+    let (host, outside) = (site.host(0).to_owned(), site.outside().to_owned());
+    let (all, front) = ("0.0.0.0:8080", "192.0.2.1:8080");
+    let start =
+        || inside(&host, || (TcpListener::bind(all).unwrap(), UdpSocket::bind(all).unwrap()));
+    let mut program = start();
+    let ports =
+        vec![PublishedPort { mode: "ingress".into(), ..port(8080, "tcp") }, port(8080, "udp")];
+    let (name, network) = ("api".to_owned(), "web".to_owned());
+    let wanted = CreateService { name, network, ports, ..CreateService::default() };
+    site.daemons[0].ask(site.daemons[0].client.create_service(&wanted)).unwrap();
+    plug(&site, 0, "api-1");
+    let notes = |site: &Site| {
+        let found = site.daemons[0].ask(site.daemons[0].client.doctor()).unwrap().findings;
+        found.iter().filter(|finding| finding.cause == Cause::Port).count()
+    };
+    until("both ports are noted", || notes(&site) == 2);
+    let client = inside(&outside, || UdpSocket::bind("0.0.0.0:0").unwrap());
+    for netnode_restarts in [false, true] {
+        drop(program);
+        if netnode_restarts {
+            site.daemons[0].kill();
+            site.daemons[0].start();
+        }
+        until("the service answers", || {
+            is_ready(&shown(&site, 0, "api-1"))
+                && ask(&outside, front).is_some()
+                && ask_udp(&outside, front).is_some()
+        });
+        program = start();
+        let (tcp, udp) = &program;
+        tcp.set_nonblocking(true).unwrap();
+        udp.set_nonblocking(true).unwrap();
+        until("the program has its clients back", || {
+            let (to, limit) = (front.parse().unwrap(), Duration::from_secs(1));
+            let _call = inside(&outside, || TcpStream::connect_timeout(&to, limit));
+            client.send_to(b"hello", to).unwrap();
+            tcp.accept().is_ok() && udp.recv(&mut [0; 8]).is_ok()
+        });
+    }
+    let unpublish = vec![TargetPort { target: 80, protocol: "tcp".into() }];
+    let change = UpdateService { unpublish, ..UpdateService::default() };
+    site.daemons[0].ask(site.daemons[0].client.update_service("api", &change)).unwrap();
+    until("that port is forgotten", || notes(&site) == 1);
 }

@@ -28,6 +28,7 @@ mod host_nets;
 mod host_ports;
 mod hostile;
 mod ingress;
+mod inner_containers;
 mod ipsec;
 mod lab;
 mod legacy;

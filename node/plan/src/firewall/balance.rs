@@ -128,6 +128,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || before.sealed != now.sealed
         || before.mesh != now.mesh
         || before.names != now.names
+        || before.own_addresses != now.own_addresses
         || !balances(before)
         || !balances(now)
         || !before.balances.keys().eq(now.balances.keys());

@@ -74,6 +74,15 @@ pub enum Expr {
     },
     /// Translates the connection's source to the address of the outgoing link.
     Masquerade,
+    /// Translates the connection's source to this IPv4 address.
+    SnatV4(Register),
+    /// Overwrites an address in the IPv4 header, and corrects all checksums.
+    WriteV4 {
+        /// The first byte.
+        offset: u32,
+        /// The register with the new address.
+        from: Register,
+    },
     /// Exempts the packet from connection tracking.
     Untracked,
     /// Decides about the packet.

@@ -7,7 +7,7 @@ use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
 
-use super::{Bind, Egress, Firewall, Flow, Protocol};
+use super::{Bind, Egress, Firewall, Flow, Front, Protocol};
 use crate::lb::Kept;
 
 /// A protocol number, a published port, the host address that it is bound to if it is, and a backend of it.
@@ -32,6 +32,7 @@ pub struct ConntrackFlush {
     leads: BTreeSet<PortBackend>,
     /// Subnets whose endpoints leave with the host's address.
     masqueraded: BTreeSet<IpNet>,
+    yielded: BTreeSet<Front>,
 }
 
 impl ConntrackFlush {
@@ -50,7 +51,13 @@ impl ConntrackFlush {
         let out = wanted.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
         let masqueraded = out.flat_map(|bridge| bridge.subnets.iter().copied()).collect();
         let endpoints = wanted.endpoints.clone();
-        Self { subnets: subnets.collect(), endpoints, leads, masqueraded }
+        Self {
+            subnets: subnets.collect(),
+            endpoints,
+            leads,
+            masqueraded,
+            yielded: wanted.yielded.clone(),
+        }
     }
 
     /// The flush after rules were missing for a while: only connections that should be translated and are not.
@@ -64,7 +71,9 @@ impl ConntrackFlush {
     pub fn ends_of(&self, before: &Self) -> Option<Self> {
         let falls =
             |(at, kept): (&IpAddr, &Kept)| self.endpoints.get(at).is_none_or(|now| now < kept);
-        let ends = before.endpoints.iter().any(falls) || before.leads != self.leads;
+        let ends = before.endpoints.iter().any(falls)
+            || before.leads != self.leads
+            || !self.yielded.is_subset(&before.yielded);
         ends.then(|| {
             let subnets = self.subnets.union(&before.subnets).copied().collect();
             Self { subnets, ..self.clone() }
@@ -85,7 +94,13 @@ impl ConntrackFlush {
     fn keeps_led(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let to = flow.to;
         let is_led = || self.leads_by(flow).any(|lead| lead == to);
-        if !self.subnets.iter().any(|subnet| subnet.contains(&to.ip())) || is_led() {
+        if !self.subnets.iter().any(|subnet| subnet.contains(&to.ip())) {
+            return true;
+        }
+        if self.is_yielded(flow) && is_own(flow.front.ip()) {
+            return false;
+        }
+        if is_led() {
             return true;
         }
         let is_tcp = flow.protocol == Protocol::Tcp.number();
@@ -98,6 +113,19 @@ impl ConntrackFlush {
             Some(Kept::Connections) => is_tcp,
             None => false,
         }
+    }
+
+    /// Whether a flow came by UDP to a port that a program of the host has now.
+    fn is_yielded(&self, flow: &Flow) -> bool {
+        let at = flow.front.ip();
+        let has_address = |front: &Front| match front.bind {
+            Bind::Address(all) if all.is_unspecified() => all.is_ipv4() == at.is_ipv4(),
+            Bind::Address(own) => own == at,
+            Bind::Link(_) | Bind::Any => true,
+        };
+        let port = (Protocol::Udp, flow.front.port());
+        flow.protocol == Protocol::Udp.number()
+            && self.yielded.iter().any(|is| (is.protocol, is.port) == port && has_address(is))
     }
 
     /// The present backends of the port that a connection came to.

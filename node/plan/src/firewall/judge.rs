@@ -177,6 +177,8 @@ fn decide(table: &Table, rule: &Rule, packet: &Packet<'_>) -> Option<Decision> {
             | Expr::Write { .. }
             | Expr::Untracked
             | Expr::Masquerade
+            | Expr::SnatV4(_)
+            | Expr::WriteV4 { .. }
             | Expr::Dnat { .. } => Match::Yes,
             load => {
                 registers.load(load, packet);

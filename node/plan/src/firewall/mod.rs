@@ -52,7 +52,7 @@ pub use flush::{ConntrackFlush, PortBackend, RemoteBackends};
 pub use frames::{SOURCE_MASK, SOURCE_PORTS};
 pub use input::{Barrier, Opening};
 pub use mesh::{Mesh, has_entrances, mark};
-pub use names::routers;
+pub use names::{ROUTED_QUERIES, routers};
 pub use others::{Blocked, Other, Scope, blocked};
 pub use table::{Base, Chain, Elements, Field, Hook, Kind, Layer, Set, Table, Tables};
 
@@ -80,6 +80,8 @@ pub struct Firewall {
     pub own_links: BTreeMap<LinkName, Egress>,
     /// Published ports of this host, and their backends.
     pub published: BTreeMap<Front, Backs>,
+    /// Ports of services that a program of this host has: UDP clients move to that.
+    pub yielded: BTreeSet<Front>,
     /// An address of this host through which published ports answer at `::1`; `None` if none has a backend with IPv6.
     pub localhost_via: Option<Ipv6Addr>,
     /// Addresses of endpoints behind bridges, and which connections through published ports each keeps.
@@ -99,6 +101,8 @@ pub struct Firewall {
     pub mesh: Option<Mesh>,
     /// Gateways that sandboxes send DNS queries to, and the resolver that answers in their place.
     pub names: BTreeMap<IpAddr, SocketAddr>,
+    /// The addresses of such a sandbox, each with the length of its subnet's prefix.
+    pub own_addresses: BTreeSet<IpNet>,
 }
 
 /// A bridge with endpoints behind it.
@@ -229,6 +233,8 @@ impl Firewall {
         }
         self.mesh = self.mesh.take().or(other.mesh);
         self.localhost_via = self.localhost_via.or(other.localhost_via);
+        self.yielded.extend(other.yielded);
+        self.own_addresses.extend(other.own_addresses);
         for (router, at) in other.names {
             self.names.entry(router).or_insert(at);
         }

@@ -4,23 +4,39 @@
 //! | --- | --- |
 //! | `names-v4`, `names-v6` | map port 53 of the gateways, UDP and TCP, to the resolver |
 //! | `names` | redirects what the sandbox sends there |
+//! | `names-routed` | translates queries of inner containers, which the sandbox would route there, to its own address |
+//! | `names-source`, `names-in` | give them a source on the loopback and the resolver's address, after routing |
+//! | `names-back` | gives answers the sandbox's address again, before connection tracking sees them |
 //!
 //! So the socket on which a query arrives still tells which sandbox it is from, and nothing has to listen on the
 //! gateway, which does not even exist on an overlay.
+//!
+//! Routed queries take that detour since Linux routes nothing between a link and the loopback without `route_localnet`,
+//! which would open all of the container's loopback to its neighbours.
 
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
-use core::net::{IpAddr, SocketAddr};
+use alloc::{collections::BTreeMap, string::String, vec, vec::Vec};
+use core::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use ipnet::IpNet;
 
 use super::{
-    Family, Field, Firewall, Hook, Kind, Rule, Set, Table,
+    Ct, Expr, Family, Field, Firewall, Hook, Kind, Rule, Set, Table, Target, Verdict,
     render::{
-        DSTNAT, address, address_field, chain, end, keyed, port, protocol_number, translated,
+        DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, end, equals, family, keyed,
+        load, port, protocol_number, source, translated,
     },
 };
 use crate::records::{Driver, NetworkRecord, Protocol};
 
 /// Port of DNS (RFC 1035, section 4.2).
 const PORT: u16 = 53;
+/// The source of routed queries as the resolver sees them.
+pub const ROUTED_QUERIES: Ipv4Addr = Ipv4Addr::new(127, 110, 110, 53);
+/// The mark of their connections.
+const ROUTED_MARK: u32 = 0x6e6e_0135;
+/// Offsets of the addresses in an IPv4 header.
+const SOURCE: u32 = 12;
+const DESTINATION: u32 = 16;
 
 /// The gateways of a network whose queries go to `at`, the resolver in a sandbox: only our own, and only those of the
 /// same IP version.
@@ -65,4 +81,34 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     };
     let rules: Vec<Rule> = Family::BOTH.map(rule).into();
     table.chains.insert("names".into(), chain(Kind::Nat, Hook::Output, DSTNAT, rules));
+    render_routed(firewall, table);
+}
+
+/// Adds the chains for queries of containers and virtual machines inside of the sandbox, by IPv4.
+fn render_routed(firewall: &Firewall, table: &mut Table) {
+    let of = Family::V4;
+    let own = || firewall.own_addresses.iter().filter(|net| net.addr().is_ipv4());
+    let resolver = firewall.names.values().find(|at| at.is_ipv4());
+    let (Some(at), Some(via)) = (resolver, own().next().map(IpNet::addr)) else { return };
+    let constant = |ip: IpAddr| Expr::Immediate(address(ip), FIRST);
+    let write = |offset, ip| vec![constant(ip), Expr::WriteV4 { offset, from: FIRST }];
+    let (mark, routed) = (ROUTED_MARK.to_ne_bytes(), IpAddr::V4(ROUTED_QUERIES));
+    // A neighbour must not see the names of the sandbox's other networks.
+    let pass = |net| [family(of), source(net), vec![Expr::Verdict(Verdict::Accept)]].concat();
+    let [look_up, translate] = translated(map_name(of), of);
+    let (mut lead, _) = keyed(of, &key(of));
+    lead.extend([look_up, Expr::Immediate(mark.into(), FIRST)]);
+    lead.extend([Expr::Put(Target::ConnectionMark, FIRST), constant(via), translate]);
+    let lead = own().map(pass).chain([lead]).collect();
+    let marked = || [family(of), vec![Expr::Ct(Ct::Mark, FIRST), equals(mark.into())]].concat();
+    let hide = [marked(), vec![constant(routed), Expr::SnatV4(FIRST)]].concat();
+    let deliver = [marked(), write(DESTINATION, at.ip())].concat();
+    let is_answer = vec![load(Field::V4, FIRST), equals(address(routed))];
+    let back = [family(of), is_answer, write(SOURCE, via)].concat();
+    table.chains.extend([
+        ("names-routed".into(), chain(Kind::Nat, Hook::Prerouting, DSTNAT, lead)),
+        ("names-source".into(), chain(Kind::Nat, Hook::Input, SRCNAT, vec![hide])),
+        ("names-in".into(), chain(Kind::Filter, Hook::Input, SRCNAT, vec![deliver])),
+        ("names-back".into(), chain(Kind::Filter, Hook::Output, RAW, vec![back])),
+    ]);
 }

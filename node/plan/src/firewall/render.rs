@@ -315,7 +315,7 @@ pub(super) fn sender(of: Family) -> Expr {
 }
 
 /// Matches source addresses in a subnet.
-fn source(subnet: &IpNet) -> Vec<Expr> {
+pub(super) fn source(subnet: &IpNet) -> Vec<Expr> {
     address_in(subnet, sender(family_of(subnet)))
 }
 

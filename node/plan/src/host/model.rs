@@ -37,6 +37,7 @@ impl Model {
     ///
     /// # Errors
     /// What the kernel would refuse: names that are taken, links and namespaces that don't exist.
+    #[allow(clippy::result_large_err, reason = "a refusal ends a test, and shows the action")]
     pub fn apply(&mut self, action: &Action) -> Result<(), Refused> {
         self.step(action).ok_or_else(|| Refused(action.clone()))
     }

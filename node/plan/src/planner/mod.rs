@@ -312,8 +312,10 @@ impl Planner {
             wanted.links.insert(place.clone(), BTreeMap::new());
             wanted.firewalls.insert(place, Firewall::default());
         }
+        let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
+        let yielded = in_use.map(|(port, _)| port.front.clone()).collect();
         // Always listed, so that stale rules go.
-        wanted.firewalls.insert(Place::Host, Firewall::default());
+        wanted.firewalls.insert(Place::Host, Firewall { yielded, ..Firewall::default() });
         let exits = Exits::new(&self.locals, &self.catalog);
         self.plan_host_ports(busy, &exits, &mut plan);
         self.plan_mesh_ports(busy, &exits, &mut plan);
@@ -337,6 +339,7 @@ impl Planner {
             let Some(at) = self.host.names_at.filter(|_| local.sandbox != HOST) else { continue };
             let networks = local.networks().filter_map(|network| self.catalog.get(network));
             firewall.names.extend(networks.flat_map(|listed| routers(&listed.record, at)));
+            firewall.own_addresses.extend(local.all_addresses().map(|(_, net)| net));
         }
     }
 

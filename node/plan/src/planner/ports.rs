@@ -71,6 +71,12 @@ impl Planner {
         of_host.chain(of_mesh.map(|(.., port)| port.into())).collect()
     }
 
+    /// Handles that another process listens on a port that the last plan has: it is to be tried again.
+    pub fn handle_port_in_use(&mut self, port: &Published) {
+        self.plan.mesh.open.retain(|open| Published::from(*open) != *port);
+        self.plan.ports.given.values_mut().for_each(|given| given.retain(|had| had != port));
+    }
+
     /// Gives endpoints the ports that their services publish on each host that has a backend.
     pub(super) fn plan_host_ports(&self, busy: &Busy, exits: &Exits<'_>, plan: &mut Plan) {
         let mut all = BTreeMap::new();

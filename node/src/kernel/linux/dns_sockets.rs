@@ -80,6 +80,10 @@ impl DnsSockets {
             && at.port() == PORT
             && own.ip() == at.ip()
             && filter::is_redirected(&mut Socket::netfilter()?, at);
+        if is_redirected {
+            // Tables of earlier releases lack these rules.
+            redirect = redirect.map(|owner| with_moved_resolver(owner.into(), at, own.port()));
+        }
         Ok((own == of_tcp && (is_redirected || own == at)).then_some(Self { udp, tcp, redirect }))
     }
 
@@ -87,9 +91,20 @@ impl DnsSockets {
     fn open_redirected(at: SocketAddr) -> io::Result<Self> {
         let (udp, tcp) = pair(at)?;
         let mut socket = Socket::netfilter()?;
-        filter::redirect(&mut socket, at, tcp.local_addr()?.port())?;
-        Ok(Self { udp, tcp, redirect: Some(socket.into()) })
+        let port = tcp.local_addr()?.port();
+        filter::redirect(&mut socket, at, port)?;
+        Ok(Self { udp, tcp, redirect: Some(with_moved_resolver(socket, at, port)) })
     }
+}
+
+/// Adds the rules for queries that were sent to another address. Those to `at` are answered without them.
+fn with_moved_resolver(mut owner: Socket, at: SocketAddr, port: u16) -> OwnedFd {
+    if at == filter::ENGINE
+        && let Err(error) = filter::follow_moved_resolver(&mut owner, port)
+    {
+        tracing::warn!(%error, "containers inside of a container will not find our names");
+    }
+    owner.into()
 }
 
 /// Whether the namespace of this thread has a socket with this inode (`proc_pid_net(5)`).

@@ -61,6 +61,12 @@ impl From<Socket> for OwnedFd {
     }
 }
 
+impl From<OwnedFd> for Socket {
+    fn from(fd: OwnedFd) -> Self {
+        Self { fd, sequence: 0 }
+    }
+}
+
 impl Socket {
     pub(super) fn route() -> io::Result<Self> {
         Self::open(libc::NETLINK_ROUTE)

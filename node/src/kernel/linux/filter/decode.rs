@@ -217,6 +217,10 @@ fn payload(read: Read<'_>) -> Option<Expr> {
     if let Some(from) = at(expr::PAYLOAD_SREG) {
         let sums = read.number(expr::PAYLOAD_CSUM_TYPE).unwrap_or(0);
         let summed = read.number(expr::PAYLOAD_CSUM_FLAGS).unwrap_or(0) == expr::PSEUDO_HEADER;
+        let is_v4 = read.number(expr::PAYLOAD_CSUM_OFFSET) == Some(expr::V4_CHECKSUM);
+        if is_v4 && summed && (base, length, sums) == (Header::Network, 4, expr::CSUM_INET) {
+            return Some(Expr::WriteV4 { offset, from });
+        }
         return (sums == 0).then_some(Expr::Write { base, offset, length, from, summed });
     }
     Some(Expr::Payload { base, offset, length, into: at(expr::PAYLOAD_DREG)? })
@@ -225,7 +229,7 @@ fn payload(read: Read<'_>) -> Option<Expr> {
 /// An expression that decides about the packet, or changes it.
 fn decision(name: &str, read: Read<'_>) -> Option<Expr> {
     Some(match name {
-        "nat" => dnat(read)?,
+        "nat" => nat(read)?,
         "masq" => {
             let ports = read.get(expr::MASQ_REG_PROTO_MIN).is_some();
             let plain = read.number(expr::MASQ_FLAGS).unwrap_or(0) == 0 && !ports;
@@ -321,20 +325,22 @@ fn write_segment(read: Read<'_>) -> Option<Register> {
     read.number(expr::EXTHDR_SREG).and_then(register).filter(|_| plain)
 }
 
-fn dnat(read: Read<'_>) -> Option<Expr> {
+fn nat(read: Read<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     // The kernel reports both ends of a range; ours consist of one register.
     let (address, port) = (at(expr::NAT_REG_ADDR_MIN)?, at(expr::NAT_REG_PROTO_MIN));
     let ends =
         (at(expr::NAT_REG_ADDR_MAX).unwrap_or(address), at(expr::NAT_REG_PROTO_MAX).or(port));
     let flags = if port.is_some() { expr::ADDRESS_AND_PORT } else { expr::ADDRESS };
-    let plain = ends == (address, port)
-        && read.number(expr::NAT_TYPE) == Some(expr::DNAT)
-        && read.number(expr::NAT_FLAGS) == Some(flags);
+    let plain = ends == (address, port) && read.number(expr::NAT_FLAGS) == Some(flags);
     let number = read.number(expr::NAT_FAMILY)?;
     let families = Family::BOTH.into_iter();
     let family = families.filter(|_| plain).find(|family| u32::from(family.number()) == number)?;
-    Some(Expr::Dnat { family, address, port })
+    match (read.number(expr::NAT_TYPE)?, family, port) {
+        (expr::DNAT, ..) => Some(Expr::Dnat { family, address, port }),
+        (expr::SNAT, Family::V4, None) => Some(Expr::SnatV4(address)),
+        _ => None,
+    }
 }
 
 fn refusal(read: Read<'_>) -> Refusal {

@@ -226,18 +226,14 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             let others: Vec<u8> = bits.iter().map(|byte| !byte).collect();
             ("bitwise", bitwise(*at, &others, bits))
         }
-        Expr::Compare { from, equal, value } => {
-            let operation = if *equal { expr::EQ } else { expr::NEQ };
-            let value = new().bytes(data::VALUE, value);
-            let what =
-                new().number(expr::CMP_SREG, register(*from)).number(expr::CMP_OP, operation);
-            ("cmp", what.nest(expr::CMP_DATA, value))
-        }
+        Expr::Compare { from, equal, value } => ("cmp", compare(*from, *equal, value)),
         Expr::Lookup { set, key, into } => ("lookup", lookup(set, *key, into.map(register))),
         Expr::VerdictMap { map, key } => ("lookup", lookup(map, *key, Some(0))),
         Expr::Dnat { family, address, port } => ("nat", dnat(*family, *address, *port)),
         Expr::Random { modulus, into } => ("numgen", random(*modulus, *into)),
         Expr::Reject(how) => ("reject", reject(*how)),
+        Expr::SnatV4(from) => ("nat", snat_v4(*from)),
+        Expr::WriteV4 { offset, from } => ("payload", write_v4(*offset, *from)),
         Expr::Masquerade => ("masq", new()),
         Expr::Untracked => ("notrack", new()),
         Expr::Verdict(what) => {
@@ -411,4 +407,27 @@ fn verdict(verdict: &Verdict) -> Attributes {
         Some(chain) => attributes.text(data::CHAIN, chain),
         None => attributes,
     }
+}
+
+fn compare(from: Register, equal: bool, value: &[u8]) -> Attributes {
+    Attributes::default()
+        .number(expr::CMP_SREG, register(from))
+        .number(expr::CMP_OP, if equal { expr::EQ } else { expr::NEQ })
+        .nest(expr::CMP_DATA, Attributes::default().bytes(data::VALUE, value))
+}
+
+fn snat_v4(from: Register) -> Attributes {
+    Attributes::default()
+        .number(expr::NAT_TYPE, expr::SNAT)
+        .number(expr::NAT_FAMILY, Family::V4.number().into())
+        .number(expr::NAT_REG_ADDR_MIN, register(from))
+        .number(expr::NAT_FLAGS, expr::ADDRESS)
+}
+
+fn write_v4(offset: u32, from: Register) -> Attributes {
+    payload(Header::Network, offset, 4)
+        .number(expr::PAYLOAD_SREG, register(from))
+        .number(expr::PAYLOAD_CSUM_TYPE, expr::CSUM_INET)
+        .number(expr::PAYLOAD_CSUM_OFFSET, expr::V4_CHECKSUM)
+        .number(expr::PAYLOAD_CSUM_FLAGS, expr::PSEUDO_HEADER)
 }

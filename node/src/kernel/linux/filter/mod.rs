@@ -5,6 +5,7 @@
 //! | `encode`, `decode` | edits to messages, messages to tables |
 //! | `flows` | counters of who talks to whom, while somebody looks |
 //! | `foreign` | tables of other programs that filter forwarded packets |
+//! | `moved_resolver` | DNS queries in a container that has moved Docker's resolver to another address |
 //! | `names` | the redirection of port 53 to a sandbox's DNS server |
 //! | `numbers` | the kernel's constants |
 
@@ -12,6 +13,7 @@ mod decode;
 mod encode;
 mod flows;
 mod foreign;
+mod moved_resolver;
 mod names;
 mod numbers;
 #[cfg(test)]
@@ -25,6 +27,7 @@ use netnode_plan::firewall::{
 };
 
 pub use self::flows::{FlowCount, FlowCounter, FlowCounters};
+pub(super) use self::moved_resolver::follow_moved_resolver;
 pub(super) use self::names::{ENGINE, ENGINE_MARK, is_redirected, redirect};
 use self::numbers::{
     BATCH_BEGIN, BATCH_END, BATCH_GENID, DELRULE, GEN_ID, GETCHAIN, GETGEN, GETRULE, GETSET,

@@ -30,26 +30,27 @@ use super::{
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
-const TABLE: &str = "netnode-names";
+pub(super) const TABLE: &str = "netnode-names";
 /// `NF_INET_LOCAL_IN`, after all other chains.
-const IN: Place = Place { name: "in", hook: 1, priority: 305 };
+pub(super) const IN: Place = Place { name: "in", hook: 1, priority: 305 };
 /// `NF_INET_LOCAL_OUT`, before all other chains.
-const OUT: Place = Place { name: "out", hook: 3, priority: -305 };
+pub(super) const OUT: Place = Place { name: "out", hook: 3, priority: -305 };
 /// The same after address translation, and before the chains that filter.
 const AFTER_NAT: Place = Place { name: "after-nat", hook: 3, priority: -90 };
 /// The only register that is needed.
-const FIRST: Register = Register(0);
+pub(super) const FIRST: Register = Register(0);
 /// The first byte of IPv4 addresses of the loopback.
-const LOOPBACK: u8 = 127;
+pub(super) const LOOPBACK: u8 = 127;
 
 /// The resolver that Docker has in the sandboxes of its networks: its own rules lead there.
 pub(in super::super) const ENGINE: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53));
+    SocketAddr::V4(SocketAddrV4::new(ENGINE_ADDRESS, 53));
+pub(super) const ENGINE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The mark of our own questions to that resolver.
 pub(in super::super) const ENGINE_MARK: u32 = 0x6e6e_0035;
 
-struct Place {
-    name: &'static str,
+pub(super) struct Place {
+    pub(super) name: &'static str,
     hook: u32,
     priority: i32,
 }
@@ -177,7 +178,7 @@ fn no_engine(at: SocketAddr) -> Attributes {
 }
 
 /// Matches our own questions to the engine's resolver, or all but them.
-fn marked(equal: bool) -> Vec<Expr> {
+pub(super) fn marked(equal: bool) -> Vec<Expr> {
     let value = ENGINE_MARK.to_ne_bytes().into();
     vec![Expr::Meta(Meta::Mark, FIRST), Expr::Compare { from: FIRST, equal, value }]
 }
@@ -191,7 +192,7 @@ fn equals(value: &[u8]) -> Expr {
     Expr::Compare { from: FIRST, equal: true, value: value.into() }
 }
 
-fn list<'a>(rule: impl Iterator<Item = (&'a str, Attributes)>) -> Attributes {
+pub(super) fn list<'a>(rule: impl Iterator<Item = (&'a str, Attributes)>) -> Attributes {
     rule.fold(Attributes::default(), |list, (name, inner)| {
         let expression = Attributes::default().text(expr::NAME, name).nest(expr::DATA, inner);
         list.nest(LIST_ELEM, expression)
@@ -212,14 +213,19 @@ impl Rewrite {
         ];
         matches.extend(only.iter().cloned());
         matches.push(Expr::Immediate((*to).into(), FIRST));
-        let checksum = match protocol {
-            Protocol::Udp => 6,
-            Protocol::Tcp => 16,
-        };
-        let write = payload(Header::Transport, port.0, 2)
-            .number(expr::PAYLOAD_SREG, register(FIRST))
-            .number(expr::PAYLOAD_CSUM_TYPE, expr::CSUM_INET)
-            .number(expr::PAYLOAD_CSUM_OFFSET, checksum);
-        list(matches.iter().map(expression).chain([("payload", write)]))
+        list(matches.iter().map(expression).chain([write_port(protocol, port.0)]))
     }
+}
+
+/// Writes the first register over the port at this offset, and corrects the checksum.
+pub(super) fn write_port(protocol: Protocol, offset: u32) -> (&'static str, Attributes) {
+    let checksum = match protocol {
+        Protocol::Udp => 6,
+        Protocol::Tcp => 16,
+    };
+    let write = payload(Header::Transport, offset, 2)
+        .number(expr::PAYLOAD_SREG, register(FIRST))
+        .number(expr::PAYLOAD_CSUM_TYPE, expr::CSUM_INET)
+        .number(expr::PAYLOAD_CSUM_OFFSET, checksum);
+    ("payload", write)
 }

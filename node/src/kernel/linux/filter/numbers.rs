@@ -102,9 +102,11 @@ pub(super) mod dynset {
     pub(in super::super) const SET: u16 = 1;
     pub(in super::super) const OPERATION: u16 = 3;
     pub(in super::super) const KEY: u16 = 4;
+    pub(in super::super) const DATA: u16 = 5;
     pub(in super::super) const EXPRESSION: u16 = 7;
     /// Adds an element, or makes it new again.
     pub(in super::super) const UPDATE: u32 = 1;
+    pub(in super::super) const DELETE: u32 = 2;
 }
 
 pub(super) mod data {
@@ -168,6 +170,8 @@ pub(super) mod expr {
     pub(in super::super) const PAYLOAD_CSUM_OFFSET: u16 = 7;
     /// `NFT_PAYLOAD_CSUM_INET`.
     pub(in super::super) const CSUM_INET: u32 = 1;
+    /// Offset of the checksum in an IPv4 header.
+    pub(in super::super) const V4_CHECKSUM: u32 = 10;
     pub(in super::super) const LINK_HEADER: u32 = 0;
     pub(in super::super) const NETWORK_HEADER: u32 = 1;
     pub(in super::super) const TRANSPORT_HEADER: u32 = 2;
@@ -192,6 +196,7 @@ pub(super) mod expr {
     pub(in super::super) const NAT_REG_PROTO_MIN: u16 = 5;
     pub(in super::super) const NAT_REG_PROTO_MAX: u16 = 6;
     pub(in super::super) const NAT_FLAGS: u16 = 7;
+    pub(in super::super) const SNAT: u32 = 0;
     pub(in super::super) const DNAT: u32 = 1;
     /// `NF_NAT_RANGE_MAP_IPS | NF_NAT_RANGE_PROTO_SPECIFIED`: both the address and the port.
     pub(in super::super) const ADDRESS_AND_PORT: u32 = 3;

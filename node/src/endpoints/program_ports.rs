@@ -1,0 +1,85 @@
+//! Ports that a service publishes and a program of this host had first. They are on disk, since netnode may start
+//! before that program.
+//!
+//! Such a port leads to the service while the program is away, but is never held: the program can start again at any
+//! time, and gets its clients back. It is forgotten when no service publishes it.
+
+use std::{collections::BTreeSet, path::Path};
+
+use netnode_plan::{
+    planner::{Busy, Hindrance},
+    publish::Published,
+    records::Protocol,
+    services::Services,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{kernel::listening_ports, state_file::StateFile};
+
+/// Name in the state directory.
+const FILE: &str = "program-ports.json";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Content {
+    ports: BTreeSet<Published>,
+}
+
+/// The ports, and their file.
+#[derive(Debug)]
+pub(super) struct ProgramPorts {
+    file: StateFile,
+    content: Content,
+    /// Saving failed, and is tried again.
+    is_unsaved: bool,
+}
+
+impl ProgramPorts {
+    pub(super) fn load(state_dir: &Path) -> Self {
+        let file = StateFile::new(state_dir, FILE);
+        let content = file.load().unwrap_or_else(|error| {
+            tracing::warn!("ports of programs that don't run now are forgotten: {error}");
+            Content::default()
+        });
+        Self { file, content, is_unsaved: false }
+    }
+
+    pub(super) fn all(&self) -> &BTreeSet<Published> {
+        &self.content.ports
+    }
+
+    /// Adds the ports that were found in use, and drops those that no service publishes.
+    pub(super) fn update(&mut self, busy: &Busy, services: &Services) {
+        let in_use = busy.iter().filter(|(_, why)| **why != Hindrance::NoAddress { is_free: true });
+        let known: Vec<&Published> = in_use.map(|(port, _)| port).chain(self.all()).collect();
+        if known.is_empty() && !self.is_unsaved {
+            return;
+        }
+        let published = services.iter().flat_map(|(_, listed)| &listed.record.ports);
+        let ports: BTreeSet<Published> = published
+            .map(|port| Published::from(*port))
+            .filter(|port| known.iter().any(|known| known.clashes(port)))
+            .collect();
+        if ports != self.content.ports || self.is_unsaved {
+            self.content = Content { ports };
+            let failed = self.file.save(&self.content).err();
+            if let Some(error) = failed.as_ref().filter(|_| !self.is_unsaved) {
+                tracing::warn!("ports of programs may be taken at the next start: {error}");
+            }
+            self.is_unsaved = failed.is_some();
+        }
+    }
+
+    /// The ports that were free, and on whose number something listens now.
+    pub(super) fn listened_on(&self, busy: &Busy) -> Vec<Published> {
+        let mut found = Vec::new();
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let free = self.all().iter().filter(|port| !busy.contains_key(port));
+            let mut free = free.filter(|port| port.front.protocol == protocol).peekable();
+            if free.peek().is_some() {
+                let listening = listening_ports(protocol);
+                found.extend(free.filter(|port| listening.contains(&port.front.port)).cloned());
+            }
+        }
+        found
+    }
+}

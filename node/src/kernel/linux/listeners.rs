@@ -1,0 +1,34 @@
+//! The ports on which programs of this host listen, as `/proc/net` tells it.
+//!
+//! Must never bind a port to find out: a program that starts in that moment would fail.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{BufRead, BufReader},
+};
+
+use netnode_plan::records::Protocol;
+
+/// `TCP_LISTEN` in the column of states.
+const LISTEN: &str = "0A";
+
+/// The ports with a listening TCP socket, or any UDP socket, at any address.
+pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
+    let mut ports = BTreeSet::new();
+    for version in ["", "6"] {
+        // The kernel may lack an IP version.
+        let Ok(table) = File::open(format!("/proc/net/{protocol}{version}")) else { continue };
+        for line in BufReader::new(table).lines().skip(1).map_while(Result::ok) {
+            let mut columns = line.split_ascii_whitespace();
+            let (local, state) = (columns.nth(1).unwrap_or_default(), columns.nth(1));
+            // Listeners come first, and there may be very many connections.
+            if protocol == Protocol::Tcp && state != Some(LISTEN) {
+                break;
+            }
+            let port = local.rsplit(':').next().unwrap_or_default();
+            ports.extend(u16::from_str_radix(port, 16));
+        }
+    }
+    ports
+}
