@@ -2,6 +2,7 @@
 
 pub(crate) mod back;
 pub(crate) mod networks;
+mod ports;
 mod reach;
 pub(crate) mod refused;
 pub(crate) mod roster;
@@ -109,6 +110,7 @@ async fn look_around(
     findings.extend(endpoints.given_away().into_iter().map(|told| warning(Cause::Network, told)));
     findings.extend(networks::conflicts(&networks.catalog()));
     findings.extend(networks::set_aside(&db.networks().await?));
+    findings.extend(ports::of_programs(endpoints));
     Ok((findings, reach.down))
 }
 

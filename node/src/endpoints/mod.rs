@@ -46,6 +46,7 @@ mod own_rows;
 mod path_tests;
 mod planning;
 mod ports;
+mod program_ports;
 mod protection;
 mod remembered;
 mod removed;
@@ -214,7 +215,6 @@ impl Endpoints {
         let held = Held::again(Arc::clone(&locals)).await?;
         let (commands, queue) = mpsc::channel(MAX_COMMANDS);
         let (tell, told) = mpsc::channel(MAX_COMMANDS);
-        let (wants, _) = watch::channel(Arc::default());
         let (reconciler, kernel) = reconciler(&state_dir.join(NAMESPACES), &held, tell);
         let (host, ports) = (host(db, settings).await?, HeldPorts::default());
         let (mut planner, reconciler, has_entrances) =
@@ -234,7 +234,7 @@ impl Endpoints {
             resting: resting.clone(),
             reconciler,
             begun: false,
-            wants,
+            wants: watch::Sender::default(),
             told,
             last: None,
             protection: Protection::start(db).await?,
@@ -246,6 +246,7 @@ impl Endpoints {
             logged_paths: Vec::new(),
             ports: ports.clone(),
             busy: Busy::new(),
+            program_ports: program_ports::ProgramPorts::load(state_dir),
             entrances,
         };
         tokio::spawn(planning.run());

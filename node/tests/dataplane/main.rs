@@ -29,6 +29,7 @@ mod host_nets;
 mod host_ports;
 mod hostile;
 mod ingress;
+mod inner_containers;
 mod ipsec;
 mod lab;
 mod legacy;
