@@ -74,7 +74,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
 
 /// A warning where users can send from the ports of tunnels: they could send frames in their place.
 fn open_tunnels(control: &Control) -> Option<String> {
-    let first = unprivileged_ports().filter(|first| *first < u32::from(SOURCE_PORTS.1))?;
+    let first = unprivileged_ports().filter(|first| *first <= u32::from(SOURCE_PORTS.1))?;
     let catalog = control.networks.catalog();
     let is_overlay = |endpoint: &Endpoint| {
         catalog.get(endpoint.local.network).is_some_and(|on| on.record.driver == Driver::Overlay)

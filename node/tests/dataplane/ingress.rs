@@ -112,6 +112,16 @@ fn a_port_is_open_on_every_host_and_backends_see_who_asks() {
 }
 
 #[test]
+fn flows_of_a_host_pass_from_every_source_port_of_its_tunnel() {
+    let test = "flows_of_a_host_pass_from_every_source_port_of_its_tunnel";
+    let Some(site) = Site::new(test, HOSTS) else { return };
+    publish(&site, &[1]);
+    // Each flow's hash picks one of some 256 ports.
+    let [to, _] = at(0);
+    assert!((0..1500).all(|_| ask_udp(site.host(0), &to).is_some()));
+}
+
+#[test]
 fn drained_backends_get_no_new_connections() {
     let test = "drained_backends_get_no_new_connections";
     let Some(site) = Site::new(test, HOSTS) else { return };

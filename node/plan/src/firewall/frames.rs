@@ -23,8 +23,8 @@ use super::{
     },
 };
 
-/// The source ports of tunnels, from the first to the one before the last: users can't bind them.
-pub const SOURCE_PORTS: (u16, u16) = (768, 1024);
+/// The source ports of tunnels, which users can't bind. Some kernels use the last one, others stop before it.
+pub const SOURCE_PORTS: (u16, u16) = (768, 1023);
 /// The bits that these ports have in common.
 pub const SOURCE_MASK: u16 = 0xff00;
 
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn source_ports_have_their_bits_in_common() {
         let (first, end) = SOURCE_PORTS;
-        assert!((first..end).all(|port| port & SOURCE_MASK == first));
-        assert!([first - 1, end].iter().all(|port| port & SOURCE_MASK != first));
+        assert!((first..=end).all(|port| port & SOURCE_MASK == first));
+        assert!([first - 1, end + 1].iter().all(|port| port & SOURCE_MASK != first));
     }
 }
