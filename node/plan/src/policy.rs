@@ -97,6 +97,8 @@ pub struct TableRoute {
 pub struct Seen {
     /// Rules; the kernel accepts the same one several times.
     pub rules: Vec<Rule>,
+    /// Those that a rule of others with the same priority follows.
+    pub ahead: BTreeSet<Rule>,
     /// Routes.
     pub routes: BTreeSet<TableRoute>,
 }
@@ -177,6 +179,12 @@ pub fn plan(
         routes.difference(&seen.routes).cloned().map(Change::PutRoute).collect();
     changes.extend(left.into_iter().map(Change::AddRule));
     changes.extend(stale.into_iter().map(Change::RemoveRule));
+    // `ip rule del` takes the first match, which must not be our copy of the rule that is meant. So does our removal.
+    for copy in
+        seen.ahead.iter().filter(|rule| rule.mask == u32::MAX && routing.rules.contains(rule))
+    {
+        changes.extend([Change::AddRule(copy.clone()), Change::RemoveRule(copy.clone())]);
+    }
     changes.extend(seen.routes.difference(&routes).cloned().map(Change::RemoveRoute));
     changes
 }
@@ -190,6 +198,7 @@ impl Seen {
             Change::RemoveRule(rule) => {
                 let at = self.rules.iter().position(|there| there == rule)?;
                 self.rules.remove(at);
+                self.ahead.remove(rule);
             }
             Change::PutRoute(entry) => {
                 links.get(&entry.link).filter(|link| link.up)?;

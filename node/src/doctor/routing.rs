@@ -19,6 +19,7 @@ use crate::{
 pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
     let mut findings: Vec<Finding> = shown.fit.too_early.iter().map(too_early).collect();
+    findings.extend(shown.fit.bans.iter().map(ban));
     if !shown.fit.unmarked.is_empty() {
         let addresses = in_short(shown.fit.unmarked.iter().map(ToString::to_string));
         let what = format!(
@@ -42,12 +43,25 @@ pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
 
 fn too_early((rule, free): &(ForeignRule, u32)) -> Finding {
     let ForeignRule { family, priority, table, .. } = rule;
-    let ip = if *family == Family::V4 { "ip" } else { "ip -6" };
+    let ip = ip(*family);
     let what = format!(
         "routing rule {priority} (`{ip} rule`) comes before those of netnode, so table {table} can take packets for \
          containers: give it a priority of {free} or more"
     );
     warning(Cause::Routes, what)
+}
+
+fn ban(ForeignRule { family, priority, .. }: &ForeignRule) -> Finding {
+    let ip = ip(*family);
+    let what = format!(
+        "routing rule {priority} (`{ip} rule`) refuses packets, so netnode adds no rules before it, and earlier tables can \
+         take packets of containers: move it before all rules that look up a table"
+    );
+    warning(Cause::Routes, what)
+}
+
+fn ip(family: Family) -> &'static str {
+    if family == Family::V4 { "ip" } else { "ip -6" }
 }
 
 /// Uplinks whose reverse path filter looks for clients in the main table. The setting concerns marks of other programs

@@ -30,7 +30,7 @@ const ROOM: u32 = 3;
 /// The lowest bit of [`mark::UPLINK_NUMBER`].
 const SHIFT: u32 = mark::UPLINK_NUMBER.trailing_zeros();
 
-/// A rule of another program that looks up a table.
+/// A rule of another program that looks up a table, or refuses packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignRule {
     /// IP version of the packets.
@@ -43,6 +43,8 @@ pub struct ForeignRule {
     pub to: Option<IpNet>,
     /// Whether it has further conditions, such as a mark or a user.
     pub is_selective: bool,
+    /// Whether it is `prohibit`, `unreachable` or `blackhole`, and has no table.
+    pub refuses: bool,
     /// The table.
     pub table: u32,
     /// Routes with a prefix of up to this length don't count.
@@ -52,7 +54,24 @@ pub struct ForeignRule {
 impl ForeignRule {
     /// A rule for all packets.
     pub fn new(family: Family, priority: u32, table: u32) -> Self {
-        Self { family, priority, from: None, to: None, is_selective: false, table, suppress: None }
+        Self {
+            family,
+            priority,
+            from: None,
+            to: None,
+            is_selective: false,
+            refuses: false,
+            table,
+            suppress: None,
+        }
+    }
+
+    /// Whether a refusing rule is about clients of containers. Others are kill switches, for the host's own packets.
+    fn bans(&self, setup: &HostSetup, ours: &BTreeSet<IpNet>) -> bool {
+        let is_ours = |net: IpNet| ours.iter().any(|own| own.contains(&net) || net.contains(own));
+        let is_hosts = |net| setup.addresses.iter().any(|own| IpNet::from(own.addr()) == net);
+        let from_others = self.from.is_some_and(|from| !is_hosts(from) && !ours.contains(&from));
+        self.to.map_or(from_others, is_ours)
     }
 
     fn is_for_all(&self) -> bool {
@@ -78,6 +97,8 @@ pub struct Fit {
     pub uplinks: Uplinks,
     /// Rules for all packets that leave no room for ours in front, each with the first priority that would.
     pub too_early: Vec<(ForeignRule, u32)>,
+    /// Rules that ban clients, and that ours would come before. There are none of ours for their IP version.
+    pub bans: Vec<ForeignRule>,
     /// Addresses with rules of their own for which no mark is left.
     pub unmarked: Vec<IpAddr>,
 }
@@ -110,8 +131,11 @@ impl Fit {
         let between = |rule: &&ForeignRule| {
             rule.table != LOCAL && (local..MAIN_PRIORITY).contains(&rule.priority)
         };
-        let theirs: Vec<&ForeignRule> = all().filter(between).collect();
+        let (refusing, theirs): (Vec<_>, Vec<_>) = all().filter(between).partition(|r| r.refuses);
         let Some(first) = theirs.first().map(|rule| rule.priority) else { return };
+        if let Some(ban) = refusing.iter().find(|r| r.priority >= first && r.bans(setup, ours)) {
+            return self.bans.push((*ban).clone());
+        }
         self.routing.mesh.insert(family, first.saturating_sub(ROOM).max(lowest).min(PRIORITY));
         let priority = first.saturating_sub(1).max(lowest);
         let subnets = ours.iter().filter(|net| Family::of(net.addr()) == family);
@@ -121,6 +145,15 @@ impl Fit {
         let early = theirs.iter().filter(|rule| rule.priority < free && rule.is_for_all());
         self.too_early.extend(early.map(|rule| ((*rule).clone(), free)));
         self.repeat(setup, &theirs, priority.saturating_add(1));
+        if self.uplinks.marks.keys().any(|at| Family::of(*at) == family) {
+            // Specific routes of the main table still count, but not the two halves that stand for a default route.
+            let main = Rule { suppress: Some(1), ..Rule::new(family, priority, MAIN) };
+            self.routing.rules.push(Rule {
+                mark: mark::UPLINK,
+                mask: !mark::UPLINK_NUMBER,
+                ..main
+            });
+        }
     }
 
     /// Repeats the rules for the host's addresses, from a priority on. Addresses with equal rules share a mark.
@@ -191,10 +224,22 @@ mod tests {
     }
 
     #[test]
+    fn ours_never_come_before_a_ban() {
+        for (priority, from, bans) in
+            [(200, "10.81.0.0/24", 1), (50, "10.81.0.0/24", 0), (200, "192.0.2.1/32", 0)]
+        {
+            let ban = ForeignRule { from: from.parse().ok(), refuses: true, ..all(priority, 0) };
+            let fit = fit(1, vec![all(100, 7), ban]);
+            assert_eq!((fit.bans.len(), fit.routing.rules.len()), (bans, 1 - bans));
+        }
+    }
+
+    #[test]
     fn marks_are_shared_and_bounded() {
         let from = |net: &str, table| ForeignRule { from: net.parse().ok(), ..all(100, table) };
         let shared = fit(40, vec![from("192.0.2.0/24", 7), from("10.1.0.0/24", 8)]);
-        assert_eq!((shared.uplinks.marks.len(), shared.routing.rules.len()), (40, 2));
+        assert_eq!((shared.uplinks.marks.len(), shared.routing.rules.len()), (40, 3));
+        assert!(shared.routing.rules.iter().any(|rule| rule.suppress == Some(1)));
         let each = fit(33, (1..=33).map(|n| from(&format!("192.0.2.{n}/32"), n)).collect());
         assert_eq!(each.uplinks.marks.values().collect::<BTreeSet<_>>().len(), 32);
         assert_eq!(each.unmarked, [IpAddr::from([192, 0, 2, 33])]);

@@ -104,3 +104,13 @@ fn the_link_has_neighbour_entries_for_the_gateways() {
         assert!(neighbours[&entry.route.via.unwrap()].is_an_interfaces());
     }
 }
+
+#[test]
+fn our_copy_of_a_rule_moves_behind_the_original() {
+    let copy = Rule { mark: mark::UPLINK, mask: u32::MAX, ..Rule::new(Family::V4, 100, 7) };
+    let routing = Routing { rules: [copy.clone()].into(), ..Routing::default() };
+    let seen =
+        Seen { rules: routing.rules.clone(), ahead: [copy.clone()].into(), ..Seen::default() };
+    let changes = plan(None, &routing, &seen, &BTreeMap::new());
+    assert_eq!(changes, [Change::AddRule(copy.clone()), Change::RemoveRule(copy)]);
+}

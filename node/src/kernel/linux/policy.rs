@@ -47,7 +47,7 @@ pub(super) fn look(namespace: &File, links: &BTreeMap<LinkName, SeenLink>) -> io
             // A kernel without IPv6 or without policy routing has none.
             for found in socket.dump(&message).unwrap_or_default() {
                 match found {
-                    RouteNetlinkMessage::NewRule(found) => seen.rules.extend(rule(family, &found)),
+                    RouteNetlinkMessage::NewRule(found) => note_rule(&mut seen, family, &found),
                     RouteNetlinkMessage::NewRoute(found) if is_ours(&found) => {
                         let table = table_of(&found);
                         seen.routes.extend(route(&found).and_then(|(index, route)| {
@@ -60,6 +60,17 @@ pub(super) fn look(namespace: &File, links: &BTreeMap<LinkName, SeenLink>) -> io
         }
     }
     Ok(seen)
+}
+
+/// Rules come in the kernel's order.
+fn note_rule(seen: &mut Seen, family: Family, found: &RuleMessage) {
+    if let Some(ours) = rule(family, found) {
+        return seen.rules.push(ours);
+    }
+    let is_level = |ours: &&Rule| {
+        ours.family == family && found.attributes.contains(&RuleAttribute::Priority(ours.priority))
+    };
+    seen.ahead.extend(seen.rules.iter().filter(is_level).cloned());
 }
 
 fn is_ours(found: &RouteMessage) -> bool {

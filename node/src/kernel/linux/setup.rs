@@ -59,7 +59,7 @@ fn rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {
     rules.collect()
 }
 
-/// Decodes a rule of others that looks up a table.
+/// Decodes a rule of others that looks up a table, or refuses packets.
 fn rule(family: Family, found: &RuleMessage) -> Option<ForeignRule> {
     let header = &found.header;
     let mut rule = ForeignRule::new(family, 0, header.table.into());
@@ -82,5 +82,10 @@ fn rule(family: Family, found: &RuleMessage) -> Option<ForeignRule> {
     if header.flags.contains(RuleFlags::Invert) {
         (rule.from, rule.to, rule.is_selective) = (None, None, false);
     }
-    (header.action == RuleAction::ToTable && header.family == family_of(family)).then_some(rule)
+    rule.refuses = matches!(
+        header.action,
+        RuleAction::Prohibit | RuleAction::Unreachable | RuleAction::Blackhole
+    );
+    ((rule.refuses || header.action == RuleAction::ToTable) && header.family == family_of(family))
+        .then_some(rule)
 }

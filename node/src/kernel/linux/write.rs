@@ -244,7 +244,7 @@ pub(super) fn route(index: u32, way: &Route) -> RouteMessage {
     message
 }
 
-/// Adds a route or an address as the kernel does. A route that somebody has put in its place stays in front of it.
+/// Adds a route or an address as the kernel does. A route of others with a higher metric stays, unused.
 fn restore(index: u32, lost: Implied) -> Request {
     const LOCAL: u8 = nix::libc::RT_TABLE_LOCAL;
     let to = lost.net();
