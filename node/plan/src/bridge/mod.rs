@@ -173,6 +173,7 @@ fn firewall(network: &Network<'_>, name: LinkName) -> Firewall {
         let ports = endpoint.published.iter();
         firewall.published.extend(ports.filter_map(|port| port.lead_to(&endpoint.reached)));
         let addresses = endpoint.addresses.iter().map(IpNet::addr);
+        firewall.attached.extend(addresses.clone());
         let kept = addresses.filter_map(|address| Some((address, endpoint.kept?)));
         firewall.endpoints.extend(kept);
     }

@@ -33,6 +33,9 @@ pub struct ConntrackFlush {
     /// Subnets whose endpoints leave with the host's address.
     masqueraded: BTreeSet<IpNet>,
     yielded: BTreeSet<Front>,
+    attached: BTreeSet<IpAddr>,
+    /// Endpoints that have just gone. The next one with the address must not get answers to their connections.
+    gone: BTreeSet<IpAddr>,
 }
 
 impl ConntrackFlush {
@@ -57,6 +60,8 @@ impl ConntrackFlush {
             leads,
             masqueraded,
             yielded: wanted.yielded.clone(),
+            attached: wanted.attached.clone(),
+            gone: BTreeSet::new(),
         }
     }
 
@@ -71,17 +76,22 @@ impl ConntrackFlush {
     pub fn ends_of(&self, before: &Self) -> Option<Self> {
         let falls =
             |(at, kept): (&IpAddr, &Kept)| self.endpoints.get(at).is_none_or(|now| now < kept);
+        let gone = &before.attached - &self.attached;
         let ends = before.endpoints.iter().any(falls)
+            || !gone.is_empty()
             || before.leads != self.leads
             || !self.yielded.is_subset(&before.yielded);
         ends.then(|| {
             let subnets = self.subnets.union(&before.subnets).copied().collect();
-            Self { subnets, ..self.clone() }
+            Self { subnets, gone, ..self.clone() }
         })
     }
 
     /// Whether a connection is kept. `is_own` tells the host's own addresses.
     pub fn keeps(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
+        if self.gone.contains(&flow.from) {
+            return false;
+        }
         if flow.front.ip() != flow.to.ip() {
             return self.keeps_led(flow, is_own);
         }
@@ -163,6 +173,7 @@ mod tests {
         firewall.bridges.insert("br1".parse().unwrap(), bridge);
         let endpoints = endpoints.iter().map(|(at, kept)| (at.parse().unwrap(), *kept));
         firewall.endpoints = endpoints.collect();
+        firewall.attached = firewall.endpoints.keys().copied().collect();
         let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 53 };
         let backs = Backs { v4: [leads_to.parse().unwrap()].into(), v6: [].into() };
         firewall.published.insert(front, backs);
@@ -222,6 +233,18 @@ mod tests {
         let other = host(&[("10.1.0.2", Kept::All)], "10.1.0.2:53");
         let ends = other.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
+    }
+
+    #[test]
+    fn outgoing_connections_end_with_their_endpoint() {
+        let before = host(&[("10.1.0.2", Kept::All), ("10.1.0.3", Kept::All)], TWO);
+        let ends = host(&[("10.1.0.3", Kept::All)], TWO).ends_of(&before).unwrap();
+        let out = flow(Protocol::Udp, "203.0.113.1:514", "203.0.113.1:514");
+        let from = |last| Flow { from: [10, 1, 0, last].into(), ..out };
+        assert!(!keeps(&ends, &from(2)) && keeps(&ends, &from(3)));
+        // A backend that is disabled loses its clients only.
+        let disabled = ConntrackFlush { endpoints: BTreeMap::new(), ..before.clone() };
+        assert!(keeps(&disabled.ends_of(&before).unwrap(), &from(2)));
     }
 
     #[test]

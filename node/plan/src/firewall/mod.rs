@@ -82,6 +82,8 @@ pub struct Firewall {
     pub isolating: BTreeSet<LinkName>,
     /// Ports of these that the packet filter isolates in place of the bridge.
     pub isolated_ports: BTreeSet<LinkName>,
+    /// The addresses of all endpoints behind the bridges.
+    pub attached: BTreeSet<IpAddr>,
     /// Marks for replies from addresses that the host routes by source.
     pub uplinks: Uplinks,
     /// Links by which the host itself is on a network, each with the egress of that network. They are protected like
@@ -241,6 +243,7 @@ impl Firewall {
             self.uplinks = other.uplinks;
         }
         self.own_links.extend(other.own_links);
+        self.attached.extend(other.attached);
         self.endpoints.extend(other.endpoints);
         self.tunnels.extend(other.tunnels);
         self.sealed.extend(other.sealed);
