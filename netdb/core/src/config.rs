@@ -4,6 +4,9 @@ use core::time::Duration;
 
 use netdb_gossip_core::config::{Config as GossipConfig, ConfigError};
 
+/// The default of [`Config::give_up_after`]. Part of the protocol: a node that publishes no other value obeys it.
+pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_hours(72);
+
 /// Settings of a node's tables. Every field has a default that suits a LAN.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -27,8 +30,8 @@ pub struct Config {
     pub replace_after: Duration,
     /// How long a failed node's rows are remembered for its return. 1 min to 30 days.
     pub purge_failed_after: Duration,
-    /// How long a member may be down before the majority gives it up; `None` for never. The same on all
-    /// nodes. At least 1 min.
+    /// How long a member may be down before the majority gives it up; `None` for never. A longer time
+    /// of that member counts instead. At least 1 min.
     pub give_up_after: Option<Duration>,
     /// How often the cluster key rotates automatically; `None` for never. At least 1 min.
     pub key_rotation: Option<Duration>,
@@ -77,7 +80,7 @@ impl Config {
             restart_hold: Duration::from_mins(1),
             replace_after: Duration::from_secs(10),
             purge_failed_after: Duration::from_hours(24),
-            give_up_after: Some(Duration::from_hours(72)),
+            give_up_after: Some(GIVE_UP_AFTER),
             key_rotation: Some(Duration::from_hours(12)),
             key_retire_after: Duration::from_mins(1),
             max_members: 10_000,

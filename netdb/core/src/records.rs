@@ -6,6 +6,7 @@
 //! | `_attachments` | owner | network name | [`AttachmentRecord`]: the node takes part in the network |
 //! | `_admitted` | cluster | node id | [`AdmittedRecord`]: the node is admitted to the cluster |
 //! | `_absent` | cluster | node id | [`AbsenceRecord`]: the member is down, or was given up |
+//! | `_leases` | owner | `self` | [`LeaseRecord`]: the node is given up after another time than the default |
 //! | `_keys` | cluster | key id | [`KeyRecord`]: the rotation stage of a key |
 //! | `_sealed_keys` | cluster | key id, node id | the key, sealed to the node |
 //! | `_tokens` | cluster | `current` | [`TokenRecord`]: the right to join |
@@ -15,7 +16,7 @@
 //! | `_protocol` | cluster | `agreed` | [`ProtocolRecord`]: the version that the cluster follows |
 
 use alloc::{format, string::String, string::ToString, vec::Vec};
-use core::net::SocketAddr;
+use core::{net::SocketAddr, time::Duration};
 
 use netdb_gossip_core::{
     authority::AuthorityId,
@@ -34,6 +35,8 @@ pub const ATTACHMENTS: &str = "_attachments";
 pub const ADMITTED: &str = "_admitted";
 /// Table of [`AbsenceRecord`]s.
 pub const ABSENT: &str = "_absent";
+/// Table of [`LeaseRecord`]s.
+pub const LEASES: &str = "_leases";
 /// Table of [`KeyRecord`]s.
 pub const KEYS: &str = "_keys";
 /// Table of keys sealed to single nodes.
@@ -122,6 +125,15 @@ pub struct AbsenceRecord {
     pub recorded_at: u64,
     /// Whether it counts as a member that left, until it returns.
     pub given_up: bool,
+    /// Its own setting: it is not given up sooner.
+    pub give_up_after: Option<Duration>,
+}
+
+/// How long a node relies on not being given up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseRecord {
+    /// Its setting; `None` for never.
+    pub give_up_after: Option<Duration>,
 }
 
 /// The rotation state of a key.
@@ -271,14 +283,13 @@ pub fn describe(table: &str, key: &[u8], value: &[u8]) -> Option<Vec<(&'static s
                 ("admitted", record.admitted.to_string()),
             ])
         }
-        ABSENT => {
-            let record: AbsenceRecord = decode(value).ok()?;
-            Some(alloc::vec![
-                ("node", key.try_into().map(NodeId).ok()?.to_string()),
-                ("name", record.name.map_or("-".into(), |name| name.to_string())),
-                ("since", record.since.to_string()),
-                ("given_up", record.given_up.to_string()),
-            ])
+        ABSENT => describe_absence(key.try_into().map(NodeId).ok()?, value),
+        LEASES => {
+            let LeaseRecord { give_up_after } = decode(value).ok()?;
+            Some(alloc::vec![(
+                "give_up_after",
+                give_up_after.map_or("never".into(), |t| format!("{t:?}"))
+            )])
         }
         KEYS => {
             let record: KeyRecord = decode(value).ok()?;
@@ -330,4 +341,14 @@ fn describe_node(record: &NodeRecord) -> Vec<(&'static str, String)> {
         ("keys", keys.join(",")),
         ("primary", record.primary.to_string()),
     ]
+}
+
+fn describe_absence(node: NodeId, value: &[u8]) -> Option<Vec<(&'static str, String)>> {
+    let record: AbsenceRecord = decode(value).ok()?;
+    Some(alloc::vec![
+        ("node", node.to_string()),
+        ("name", record.name.map_or("-".into(), |name| name.to_string())),
+        ("since", record.since.to_string()),
+        ("given_up", record.given_up.to_string()),
+    ])
 }

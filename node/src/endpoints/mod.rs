@@ -250,13 +250,12 @@ impl Endpoints {
             entrances,
         };
         tokio::spawn(planning.run());
-        let (networks, services) = (networks.clone(), services.clone());
         let (get_ready, ready) = watch::channel(false);
         let (db, changing, scopes) = (db.clone(), Arc::default(), scopes.clone());
         let endpoints = Self {
             db,
-            networks,
-            services,
+            networks: networks.clone(),
+            services: services.clone(),
             commands,
             shown,
             kernel,

@@ -101,10 +101,10 @@ impl Ipam {
         let _ = timeout(TRUSTING, standing.wait_for(|standing| standing.is_trusted)).await;
     }
 
-    /// Waits until this node learns that it had been given up.
-    pub(crate) async fn wait_given_up(&self) -> Result<(), Stopped> {
+    /// Waits until this node knows for certain that it uses numbers in ranges of others.
+    pub(crate) async fn wait_borrowing(&self) -> Result<(), Stopped> {
         let mut standing = self.standing.clone();
-        standing.wait_for(|standing| standing.was_given_up).await.map(drop).map_err(|_| Stopped)
+        standing.wait_for(|is| is.is_trusted && is.borrows).await.map(drop).map_err(|_| Stopped)
     }
 
     /// The cluster that the numbers are of.

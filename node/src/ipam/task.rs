@@ -37,8 +37,8 @@ pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 pub(super) struct Standing {
     /// It may rely on what it knows, and gives numbers.
     pub(super) is_trusted: bool,
-    /// It had been given up, so others may use its numbers.
-    pub(super) was_given_up: bool,
+    /// It uses numbers that are in ranges of other nodes.
+    pub(super) borrows: bool,
 }
 
 pub(super) struct Task {
@@ -178,8 +178,6 @@ impl Task {
         let roster = Arc::new(self.db.roster().await?);
         let cluster = self.network.info().await?;
         self.looked = Instant::now();
-        let was = roster.was_given_up;
-        self.standing.send_if_modified(|told| mem::replace(&mut told.was_given_up, was) != was);
         let states = members.iter().map(|info| (info.member.id, info.state));
         self.allocator.handle_cluster(self.now(), cluster.as_ref(), states, roster);
         let departing = departing(&self.network).await?;
@@ -238,9 +236,9 @@ impl Task {
                 Output::ReadRanges => self.read_ranges().await?,
             }
         }
-        let trusted = self.allocator.is_trusted();
-        self.standing
-            .send_if_modified(|told| mem::replace(&mut told.is_trusted, trusted) != trusted);
+        let now =
+            Standing { is_trusted: self.allocator.is_trusted(), borrows: self.allocator.borrows() };
+        self.standing.send_if_modified(|told| mem::replace(told, now) != now);
         Ok(())
     }
 

@@ -124,7 +124,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!(MEMBERS false "announce_down_min" "TIME" node.gossip.announce_down_min, "First interval at which a member that is down is tried again"),
     setting!(MEMBERS false "announce_down_max" "TIME" node.gossip.announce_down_max, "Longest interval at which it is tried again"),
     setting!(MEMBERS false "forget_down_after" "TIME" node.gossip.forget_down_after, "Time after which a member that is down is tried only now and then"),
-    setting!(MEMBERS true "give_up_after" "TIME|never" node.give_up_after, "Time after which the majority gives up a host that is down, and takes over its addresses; must be the same on all nodes"),
+    setting!(MEMBERS true "give_up_after" "TIME|never" node.give_up_after, "Time after which the majority gives up a host that is down, and takes over its addresses; a longer time of that host counts instead"),
     MAX_MEMBERS,
     setting!(PACKETS false "mtu" "BYTES" node.gossip.mtu, "The largest datagram, without IP and UDP headers"),
     setting!(PACKETS false "min_rto" "TIME" node.gossip.min_rto, "Shortest retransmission timeout"),

@@ -239,8 +239,8 @@ fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
     hosts[2..].iter().for_each(|host| host.signal(Signal::SIGKILL));
     let status = || format!("{:?}", hosts[0].ctl("status"));
     until("three are missed", || {
-        let states = ["two", "three", "four", "five"].map(|name| state(&hosts[0], name));
-        states == ["alive", "failed", "failed", "failed"] && status().contains("reclaim --failed")
+        let seen = ["two", "three", "four", "five"].map(|name| state(&hosts[0], name));
+        seen == ["alive", "failed", "failed", "failed"] && status().contains("reclaim --failed")
     });
     until("they are given up", || hosts[0].ctl("ipam reclaim --failed --yes").code == 0);
     until("it is no minority", || !status().contains("minority"));

@@ -140,13 +140,12 @@ fn virtual_addresses_are_in_use_until_the_service_is_gone() {
     assert_eq!(all.len(), 5, "{all:?}");
     let refused = one.ctl("service create --network shop s5");
     assert!(refused.err.contains("all of it is given: 5 of 5 in use"), "{refused:?}");
-    // Another node than the one that allocated the address removes the service. The address rests before it is used
-    // again.
+    // Another node than the one that allocated the address removes the service. The address rests, but no other
+    // is left.
     two.ok("service rm web");
     until("it is given back", || used(&one, "shop") == "4" && used(&two, "shop") == "4");
-    let refused = one.ctl("service create --network shop s5");
-    assert!(refused.err.contains("rests a while"), "{refused:?}");
-    one.ok("service create --network shop --vip 10.9.0.4 s5");
+    one.ok("service create --network shop s5");
+    assert_eq!(vip(&one, "s5"), "10.9.0.4");
 }
 
 #[test]

@@ -66,14 +66,21 @@ fn the_older_of_two_endpoints_with_one_address_keeps_its_traffic() {
     let address = addresses(&first)[0];
     let copy = fs::read(daemons[0].endpoints_file()).unwrap();
     daemons[0].ask(daemons[0].client.detach_endpoint("web", "old")).unwrap();
-    // Another endpoint gets its address, and then the host's disk is restored from an old copy.
+    // Another endpoint gets its address, and then both disks are restored from old copies.
     let again = AttachEndpoint { addresses: vec![address.to_string()], ..wanted("young", &young) };
     until("the address is free", || {
         daemons[1].ask(daemons[1].client.attach_endpoint(&again)).is_ok()
     });
-    daemons[0].kill();
-    fs::write(daemons[0].endpoints_file(), copy).unwrap();
-    daemons[0].start();
+    let copies = [copy, fs::read(daemons[1].endpoints_file()).unwrap()];
+    daemons[1].ask(daemons[1].client.detach_endpoint("web", "young")).unwrap();
+    // The address goes back to the first host, which would not use it otherwise.
+    until("it is free again", || daemons[0].ask(daemons[0].client.attach_endpoint(&again)).is_ok());
+    daemons[0].ask(daemons[0].client.detach_endpoint("web", "young")).unwrap();
+    for (daemon, copy) in daemons.iter_mut().zip(copies) {
+        daemon.kill();
+        fs::write(daemon.endpoints_file(), copy).unwrap();
+        daemon.start();
+    }
     daemons[0].until_ready(&first);
     until("the younger says so", || conflict(&daemons[1], "young").is_some());
     let why = conflict(&daemons[1], "young").unwrap();

@@ -50,14 +50,15 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
     // All that reached the host before is on its disk with this.
     daemons[0].create("overlay", "other", false);
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
-    [0, 2].into_iter().for_each(|host| daemons[host].kill());
-    [0, 2].into_iter().for_each(|host| daemons[host].start());
+    daemons.iter_mut().step_by(2).for_each(Daemon::kill);
+    daemons.iter_mut().step_by(2).for_each(Daemon::start);
     let (any, exact) = (wanted(&lab, "any", "any"), wanted(&lab, "exact", "exact"));
     let attach = |wanted| daemons[0].ask(daemons[0].client.attach_endpoint(wanted));
     until("addresses are given", || attach(&any).is_ok());
     let exact = AttachEndpoint { addresses: vec![address.to_string()], ..exact };
     let refused = attach(&exact).unwrap_err().to_string();
-    assert!(refused.contains("n1"), "{refused}");
+    // The latter if the address was transferred already.
+    assert!(refused.contains("is in use by") || refused.contains("does not answer"), "{refused}");
 }
 
 #[test]

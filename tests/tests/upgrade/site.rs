@@ -39,8 +39,8 @@ const OWN_PORT: u16 = 9090;
 const NODE_PORT: u16 = 7117;
 /// A gossip scope with tables of a user's own.
 pub(crate) const SCOPE: &str = "app";
-/// A table that released programs don't know: its rows come and go with the release of a host.
-const NEW_TABLE: &str = "ingress-ports";
+/// Tables that released programs don't know: their rows come and go with the release of a host.
+const NEW_TABLES: [&str; 2] = ["ingress-ports", "ingress-hosts"];
 /// Rows that never change.
 const STILL: &str = "still";
 const STILL_ROWS: usize = 10;
@@ -251,7 +251,7 @@ fn is_of_new(event: &WatchEvent) -> bool {
     match event {
         WatchEvent::Created { row }
         | WatchEvent::Updated { row, .. }
-        | WatchEvent::Deleted { row, .. } => row.table == NEW_TABLE,
+        | WatchEvent::Deleted { row, .. } => NEW_TABLES.contains(&row.table.as_str()),
         WatchEvent::Snapshot | WatchEvent::End => false,
     }
 }

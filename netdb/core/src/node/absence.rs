@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The first version of the protocol in which nodes are given up and forgotten without an administrator.
-pub(super) const GIVES_UP_SINCE: u8 = 4;
+const GIVES_UP_SINCE: u8 = 4;
 /// How long a member is down before that is recorded.
 const RECORDED_AFTER: Duration = Duration::from_secs(10);
 /// The most changes after one roll call; further ones follow after the next.
@@ -45,8 +45,6 @@ pub(super) struct Absences {
     pub(super) left: BTreeMap<NodeId, u64>,
     /// Nodes that an administrator declared lost.
     pub(super) lost: BTreeSet<NodeId>,
-    /// This node has seen that it was given up itself.
-    pub(super) was_given_up: bool,
     /// When records arrived that were new then: no jump of the wall clocks shortens these absences.
     witnessed: BTreeMap<NodeId, Time>,
     /// Since when changes are due.
@@ -68,7 +66,6 @@ impl Node {
     /// Sets the nodes that an administrator declared lost: while they are down, they count as nodes
     /// that left.
     pub fn set_lost(&mut self, nodes: BTreeSet<NodeId>) {
-        self.absences.was_given_up |= nodes.contains(&self.id);
         if self.absences.lost != nodes {
             self.absences.lost = nodes;
             self.presences.mark_moved();
@@ -90,7 +87,6 @@ impl Node {
         if self.cluster_time(now).0.abs_diff(record.recorded_at) < micros(MAX_AHEAD) {
             self.absences.witnessed.insert(node, now.mono);
         }
-        self.absences.was_given_up |= node == self.id && record.given_up;
         self.absences.records.insert(node, record);
     }
 
@@ -175,17 +171,15 @@ impl Node {
         if !record.given_up && (ran_since || Clock::is_ahead(time, record.recorded_at)) {
             return Some(Due::Record(self.absence_of(now, node)));
         }
-        let after = self.give_up_after().filter(|_| !record.given_up)?;
+        if record.given_up || self.protocol_version() < GIVES_UP_SINCE {
+            return None;
+        }
+        let after = self.config.give_up_after?.max(record.give_up_after?);
         let is_over = match self.absences.witnessed.get(&node) {
             Some(since) => now.mono >= *since + after,
             None => time >= Wall(record.recorded_at) + after,
         };
         is_over.then(|| Due::Record(AbsenceRecord { given_up: true, ..record.clone() }))
-    }
-
-    /// How long a member may be absent, if the cluster gives members up.
-    pub(super) fn give_up_after(&self) -> Option<Duration> {
-        self.config.give_up_after.filter(|_| self.protocol_version() >= GIVES_UP_SINCE)
     }
 
     fn is_down_for_a_while(&self, now: Now, node: NodeId) -> bool {
@@ -194,12 +188,13 @@ impl Node {
         }
         // It may have joined a moment ago, and be about to start.
         let time = self.cluster_time(now).0;
-        self.admitted_at(node).is_some_and(|at| time.abs_diff(at) > micros(MAX_AHEAD))
+        self.stamp_in(records::ADMITTED, node)
+            .is_some_and(|at| time.abs_diff(at) > micros(MAX_AHEAD))
     }
 
-    fn admitted_at(&self, node: NodeId) -> Option<u64> {
+    fn stamp_in(&self, table: &str, node: NodeId) -> Option<u64> {
         let cluster = self.networks.get(&*self.cluster_name)?;
-        Some(cluster.replica.get(&RowKey::shared(records::ADMITTED, &node.0))?.at)
+        Some(cluster.replica.get(&RowKey::shared(table, &node.0))?.at)
     }
 
     fn absence_of(&self, now: Now, node: NodeId) -> AbsenceRecord {
@@ -211,6 +206,7 @@ impl Node {
             since: self.down_since(now, node).unwrap_or(time).0,
             recorded_at: time.0,
             given_up: false,
+            give_up_after: self.lease_of(node),
         }
     }
 
@@ -221,12 +217,14 @@ impl Node {
 
     /// The former members beyond the limit.
     fn oldest_former(&self) -> Vec<NodeId> {
-        let Absences { records, left, .. } = &self.absences;
+        let Absences { records, left, .. } = &*self.absences;
         if records.len() + left.len() <= self.max_former() {
             return Vec::new();
         }
         let given_up = records.iter().filter(|(n, _)| self.is_given_up(**n) && self.admits(**n));
-        let given_up = given_up.map(|(node, record)| (record.since, *node));
+        // By when they were given up, so that what they owned has long found heirs.
+        let given_up =
+            given_up.filter_map(|(n, _)| Some((self.stamp_in(records::ABSENT, *n)?, *n)));
         let mut former: Vec<_> = given_up.chain(left.iter().map(|(n, at)| (*at, *n))).collect();
         let surplus = former.len().saturating_sub(self.max_former());
         if surplus > 0 {
@@ -246,7 +244,8 @@ impl Node {
     /// later. It leaves that peer to an older member, if one is here.
     pub(super) fn is_too_young_for(&self, peer: NodeId) -> bool {
         let Some(absence) = self.absences.records.get(&peer) else { return false };
-        let is_older = |node| self.admitted_at(node).is_some_and(|at| at <= absence.since);
+        let is_older =
+            |node| self.stamp_in(records::ADMITTED, node).is_some_and(|at| at <= absence.since);
         let mut voters = self.live().filter(|node| !self.absences.records.contains_key(node));
         !is_older(self.id) && voters.any(is_older)
     }

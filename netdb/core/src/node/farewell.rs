@@ -81,7 +81,10 @@ impl Node {
         for network in self.networks.values_mut() {
             network.replica.reconfigure(config.tombstone_life, config.max_tombstones);
         }
-        self.config = config;
+        let before = core::mem::replace(&mut self.config, config);
+        if before.give_up_after != self.config.give_up_after && self.phase == Phase::Running {
+            self.publish_lease(now);
+        }
         for name in &names {
             self.schedule_purge(name);
         }

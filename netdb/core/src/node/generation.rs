@@ -30,6 +30,7 @@ impl Node {
         // Before the record that marks the set as complete.
         self.publish_version(now);
         self.publish_further(now);
+        self.publish_lease(now);
         self.publish_self(now, NodeStatus::Active);
         for name in names {
             self.timers.set(now.mono, Timer::Compare(Arc::clone(&name)));

@@ -6,9 +6,17 @@
 use alloc::sync::Arc;
 use core::{cmp::Ordering, time::Duration};
 
-use netdb_gossip_core::time::{Now, Wall, micros};
+use netdb_gossip_core::{
+    identity::NodeId,
+    time::{Now, Wall, micros},
+};
 
 use super::Node;
+use crate::{
+    config::GIVE_UP_AFTER,
+    entry::{Lifetime, RowKey},
+    records::{self, LeaseRecord},
+};
 
 /// The lease ends this part of `give_up_after` early: clocks differ, and a partition is noticed late.
 const MARGIN_PART: u32 = 8;
@@ -21,6 +29,8 @@ pub(super) struct Lease {
     renewed: Wall,
     /// The same on disk.
     stored: Option<Wall>,
+    /// It was renewed since the start, or since it last ran out.
+    is_running: bool,
     state: State,
 }
 
@@ -34,13 +44,14 @@ enum State {
 
 impl Lease {
     pub(super) fn resume(stored: Option<Wall>, now: Wall) -> Self {
-        Self { renewed: stored.unwrap_or(now), stored, state: State::Held }
+        Self { renewed: stored.unwrap_or(now), stored, is_running: false, state: State::Held }
     }
 }
 
 impl Node {
     pub(super) fn lease_ends(&self) -> Option<Wall> {
-        let after = self.give_up_after()?;
+        // Whatever the version of the protocol here: the majority may have moved on.
+        let after = self.config.give_up_after?;
         Some(self.lease.renewed + after.saturating_sub(after / MARGIN_PART))
     }
 
@@ -50,7 +61,10 @@ impl Node {
     }
 
     fn has_lease_ended(&self, now: Now, outcome: Ordering) -> bool {
-        outcome.is_lt() && self.lease_ends().is_some_and(|end| end <= self.cluster_time(now))
+        // A host that wakes from a suspend takes all others for alive.
+        let has_slept = self.lease.is_running && !self.saved_peers.is_empty();
+        (outcome.is_lt() || has_slept)
+            && self.lease_ends().is_some_and(|end| end <= self.cluster_time(now))
     }
 
     pub(super) fn review_lease(&mut self, now: Now) {
@@ -59,8 +73,9 @@ impl Node {
         let outcome = if all_here { Ordering::Greater } else { self.tally().outcome() };
         let cluster = Arc::clone(&self.cluster_name);
         if self.has_lease_ended(now, outcome) {
-            self.lease.state = State::Ended;
-        } else if self.lease.state == State::Ended {
+            (self.lease.state, self.lease.is_running) = (State::Ended, false);
+        }
+        if self.lease.state == State::Ended && outcome.is_ge() {
             self.lease.state = State::CatchingUp;
             self.mark_behind(&cluster);
             self.compare_soon(now, &cluster);
@@ -70,14 +85,35 @@ impl Node {
             && self.is_synced(&cluster)
             && !self.absences.records.contains_key(&self.id);
         // A renewal in the future is from before the clock was set back.
-        if is_counted || self.give_up_after().is_none() || time < self.lease.renewed {
-            self.lease.renewed = time;
+        if is_counted || self.config.give_up_after.is_none() || time < self.lease.renewed {
+            (self.lease.renewed, self.lease.is_running) = (time, true);
         }
         let renewed = self.lease.renewed;
-        let step = self.config.give_up_after.unwrap_or(Duration::from_hours(24)) / STORED_PART;
+        let step = self.config.give_up_after.unwrap_or(GIVE_UP_AFTER) / STORED_PART;
         if self.lease.stored.is_none_or(|stored| stored.0.abs_diff(renewed.0) >= micros(step)) {
             self.lease.stored = Some(renewed);
             self.disk.put_lease(renewed);
+        }
+    }
+
+    /// Publishes this node's `give_up_after`, unless it is the default.
+    pub(super) fn publish_lease(&mut self, now: Now) {
+        let own = self.config.give_up_after;
+        if own != Some(GIVE_UP_AFTER) || self.lease_of(self.id) != own {
+            let record = records::encode(&LeaseRecord { give_up_after: own });
+            self.write_record(now, records::LEASES, records::SELF_KEY, Some(record));
+        }
+    }
+
+    /// The `give_up_after` that a node obeys, as far as its rows are here.
+    pub(super) fn lease_of(&self, node: NodeId) -> Option<Duration> {
+        let row = RowKey::within(records::LEASES.into(), Lifetime::Owner, records::SELF_KEY, node);
+        let cluster = self.networks.get(&*self.cluster_name);
+        let value = cluster.and_then(|cluster| cluster.replica.get(&row)?.value.as_ref());
+        match value.and_then(|value| records::decode(value).ok()) {
+            Some(LeaseRecord { give_up_after }) => give_up_after,
+            None if self.is_heard(node) => Some(GIVE_UP_AFTER),
+            None => self.config.give_up_after,
         }
     }
 

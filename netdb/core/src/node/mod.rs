@@ -116,7 +116,7 @@ pub struct Node {
     /// Nodes whose admission was deleted or overwritten by somebody else, and since when.
     erased: BTreeMap<NodeId, Time>,
     evictions: evictions::Known,
-    absences: absence::Absences,
+    absences: alloc::boxed::Box<absence::Absences>,
     lease: lease::Lease,
     /// Retired writers that are forgotten once no absent node can hold rows of theirs.
     marked: Option<retired::Marked>,

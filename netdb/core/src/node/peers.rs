@@ -81,12 +81,14 @@ impl Node {
     /// Calls one of the members that are down for longer than the gossip tries, so that a partition heals however long it
     /// lasted. The majority makes one call in each round together, the others one each.
     pub(super) fn call_long_absent(&mut self, now: Now) {
-        if self.presences.up().len() > self.saved_peers.len() {
+        let records = &self.absences.records;
+        if self.presences.up().len() > self.saved_peers.len() && records.is_empty() {
             return;
         }
-        let absent: Vec<NodeId> = self.long_absent().into_iter().collect();
-        let forgotten = self.presences.failed().filter(|node| self.gossip.member(*node).is_none());
-        let absent = [absent, forgotten.filter(|n| !self.is_given_up(*n)).collect()].concat();
+        // Also nodes that were given up: an administrator may have given up this side there.
+        let known = self.saved_peers.iter().map(|peer| peer.id).chain(records.keys().copied());
+        let is_forgotten = |node: &NodeId| *node != self.id && self.gossip.member(*node).is_none();
+        let absent: Vec<NodeId> = known.filter(is_forgotten).collect();
         let Some(peer) = self.pick_to_call(&absent).and_then(|n| self.last_known(n)) else {
             return;
         };

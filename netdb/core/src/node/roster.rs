@@ -2,7 +2,7 @@
 //!
 //! A node is a member from its admission until it leaves, is evicted or is given up. Being down changes nothing, for
 //! however long. The majority is dynamic (Jajodia and Mutchler, "Dynamic Voting", SIGMOD 1987): a member whose absence
-//! a majority has recorded has no vote, so hosts that die one after the other never outnumber the live ones.
+//! a majority has recorded has no vote, so dead hosts don't pile up against the live ones.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::Ordering;
@@ -28,8 +28,6 @@ pub struct Roster {
     /// That time has passed, and this node has not caught up with the majority since. It must not rely on owning
     /// anything that others can take over.
     pub is_fenced: bool,
-    /// This node has learnt since its start that it had been given up.
-    pub was_given_up: bool,
 }
 
 /// One node of a [`Roster`]. Times are cluster time.
@@ -87,7 +85,6 @@ impl Node {
             has_majority: outcome.is_gt(),
             lease_ends: self.lease_ends().filter(|_| outcome.is_lt()),
             is_fenced: self.is_fenced(now, outcome),
-            was_given_up: self.absences.was_given_up,
         }
     }
 

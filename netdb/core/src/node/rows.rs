@@ -106,9 +106,11 @@ impl Node {
         value: Option<Vec<u8>>,
     ) {
         let lifetime = match table {
-            records::NODES | records::ATTACHMENTS | records::VERSIONS | records::ADDRESSES => {
-                Lifetime::Owner
-            }
+            records::NODES
+            | records::ATTACHMENTS
+            | records::VERSIONS
+            | records::ADDRESSES
+            | records::LEASES => Lifetime::Owner,
             _ => Lifetime::Cluster,
         };
         let Ok(table) = Name::new(table) else { return };

@@ -39,9 +39,8 @@ impl Node {
         if loaded.cluster.node != id {
             return Err(StartError::Damaged { what: "cluster identity (it names another node)" });
         }
-        let Ok(cluster_name) = Name::new(CLUSTER_NETWORK) else {
-            return Err(StartError::Damaged { what: "name of the cluster network" });
-        };
+        let damaged = |_| StartError::Damaged { what: "name of the cluster network" };
+        let cluster_name = Name::new(CLUSTER_NETWORK).map_err(damaged)?;
         let generation = next_generation(loaded.generation, now);
         let mut disk = Disk::default();
         disk.put_generation(generation);
@@ -72,7 +71,7 @@ impl Node {
             roll: Shared::default(),
             erased: BTreeMap::new(),
             evictions: super::evictions::Known::new(loaded.evictions.clone()),
-            absences: super::absence::Absences::default(),
+            absences: alloc::boxed::Box::default(),
             lease: super::lease::Lease::resume(loaded.lease, now.wall),
             marked: loaded.marked.clone(),
             dismissed: BTreeMap::new(),

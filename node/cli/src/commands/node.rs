@@ -111,7 +111,8 @@ pub(super) fn print_members(
         vec![
             Cell::new(format!("{}{mark}", text::escaped(name))),
             Cell::new(format!("{}{state}", member.state.as_str())).look(look(member.state)),
-            Cell::new(&*member.address),
+            // No address is known of a member that never ran.
+            Cell::new(if member.address == "0.0.0.0:0" { "-" } else { &member.address }),
             Cell::new(&*member.id),
             Cell::new(member.generation.to_string()),
             Cell::new(member.rtt_us.map_or_else(|| "-".to_owned(), text::millis)),

@@ -30,6 +30,11 @@ impl<Q, T> Allocator<Q, T> {
         self.tell_borrowers(now, changed);
     }
 
+    /// Whether this node has borrowed numbers, or had some a moment ago.
+    pub fn borrows(&self) -> bool {
+        !self.borrowing.is_empty()
+    }
+
     /// Tells the rings the present users of these numbers. A ring knows this node's own without a row.
     pub(super) fn tell_borrowers(&mut self, now: Time, loans: Vec<Loan>) {
         for (id, number, _) in loans {
@@ -51,6 +56,7 @@ impl<Q, T> Allocator<Q, T> {
         if !self.is_trusted() {
             return;
         }
+        self.borrowing.clear();
         for id in self.shared().map(|(id, _)| id).collect::<Vec<_>>() {
             self.with(now, id, |open| open.ring.ask_for_borrowed());
             self.write_loans(id);
@@ -68,7 +74,8 @@ impl<Q, T> Allocator<Q, T> {
     /// Writes the rows that are missing for a space.
     pub(super) fn write_loans(&mut self, id: SpaceId) {
         let Some(open) = self.spaces.get(&id).filter(|open| !open.alone) else { return };
-        let loans = open.ring.borrowed().map(|number| (id, number, self.me));
+        let mut loans = open.ring.borrowed().map(|number| (id, number, self.me)).peekable();
+        self.borrowing.extend(loans.peek().map(|_| id));
         let missing = loans.filter(|loan| !self.loans.contains(loan));
         self.outputs.extend(missing.map(|loan| write(&loan, true)));
     }

@@ -77,6 +77,8 @@ pub struct Allocator<Q, T> {
     rows: BTreeMap<(SpaceId, u128), Row>,
     /// The table of borrowed numbers.
     loans: BTreeSet<borrowed::Loan>,
+    /// The spaces in which this node has borrowed numbers, whether or not their rows could be written.
+    borrowing: BTreeSet<SpaceId>,
     /// When to compare it with the numbers in use.
     review_at: Time,
     /// The cluster as the rings know it.
@@ -106,6 +108,7 @@ impl<Q, T> Allocator<Q, T> {
             due: BTreeSet::new(),
             rows: BTreeMap::new(),
             loans: BTreeSet::new(),
+            borrowing: BTreeSet::new(),
             review_at: now + borrowed::REVIEW,
             peers: Peers::default(),
             departing: BTreeSet::new(),
@@ -176,12 +179,19 @@ impl<Q, T> Allocator<Q, T> {
     }
 
     fn row_changed(&mut self, now: Time, place: (SpaceId, u128), row: Option<Row>) {
+        let is_mine = |row: &Row| row.holder == self.me;
+        let was_held =
+            self.rows.get(&place).is_some_and(|r| is_mine(r) && r.state == ring::State::Held);
+        let is_taken_away = was_held && !row.as_ref().is_some_and(is_mine);
         match row.clone() {
             Some(row) => self.rows.insert(place, row),
             None => self.rows.remove(&place),
         };
         let (id, start) = place;
         self.with(now, id, |open| open.ring.handle_row(now, start, row));
+        if is_taken_away {
+            self.write_loans(id);
+        }
     }
 
     /// The cluster looks like this from now on: `cluster` says how its network stands here, and was read after

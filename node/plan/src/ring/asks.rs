@@ -17,6 +17,8 @@ pub(super) enum Purpose {
     Share(u128),
     /// One number, for this request.
     Exact(u64),
+    /// One number that rests at its holder, for the search.
+    Resting,
     /// One number that is in use here already.
     Borrowed,
     /// The other side is to take the range that begins there, whose row has this version.

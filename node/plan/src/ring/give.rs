@@ -151,6 +151,7 @@ impl Ring {
             let found = match wish {
                 Wish::Any if exhausted => None,
                 Wish::Any if self.space.recycles() => self.longest_free(),
+                Wish::Any if self.roster.lease_ends.is_some() => self.highest_free(),
                 Wish::Any => self.lowest_free(),
                 Wish::Exact(n) => Some(n).filter(|n| self.is_mine(*n)),
             };
@@ -173,6 +174,13 @@ impl Ring {
     fn lowest_free(&self) -> Option<u128> {
         let busy = self.numbers.busy();
         self.usable().find_map(|(_, span)| busy.first_gap(&self.in_window(&span)))
+    }
+
+    /// For a minority: if it is given up, its heirs give the lowest numbers without having heard of its networks.
+    fn highest_free(&self) -> Option<u128> {
+        let gaps =
+            self.usable().flat_map(|(_, span)| self.numbers.busy().gaps(self.in_window(&span)));
+        gaps.last().map(|gap| gap.end - 1)
     }
 
     pub(super) fn is_mine(&self, n: u128) -> bool {

@@ -117,6 +117,12 @@ impl Ring {
         }
         match purpose {
             Purpose::Share(least) => self.handle_share(now, from, least, reply),
+            Purpose::Resting => match (reply, &mut self.search) {
+                (None | Some(Reply::Confirmed { .. }), _) => self.handle_share(now, from, 1, reply),
+                // That says nothing of its other numbers.
+                (_, Some(search)) => drop(search.asked.remove(&from)),
+                (_, None) => {}
+            },
             Purpose::Exact(request) => match reply {
                 None => self.refuse_waiting(request, Refusal::HolderSilent(from)),
                 Some(Reply::Taken(by)) => self.refuse_waiting(request, Refusal::Taken(by)),
@@ -222,7 +228,7 @@ impl Ring {
             self.ask(holder, &ask, Purpose::Share(search.least));
         }
         let ahead = search.ahead.is_some();
-        if open == 0 && !ahead && self.space.recycles() {
+        if open == 0 && !ahead && self.space.recycles() && !self.expects_free(now, &search) {
             if self.serve_resting() {
                 return;
             }
@@ -235,6 +241,12 @@ impl Ring {
         if open == 0 && !ahead {
             self.conclude();
         }
+    }
+
+    /// Whether a holder was only busy for a moment, and the search is young enough to wait for it.
+    fn expects_free(&self, now: Time, search: &RangeSearch) -> bool {
+        let is_young = now + self.config.patience < search.until + OVERDUE;
+        is_young && self.exhausted.values().any(|known| known.soon && known.until <= now + TICK)
     }
 
     /// Asks a holder for a number that rests there, as for one that a user named. False if there is none.
@@ -251,7 +263,7 @@ impl Ring {
         let Some((holder, n)) = found else { return false };
         search.asked.insert(holder, Outcome::Open);
         search.pressed.insert(holder);
-        self.ask(holder, &Ask::Exact(n), Purpose::Share(1));
+        self.ask(holder, &Ask::Exact(n), Purpose::Resting);
         true
     }
 

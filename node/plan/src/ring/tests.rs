@@ -255,6 +255,14 @@ fn a_minority_trades_with_no_host_that_went_missing_before_it() {
 }
 
 #[test]
+fn a_minority_gives_the_numbers_that_its_heirs_would_give_last() {
+    let mut net = Net::new(1, &space(64));
+    let ends = Some(netdb_gossip_core::time::Wall(1));
+    net.with(0, |ring, _| Arc::make_mut(&mut ring.roster).lease_ends = ends);
+    assert_eq!([net.take(0, Wish::Any), net.take(0, Wish::Any)], [Ok(63), Ok(62)]);
+}
+
+#[test]
 fn what_a_leaver_gave_to_a_lost_node_is_found_without_word_of_either() {
     // Host 1 does not hear that host 2 took the range of the leaving host 0, or not even of the promise.
     for unheard in [vec![(2, 1)], vec![(0, 1), (2, 1)]] {

@@ -54,12 +54,12 @@ fn a_dead_member_is_listed_by_name_until_it_is_given_up_and_may_return() {
     net.run(MINUTE * 2);
     net.start(2);
     net.run(MINUTE);
-    assert!(net.agree() && roster(&net, 2).was_given_up);
+    assert!(net.agree() && net.node(0).live().count() == 4);
     assert!(net.node(0).record_rows(records::ABSENT).is_empty());
 }
 
 #[test]
-fn hosts_that_die_one_after_the_other_never_outvote_the_live_ones() {
+fn two_hosts_stay_the_majority_while_others_die_one_after_the_other() {
     let mut net = cluster(6);
     for host in 2..6 {
         net.hosts[host].node = None;
@@ -145,4 +145,42 @@ fn former_members_and_their_writers_are_forgotten_beyond_a_limit() {
     assert!(roster(&net, 1).nodes.len() <= 10 + net.node(1).max_former());
     assert!(most < 100, "{most} writers on disk");
     assert_eq!(net.node(0).stats().admissions_restored, 0);
+}
+
+#[test]
+fn a_host_that_wakes_after_its_lease_is_fenced_until_it_has_caught_up() {
+    let mut net = cluster(3);
+    net.run(MINUTE);
+    let asleep = net.hosts[2].node.take();
+    net.run(GIVEN_UP * 2);
+    cut(&mut net, &[2], &[0, 1]);
+    net.hosts[2].node = asleep;
+    for _ in 0..60 {
+        assert!(roster(&net, 2).is_fenced);
+        net.run(Duration::from_secs(1));
+    }
+    net.cut.clear();
+    net.until(MINUTE * 2, |net| !roster(net, 2).is_fenced);
+}
+
+#[test]
+fn a_host_is_not_given_up_sooner_than_its_own_setting_says() {
+    let mut net = cluster(3);
+    let patient = crate::config::Config { give_up_after: Some(GIVEN_UP * 2), ..net.config.clone() };
+    net.call(2, |node, now| node.reconfigure(now, patient));
+    net.run(Duration::from_secs(2));
+    net.hosts[2].node = None;
+    assert!(net.until(GIVEN_UP * 3, |net| is_given_up(net, 2)) > GIVEN_UP * 2);
+}
+
+#[test]
+fn sides_that_gave_each_other_up_find_together_again() {
+    let mut net = cluster(3);
+    cut(&mut net, &[2], &[0, 1]);
+    net.run(MINUTE * 3);
+    let lost = [net.id(0), net.id(1)].into();
+    net.call(2, |node, _| node.set_lost(lost));
+    net.run(GIVEN_UP);
+    net.cut.clear();
+    net.until(MINUTE * 2, |net| net.node(0).live().count() == 3 && net.agree());
 }

@@ -52,3 +52,17 @@ fn the_order_of_a_limited_number_is_kept() {
         (0..).take(MAX_RELEASED + 2).filter_map(|n| released.push(n)).collect();
     assert_eq!((dropped.as_slice(), released.iter().count()), (&[0, 1][..], MAX_RELEASED));
 }
+
+#[test]
+fn hosts_that_ask_a_busy_holder_at_once_all_get_a_share() {
+    let mut net = addresses(4, 4096);
+    net.manual = true;
+    for host in 1..4 {
+        net.with(host, |ring, now| ring.take(now, Wish::Any));
+    }
+    net.manual = false;
+    net.settle();
+    net.run(Duration::from_secs(2));
+    assert_eq!(net.refusals, []);
+    assert!((1..4).all(|host| net.ring(host).free() > 100));
+}
