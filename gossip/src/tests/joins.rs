@@ -154,7 +154,7 @@ async fn other_programs_and_other_versions_are_named() {
     assert!(matches!(error, JoinError::Version { theirs: 9, .. }), "{error}");
     let error = try_join(saying(b""), &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::Closed(_)), "{error}");
-    let error = try_join(saying(b"NDBr\x03\x00\x00\x03abc"), &token()).await.unwrap_err();
+    let error = try_join(saying(b"NDBr\x04\x00\x00\x03abc"), &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::NotProven(_)), "{error}");
 }
 
@@ -180,8 +180,8 @@ async fn a_joiner_of_another_version_is_told_so() {
     let server = server();
     let addr = server.addr;
     // Shorter than a hello of this version.
-    let reply = replied(addr, b"NDBs\x04\x01".to_vec());
-    assert_eq!(reply.await.unwrap(), *b"NDBr\x03\x04");
+    let reply = replied(addr, b"NDBs\x05\x01".to_vec());
+    assert_eq!(reply.await.unwrap(), *b"NDBr\x04\x04");
 }
 
 /// A release with a single protocol version reads this reply, and says which side to upgrade.
@@ -217,7 +217,7 @@ async fn a_joiner_speaks_to_older_releases_as_they_do() {
         matches!(error, JoinError::Version { theirs: 1, .. } | JoinError::Closed(_)),
         "{error}"
     );
-    assert_eq!(heard.join().unwrap(), [3, 1]);
+    assert_eq!(heard.join().unwrap(), [4, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
