@@ -270,6 +270,10 @@ impl Node {
     /// Stores and publishes the keyring if it changed.
     fn keyring_changed(&mut self, now: Now, before: &Keyring) {
         if self.gossip.keyring() != before {
+            if self.gossip.keyring().iter().any(|key| before.get(key.id()).is_none()) {
+                // This node did lack a key, which explains the packets that it could not read.
+                self.rotation.unproven.0 = 0;
+            }
             self.disk.put_keyring(self.gossip.keyring());
             if !self.is_leaving() {
                 self.publish_self(now, NodeStatus::Active);
