@@ -59,6 +59,8 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
     world.start()?;
     let space = Space::plain(ADDRESSES).map_err(|what| world.broken("script", what.to_string()))?;
     world.found_space(0, space.recycling())?;
+    // As for an autoscaler: a token that does not expire.
+    world.on(0, |node, now| node.rotate_token(now, None))?;
     let mut sizes = Vec::new();
     for day in 0..days {
         match day % 20 {
