@@ -13,9 +13,9 @@ use netnode_plan::{
     backends::{self, Serving},
     ipsec::{Answer, Question},
     records::{
-        self, Backend, Driver, EndpointId, EndpointRecord, Mac, MeshRecord, NetworkId,
-        NetworkOptions, NetworkRecord, Parent, PeerRecord, Protocol, PublishMode, PublishedPort,
-        Record, RoutesRecord, ServiceMode, ServiceRecord, Subnet,
+        self, AliasesRecord, Backend, Driver, EndpointId, EndpointRecord, Mac, MeshRecord,
+        NetworkId, NetworkOptions, NetworkRecord, Parent, PeerRecord, Protocol, PublishMode,
+        PublishedPort, Record, RoutesRecord, ServiceMode, ServiceRecord, Subnet,
     },
     ring::{Ask, Reply, Row, State, key, parse_key},
     spaces::{Pool, SpaceId},
@@ -25,6 +25,7 @@ use netnode_plan::{
 fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     stable::<NetworkRecord>(input);
     stable::<EndpointRecord>(input);
+    stable::<AliasesRecord>(input);
     stable::<PeerRecord>(input);
     stable::<ServiceRecord>(input);
     stable::<RoutesRecord>(input);
@@ -114,6 +115,7 @@ fn seeds() -> Vec<Vec<u8>> {
         mtu: 1450,
         backend: Some(Backend { weight: 7, ..Backend::new(name("api"), name("api.1")) }),
     };
+    let alias = "api.example.net".to_owned().try_into().expect("an alias");
     let (id, node) = (EndpointId([2; 16]), NodeId([3; 16]));
     let serving = Serving::new(id, node, OwnerState::Alive, endpoint.clone()).expect("a backend");
     let pool: Pool = "10.0.0.0/8/20".parse().expect("a pool");
@@ -122,6 +124,7 @@ fn seeds() -> Vec<Vec<u8>> {
         overlay,
         records::encode(&network),
         records::encode(&endpoint),
+        records::encode(&AliasesRecord { parts: 2, aliases: vec![alias] }),
         records::encode(&PeerRecord { tunnels, mtu: 1450 }),
         records::encode(&service(ServiceMode::Vip, PublishMode::Ingress)),
         records::encode(&service(ServiceMode::DnsRr, PublishMode::Host)),

@@ -82,9 +82,24 @@ pub(crate) fn change(event: &Event) -> Option<Change> {
 
 /// The endpoints on one network, those of failed nodes among them, as far as its rows are here.
 pub(crate) async fn rows_on(db: &NetDb, network: NetworkId) -> Result<Tables, Stopped> {
+    let (Ok(all), Ok(scope)) = (in_all(ENDPOINTS), name_of(network)) else {
+        return Ok(Tables::default());
+    };
+    read(db, Filter { network: Some(scope), ..all }).await
+}
+
+/// The same with their aliases and all else that nodes own there, as of one moment.
+pub(crate) async fn all_rows_on(db: &NetDb, network: NetworkId) -> Result<Tables, Stopped> {
+    let (Ok(all), Ok(scope)) = (in_all(ENDPOINTS), name_of(network)) else {
+        return Ok(Tables::default());
+    };
+    read(db, Filter { network: Some(scope), table: None, ..all }).await
+}
+
+/// Decodes the rows that match a filter.
+pub(crate) async fn read(db: &NetDb, filter: Filter) -> Result<Tables, Stopped> {
     let mut tables = Tables::default();
-    let (Ok(all), Ok(scope)) = (in_all(ENDPOINTS), name_of(network)) else { return Ok(tables) };
-    for (scope, row) in db.rows(Filter { network: Some(scope), ..all }).await? {
+    for (scope, row) in db.rows(filter).await? {
         // What is not understood is logged by those that follow the table.
         if let Some((change, _)) = Change::of_row(&scope, &row) {
             tables.handle(change);

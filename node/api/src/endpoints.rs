@@ -3,6 +3,38 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// The most aliases of an endpoint.
+pub const MAX_ALIASES: usize = 1024;
+/// The most characters of an alias (RFC 1035, section 2.3.4).
+pub const MAX_ALIAS_LEN: usize = 253;
+/// The most characters of an alias between two dots.
+pub const MAX_ALIAS_LABEL: usize = 63;
+
+/// Checks that a text can be an alias of an endpoint or a service: a name that DNS can carry.
+///
+/// # Errors
+/// A sentence for people, which names the text.
+pub fn check_alias(text: &str) -> Result<(), String> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let why = if let Some(bad) = text.chars().find(|c| !allowed(*c)) {
+        format!("it has {bad:?}; letters, digits, '.', '_' and '-' are allowed")
+    } else if text.is_empty() || text.len() > MAX_ALIAS_LEN {
+        format!("a name in DNS has 1 to {MAX_ALIAS_LEN} characters, this one {}", text.len())
+    } else if text.starts_with('-') {
+        "it starts with '-'".to_owned()
+    } else if text.split('.').any(str::is_empty) {
+        "in DNS something has to stand on either side of a dot".to_owned()
+    } else if let Some(long) = text.split('.').find(|label| label.len() > MAX_ALIAS_LABEL) {
+        let length = long.len();
+        format!("in DNS a part without a dot has at most {MAX_ALIAS_LABEL} characters, not {length}")
+    } else {
+        return Ok(());
+    };
+    let start: String = text.chars().take(MAX_ALIAS_LEN).collect();
+    let more = if start.len() < text.len() { "…" } else { "" };
+    Err(format!("{start:?}{more} can't be an alias: {why}"))
+}
+
 /// A sandbox to be plugged into a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -11,7 +43,7 @@ pub struct AttachEndpoint {
     pub network: String,
     /// Its name there.
     pub name: String,
-    /// Further names.
+    /// Further names: at most 1,024, of up to 253 characters.
     #[serde(default)]
     pub aliases: Vec<String>,
     /// Addresses that it is to have, at most one in each subnet; others are chosen.
@@ -69,7 +101,7 @@ pub struct ChangeEndpoint {
     /// Its name.
     #[serde(default)]
     pub name: Option<String>,
-    /// All of its further names.
+    /// All of its further names: at most 1,024, of up to 253 characters.
     #[serde(default)]
     pub aliases: Option<Vec<String>>,
     /// The service that it serves; empty: none.
@@ -183,4 +215,30 @@ pub enum EndpointState {
     Conflict(String),
     /// It can't be, and what to do.
     Error(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_alias_is_what_dns_takes() {
+        let label = "a".repeat(MAX_ALIAS_LABEL);
+        let longest = format!("{label}.{label}.{label}.{}", &label[2..]);
+        for good in ["web", "_sip._tcp.Example.net", "end-", &longest] {
+            assert_eq!(check_alias(good), Ok(()), "{good}");
+        }
+        for (bad, why) in [
+            ("", "this one 0"),
+            (&format!("{longest}a"), "this one 254"),
+            (&format!("{label}a.b"), "not 64"),
+            ("dot.", "either side"),
+            ("-a", "starts with"),
+            ("*.shop", "'*'"),
+            (&"ü".repeat(9000), "'ü'"),
+        ] {
+            let told = check_alias(bad).unwrap_err();
+            assert!(told.contains(why) && told.len() < 700, "{told}");
+        }
+    }
 }

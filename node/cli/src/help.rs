@@ -167,6 +167,7 @@ Examples:
   netdbctl endpoint attach --network web --name probe --netns host
   netdbctl endpoint ls
   netdbctl endpoint ls --all
+  netdbctl endpoint inspect api-1
   netdbctl endpoint detach --network web --name api-1";
 
 pub(crate) const ENDPOINT_SERVING: &str = "\

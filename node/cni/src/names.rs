@@ -1,6 +1,9 @@
 //! Names and keys of endpoints, made of what a runtime says about a container.
 
+use std::collections::BTreeSet;
+
 use data_encoding::HEXLOWER;
+use netnode_api::endpoints::check_alias;
 use sha2::{Digest, Sha256};
 
 /// The longest name that DNS can carry as one label.
@@ -32,8 +35,30 @@ pub(crate) fn candidates(called: &str, container: &str, interface: &str) -> Vec<
     all.into_iter().filter(|name| is_name(name)).collect()
 }
 
+/// The aliases of an endpoint whose best name is `name`: those of `wanted` that DNS can carry, each once. Also returns why
+/// the others are left out.
+pub(crate) fn aliases(
+    name: Option<&String>,
+    wanted: impl IntoIterator<Item = String>,
+) -> (Vec<String>, Vec<String>) {
+    let (mut aliases, mut left_out) = (Vec::new(), Vec::new());
+    let mut seen: BTreeSet<String> = name.cloned().into_iter().collect();
+    for alias in wanted {
+        // A fully qualified name may end with the dot of the root.
+        let alias = alias.strip_suffix('.').unwrap_or(&alias).to_owned();
+        if alias.is_empty() || !seen.insert(alias.clone()) {
+            continue;
+        }
+        match check_alias(&alias) {
+            Ok(()) => aliases.push(alias),
+            Err(why) => left_out.push(why),
+        }
+    }
+    (aliases, left_out)
+}
+
 /// Whether netnode takes it for a name, and a resolver can ask for it.
-pub(crate) fn is_name(text: &str) -> bool {
+fn is_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     text.len() <= MAX_NAME
         && text.chars().all(allowed)
@@ -85,6 +110,14 @@ mod tests {
             ["web", "web-137851a576af", "137851a576af", "137851a576af-eth0"]
         );
         assert_eq!(candidates("", "default-t1", "eth0"), ["default-t1", "default-t1-eth0"]);
+    }
+
+    #[test]
+    fn aliases_come_once_and_the_others_with_a_reason() {
+        let wanted = ["web", "api", "api.", "*.shop", ""].map(str::to_owned);
+        let (aliases, left_out) = aliases(Some(&"web".to_owned()), wanted);
+        assert_eq!(aliases, ["api"]);
+        assert!(matches!(&left_out[..], [why] if why.starts_with(r#""*.shop" can't"#)));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::{
     attach::{Attached, Attachment, detach, find_network},
     converse,
     failure::{Failure, Kind},
-    names::{candidates, key},
+    names::{aliases, candidates, key},
     ports::published,
 };
 
@@ -201,9 +201,11 @@ impl Exec {
         let key = self.key();
         let options = self.network_options;
         let names = candidates(&self.container_name, &self.container_id, &options.interface_name);
-        let aliases = options.aliases.into_iter().flatten();
+        // A name that is too long for an endpoint is an alias.
+        let wanted = [self.container_name].into_iter().chain(options.aliases.into_iter().flatten());
+        let (aliases, left_out) = aliases(names.first(), wanted);
         let request = AttachEndpoint {
-            aliases: aliases.filter(|alias| names.first() != Some(alias)).collect(),
+            aliases,
             addresses: options.static_ips.unwrap_or_default(),
             mac: options.static_mac,
             netns: netns.to_owned(),
@@ -214,7 +216,7 @@ impl Exec {
             ports_held: true,
             ..AttachEndpoint::default()
         };
-        Attachment { request, names, network: self.network.called(), create: None }
+        Attachment { request, names, left_out, network: self.network.called(), create: None }
     }
 }
 

@@ -13,9 +13,10 @@ use crate::{
     mesh,
     overlay::{Holder, Row},
     records::{
-        self, AddressesRecord, ENDPOINTS, EndpointId, EndpointRecord, INGRESS_HOSTS, INGRESS_PORTS,
-        IngressRecord, MESH, MeshRecord, NETWORKS, NetworkId, NetworkRecord, PEERS, PeerRecord,
-        Record, RecordError, SERVICES, ServiceId, ServiceRecord,
+        self, AddressesRecord, Aliases, AliasesRecord, ENDPOINT_ALIASES, ENDPOINTS, EndpointId,
+        EndpointRecord, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, MESH, MeshRecord, NETWORKS,
+        NetworkId, NetworkRecord, PEERS, PeerRecord, Record, RecordError, SERVICES, ServiceId,
+        ServiceRecord, parse_aliases_key,
     },
 };
 
@@ -28,6 +29,8 @@ pub enum Change {
     Service(ServiceId, Option<ServiceRecord>),
     /// An endpoint, as one node says it has it.
     Endpoint(NetworkId, Holder, Option<Held<EndpointRecord>>),
+    /// A part of an endpoint's aliases, by its number.
+    Aliases(NetworkId, (Holder, u8), Option<Held<AliasesRecord>>),
     /// A node that takes part in a network.
     Peer(NetworkId, NodeId, Option<Held<PeerRecord>>),
     /// A node's share of a service in the routing mesh.
@@ -103,6 +106,11 @@ impl Change {
                 let place = (owner, EndpointId(id()?));
                 Some(decoded(value, |row| Self::Endpoint(network, place, held(row, state))))
             }
+            ENDPOINT_ALIASES => {
+                let (id, part) = parse_aliases_key(&entry.row.key)?;
+                let of = ((owner, id), part);
+                Some(decoded(value, |row| Self::Aliases(network, of, held(row, state))))
+            }
             PEERS => Some(decoded(value, |row| Self::Peer(network, owner, held(row, state)))),
             INGRESS_HOSTS => {
                 Some(decoded(value, |row| Self::Addresses(network, owner, held(row, state))))
@@ -138,6 +146,7 @@ fn held<T>(record: Option<T>, state: OwnerState) -> Option<Held<T>> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     endpoints: BTreeMap<Holder, Held<EndpointRecord>>,
+    aliases: BTreeMap<(Holder, u8), Held<AliasesRecord>>,
     peers: BTreeMap<NodeId, Held<PeerRecord>>,
     shares: BTreeMap<(NodeId, ServiceId), Held<MeshRecord>>,
     announced: BTreeMap<(NodeId, ServiceId), Held<IngressRecord>>,
@@ -155,6 +164,9 @@ impl Tables {
             Change::Network(..) | Change::Service(..) => return false,
             Change::Endpoint(network, place, row) => {
                 (network, put(&mut self.rows(network).endpoints, place, row))
+            }
+            Change::Aliases(network, of, row) => {
+                (network, put(&mut self.rows(network).aliases, of, row))
             }
             Change::Peer(network, node, row) => {
                 (network, put(&mut self.rows(network).peers, node, row))
@@ -218,10 +230,24 @@ impl Rows {
         self.endpoints.get(&place).map(|held| (&*held.record, held.state))
     }
 
-    /// The endpoints that one node says it has.
+    /// All aliases of an endpoint as one node has it; `None` while a row is missing.
+    pub fn aliases(&self, place: Holder) -> Option<Aliases> {
+        let parts: Vec<_> = self.alias_parts(place).map(|(_, record)| record).collect();
+        Aliases::of_rows(&self.endpoint(place)?.0.aliases, &parts)
+    }
+
+    /// The further rows with an endpoint's aliases, each with the number of its part.
+    pub fn alias_parts(&self, place: Holder) -> impl Iterator<Item = (u8, &AliasesRecord)> {
+        let parts = self.aliases.range((place, 0)..=(place, u8::MAX));
+        parts.map(|((_, part), held)| (*part, &*held.record))
+    }
+
+    /// The endpoints that one node has rows of, some of them several times.
     pub fn endpoints_of(&self, node: NodeId) -> impl Iterator<Item = EndpointId> {
         let all = (node, EndpointId([0; 16]))..=(node, EndpointId([0xff; 16]));
-        self.endpoints.range(all).map(|((_, id), _)| *id)
+        let aliases = self.aliases.range((*all.start(), 0)..=(*all.end(), u8::MAX));
+        let places = self.endpoints.range(all).map(|(place, _)| place);
+        places.chain(aliases.map(|((place, _), _)| place)).map(|(_, id)| *id)
     }
 
     /// What one node says of itself, if it takes part.

@@ -3,12 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use netdb::{NodeId, OwnerState, Stopped};
+use netdb::{Filter, NodeId, OwnerState, Stopped};
 use netnode_api::endpoints::{Endpoint, EndpointState};
-use netnode_plan::{
-    records::{ENDPOINTS, EndpointId, EndpointRecord},
-    tables::{Change, Held},
-};
+use netnode_plan::{overlay::Holder, records::ENDPOINTS, tables::Rows};
 
 use super::{Control, endpoints};
 use crate::scopes;
@@ -23,18 +20,18 @@ impl Control {
         let (false, Ok(all)) = (hosts.is_empty(), scopes::in_all(ENDPOINTS)) else {
             return Ok(Vec::new());
         };
-        let rows = self.db.rows(all).await?;
-        let found = rows.iter().filter_map(|(scope, row)| match Change::of_row(scope, row)?.0 {
-            Change::Endpoint(_, (host, id), Some(held)) if hosts.contains(&host) => {
-                Some((host, self.by_row(id, &held)))
-            }
-            _ => None,
+        let tables = scopes::read(&self.db, Filter { table: None, ..all }).await?;
+        let found = tables.iter().flat_map(|(_, rows)| {
+            let places = rows.records().filter(|((host, _), _)| hosts.contains(host));
+            places.filter_map(|(place, _)| Some((place.0, self.by_rows(*place, rows)?)))
         });
         Ok(found.filter(|(_, endpoint)| !elsewhere.contains(&endpoint.id)).collect())
     }
 
-    fn by_row(&self, id: EndpointId, Held { state, record }: &Held<EndpointRecord>) -> Endpoint {
-        let is_up = *state == OwnerState::Alive;
+    fn by_rows(&self, place: Holder, rows: &Rows) -> Option<Endpoint> {
+        let (record, state) = rows.endpoint(place)?;
+        let aliases = rows.aliases(place).unwrap_or_else(|| record.aliases.clone().into());
+        let is_up = state == OwnerState::Alive;
         let state = if is_up {
             EndpointState::Ready
         } else {
@@ -42,10 +39,10 @@ impl Control {
         };
         let network = self.networks.catalog();
         let network = network.get(record.network).map(|listed| listed.record.name.to_string());
-        Endpoint {
-            id: id.to_string(),
+        Some(Endpoint {
+            id: place.1.to_string(),
             name: record.name.to_string(),
-            aliases: record.aliases.iter().map(ToString::to_string).collect(),
+            aliases: aliases.iter().map(str::to_owned).collect(),
             network: record.network.to_string(),
             network_name: network,
             netns: String::new(),
@@ -63,6 +60,6 @@ impl Control {
             key: None,
             handed_over: false,
             degraded: Vec::new(),
-        }
+        })
     }
 }

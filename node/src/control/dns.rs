@@ -9,12 +9,13 @@ use axum::{
 use netdb::{MemberInfo, Name, NodeId};
 use netnode_api::{
     dns::{DnsAnswer, DnsNetwork, DnsPart, DnsQuery},
+    endpoints::check_alias,
     error::{Code, Problem},
     node::Who,
     rows::RowState,
 };
 use netnode_dns::LookupError;
-use netnode_plan::dns::{Part, Standing, check};
+use netnode_plan::{dns::{Part, Standing, check}, records::{Alias, Aliases}};
 
 use super::{Control, problem::Refused};
 use crate::dns::{Explained, SeenNetwork};
@@ -27,6 +28,17 @@ pub(super) fn askable(text: &str) -> Result<Name, Refused> {
     let name = Name::new(text)?;
     check(&name).map_err(|error| Problem::new(Code::Invalid, error))?;
     Ok(name)
+}
+
+/// Checks the aliases of an endpoint.
+pub(super) fn aliases(texts: Vec<String>) -> Result<Aliases, Problem> {
+    let alias = |text: String| {
+        check_alias(&text)?;
+        Alias::try_from(text).map_err(|error| error.to_string())
+    };
+    let all: Result<Vec<Alias>, String> = texts.into_iter().map(alias).collect();
+    let all = all.and_then(|all| Aliases::new(all).map_err(|error| error.to_string()));
+    all.map_err(|why| Problem::new(Code::Invalid, why))
 }
 
 pub(super) async fn query(

@@ -22,7 +22,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::askable,
+    dns::{aliases, askable},
     ipam,
     networks::parse,
     problem::{Refused, body, write_problem},
@@ -195,11 +195,10 @@ fn service(wanted: &AttachEndpoint) -> Result<Option<Service>, Refused> {
 }
 
 fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
-    let names = |aliases: Vec<String>| aliases.iter().map(|alias| askable(alias)).collect();
     let service = |name: String| (!name.is_empty()).then(|| Name::new(&name)).transpose();
     Ok(EndpointChanges {
         name: wanted.name.as_deref().map(askable).transpose()?,
-        aliases: wanted.aliases.map(names).transpose()?,
+        aliases: wanted.aliases.map(aliases).transpose()?,
         service: wanted.service.map(service).transpose()?,
         task: wanted.task.as_deref().map(askable).transpose()?,
         weight: wanted.weight,
@@ -227,14 +226,13 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
                    what it serves";
         return Err(Problem::new(Code::Invalid, why).into());
     }
-    let aliases = wanted.aliases.iter().map(|alias| askable(alias));
     let addresses = wanted.addresses.iter().map(|address| parse("addresses", address));
     let published = wanted.published.iter().map(|port| Ok(port.parse()?));
     Ok(Wish {
         network: wanted.network,
         // An endpoint that moves keeps its name, even one that would not be allowed today.
         name: if wanted.move_here { Name::new(&wanted.name)? } else { askable(&wanted.name)? },
-        aliases: aliases.collect::<Result<_, _>>()?,
+        aliases: aliases(wanted.aliases)?,
         addresses: addresses.collect::<Result<_, _>>()?,
         mac: wanted.mac.map(|mac| parse("mac", &mac)).transpose()?,
         sandbox: wanted.netns,
@@ -262,7 +260,7 @@ fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
     Endpoint {
         id: id.to_string(),
         name: local.name.to_string(),
-        aliases: local.aliases.iter().map(ToString::to_string).collect(),
+        aliases: local.aliases.iter().map(str::to_owned).collect(),
         network: local.network.to_string(),
         network_name: network,
         netns: local.sandbox.clone(),

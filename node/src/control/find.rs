@@ -66,6 +66,7 @@ pub(super) async fn find(
         let record = &listed.record;
         let addresses: Vec<String> = record.vips.iter().map(ToString::to_string).collect();
         let is_it = wanted.is_called(record.name.as_str())
+            || record.aliases().any(|alias| wanted.is_called(alias))
             || wanted.is_id(&id.to_string())
             || wanted.is_at(&addresses);
         let network = catalog.get(record.network).map(|network| network.record.name.to_string());

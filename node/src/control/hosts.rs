@@ -5,9 +5,10 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
+use futures_util::future::join_all;
 use netdb::{MAX_REQUEST, MemberState, NodeId, Stopped};
 use netnode_api::{
-    endpoints::Endpoint,
+    endpoints::{Endpoint, MAX_ALIASES},
     hosts::{AllEndpoints, HostEndpoint, Kind},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -25,12 +26,16 @@ const MAX_PAGES: usize = 256;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Room for what is around the items of a page.
 const MARGIN: usize = 64;
+/// Aliases that come with their endpoint: the longest ones fill half of a page.
+const ALIASES_AT_ONCE: usize = 128;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Question {
     /// Its endpoints with an id after this one.
     Endpoints { after: String },
+    /// The aliases of one of its endpoints, from this place in their list on.
+    Aliases { endpoint: String, from: usize },
     /// What happened there after the event with this number and since this time, at most so many.
     Events { after: u64, since_us: u64, most: usize },
     /// Its links to hosts with an id after this one.
@@ -39,6 +44,24 @@ pub(super) enum Question {
     Flows,
     /// How many writes reached it, by the time that they took.
     Spread,
+}
+
+/// An endpoint in an answer.
+#[derive(Serialize, Deserialize)]
+struct Listed {
+    #[serde(flatten)]
+    endpoint: Endpoint,
+    /// It has further aliases, which have to be asked for.
+    #[serde(default)]
+    more_aliases: bool,
+}
+
+impl Listed {
+    fn first_aliases(mut endpoint: Endpoint) -> Self {
+        let more_aliases = endpoint.aliases.len() > ALIASES_AT_ONCE;
+        endpoint.aliases.truncate(ALIASES_AT_ONCE);
+        Self { endpoint, more_aliases }
+    }
 }
 
 #[derive(Deserialize)]
@@ -68,7 +91,11 @@ pub(crate) async fn serve(control: Arc<Control>) {
                 let mut own = endpoints::all(&control);
                 own.retain(|endpoint| endpoint.id > after);
                 own.sort_by(|one, other| one.id.cmp(&other.id));
-                page(own, true)
+                page(own.into_iter().map(Listed::first_aliases), true)
+            }
+            Ok(Question::Aliases { endpoint, from }) => {
+                let found = endpoint.parse().ok().and_then(|id| control.endpoints.get(id));
+                page(found.iter().flat_map(|it| it.local.aliases.iter()).skip(from), true)
             }
             // Members are seen from everywhere, so each host reports them itself.
             Ok(Question::Events { after, since_us, most }) => {
@@ -166,12 +193,20 @@ impl Control {
 
     /// The endpoints of all hosts.
     pub(super) async fn all_endpoints(&self) -> Result<AllEndpoints, Stopped> {
-        let next = |_, last: Option<&Endpoint>| {
-            let after = last.map(|last| last.id.clone()).unwrap_or_default();
+        let next = |_, last: Option<&Listed>| {
+            let after = last.map(|last| last.endpoint.id.clone()).unwrap_or_default();
             Question::Endpoints { after }
         };
-        let Answers { names, mut items, silent } =
-            self.ask_hosts(endpoints::all(self), next).await?;
+        let own = endpoints::all(self).into_iter();
+        let own = own.map(|endpoint| Listed { endpoint, more_aliases: false }).collect();
+        let Answers { names, items, mut silent } = self.ask_hosts(own, next).await?;
+        let whole = items.into_iter().map(async |(node, listed)| {
+            (node, timeout(PATIENCE, self.with_all_aliases(node, listed)).await.ok().flatten())
+        });
+        let whole = join_all(whole.collect::<Vec<_>>()).await;
+        silent.extend(whole.iter().filter(|(_, all)| all.is_none()).map(|(node, _)| *node));
+        let mut items: Vec<_> =
+            whole.into_iter().filter_map(|(of, all)| Some((of, all?))).collect();
         let ids = items.iter().flat_map(|(_, all)| all.iter().map(|it| it.id.clone())).collect();
         let of_absent = self.endpoints_of_absent(&silent, &ids).await?;
         items.extend(of_absent.into_iter().map(|(node, endpoint)| (node, vec![endpoint])));
@@ -182,6 +217,23 @@ impl Control {
         let mut endpoints: Vec<HostEndpoint> = all.collect();
         endpoints.sort_by(|one, other| order(one).cmp(&order(other)));
         Ok(AllEndpoints { endpoints, silent: names.all(silent) })
+    }
+
+    /// Asks a host for the aliases that its endpoints came without; `None` if it doesn't answer.
+    async fn with_all_aliases(&self, node: NodeId, listed: Vec<Listed>) -> Option<Vec<Endpoint>> {
+        let mut all = Vec::new();
+        for Listed { mut endpoint, mut more_aliases } in listed {
+            while more_aliases && endpoint.aliases.len() < MAX_ALIASES {
+                let from = endpoint.aliases.len();
+                let question = Question::Aliases { endpoint: endpoint.id.clone(), from };
+                let answer = self.db.ask(node, TOPIC, serde_json::to_vec(&question).ok()?).await;
+                let Page::<String> { items, more } = serde_json::from_slice(&answer.ok()?).ok()?;
+                more_aliases = more && !items.is_empty();
+                endpoint.aliases.extend(items);
+            }
+            all.push(endpoint);
+        }
+        Some(all)
     }
 
     /// What happened on all hosts after the event that `after` says for each; `own`: on this one.

@@ -10,7 +10,7 @@ use axum::{
 };
 use netdb::{Name, NodeId};
 use netnode_api::{
-    endpoints::EndpointState,
+    endpoints::{EndpointState, check_alias},
     error::{Code, Problem},
     hosts::Kind,
     rows::RowState,
@@ -22,7 +22,7 @@ use netnode_api::{
 use netnode_plan::{
     backends::{Serving, Standing as NodeStanding},
     records::{
-        ALIASES, ExternalTraffic, NetworkId, PublishedPort as Port, ServiceId, ServiceMode,
+        ALIASES, MAX_LABEL, ExternalTraffic, NetworkId, PublishedPort as Port, ServiceId, ServiceMode,
         ServiceRecord,
     },
     services::{Claim, Conflict, Listed, State as Standing},
@@ -140,8 +140,18 @@ fn labels(
     if !aliases.is_empty() {
         labels.insert(ALIASES.to_owned(), aliases.join(","));
     }
-    for alias in labels.get(ALIASES).into_iter().flat_map(|all| all.split(',')) {
-        askable(alias.trim())?;
+    let Some(all) = labels.get(ALIASES) else { return Ok(labels) };
+    // One with a comma would become two.
+    for alias in aliases.iter().map(String::as_str).chain(all.split(',')) {
+        check_alias(alias.trim()).map_err(|why| Problem::new(Code::Invalid, why))?;
+    }
+    if all.len() > MAX_LABEL {
+        let told = format!(
+            "the aliases of a service have at most {MAX_LABEL} characters, with commas between them; these have {}",
+            all.len()
+        );
+        let hint = "each of its endpoints can have further ones";
+        return Err(Problem::new(Code::Invalid, told).with_hint(hint).into());
     }
     Ok(labels)
 }

@@ -11,7 +11,7 @@ use netnode_plan::{
     catalog::{Catalog, Scope},
     dns::{Standing, lookup_order},
     planner::seen_as,
-    records::{ENDPOINTS, EndpointId, NetworkId, RecordError},
+    records::{Aliases, ENDPOINT_ALIASES, MAX_ALIAS_PARTS, ENDPOINTS, EndpointId, NetworkId, RecordError},
     tables::Change,
 };
 use tokio::{
@@ -35,6 +35,7 @@ const MAX_SYNCED: usize = 64;
 pub(super) struct Follower {
     pub(super) db: NetDb,
     pub(super) endpoints: Watch,
+    pub(super) aliases: Watch,
     pub(super) services: Watch,
     pub(super) all_services: Table,
     pub(super) catalog: watch::Receiver<Arc<Catalog>>,
@@ -64,6 +65,7 @@ impl Follower {
         loop {
             let went = tokio::select! {
                 event = self.endpoints.next() => self.handle_event(event),
+                event = self.aliases.next() => self.handle_event(event),
                 event = self.services.next() => self.handle_event(event),
                 changed = self.catalog.changed() => {
                     self.networks();
@@ -120,12 +122,13 @@ impl Follower {
     }
 
     async fn read_all(&self, network: NetworkId) -> Result<(), Stopped> {
-        if let (Ok(scope), Ok(all)) = (scopes::name_of(network), scopes::in_all(ENDPOINTS)) {
-            let endpoints = Filter { network: Some(scope), ..all };
-            for filter in [endpoints, self.all_services.filter(&[])] {
-                for (scope, row) in self.db.rows(filter).await? {
-                    self.handle_change(Change::of_row(&scope, &row));
-                }
+        let Ok(scope) = scopes::name_of(network) else { return Ok(()) };
+        let tables = [ENDPOINT_ALIASES, ENDPOINTS].map(scopes::in_all).into_iter().flatten();
+        let tables = tables.map(|all| Filter { network: Some(scope.clone()), ..all });
+        let filters: Vec<Filter> = tables.chain([self.all_services.filter(&[])]).collect();
+        for filter in filters {
+            for (scope, row) in self.db.rows(filter).await? {
+                self.handle_change(Change::of_row(&scope, &row));
             }
         }
         Ok(())
@@ -143,6 +146,10 @@ impl Follower {
                 let state = |state| seen_as(&self.cut_off, node, state).into();
                 let row = row.as_ref().map(|held| (&*held.record, state(held.state)));
                 self.listed.change(|names| names.put_endpoint(network, node, id, row));
+            }
+            // Those of this host are known without their rows.
+            Some((Change::Aliases(network, of @ ((node, _), _), row), _)) if node != self.db.id() => {
+                self.listed.change(|names| names.put_aliases(network, of, row.map(|row| row.record)));
             }
             Some((Change::Service(id, record), _)) => {
                 self.listed.change(|names| names.put_service(id, record.as_ref()));
@@ -180,10 +187,12 @@ impl Follower {
             }
             let record = local.record(&[], 0);
             let row = Some((&record, Standing::Up));
+            self.put_own_aliases(local.network, *id, &local.aliases);
             self.listed.change(|names| names.put_endpoint(local.network, node, *id, row));
         }
         for (id, network) in self.own.iter().filter(|(id, _)| !own.contains_key(id)) {
             self.listed.change(|names| names.put_endpoint(*network, node, *id, None));
+            self.put_own_aliases(*network, *id, &Aliases::default());
         }
         self.own = own;
         let sandboxes: Sandboxes = attached
@@ -197,6 +206,15 @@ impl Follower {
             self.settled = sandboxes;
         }
         self.taken = Some(here);
+    }
+
+    fn put_own_aliases(&self, network: NetworkId, id: EndpointId, aliases: &Aliases) {
+        let (place, mut rows) = ((self.db.id(), id), aliases.records());
+        self.listed.change(|names| {
+            for part in 0..MAX_ALIAS_PARTS {
+                names.put_aliases(network, (place, part), rows.next().map(|(_, row)| row.into()));
+            }
+        });
     }
 
     /// Whether the endpoints of this host have changed since they were handled last.

@@ -31,7 +31,7 @@ use std::{
 
 use netdb::{CLUSTER_NETWORK, Lifetime, NameError, NetDb, Stopped, WatchError};
 use netnode_dns::{Forwarder, Stats, resolv_conf};
-use netnode_plan::records::{ENDPOINTS, NetworkId, SERVICES};
+use netnode_plan::records::{ENDPOINT_ALIASES, ENDPOINTS, NetworkId, SERVICES};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task,
@@ -138,6 +138,7 @@ impl Dns {
         let follower = Follower {
             db: db.clone(),
             endpoints: db.watch(scopes::in_all(ENDPOINTS)?).await?,
+            aliases: db.watch(scopes::in_all(ENDPOINT_ALIASES)?).await?,
             services: services.watch().await?,
             all_services: services,
             catalog: networks.watch(),

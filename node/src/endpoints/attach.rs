@@ -17,7 +17,7 @@ use netnode_plan::{
     planner::{Local, Locals, State, Taken},
     publish::Published,
     records::{
-        self, Backend, Driver, ENDPOINTS, EndpointId, LinkName, LinkNameError, Mac, NetworkId,
+        self, Aliases, Backend, Driver, ENDPOINTS, EndpointId, LinkName, LinkNameError, Mac, NetworkId,
         NetworkRecord, PEER_KEY, PEERS, PeerRecord, RecordError,
     },
 };
@@ -51,7 +51,7 @@ const MAX_CHOICES: usize = 64;
 pub(crate) struct Wish {
     pub(crate) network: String,
     pub(crate) name: Name,
-    pub(crate) aliases: Vec<Name>,
+    pub(crate) aliases: Aliases,
     /// Requested addresses, at most one in each subnet.
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) mac: Option<Mac>,
@@ -82,7 +82,7 @@ pub(super) struct Identity {
     pub(super) id: EndpointId,
     pub(super) addresses: Vec<IpNet>,
     pub(super) mac: Mac,
-    pub(super) aliases: Vec<Name>,
+    pub(super) aliases: Aliases,
     /// How often it moved from one node to another.
     pub(super) moves: u32,
     pub(super) backend: Option<Backend>,
@@ -428,6 +428,7 @@ impl Endpoints {
         records::Record::check(&record).map_err(RecordError::from)?;
         let peers = scope.table(PEERS, Lifetime::Owner)?;
         peers.upsert(PEER_KEY, records::encode(&peer)).await?;
+        self.publish_aliases(&scope, id, &local.aliases).await?;
         let endpoints = scope.table(ENDPOINTS, Lifetime::Owner)?;
         endpoints.upsert(id.0, records::encode(&record)).await?;
         Ok(())

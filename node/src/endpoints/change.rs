@@ -8,7 +8,7 @@ use netnode_plan::{
     claims::FindError,
     host::{HOST, Identity, Mark, waiting_name},
     planner::Local,
-    records::{Backend, Driver, EndpointId, LinkName},
+    records::{Aliases, Backend, Driver, EndpointId, LinkName},
 };
 use tokio::{
     task,
@@ -30,7 +30,7 @@ const LOOK: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) name: Option<Name>,
-    pub(crate) aliases: Option<Vec<Name>>,
+    pub(crate) aliases: Option<Aliases>,
     /// The service that it serves, or none.
     #[allow(clippy::option_option, reason = "the outer one says whether it changes")]
     pub(crate) service: Option<Option<Name>>,

@@ -5,7 +5,7 @@ use netdb::{Lifetime, Name, NameError, Stopped, WriteError};
 use netnode_plan::{
     catalog::FindError,
     planner::{Local, WayOut},
-    records::{ENDPOINTS, EndpointId, NetworkId, PEER_KEY, PEERS},
+    records::{EndpointId, NetworkId, PEER_KEY, PEERS},
 };
 use tokio::sync::oneshot;
 
@@ -98,8 +98,8 @@ impl Endpoints {
         }
         let removed = removed?;
         if let Some(scope) = self.scopes.get(network).await? {
-            // The rows may be gone already.
-            let _ = scope.table(ENDPOINTS, Lifetime::Owner)?.delete(id.0).await;
+            // Rows that stay are found by the next comparison.
+            let _ = self.unpublish(&scope, id).await;
             let mut others = self.list().into_iter().filter(|other| other.id != id);
             if !others.any(|other| other.local.networks().any(|on| on == network)) {
                 let _ = scope.table(PEERS, Lifetime::Owner)?.delete(PEER_KEY).await;

@@ -14,7 +14,7 @@ use netdb::{Lifetime, Name, Stopped};
 use netnode_plan::{
     host::{HOST, Mark},
     planner::{Local, Locals},
-    records::{ENDPOINTS, EndpointId, NetworkId, PEER_KEY, PEERS},
+    records::{EndpointId, NetworkId, PEER_KEY, PEERS},
 };
 use tokio::{
     sync::Mutex,
@@ -146,8 +146,8 @@ impl Endpoints {
         let _changing = self.changing.lock().await;
         for (id, local) in ended {
             if let Some(scope) = self.scopes.get(local.network).await? {
-                // The row may be gone already.
-                let _ = scope.table(ENDPOINTS, Lifetime::Owner)?.delete(id.0).await;
+                // Rows that stay are found by the next comparison.
+                let _ = self.unpublish(&scope, *id).await;
             }
         }
         for (id, local) in ended {

@@ -117,7 +117,7 @@ impl Endpoints {
         Ok(Wish {
             network: INGRESS.into(),
             name: Name::new(&name)?,
-            aliases: Vec::new(),
+            aliases: Vec::new().into(),
             addresses: Vec::new(),
             mac: None,
             sandbox: HOST.into(),

@@ -2,6 +2,7 @@
 //!
 //! | module | what it owns |
 //! | --- | --- |
+//! | `aliases` | rows with the aliases that an endpoint's own row can't hold |
 //! | `attach` | attaching: addresses, rows, waiting for the kernel |
 //! | `change` | changes to an endpoint that works |
 //! | `detach` | detaching, in an order that loses nothing |
@@ -29,6 +30,7 @@
 //! | `watches` | the tables that `planning` follows |
 //! | `wire` | addresses in use on the wire of a macvlan |
 
+mod aliases;
 mod attach;
 mod change;
 mod detach;
@@ -76,7 +78,8 @@ use netnode_plan::{
     planner::{Busy, ETHERNET_MTU, Host, Local, Locals, State},
     publish::Published,
     records::{
-        ENDPOINTS, EndpointId, INGRESS_HOSTS, INGRESS_PORTS, MESH, NetworkId, PEERS, ServiceId,
+        ENDPOINT_ALIASES, ENDPOINTS, EndpointId, INGRESS_HOSTS, INGRESS_PORTS, MESH, NetworkId,
+        PEERS, ServiceId,
     },
     tunnels::Tunnels,
     used_numbers::{Changes, UsedNumbers},
@@ -432,7 +435,7 @@ impl Endpoints {
             self.scopes.wait_synced(network).await;
         }
         let mut rows = Vec::new();
-        for table in [ENDPOINTS, PEERS, MESH, INGRESS_PORTS, INGRESS_HOSTS] {
+        for table in [ENDPOINTS, ENDPOINT_ALIASES, PEERS, MESH, INGRESS_PORTS, INGRESS_HOSTS] {
             let Ok(filter) = scopes::in_all(table) else { return };
             let Ok(mut of_table) = self.db.rows(filter).await else { return };
             rows.append(&mut of_table);

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
     planner::Local,
-    records::{EndpointId, EndpointRecord, Mac, NetworkId},
+    records::{Aliases, EndpointId, EndpointRecord, Mac, NetworkId},
     tables::Rows,
 };
 use tokio::time::{interval, timeout};
@@ -43,14 +43,14 @@ impl Endpoints {
         let mut looks = interval(ON_THE_WAY / LOOKS);
         for _ in 0..LOOKS {
             looks.tick().await;
-            if let Some((id, record)) = self.elsewhere(network, name).await? {
+            if let Some((id, record, aliases)) = self.elsewhere(network, name).await? {
                 taken.extend(record.addresses.iter().map(|address| (network, *address)));
                 self.keep_all(taken.clone()).await?;
                 return Ok(Identity {
                     id,
                     addresses: record.addresses,
                     mac: record.mac,
-                    aliases: record.aliases,
+                    aliases,
                     moves: record.moves.saturating_add(1),
                     backend: record.backend,
                 });
@@ -59,19 +59,21 @@ impl Endpoints {
         Err(AttachError::NotThere(name.clone()))
     }
 
-    /// The endpoint of another host with this name. Rows of failed nodes count: a host that is down for good is a
-    /// reason to move.
+    /// The endpoint of another host with this name, once all its aliases are here. Rows of failed nodes count: a host that
+    /// is down for good is a reason to move.
     async fn elsewhere(
         &self,
         network: NetworkId,
         name: &Name,
-    ) -> Result<Option<(EndpointId, EndpointRecord)>, AttachError> {
-        let rows = scopes::rows_on(&self.db, network).await?;
+    ) -> Result<Option<(EndpointId, EndpointRecord, Aliases)>, AttachError> {
+        let rows = scopes::all_rows_on(&self.db, network).await?;
         let found = rows.of(network).into_iter().flat_map(Rows::records);
         let elsewhere =
             found.filter(|((owner, _), record)| record.name == *name && *owner != self.db.id());
         let latest = elsewhere.max_by_key(|((owner, _), record)| (record.moves, *owner));
-        Ok(latest.map(|((_, id), record)| (*id, record.clone())))
+        Ok(latest.and_then(|(place, record)| {
+            Some((place.1, record.clone(), rows.of(network)?.aliases(*place)?))
+        }))
     }
 
     /// Why an endpoint that was being attached here is gone.

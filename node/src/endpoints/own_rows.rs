@@ -16,8 +16,7 @@ use netnode_plan::{
     mesh,
     planner::{Local, OwnRow, State},
     records::{
-        self, ENDPOINTS, EndpointId, INGRESS_PORTS, MESH, NetworkId, PEER_KEY, PEERS, Record,
-        ServiceId,
+        self, EndpointId, INGRESS_PORTS, MESH, NetworkId, PEER_KEY, PEERS, Record, ServiceId,
     },
 };
 use tokio::{
@@ -120,7 +119,11 @@ impl Endpoints {
                     self.publish(id, &one.local).await?;
                     tracing::info!(name = %one.local.name, endpoint = %id, "its row was published again");
                 }
-                None => self.delete(network, ENDPOINTS, &id.0).await?,
+                None => {
+                    if let Some(scope) = self.scope(network).await? {
+                        self.unpublish(&scope, id).await?;
+                    }
+                }
             },
             // It is published with each endpoint.
             OwnRow::Peer(_) => match here.next() {

@@ -234,6 +234,7 @@ impl Planning {
             let went = tokio::select! {
                 command = self.commands.recv() => command.map(|command| self.obey(command)),
                 event = watches.endpoints.next() => event.map(|event| self.handle_rows(event)),
+                event = watches.aliases.next() => event.map(|event| self.handle_rows(event)),
                 event = watches.peers.next() => event.map(|event| self.handle_rows(event)),
                 event = watches.shares.next() => event.map(|event| self.handle_rows(event)),
                 event = watches.entrances.next() => event.map(|event| self.handle_rows(event)),
@@ -428,8 +429,8 @@ impl Planning {
 
     /// An event that is there already. After many of them there is none for once: tokio lets other tasks go on.
     fn waiting(&mut self) -> Option<Event> {
-        let Watches { endpoints, peers, shares, entrances, hosts, .. } = &mut self.watches;
-        let mut all = [endpoints, peers, shares, entrances, hosts].into_iter();
+        let Watches { endpoints, aliases, peers, shares, entrances, hosts, .. } = &mut self.watches;
+        let mut all = [endpoints, aliases, peers, shares, entrances, hosts].into_iter();
         all.find_map(|watch| watch.next().now_or_never().flatten())
     }
 

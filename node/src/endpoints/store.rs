@@ -118,7 +118,7 @@ mod tests {
     use netdb::Name;
     use netnode_plan::{
         planner::WayOut,
-        records::{Backend, LinkName, Mac},
+        records::{Aliases, Backend, LinkName, Mac},
     };
 
     use super::*;
@@ -140,7 +140,7 @@ mod tests {
         let local = Local {
             network: NetworkId([1; 16]),
             name: name("api-1"),
-            aliases: vec![],
+            aliases: vec![].into(),
             sandbox: "/run/netns/api".into(),
             namespace: Some(serde_json::from_str(NAMESPACE).unwrap()),
             interface: LinkName::new("eth0").unwrap(),
@@ -187,6 +187,20 @@ mod tests {
         let file = fs::File::open(folder.path().join(FILE)).unwrap();
         file.set_modified(SystemTime::now() + Duration::from_hours(3)).unwrap();
         assert!(store.load().unwrap().0.values().all(|local| local.drained_s == Some(0)));
+    }
+
+    #[test]
+    fn earlier_releases_read_the_short_aliases() {
+        #[derive(Deserialize)]
+        struct Earlier {
+            aliases: Vec<Name>,
+        }
+        let all = ["a.".repeat(40) + "long"].into_iter().chain((0..40).map(|n| format!("a{n}")));
+        let aliases = Aliases::new(all.map(|text| text.try_into().unwrap()).collect()).unwrap();
+        let text = serde_json::to_string(&aliases).unwrap();
+        let Earlier { aliases: short } = serde_json::from_str(&text).unwrap();
+        assert_eq!((short.len(), &short[0]), (32, &name("a0")));
+        assert_eq!(serde_json::from_str::<Aliases>(&text).unwrap(), aliases);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use netdb::{NetDb, Watch};
 use netnode_plan::{
     catalog::Catalog,
-    records::{ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH, PEERS},
+    records::{ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH, PEERS},
     services::Services,
 };
 use tokio::sync::watch;
@@ -16,6 +16,7 @@ use crate::{networks::Networks, scopes};
 /// The sources of rows.
 pub(super) struct Watches {
     pub(super) endpoints: Watch,
+    pub(super) aliases: Watch,
     pub(super) peers: Watch,
     pub(super) shares: Watch,
     pub(super) entrances: Watch,
@@ -32,6 +33,7 @@ impl Watches {
     ) -> Result<Self, StartError> {
         Ok(Self {
             endpoints: db.watch(scopes::in_all(ENDPOINTS)?).await?,
+            aliases: db.watch(scopes::in_all(ENDPOINT_ALIASES)?).await?,
             peers: db.watch(scopes::in_all(PEERS)?).await?,
             shares: db.watch(scopes::in_all(MESH)?).await?,
             entrances: db.watch(scopes::in_all(INGRESS_PORTS)?).await?,

@@ -12,8 +12,14 @@ use crate::harness::Host;
 const TEXTS: [&str; 2] = ["completions", "man"];
 
 /// Commands that change a network namespace: the data plane's tests run them in namespaces of their own.
-const PLUGS: [&str; 5] =
-    ["dns query", "endpoint attach", "endpoint detach", "endpoint drain", "endpoint health"];
+const PLUGS: [&str; 6] = [
+    "dns query",
+    "endpoint attach",
+    "endpoint detach",
+    "endpoint drain",
+    "endpoint health",
+    "endpoint inspect",
+];
 
 /// Commands that go on until they are interrupted.
 const LASTING: [&str; 1] = ["dashboard"];

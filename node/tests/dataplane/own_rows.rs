@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The rows of a table that belong to a node, as another one sees them.
-fn rows(by: &Daemon, table: &str, owner: &str) -> Vec<Row> {
+pub(crate) fn rows(by: &Daemon, table: &str, owner: &str) -> Vec<Row> {
     let query = RowQuery {
         network: Some(network(by)),
         table: Some(table.to_owned()),
@@ -30,7 +30,13 @@ fn network(by: &Daemon) -> String {
     by.ask(by.client.network("web")).unwrap().network.id
 }
 
-fn write(by: &Daemon, table: &str, operation: Operation, key: &Payload, value: Option<Payload>) {
+pub(crate) fn write(
+    by: &Daemon,
+    table: &str,
+    operation: Operation,
+    key: &Payload,
+    value: Option<Payload>,
+) {
     let write = Write {
         network: network(by),
         table: table.to_owned(),

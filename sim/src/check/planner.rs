@@ -115,7 +115,7 @@ fn local(record: &EndpointRecord) -> Option<Local> {
     Some(Local {
         network: record.network,
         name: record.name.clone(),
-        aliases: record.aliases.clone(),
+        aliases: record.aliases.clone().into(),
         sandbox: record.name.to_string(),
         namespace: None,
         interface: LinkName::new("eth0").ok()?,

@@ -49,6 +49,14 @@ pub(crate) enum Endpoint {
         #[command(flatten)]
         json: Json,
     },
+    /// One endpoint of this host, with all its aliases
+    #[command(after_help = help::ENDPOINT)]
+    Inspect {
+        /// The endpoint: its name, its id, or the start of that
+        endpoint: String,
+        #[command(flatten)]
+        json: Json,
+    },
     /// The endpoints of this host
     #[command(alias = "list", after_help = help::ENDPOINT)]
     Ls {
@@ -68,7 +76,7 @@ pub(crate) struct Attach {
     /// Its name there
     #[arg(long)]
     pub(crate) name: String,
-    /// Further name
+    /// Further name, of up to 253 characters; at most 1,024 of them
     #[arg(long)]
     pub(crate) alias: Vec<String>,
     /// Request an address, at most one in each subnet

@@ -8,7 +8,7 @@ use netnode_api::{
 };
 use serde_json::json;
 
-use super::{hosts, print_json, print_list};
+use super::{hosts, print_facts, print_json, print_list};
 use crate::{
     Io,
     args::endpoint::{Attach, Endpoint},
@@ -18,7 +18,7 @@ use crate::{
     text,
 };
 
-const COLUMNS: [Column; 8] = [
+const COLUMNS: [Column; 9] = [
     Column::new("NETWORK", 8),
     Column::new("NAME", 8),
     Column::new("ADDRESSES", 14),
@@ -27,6 +27,7 @@ const COLUMNS: [Column; 8] = [
     Column::new("SERVICE", 7),
     Column::new("STATE", 5),
     Column::new("NETNS", 8),
+    Column::new("ALIASES", 7).first_to_go(),
 ];
 
 pub(super) async fn run(
@@ -58,12 +59,39 @@ pub(super) async fn run(
             let wanted = ChangeBackend { health: Some(health), ..ChangeBackend::default() };
             serve(client, io, &endpoint, &wanted, json.json).await
         }
+        Endpoint::Inspect { endpoint, json } => {
+            let endpoint = client.endpoint(&endpoint).await?;
+            if json.json { print_json(io, &endpoint) } else { print_facts(io, 12, &facts(&endpoint)) }
+        }
         Endpoint::Ls { all: true, format } => hosts::endpoints(client, io, format).await,
         Endpoint::Ls { all: false, format } => {
             let endpoints = client.endpoints().await?;
             print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint).into())
         }
     }
+}
+
+fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
+    let mut facts = vec![
+        ("id", endpoint.id.clone()),
+        ("name", endpoint.name.clone()),
+        ("network", endpoint.network_name.as_ref().unwrap_or(&endpoint.network).clone()),
+        ("state", state(&endpoint.state).0),
+        ("netns", endpoint.netns.clone()),
+        ("interface", endpoint.interface.clone()),
+        ("mac", endpoint.mac.clone()),
+    ];
+    facts.extend(endpoint.mtu.map(|mtu| ("mtu", mtu.to_string())));
+    facts.extend(endpoint.backend.as_ref().map(|backend| ("service", serving(backend))));
+    for (what, all) in [
+        ("address", &endpoint.addresses),
+        ("port", &endpoint.published),
+        ("degraded", &endpoint.degraded),
+        ("alias", &endpoint.aliases),
+    ] {
+        facts.extend(all.iter().map(|one| (what, one.clone())));
+    }
+    facts
 }
 
 async fn serve(
@@ -142,12 +170,12 @@ fn works(network: &str, name: &str, state: &EndpointState) -> Result<(), Failure
 }
 
 /// What people on other hosts want to know of an endpoint.
-pub(super) fn told_elsewhere(endpoint: &Shown) -> [Cell; 6] {
-    let [network, name, addresses, _interface, ports, service, state, _netns] = cells(endpoint);
-    [network, name, addresses, ports, service, state]
+pub(super) fn told_elsewhere(endpoint: &Shown) -> [Cell; 7] {
+    let [network, name, addresses, _interface, ports, service, state, _netns, aliases] = cells(endpoint);
+    [network, name, addresses, ports, service, state, aliases]
 }
 
-fn cells(endpoint: &Shown) -> [Cell; 8] {
+fn cells(endpoint: &Shown) -> [Cell; 9] {
     let network = endpoint.network_name.as_deref().unwrap_or(text::short(&endpoint.network));
     let (state, look) = match &*endpoint.degraded {
         [_, ..] if endpoint.state == EndpointState::Ready => {
@@ -164,6 +192,7 @@ fn cells(endpoint: &Shown) -> [Cell; 8] {
         Cell::new(endpoint.backend.as_ref().map_or_else(String::new, serving)),
         Cell::new(state).look(look),
         Cell::new(&*endpoint.netns),
+        Cell::new(endpoint.aliases.join(" ")),
     ]
 }
 

@@ -17,7 +17,7 @@ use crate::{
     text,
 };
 
-const ENDPOINTS: [Column; 7] = [
+const ENDPOINTS: [Column; 8] = [
     Column::new("HOST", 6),
     Column::new("NETWORK", 8),
     Column::new("NAME", 8),
@@ -25,6 +25,7 @@ const ENDPOINTS: [Column; 7] = [
     Column::new("PORTS", 8),
     Column::new("SERVICE", 7),
     Column::new("STATE", 5),
+    Column::new("ALIASES", 7).first_to_go(),
 ];
 
 const FOUND: [Column; 6] = [

@@ -8,7 +8,7 @@ use super::config::{Aliases, Config};
 use crate::{
     attach::Attachment,
     failure::{Failure, Kind},
-    names::{candidates, is_name},
+    names::{aliases, candidates},
     ports::published,
 };
 
@@ -139,13 +139,16 @@ impl Call {
         // Pods of several Kubernetes namespaces may have one name.
         let in_namespace =
             arg("K8S_POD_NAMESPACE").map(|namespace| format!("{called}.{namespace}"));
-        let in_namespace = in_namespace.filter(|name| is_name(name));
-        let aliases = facts.aliases.on(&self.config.name).iter().cloned().chain(in_namespace);
+        let in_namespace = in_namespace.filter(|_| !called.is_empty());
+        // A name that is too long for an endpoint is an alias.
+        let wanted = facts.aliases.on(&self.config.name).iter().cloned();
+        let wanted = [called.to_owned()].into_iter().chain(wanted).chain(in_namespace);
+        let (aliases, left_out) = aliases(names.first(), wanted);
         let ips = facts.ips.iter().chain(&self.config.args.cni.ips).map(String::as_str);
         let ips = ips.chain(arg("IP").into_iter().flat_map(|ips| ips.split(',')));
         let ports = facts.port_mappings.iter().filter(|port| port.host_port != 0);
         let request = AttachEndpoint {
-            aliases: aliases.filter(|alias| names.first() != Some(alias)).collect(),
+            aliases,
             // Some name the length of the prefix as well.
             addresses: ips.map(|ip| ip.split('/').next().unwrap_or(ip).to_owned()).collect(),
             mac: facts.mac.clone().or_else(|| arg("MAC").cloned()),
@@ -160,7 +163,7 @@ impl Call {
             ..AttachEndpoint::default()
         };
         let (network, create) = (self.config.network().to_owned(), self.config.creation());
-        Ok(Attachment { request, names, network, create })
+        Ok(Attachment { request, names, left_out, network, create })
     }
 }
 

@@ -73,7 +73,8 @@ async fn attach_host(client: &Client, network: &Network, key: String) -> Result<
     let names = candidates(&node.name, &node.node, "host");
     let request =
         AttachEndpoint { netns: "host".to_owned(), key: Some(key), ..AttachEndpoint::default() };
-    let host = Attachment { request, names, network: network.id.clone(), create: None };
+    let (network, left_out) = (network.id.clone(), Vec::new());
+    let host = Attachment { request, names, left_out, network, create: None };
     host.attach(client).await.map(drop)
 }
 

@@ -70,6 +70,21 @@ fn a_pod_is_found_again_without_namespace_and_result() {
 }
 
 #[test]
+fn a_long_name_is_shortened_and_stays_as_an_alias() {
+    let named = |name: &str| {
+        let mut call = recorded("containerd");
+        call.env.insert("CNI_ARGS".into(), format!("K8S_POD_NAME={name};K8S_POD_NAMESPACE=ns1"));
+        read(&call).unwrap().attachment().unwrap()
+    };
+    let long = format!("{0}.{0}", "a".repeat(40));
+    let pod = named(&long);
+    assert!(pod.names[0].len() == 63 && pod.left_out.is_empty());
+    assert_eq!(pod.request.aliases, [long.clone(), format!("{long}.ns1")]);
+    let pod = named(&"a".repeat(64));
+    assert_eq!((pod.request.aliases.len(), pod.left_out.len()), (0, 2));
+}
+
+#[test]
 fn capabilities_beat_arguments_and_lists_may_be_null() {
     let mut call = recorded("podman --ip --mac-address");
     call.stdin["runtimeConfig"] = json!({

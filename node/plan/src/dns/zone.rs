@@ -15,7 +15,10 @@ use netdb_gossip_core::identity::{Name, NodeId};
 use super::Family;
 use crate::{
     overlay::precedence,
-    records::{EndpointId, EndpointRecord, ServiceId, ServiceMode, ServiceRecord, latest},
+    records::{
+        Alias, AliasesRecord, EndpointId, EndpointRecord, ServiceId, ServiceMode, ServiceRecord,
+        latest,
+    },
 };
 
 /// Prefix of the name that resolves to the backends of a service, as in Docker's swarm mode.
@@ -97,6 +100,8 @@ struct Meant {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
     endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, Arc<Held>>>,
+    /// Aliases beside those in the rows of endpoints, by part. They count while the row of their node does.
+    alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
     services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
     names: BTreeMap<String, Meant>,
     /// Services by their further names, the oldest first: that one has it, unless another service is called so.
@@ -143,6 +148,29 @@ impl Zone {
         }
     }
 
+    /// Applies a row with a part of an endpoint's aliases; `None`: the row is gone.
+    pub fn put_aliases(
+        &mut self,
+        (node, id): (NodeId, EndpointId),
+        part: u8,
+        row: Option<Arc<AliasesRecord>>,
+    ) {
+        if self.alias_parts.get(&(id, node, part)) == row.as_ref() {
+            return;
+        }
+        let held = self.stands(id).filter(|held| held.node == node).cloned();
+        if let Some(held) = &held {
+            self.forget_endpoint(id, held);
+        }
+        match row {
+            Some(row) => self.alias_parts.insert((id, node, part), row),
+            None => self.alias_parts.remove(&(id, node, part)),
+        };
+        if let Some(held) = &held {
+            self.learn_endpoint(id, held);
+        }
+    }
+
     /// Applies the row of a service on this network; `None`: the row is gone.
     pub fn put_service(&mut self, id: ServiceId, row: Option<&ServiceRecord>) {
         if let Some(before) = self.services.remove(&id) {
@@ -178,8 +206,14 @@ impl Zone {
         latest(self.endpoints.get(&id)?, |held| held.moves).map(|(_, held)| held)
     }
 
+    /// All names of an endpoint.
+    fn names_of(&self, id: EndpointId, held: &Held) -> BTreeSet<(String, Role)> {
+        let parts = self.alias_parts.range((id, held.node, 0)..=(id, held.node, u8::MAX));
+        held.names(parts.flat_map(|(_, part)| &part.aliases))
+    }
+
     fn learn_endpoint(&mut self, id: EndpointId, held: &Arc<Held>) {
-        for (name, role) in held.names() {
+        for (name, role) in self.names_of(id, held) {
             let meant = self.names.entry(name).or_default();
             meant.endpoints.insert((id, role), Arc::clone(held));
         }
@@ -189,7 +223,7 @@ impl Zone {
     }
 
     fn forget_endpoint(&mut self, id: EndpointId, held: &Held) {
-        for (name, role) in held.names() {
+        for (name, role) in self.names_of(id, held) {
             self.narrow(&name, |meant| drop(meant.endpoints.remove(&(id, role))));
         }
         self.drop_holder(Holder::Endpoint(id), &held.addresses);
@@ -365,13 +399,14 @@ impl Held {
         role == Role::Itself || takes_new()
     }
 
-    /// All its names.
-    fn names(&self) -> BTreeSet<(String, Role)> {
+    /// All its names, if it has these aliases as well.
+    fn names<'a>(&self, aliases: impl Iterator<Item = &'a Alias>) -> BTreeSet<(String, Role)> {
         // By the name of its service it is found as long as it accepts new connections.
         let is_services = |name: &String| {
             self.serves.as_ref().is_some_and(|(service, ..)| *name == lower(service))
         };
         let own = [&self.name].into_iter().chain(&self.aliases).map(lower);
+        let own = own.chain(aliases.map(|alias| alias.as_str().to_ascii_lowercase()));
         let own = own.filter(|name| !is_services(name));
         let mut names: BTreeSet<_> = own.map(|name| (name, Role::Itself)).collect();
         if let Some((service, task, _)) = &self.serves {

@@ -1,12 +1,14 @@
 //! The zones of all networks that a node takes part in.
 
-use alloc::collections::BTreeMap;
+use alloc::{collections::BTreeMap, sync::Arc};
 
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
 
 use super::{Standing, Zone};
-use crate::records::{EndpointId, EndpointRecord, NetworkId, ServiceId, ServiceRecord};
+use crate::records::{
+    AliasesRecord, EndpointId, EndpointRecord, NetworkId, ServiceId, ServiceRecord,
+};
 
 /// A zone for each network, updated row by row. Rows of endpoints come from the network itself, rows of services from
 /// the cluster's network; the latter name the network that they are on.
@@ -28,6 +30,18 @@ impl Zones {
         // A row may go after its network was forgotten.
         if row.is_some() || self.zones.contains_key(&network) {
             self.zones.entry(network).or_default().put_endpoint(node, id, row);
+        }
+    }
+
+    /// Applies a row with a part of an endpoint's aliases; `None`: the row is gone.
+    pub fn put_aliases(
+        &mut self,
+        network: NetworkId,
+        (place, part): ((NodeId, EndpointId), u8),
+        row: Option<Arc<AliasesRecord>>,
+    ) {
+        if row.is_some() || self.zones.contains_key(&network) {
+            self.zones.entry(network).or_default().put_aliases(place, part, row);
         }
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     host::{Attached, Identity},
     publish::Published,
-    records::{Backend, EndpointId, EndpointRecord, LinkName, Mac, NetworkId},
+    records::{Aliases, Backend, EndpointId, EndpointRecord, LinkName, Mac, NetworkId},
 };
 
 /// One endpoint of this host.
@@ -21,7 +21,8 @@ pub struct Local {
     /// Its name there.
     pub name: Name,
     /// Further names.
-    pub aliases: Vec<Name>,
+    #[serde(flatten)]
+    pub aliases: Aliases,
     /// The path that leads to the sandbox's namespace, or [`HOST`](crate::host::HOST).
     pub sandbox: String,
     /// Which namespace that is: after a start the path may lead to another one. None if the kernel can't tell.
@@ -214,7 +215,7 @@ impl Local {
         EndpointRecord {
             network: self.network,
             name: self.name.clone(),
-            aliases: self.aliases.clone(),
+            aliases: self.aliases.short().to_vec(),
             addresses: self.addresses.clone(),
             mac: self.mac,
             sandbox: self.sandbox.clone(),

@@ -200,7 +200,7 @@ impl Planner {
 
     /// Takes a row that changed. Whether it makes a difference.
     pub fn handle_change(&mut self, change: Change) -> bool {
-        let mut matters = true;
+        let mut matters = !matches!(change, Change::Aliases(..));
         if let Change::Endpoint(network, place, row) = &change {
             let row = row.as_ref().map(|held| (&*held.record, held.state));
             let seen = row.map(|(record, state)| (record, seen_as(&self.cut_off, place.0, state)));

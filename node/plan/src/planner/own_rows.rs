@@ -14,7 +14,7 @@ use crate::{
 /// A row of this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnRow {
-    /// That of an endpoint.
+    /// Those of an endpoint: its own, and those with its aliases.
     Endpoint(NetworkId, EndpointId),
     /// That says that it takes part in a network.
     Peer(NetworkId),
@@ -34,8 +34,13 @@ impl Planner {
         let mut used = BTreeSet::new();
         for (id, local) in self.locals.iter().filter(|(_, local)| is_shared(local.network)) {
             used.insert(local.network);
-            let row = self.tables.of(local.network).and_then(|rows| rows.endpoint((me, *id)));
-            if row.is_none_or(|(row, _)| *row != local.record(tunnels, mtu)) {
+            let is_published = |rows: &Rows| {
+                let parts = rows.alias_parts((me, *id)).map(|(part, row)| (part, row.clone()));
+                let row = rows.endpoint((me, *id));
+                row.is_some_and(|(row, _)| *row == local.record(tunnels, mtu))
+                    && parts.eq(local.aliases.records())
+            };
+            if !self.tables.of(local.network).is_some_and(is_published) {
                 differing.insert(OwnRow::Endpoint(local.network, *id));
             }
         }

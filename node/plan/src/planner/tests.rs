@@ -92,7 +92,7 @@ fn local(network: NetworkId, n: u8) -> Local {
     Local {
         network,
         name: name(&format!("here-{n}")),
-        aliases: vec![],
+        aliases: vec![].into(),
         sandbox: format!("/run/netns/{n}"),
         namespace: None,
         interface: LinkName::new("eth0").unwrap(),

@@ -11,7 +11,7 @@ use super::{
     Backend, MAX_MTU, MAX_WEIGHT, MIN_MTU, Mac, NetworkId, PeerError, Record, peer::check_tunnels,
 };
 
-/// The most aliases of an endpoint.
+/// The most aliases in an endpoint's row.
 pub const MAX_ALIASES: usize = 32;
 /// The most addresses of an endpoint.
 pub const MAX_ADDRESSES: usize = 16;
@@ -26,7 +26,7 @@ pub struct EndpointRecord {
     pub network: NetworkId,
     /// Its name there.
     pub name: Name,
-    /// Further names.
+    /// Further names: the first short ones. [`AliasesRecord`](super::AliasesRecord)s have all, if there are others.
     pub aliases: Vec<Name>,
     /// Its addresses, each with the prefix length of its subnet.
     pub addresses: Vec<IpNet>,

@@ -4,6 +4,7 @@
 //! | --- | --- | --- | --- | --- |
 //! | [`NETWORKS`] | cluster network | cluster | network id | [`NetworkRecord`] |
 //! | [`ENDPOINTS`] | the network | owner | endpoint id | [`EndpointRecord`] |
+//! | [`ENDPOINT_ALIASES`] | the network | owner | endpoint id, part | [`AliasesRecord`] |
 //! | [`SERVICES`] | cluster network | cluster | service id | [`ServiceRecord`] |
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`](crate::spaces::Pool) |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
@@ -18,6 +19,7 @@
 //! A row comes from another node, which may be faulty or malicious. Everything that this module decodes has been
 //! checked, so its users need not check again.
 
+mod aliases;
 mod backend;
 mod endpoint;
 mod external;
@@ -39,6 +41,11 @@ use netdb_gossip_core::codec;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::spaces::PoolError;
+pub(crate) use aliases::parse_aliases_key;
+pub use aliases::{
+    Alias, AliasError, Aliases, AliasesRecord, MAX_ALIAS_LEN, MAX_ALIAS_PARTS, MAX_ALL_ALIASES,
+    aliases_key,
+};
 pub use backend::{
     Backend, BackendState, Health, MAX_WEIGHT, ParseBackendStateError, ParseHealthError,
 };
@@ -69,6 +76,8 @@ pub use subnet::{MAX_AUX, Subnet, SubnetError};
 pub const NETWORKS: &str = "networks";
 /// Table of [`EndpointRecord`]s.
 pub const ENDPOINTS: &str = "endpoints";
+/// Table of [`AliasesRecord`]s. Nodes of earlier releases pass it on unread.
+pub const ENDPOINT_ALIASES: &str = "endpoint-aliases";
 /// Table of [`PeerRecord`]s.
 pub const PEERS: &str = "peers";
 /// Key of a node's only row in [`PEERS`].
@@ -131,6 +140,9 @@ pub enum RecordError {
     /// An invalid endpoint.
     #[error(transparent)]
     Endpoint(#[from] EndpointError),
+    /// Invalid aliases.
+    #[error(transparent)]
+    Aliases(#[from] AliasError),
     /// An invalid peer.
     #[error(transparent)]
     Peer(#[from] PeerError),

@@ -21,7 +21,7 @@ fn local((network, _): (NetworkId, EndpointId), sandbox: &str) -> Local {
     Local {
         network,
         name: Name::new("api").unwrap(),
-        aliases: vec![],
+        aliases: vec![].into(),
         sandbox: sandbox.into(),
         namespace: None,
         interface: name("eth0"),

@@ -385,7 +385,7 @@ fn local(network: u8, place: u8, sandbox: &str) -> Option<Local> {
     Some(Local {
         network: id(network),
         name: Name::new(&format!("p{place}")).ok()?,
-        aliases: Vec::new(),
+        aliases: Vec::new().into(),
         sandbox: sandbox.into(),
         namespace: None,
         interface: LinkName::new(&format!("net{network}")).ok()?,

@@ -67,7 +67,7 @@ fn local(n: u8, on: u8, sandbox: u8, gw_priority: i32) -> Local {
     Local {
         network: NetworkId([on; 16]),
         name: name(&format!("e{n}")),
-        aliases: vec![],
+        aliases: vec![].into(),
         sandbox: format!("/run/netns/{sandbox}"),
         namespace: None,
         interface: format!("eth{n}").parse().unwrap(),

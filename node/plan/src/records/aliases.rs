@@ -1,0 +1,211 @@
+//! Aliases of an endpoint that its row can't hold: long ones, and more than 32.
+//!
+//! The endpoint's row must stay readable for earlier releases, so it has the first short aliases only. If there are others,
+//! the whole list is in rows of a table of its own, in parts that fit a row.
+
+use alloc::{string::String, sync::Arc, vec::Vec};
+use core::fmt;
+
+use netdb_gossip_core::identity::Name;
+use serde::{Deserialize, Serialize};
+
+use super::{EndpointId, MAX_ALIASES, Record};
+
+/// The most bytes of an alias (RFC 1035, section 2.3.4).
+pub const MAX_ALIAS_LEN: usize = 253;
+/// The most aliases of an endpoint.
+pub const MAX_ALL_ALIASES: usize = 1024;
+/// The most aliases in one row: the longest ones fill half of it.
+const PER_PART: usize = 128;
+/// The most rows of one endpoint.
+pub const MAX_ALIAS_PARTS: u8 = 8;
+
+/// A further name of an endpoint: like a [`Name`], but of up to [`MAX_ALIAS_LEN`] bytes. Clones share the text.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Alias(Arc<str>);
+
+/// All aliases of an endpoint. On disk it is a part of the endpoint, whose `aliases` earlier releases read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Aliases {
+    /// Those in the endpoint's row.
+    #[serde(rename = "aliases")]
+    short: Vec<Name>,
+    /// All of them in their order; empty if the endpoint's row has all.
+    #[serde(rename = "all_aliases", default, skip_serializing_if = "Vec::is_empty")]
+    all: Vec<Alias>,
+}
+
+/// A part of an endpoint's aliases. The row's key is [`aliases_key`], its owner the node that the endpoint is on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AliasesRecord {
+    /// How many parts there are.
+    pub parts: u8,
+    /// The aliases of this part.
+    pub aliases: Vec<Alias>,
+}
+
+/// Why aliases are invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AliasError {
+    /// Not an [`Alias`].
+    #[error("an alias has 1 to {MAX_ALIAS_LEN} letters, digits, '.', '_' and '-'")]
+    Text,
+    /// Over [`MAX_ALL_ALIASES`].
+    #[error("an endpoint has at most {MAX_ALL_ALIASES} aliases, not {0}")]
+    TooMany(usize),
+    /// Too many parts, or too many aliases in one.
+    #[error("aliases come in 1 to {MAX_ALIAS_PARTS} parts of at most {PER_PART}")]
+    Part,
+}
+
+/// The key of a part of an endpoint's aliases. Parts count from 0.
+pub fn aliases_key(endpoint: EndpointId, part: u8) -> Vec<u8> {
+    [endpoint.0.as_slice(), &[part]].concat()
+}
+
+/// Undoes [`aliases_key`].
+pub(crate) fn parse_aliases_key(key: &[u8]) -> Option<(EndpointId, u8)> {
+    let (part, id) = key.split_last().filter(|(part, _)| **part < MAX_ALIAS_PARTS)?;
+    Some((EndpointId(id.try_into().ok()?), *part))
+}
+
+impl Aliases {
+    /// These aliases, in this order.
+    ///
+    /// # Errors
+    /// There are too many.
+    pub fn new(mut all: Vec<Alias>) -> Result<Self, AliasError> {
+        if all.len() > MAX_ALL_ALIASES {
+            return Err(AliasError::TooMany(all.len()));
+        }
+        let short = all.iter().filter_map(|alias| Name::new(alias.as_str()).ok());
+        let short: Vec<Name> = short.take(MAX_ALIASES).collect();
+        if short.len() == all.len() {
+            all.clear();
+        }
+        Ok(Self { short, all })
+    }
+
+    /// The aliases of an endpoint's row and of these parts, which are in order; `None` while a part is missing.
+    pub fn of_rows(short: &[Name], parts: &[&AliasesRecord]) -> Option<Self> {
+        let is_whole = parts.iter().all(|part| usize::from(part.parts) == parts.len());
+        let all = parts.iter().flat_map(|part| &part.aliases).cloned();
+        is_whole.then(|| Self { short: short.to_vec(), all: all.collect() })
+    }
+
+    /// All of them, in their order.
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
+        let short = self.short.iter().filter(|_| self.all.is_empty());
+        short.map(Name::as_str).chain(self.all.iter().map(Alias::as_str))
+    }
+
+    /// Those for the endpoint's row.
+    pub fn short(&self) -> &[Name] {
+        &self.short
+    }
+
+    /// The further rows, each with the number of its part.
+    pub fn records(&self) -> impl Iterator<Item = (u8, AliasesRecord)> {
+        let chunks = self.all.chunks(PER_PART);
+        let parts = u8::try_from(chunks.len()).unwrap_or(u8::MAX).min(MAX_ALIAS_PARTS);
+        (0..parts).zip(chunks.map(move |chunk| AliasesRecord { parts, aliases: chunk.to_vec() }))
+    }
+}
+
+impl From<Vec<Name>> for Aliases {
+    /// The aliases of an endpoint's row alone.
+    fn from(short: Vec<Name>) -> Self {
+        Self { short, all: Vec::new() }
+    }
+}
+
+impl Alias {
+    /// The text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for Alias {
+    type Error = AliasError;
+
+    fn try_from(text: String) -> Result<Self, AliasError> {
+        let allowed = |c: u8| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'_' | b'-');
+        let fits = (1..=MAX_ALIAS_LEN).contains(&text.len()) && text.bytes().all(allowed);
+        if fits { Ok(Self(text.into())) } else { Err(AliasError::Text) }
+    }
+}
+
+impl From<Alias> for String {
+    fn from(alias: Alias) -> Self {
+        alias.as_str().into()
+    }
+}
+
+impl fmt::Display for Alias {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl Record for AliasesRecord {
+    type Error = AliasError;
+
+    fn check(&self) -> Result<(), AliasError> {
+        let fits = (1..=MAX_ALIAS_PARTS).contains(&self.parts) && self.aliases.len() <= PER_PART;
+        if fits { Ok(()) } else { Err(AliasError::Part) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{format, vec};
+
+    use netdb_core::entry::MAX_VALUE;
+
+    use super::*;
+    use crate::records::{decode, encode};
+
+    fn numbered(count: usize, length: usize) -> Vec<Alias> {
+        (0..count).map(|n| format!("{n:0length$}").try_into().unwrap()).collect()
+    }
+
+    #[test]
+    fn the_endpoints_row_has_the_first_short_ones() {
+        let few = Aliases::new(numbered(MAX_ALIASES, Name::MAX_LEN)).unwrap();
+        assert_eq!((few.iter().count(), few.records().count()), (MAX_ALIASES, 0));
+        let all = [numbered(1, Name::MAX_LEN + 1), numbered(40, 2)].concat();
+        let mixed = Aliases::new(all.clone()).unwrap();
+        assert!(mixed.iter().eq(all.iter().map(Alias::as_str)));
+        let short = all[1..=MAX_ALIASES].iter().map(Alias::as_str);
+        assert!(mixed.short().iter().map(Name::as_str).eq(short));
+    }
+
+    #[test]
+    fn the_most_and_longest_aliases_survive_their_rows() {
+        let aliases = Aliases::new(numbered(MAX_ALL_ALIASES, MAX_ALIAS_LEN)).unwrap();
+        let rows: Vec<_> = aliases.records().map(|(_, record)| encode(&record)).collect();
+        assert!(rows.iter().all(|row| row.len() <= MAX_VALUE));
+        let parts: Vec<AliasesRecord> = rows.iter().map(|row| decode(row).unwrap()).collect();
+        let parts: Vec<_> = parts.iter().collect();
+        assert_eq!(Aliases::of_rows(&[], &parts), Some(aliases));
+        assert_eq!(Aliases::of_rows(&[], &parts[1..]), None);
+    }
+
+    #[test]
+    fn what_is_beyond_the_limits_is_refused() {
+        let too_many = MAX_ALL_ALIASES + 1;
+        assert_eq!(Aliases::new(numbered(too_many, 4)), Err(AliasError::TooMany(too_many)));
+        for text in [String::new(), "a b".into(), "a".repeat(MAX_ALIAS_LEN + 1)] {
+            assert_eq!(Alias::try_from(text), Err(AliasError::Text));
+        }
+        for (parts, aliases) in [(0, vec![]), (9, vec![]), (1, numbered(PER_PART + 1, 3))] {
+            assert!(decode::<AliasesRecord>(&encode(&AliasesRecord { parts, aliases })).is_err());
+        }
+        let id = EndpointId([3; 16]);
+        assert_eq!(parse_aliases_key(&aliases_key(id, 7)), Some((id, 7)));
+        assert_eq!(parse_aliases_key(&aliases_key(id, MAX_ALIAS_PARTS)), None);
+        assert_eq!(parse_aliases_key(&[]), None);
+    }
+}
