@@ -12,7 +12,7 @@ use std::{
 };
 
 use netdb::{MemberState, Name, NetDb, Request, ServeError, Stopped};
-use netnode_plan::rendezvous;
+use netnode_plan::{claims::lower_case, rendezvous};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -143,6 +143,36 @@ impl<N: Unique> NameClaims<N> {
         let body = [&[what], id.as_slice(), name.to_text().as_bytes()].concat();
         let answer = timeout(TIMEOUT, self.db.ask(keeper, self.topic, body)).await;
         Ok(answer.ok().and_then(Result::ok).and_then(|answer| answer.try_into().ok()))
+    }
+}
+
+impl NameClaims {
+    /// Claims a name in all its spellings, since DNS ignores case: in lower case, and as it is written, which is all that
+    /// earlier releases claim.
+    pub(crate) async fn claim_name(
+        &self,
+        name: &Name,
+        id: Id,
+        shown: impl Fn() -> Option<Id>,
+    ) -> Result<Id, Stopped> {
+        let (holder, lower) = (self.claim(name, id, &shown).await?, lower_case(name));
+        if holder != id || lower == *name {
+            return Ok(holder);
+        }
+        let holder = self.claim(&lower, id, &shown).await?;
+        if holder != id {
+            self.forget(name, id).await?;
+        }
+        Ok(holder)
+    }
+
+    /// Undoes [`Self::claim_name`].
+    pub(crate) async fn forget_name(&self, name: &Name, id: Id) -> Result<(), Stopped> {
+        let lower = lower_case(name);
+        if lower != *name {
+            self.forget(&lower, id).await?;
+        }
+        self.forget(name, id).await
     }
 }
 

@@ -14,8 +14,10 @@ use netdb_gossip_core::identity::Name;
 
 pub use crate::claims::FindError;
 use crate::{
-    claims::{self, Claims, find_id},
+    bridge::GATEWAY,
+    claims::{self, Claims, find_id, lower_case},
     cow_map::CowMap,
+    mesh::INGRESS,
     records::{Driver, NetworkId, NetworkRecord},
     spaces::{SpaceId, number_in},
 };
@@ -82,7 +84,8 @@ impl claims::Claim for Claim {
     fn place(&self) -> Self {
         match self {
             Self::Subnet(_) => Self::Subnet(IpNet::default()),
-            Self::Name(_) | Self::Vni(_) => self.clone(),
+            Self::Name(name) => Self::Name(lower_case(name)),
+            Self::Vni(_) => self.clone(),
         }
     }
 
@@ -223,6 +226,22 @@ impl Catalog {
     /// The network that has something.
     pub fn holder(&self, claim: &Claim) -> Option<NetworkId> {
         self.claims.holder(claim)
+    }
+
+    /// The networks that have this name in any case, the oldest first. Each is still found by its own spelling.
+    pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (NetworkId, &Listed)> + use<'_> {
+        let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
+        all.filter_map(|id| Some((id, self.get(id)?)))
+    }
+
+    /// The network that a new one of this name would be mistaken for: DNS ignores case. No other spelling keeps netnode
+    /// from creating its own networks.
+    pub fn in_the_way(&self, name: &Name, scope: Option<Scope>) -> Option<NetworkId> {
+        let is_netnodes = [INGRESS, GATEWAY].contains(&name.as_str());
+        let all = self.called_like(name).filter(|(_, it)| scope.is_none_or(|of| of == it.scope));
+        let all = all.map(|(id, listed)| (listed.record.name != *name, id));
+        let all = all.filter(|(is_other, _)| !(is_netnodes && *is_other));
+        all.min_by_key(|(is_other, _)| *is_other).map(|(_, id)| id)
     }
 
     /// The conflict of a network that has lost more than its name.

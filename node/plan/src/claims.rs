@@ -12,6 +12,8 @@ use alloc::{
 };
 use core::fmt;
 
+use netdb_gossip_core::identity::Name;
+
 use crate::cow_map::CowMap;
 
 /// The fewest digits of an id that stand for it.
@@ -105,6 +107,11 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
         holder(self.places.get(&claim.place())?, claim)
     }
 
+    /// The claimants of a claim's place, whether they clash with it or not; the oldest first.
+    pub(crate) fn claimants_beside(&self, claim: &C) -> impl Iterator<Item = I> + use<'_, C, A, I> {
+        self.places.get(&claim.place()).into_iter().flat_map(|there| there.iter().map(|of| of.id))
+    }
+
     /// Which of these claims are in conflict if `id` makes them.
     pub(crate) fn conflicts(&self, id: Option<I>, claims: Vec<C>) -> Vec<Conflict<C, I>> {
         let conflict = |claim: C| {
@@ -118,6 +125,11 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
     pub(crate) fn claimants_from(&self, place: &C::Place) -> BTreeSet<I> {
         self.places.from(place).flat_map(|(_, there)| there.iter().map(|of| of.id)).collect()
     }
+}
+
+/// A name as DNS compares it (RFC 4343).
+pub fn lower_case(name: &Name) -> Name {
+    Name::new(&name.as_str().to_ascii_lowercase()).unwrap_or_else(|_| name.clone())
 }
 
 /// Decides which claims of one place are in conflict. Notes the claimants for which something has `changed`.

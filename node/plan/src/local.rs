@@ -4,7 +4,7 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 
 use crate::{
-    catalog::{Catalog, Claim, Overlap},
+    catalog::{Catalog, Overlap},
     host_nets::{HostNets, OwnLan},
     records::{NetworkId, NetworkRecord},
     request::{NetworkRequest, RequestError},
@@ -63,7 +63,7 @@ pub fn record(
     created_us: u64,
 ) -> Result<NetworkRecord, LocalError> {
     let name = request.name.clone();
-    if let Some(id) = catalog.holder(&Claim::Name(name.clone())) {
+    if let Some(id) = catalog.in_the_way(&name, None) {
         return Err(LocalError::Exists { name, id });
     }
     if request.is_addressed() {

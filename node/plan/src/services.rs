@@ -11,7 +11,7 @@ use netdb_gossip_core::identity::Name;
 
 pub use crate::claims::FindError;
 use crate::{
-    claims::{self, Claims, find_id},
+    claims::{self, Claims, find_id, lower_case},
     cow_map::CowMap,
     records::{Backend, NetworkId, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord},
 };
@@ -30,7 +30,7 @@ pub enum Claim {
 /// What claims that clash have in common.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// One name.
+    /// One name, in lower case.
     Name(Name),
     /// One address.
     Vip(NetworkId, IpAddr),
@@ -43,7 +43,7 @@ impl claims::Claim for Claim {
 
     fn place(&self) -> Place {
         match self {
-            Self::Name(name) => Place::Name(name.clone()),
+            Self::Name(name) => Place::Name(lower_case(name)),
             Self::Vip(network, address) => Place::Vip(*network, *address),
             Self::Port(port) => Place::Port(port.protocol, port.published),
         }
@@ -155,6 +155,12 @@ impl Services {
     pub fn named(&self, name: &Name) -> Option<(ServiceId, &Listed)> {
         let id = self.holder(&Claim::Name(name.clone()))?;
         Some((id, self.get(id)?))
+    }
+
+    /// The services that have this name in any case, the oldest first. Each has its own backends, address and ports.
+    pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (ServiceId, &Listed)> + use<'_> {
+        let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
+        all.filter_map(|id| Some((id, self.get(id)?)))
     }
 
     /// The services on a network.

@@ -30,6 +30,12 @@ pub(super) fn askable(text: &str) -> Result<Name, Refused> {
     Ok(name)
 }
 
+/// Refuses a name that differs in case alone from one that is there.
+pub(super) fn other_spelling(kind: &str, there: &Name, wanted: &Name) -> Problem {
+    let told = format!("{kind} {there} exists already, and DNS can't tell {wanted} from it");
+    Problem::new(Code::Exists, told).with_hint(format!("write {there}, or choose another name"))
+}
+
 /// Checks the aliases of an endpoint.
 pub(super) fn aliases(texts: Vec<String>) -> Result<Aliases, Problem> {
     let alias = |text: String| {

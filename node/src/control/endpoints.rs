@@ -22,7 +22,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::{aliases, askable},
+    dns::{aliases, askable, other_spelling},
     ipam,
     networks::parse,
     problem::{Refused, body, write_problem},
@@ -170,6 +170,9 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
     if all.named(name).is_none() {
         askable(name.as_str())?;
     }
+    if let Some(there) = misspelt_service(control, name, network) {
+        return Err(other_spelling("service", &there, name).into());
+    }
     let Some((_, listed)) = all.named(name).filter(|(_, of)| of.record.network != network) else {
         return Ok(());
     };
@@ -179,6 +182,14 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
         .map_or_else(|| listed.record.network.short(), |network| network.record.name.to_string());
     let message = format!("service {name} is on network {there}: who serves it is as well");
     Err(Problem::new(Code::Invalid, message).into())
+}
+
+/// The service of a network whose name differs in case alone from one that no service has. DNS would list an endpoint
+/// among its backends, and its address would never lead there.
+fn misspelt_service(control: &Control, name: &Name, network: NetworkId) -> Option<Name> {
+    let all = control.services.all();
+    let (_, other) = all.called_like(name).find(|(_, it)| it.record.network == network)?;
+    all.named(name).is_none().then(|| other.record.name.clone())
 }
 
 fn service(wanted: &AttachEndpoint) -> Result<Option<Service>, Refused> {
@@ -257,6 +268,10 @@ fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
     let network = catalog.get(local.network).map(|listed| listed.record.name.to_string());
     let state = state_of(control, endpoint);
     let works = matches!(state, EndpointState::Ready | EndpointState::Pending(_));
+    let misspelt = local.backend.as_ref().and_then(|records::Backend { service, .. }| {
+        let there = misspelt_service(control, service, local.network)?;
+        Some(format!("it serves {service}, and the service is called {there}: attach it to that"))
+    });
     Endpoint {
         id: id.to_string(),
         name: local.name.to_string(),
@@ -273,8 +288,8 @@ fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
         mtu: *mtu,
         backend: local.backend.as_ref().map(backend),
         resolv_conf: local.resolv_conf.as_ref().map(|file| file.path.clone()),
-        state: match (state, &endpoint.namesake) {
-            (EndpointState::Ready, Some(with)) => EndpointState::Conflict(with.clone()),
+        state: match (state, endpoint.namesake.clone().or(misspelt)) {
+            (EndpointState::Ready, Some(with)) => EndpointState::Conflict(with),
             (state, _) => state,
         },
         works,

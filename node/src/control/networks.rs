@@ -16,7 +16,7 @@ use netnode_api::{
     networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Subnet},
 };
 use netnode_plan::{
-    catalog::{FindError, Listed},
+    catalog::{Catalog, FindError, Listed},
     external,
     local::LocalError,
     mesh::INGRESS,
@@ -26,7 +26,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::askable,
+    dns::{askable, other_spelling},
     drivers, endpoints, ipam,
     problem::{Refused, body, write_problem},
 };
@@ -37,7 +37,8 @@ use crate::{
 
 pub(super) async fn list(State(control): State<Arc<Control>>) -> Json<Vec<Network>> {
     let catalog = control.networks.catalog();
-    let mut all: Vec<Network> = catalog.iter().map(|(id, listed)| network(id, listed)).collect();
+    let mut all: Vec<Network> =
+        catalog.iter().map(|(id, listed)| among(&catalog, id, listed)).collect();
     all.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     Json(all)
 }
@@ -67,7 +68,7 @@ pub(super) async fn create(
     let (id, listed) = match control.networks.create(request, ipv6).await {
         Ok(created) => created,
         // Another request created it meanwhile.
-        Err(error) => return answer(existing().ok_or(error)?),
+        Err(error) => return answer(existing().ok_or_else(|| refusal(&control, error))?),
     };
     control.note(Kind::Network, listed.record.name.as_str(), None, "created").await;
     Ok(Json(network(id, &listed)))
@@ -83,7 +84,31 @@ pub(super) async fn inspect(
     let is_ingress = listed.record.name.as_str() == INGRESS;
     let here = control.networks.check_host(&listed.record, is_ingress).await?;
     let obstacle = here.err().map(|lan| lan.to_string());
-    Ok(Json(NetworkDetail { network: network(id, &listed), usage, silent, endpoints, obstacle }))
+    let network = among(&control.networks.catalog(), id, &listed);
+    Ok(Json(NetworkDetail { network, usage, silent, endpoints, obstacle }))
+}
+
+/// Names the other network if a name is taken in another spelling.
+fn refusal(control: &Control, error: CreateError) -> Refused {
+    if let CreateError::Exists { name, id } | CreateError::Local(LocalError::Exists { name, id }) =
+        &error
+        && let Some(other) =
+            control.networks.catalog().get(*id).filter(|it| it.record.name != *name)
+    {
+        return other_spelling("network", &other.record.name, name).into();
+    }
+    error.into()
+}
+
+/// A network, in conflict if an older one has its name in another spelling: `NAME.NETWORK` can't tell them apart.
+fn among(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Network {
+    let (mut shown, name) = (network(id, listed), &listed.record.name);
+    let oldest = catalog.called_like(name).next().filter(|(_, it)| it.record.name != *name);
+    shown.conflicts.extend(oldest.map(|(with, _)| NetworkConflict {
+        claim: format!("the DNS name {name}"),
+        with: with.to_string(),
+    }));
+    shown
 }
 
 fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkRequest, Refused> {

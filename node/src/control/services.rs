@@ -21,16 +21,17 @@ use netnode_api::{
 };
 use netnode_plan::{
     backends::{Serving, Standing as NodeStanding},
+    dns::{Shadowed, shadowed},
     records::{
-        ALIASES, MAX_LABEL, ExternalTraffic, NetworkId, PublishedPort as Port, ServiceId, ServiceMode,
-        ServiceRecord,
+        ALIASES, ExternalTraffic, MAX_LABEL, NetworkId, PublishedPort as Port, ServiceId,
+        ServiceMode, ServiceRecord,
     },
     services::{Claim, Conflict, Listed, State as Standing},
 };
 
 use super::{
     Control,
-    dns::askable,
+    dns::{askable, other_spelling},
     endpoints::state_of,
     ipam,
     names::Names,
@@ -49,7 +50,9 @@ pub(super) async fn list(
 ) -> Result<Json<Vec<Service>>, Refused> {
     let standing = control.services.standing(None).await?;
     let (all, names) = (control.services.all(), Names::ask(&control.db).await?);
+    let lost = shadowed(all.iter());
     let shown = all.iter().map(|(id, listed)| service(&control, id, listed, &standing, &names));
+    let shown = shown.map(|service| with_lost_names(&control, service, &lost));
     let mut shown: Vec<Service> = shown.collect();
     shown.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     Ok(Json(shown))
@@ -60,7 +63,13 @@ pub(super) async fn create(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Service>, Refused> {
     let wanted = wanted(body(bytes)?)?;
+    let name = wanted.name.clone();
     let created = control.services.create(wanted).await;
+    if let Err(ChangeError::Exists { id, .. }) = &created
+        && let Some(other) = control.services.all().get(*id).filter(|it| it.record.name != name)
+    {
+        return Err(other_spelling("service", &other.record.name, &name).into());
+    }
     changed(&control, created, "created").await
 }
 
@@ -78,6 +87,8 @@ pub(super) async fn inspect(
         all
     });
     let service = service(&control, id, &listed, &standing, &names);
+    let service =
+        with_lost_names(&control, service, &shadowed(control.services.all().on(*network)));
     Ok(Json(ServiceDetail { service, backends }))
 }
 
@@ -112,7 +123,8 @@ async fn changed(
     control.note(Kind::Service, name.as_str(), None, what).await;
     let standing = control.services.standing(Some((*network, name))).await?;
     let names = Names::ask(&control.db).await?;
-    Ok(Json(service(control, id, &listed, &standing, &names)))
+    let service = service(control, id, &listed, &standing, &names);
+    Ok(Json(with_lost_names(control, service, &shadowed(control.services.all().on(*network)))))
 }
 
 fn wanted(wanted: CreateService) -> Result<Wanted, Refused> {
@@ -243,6 +255,21 @@ fn service(
         degraded: own.first().map(|endpoint| endpoint.degraded.clone()).unwrap_or_default(),
         state,
     }
+}
+
+/// Adds the conflicts of a service about names that DNS answers with another one.
+fn with_lost_names(control: &Control, mut service: Service, lost: &Shadowed) -> Service {
+    let lost = service.id.parse().ok().and_then(|id: ServiceId| lost.get(&id));
+    for (name, with) in lost.into_iter().flatten() {
+        let claim = format!("the DNS name {name}");
+        if !matches!(service.state, ServiceState::Conflict(_)) {
+            let by = control.services.all().get(*with).map(|it| it.record.name.to_string());
+            let by = by.unwrap_or_else(|| with.short());
+            service.state = ServiceState::Conflict(format!("service {by} has {claim}"));
+        }
+        service.conflicts.push(ServiceConflict { claim, with: with.to_string() });
+    }
+    service
 }
 
 /// The endpoints of this host that serve.

@@ -124,21 +124,18 @@ impl Networks {
     ) -> Result<NetworkRecord, CreateError> {
         let name = request.name.clone();
         // Networks of this host alone are unknown to the node that guards the name.
-        let catalog = self.catalog();
-        let own = catalog.holder(&Claim::Name(name.clone()));
-        let is_own = |id: &NetworkId| catalog.get(*id).is_some_and(|l| l.scope == Scope::Local);
-        if let Some(id) = own.filter(is_own) {
+        if let Some(id) = self.catalog().in_the_way(&name, Some(Scope::Local)) {
             return Err(CreateError::Exists { name, id });
         }
         let shown = || holder(&self.catalog.borrow(), &name);
-        let holder = NetworkId(self.names.claim(&name, id.0, shown).await?);
+        let holder = NetworkId(self.names.claim_name(&name, id.0, shown).await?);
         if holder != id {
             return Err(CreateError::Exists { name, id: holder });
         }
         let mut taken = Taken::default();
         let created = self.fill_and_write(id, request, ipv6, &mut taken).await;
         if created.is_err() {
-            self.names.forget(&name, id.0).await?;
+            self.names.forget_name(&name, id.0).await?;
             self.forget_numbers(id, taken.claims).await?;
             for place in 0..taken.founded {
                 self.ipam.close(SpaceId::Subnet(id, place), true).await?;

@@ -230,7 +230,7 @@ impl Networks {
             deleted => deleted.map(drop)?,
         }
         until_shown(&self.catalog, |catalog| catalog.get(id).is_none()).await;
-        self.names.forget(&listed.record.name, id.0).await?;
+        self.names.forget_name(&listed.record.name, id.0).await?;
         self.forget_numbers(id, claimed_numbers(&listed.record)).await?;
         for (place, _) in (0..).zip(&listed.record.subnets) {
             self.ipam.close(SpaceId::Subnet(id, place), true).await?;
@@ -252,7 +252,7 @@ impl Networks {
     }
 }
 
-/// The network of the cluster that has a name: what this host alone calls so is nobody else's business.
+/// The network of the cluster that has a name, in any case: what this host alone calls so is nobody else's business.
 fn holder(catalog: &Catalog, name: &Name) -> Option<[u8; 16]> {
-    claims::holder(catalog, &Claim::Name(name.clone()))
+    catalog.in_the_way(name, Some(Scope::Cluster)).map(|id| id.0)
 }

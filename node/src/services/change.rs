@@ -176,7 +176,7 @@ impl Services {
         getrandom::fill(&mut id)?;
         let id = ServiceId(id);
         let shown = || holder(&self.shown.borrow(), &wanted.name);
-        let holder = ServiceId(self.names.claim(&wanted.name, id.0, shown).await?);
+        let holder = ServiceId(self.names.claim_name(&wanted.name, id.0, shown).await?);
         if holder != id {
             return Err(ChangeError::Exists { name: wanted.name, id: holder });
         }
@@ -196,7 +196,7 @@ impl Services {
         };
         let created = self.write((id, None), record, &named, &listed.record).await;
         if created.is_err() {
-            self.names.forget(&name, id.0).await?;
+            self.names.forget_name(&name, id.0).await?;
         }
         created
     }
@@ -365,7 +365,7 @@ impl Services {
         self.turns.end(turn).await;
         removed?;
         until_shown(&self.shown, |all| all.get(id).is_none()).await;
-        self.names.forget(&listed.record.name, id.0).await?;
+        self.names.forget_name(&listed.record.name, id.0).await?;
         Ok(id)
     }
 

@@ -104,7 +104,7 @@ impl Services {
     }
 }
 
-/// The service that has a name.
+/// The service that has a name, in any case.
 fn holder(all: &All, name: &Name) -> Option<[u8; 16]> {
-    all.named(name).map(|(id, _)| id.0)
+    all.named(name).or_else(|| all.called_like(name).next()).map(|(id, _)| id.0)
 }

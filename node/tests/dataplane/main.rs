@@ -59,6 +59,7 @@ mod reuse;
 mod sandboxes;
 mod services;
 mod sites;
+mod spellings;
 mod strays;
 mod talk;
 mod uplinks;

@@ -7,6 +7,7 @@
 //! | `check` | which names can be looked up |
 //! | `order` | the order in which a sandbox's networks are asked |
 //! | `search` | questions that a resolver's search list makes of our names |
+//! | `shadowed` | names of services that another service has in DNS |
 //! | `view` | what one sandbox sees: the zones of its networks, and which names never go to upstream resolvers |
 //!
 //! A zone is an index over rows and nothing else: the same rows give the same zone, in whatever order they came. It
@@ -15,6 +16,7 @@
 mod check;
 mod order;
 mod search;
+mod shadowed;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -26,6 +28,7 @@ use core::net::IpAddr;
 pub use check::{DnsNameError, check};
 pub use order::lookup_order;
 pub use search::{SearchList, Searches};
+pub use shadowed::{Shadowed, shadowed};
 pub use view::{Seat, Verdict, View};
 pub use zone::{Part, Standing, Zone};
 pub use zones::Zones;

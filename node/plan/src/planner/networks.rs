@@ -41,6 +41,7 @@ impl Planner {
                 Driver::Macvlan => self.macvlan(network, record, plan),
                 Driver::Bridge => {
                     plan.mtus.insert(network, bridge::mtu(record, self.host.uplink_mtu));
+                    self.note_namesakes_on_bridge(network, plan);
                     self.bridge(network, record, exits, plan)
                 }
                 Driver::Host | Driver::None => Desired::default(),
@@ -192,6 +193,13 @@ impl Planner {
         for (id, rival) in overlay::namesakes(node, rows) {
             plan.rivals.entry(id).or_default().push(rival);
         }
+    }
+
+    /// Notes endpoints on a bridge whose names differ in case alone. Links on the gateway have no names.
+    fn note_namesakes_on_bridge(&self, network: NetworkId, plan: &mut Plan) {
+        let on = self.locals.iter().filter(|(_, local)| local.network == network);
+        let own = on.map(|(id, local)| (*id, local.record(&[], 0))).collect();
+        self.note_rivals(&[], &self.endpoints_on(network, &own), plan);
     }
 
     /// The text for people about a conflict.
