@@ -15,7 +15,10 @@ use netnode_api::{
     rows::RowState,
 };
 use netnode_dns::LookupError;
-use netnode_plan::{dns::{Part, Standing, check}, records::{Alias, Aliases}};
+use netnode_plan::{
+    dns::{Part, Standing, check},
+    records::{Alias, Aliases},
+};
 
 use super::{Control, problem::Refused};
 use crate::dns::{Explained, SeenNetwork};
@@ -52,9 +55,9 @@ pub(super) async fn query(
     query: Result<Query<DnsQuery>, QueryRejection>,
 ) -> Result<Json<DnsAnswer>, Refused> {
     let Query(DnsQuery { endpoint, name, kind }) = query?;
-    let networks = control.endpoints.networks_beside(&endpoint)?;
+    let sandbox = control.endpoints.sandbox_of(&endpoint)?;
     let kind = kind.as_deref().unwrap_or(DEFAULT_KIND);
-    let explained = control.dns.explain(networks, &name, kind).await.map_err(|error| {
+    let explained = control.dns.explain(sandbox, &name, kind).await.map_err(|error| {
         let what = match error {
             LookupError::Name => format!("{name:?} is not a name of DNS"),
             LookupError::Kind => format!("{kind:?} is not a type of record, as A, AAAA, PTR"),

@@ -11,7 +11,9 @@ use netnode_plan::{
     catalog::{Catalog, Scope},
     dns::{Standing, lookup_order},
     planner::seen_as,
-    records::{Aliases, ENDPOINT_ALIASES, MAX_ALIAS_PARTS, ENDPOINTS, EndpointId, NetworkId, RecordError},
+    records::{
+        Aliases, ENDPOINT_ALIASES, ENDPOINTS, EndpointId, MAX_ALIAS_PARTS, NetworkId, RecordError,
+    },
     tables::Change,
 };
 use tokio::{
@@ -20,6 +22,7 @@ use tokio::{
 };
 
 use super::{
+    hostnames::Hostnames,
     listed::Listed,
     served::{Sandboxes, Served},
 };
@@ -42,6 +45,7 @@ pub(super) struct Follower {
     pub(super) here: watch::Receiver<Arc<Shown>>,
     pub(super) listed: Arc<Listed>,
     pub(super) served: Served,
+    pub(super) hostnames: Hostnames,
     /// The endpoints of this host as they were handled last.
     pub(super) taken: Option<Arc<Shown>>,
     /// Endpoints of this host: known before their rows, and on networks of this host alone there are no rows.
@@ -148,8 +152,11 @@ impl Follower {
                 self.listed.change(|names| names.put_endpoint(network, node, id, row));
             }
             // Those of this host are known without their rows.
-            Some((Change::Aliases(network, of @ ((node, _), _), row), _)) if node != self.db.id() => {
-                self.listed.change(|names| names.put_aliases(network, of, row.map(|row| row.record)));
+            Some((Change::Aliases(network, of @ ((node, _), _), row), _))
+                if node != self.db.id() =>
+            {
+                self.listed
+                    .change(|names| names.put_aliases(network, of, row.map(|row| row.record)));
             }
             Some((Change::Service(id, record), _)) => {
                 self.listed.change(|names| names.put_service(id, record.as_ref()));
@@ -202,6 +209,7 @@ impl Follower {
         let networks: BTreeSet<NetworkId> = sandboxes.values().flatten().copied().collect();
         self.sync(&networks, is_own, synced);
         if look || sandboxes != self.settled {
+            self.listed.set_hostnames(self.hostnames.of(&sandboxes, &here.locals, look).await);
             self.served.settle(&sandboxes).await;
             self.settled = sandboxes;
         }

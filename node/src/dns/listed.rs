@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use netnode_dns::{Family, Names, Verdict};
 use netnode_plan::{
     catalog::Catalog,
-    dns::{self, SearchList, Searches, Seat, View, Zone, Zones},
+    dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
     records::NetworkId,
 };
 use tokio::{sync::watch, time::Instant};
@@ -40,6 +40,8 @@ struct Known {
     removed: BTreeSet<NetworkId>,
     /// The host's search list.
     searched: Vec<String>,
+    /// The host names of sandboxes, by their paths.
+    hostnames: BTreeMap<String, Hostname>,
 }
 
 /// All networks. It is written to for one row at a time, and read for one question at a time.
@@ -80,6 +82,11 @@ impl Listed {
         }
     }
 
+    /// Replaces the host names of all sandboxes.
+    pub(super) fn set_hostnames(&self, hostnames: BTreeMap<String, Hostname>) {
+        self.write().hostnames = hostnames;
+    }
+
     /// Replaces the host's search list.
     pub(super) fn set_searched(&self, domains: Vec<String>) {
         self.write().searched = domains;
@@ -112,6 +119,8 @@ impl Listed {
 pub(super) struct Sandbox {
     listed: Arc<Listed>,
     settings: Arc<Settings>,
+    /// The path to its namespace.
+    path: String,
     /// The networks that it is on, in the order of lookups, each with whether it was added to a running sandbox.
     networks: RwLock<Vec<(NetworkId, bool)>>,
     searches: Mutex<Searches>,
@@ -126,13 +135,13 @@ impl Sandbox {
     pub(super) fn new(
         listed: &Arc<Listed>,
         settings: &Arc<Settings>,
-        networks: Vec<NetworkId>,
+        (path, networks): (String, Vec<NetworkId>),
         order: u64,
     ) -> Self {
         let (listed, settings) = (Arc::clone(listed), Arc::clone(settings));
         let networks = RwLock::new(networks.into_iter().map(|id| (id, false)).collect());
         let (searches, began) = (Mutex::default(), Instant::now());
-        Self { listed, settings, networks, searches, began, order: AtomicU64::new(order) }
+        Self { listed, settings, path, networks, searches, began, order: AtomicU64::new(order) }
     }
 
     /// From now on it is on these networks.
@@ -142,7 +151,7 @@ impl Sandbox {
     }
 
     /// Looks with its eyes.
-    pub(super) fn see<T>(&self, look: impl FnOnce(View<'_>) -> T) -> T {
+    pub(super) fn see<T>(&self, look: impl FnOnce(View<'_>, Option<&Hostname>) -> T) -> T {
         let (nameless, empty) = (Network::default(), Zone::default());
         let known = self.listed.read();
         let synced = self.listed.synced.borrow();
@@ -156,7 +165,7 @@ impl Sandbox {
         let is_late = |(id, is_added): &&(NetworkId, bool)| *is_added && !synced.contains(id);
         let ordered = own.iter().filter(|on| !is_late(on)).chain(own.iter().filter(is_late));
         let seats: Vec<Seat<'_>> = ordered.map(seat).collect();
-        look(View { seats: &seats, domain: &self.settings.domain })
+        look(View { seats: &seats, domain: &self.settings.domain }, known.hostnames.get(&self.path))
     }
 
     /// What people are told of its networks.
@@ -182,8 +191,10 @@ impl Names for Sandbox {
             Family::V4 => dns::Family::V4,
             Family::V6 => dns::Family::V6,
         };
-        let found = self.see(|view| {
-            view.addresses(name, family, self.order.fetch_add(1, Ordering::Relaxed), out)
+        let order = self.order.fetch_add(1, Ordering::Relaxed);
+        let found = self.see(|view, hostname| match hostname {
+            Some(own) => own.addresses(&view, (name, family), order, out),
+            None => view.addresses(name, family, order, out),
         });
         let known = self.listed.read();
         if known.searched.is_empty() {
@@ -196,7 +207,7 @@ impl Names for Sandbox {
     }
 
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
-        verdict(self.see(|view| view.pointers(address, out)))
+        verdict(self.see(|view, _| view.pointers(address, out)))
     }
 
     fn ttl(&self) -> u32 {

@@ -3,6 +3,7 @@
 //! | module | what it owns |
 //! | --- | --- |
 //! | `follow` | the task that takes rows, networks and sandboxes as they change |
+//! | `hostnames` | the host names of sandboxes |
 //! | `left` | sockets that stay open over a restart |
 //! | `listed` | the names of all networks, and what one sandbox sees of them |
 //! | `query` | what a sandbox would be told, and why |
@@ -13,6 +14,7 @@
 //! What a name means is [`netnode_plan::dns`]'s to say, what a packet means is `netnode_dns`'s.
 
 mod follow;
+mod hostnames;
 mod left;
 mod listed;
 mod query;
@@ -45,6 +47,7 @@ use crate::{
     settings::{self, DEFAULT_DNS, Switch},
 };
 use follow::Follower;
+use hostnames::Hostnames;
 use listed::Listed;
 pub(crate) use query::{Explained, SeenNetwork};
 use served::Served;
@@ -152,6 +155,7 @@ impl Dns {
                 Worker::start()?,
                 tell,
             ),
+            hostnames: Hostnames::new(endpoints.sandboxes()),
             taken: None,
             own: BTreeMap::new(),
             cut_off: BTreeSet::new(),

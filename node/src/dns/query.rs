@@ -27,18 +27,21 @@ pub(crate) struct Explained {
 }
 
 impl Dns {
-    /// Asks as a sandbox would that is on these networks.
+    /// Asks as a sandbox would that has this path and is on these networks.
     pub(crate) async fn explain(
         &self,
-        networks: Vec<NetworkId>,
+        sandbox: (String, Vec<NetworkId>),
         name: &str,
         kind: &str,
     ) -> Result<Explained, LookupError> {
-        let names = Arc::new(Sandbox::new(&self.listed, &self.settings, networks, 0));
+        let names = Arc::new(Sandbox::new(&self.listed, &self.settings, sandbox, 0));
         let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
         let answered = client.look_up(name, kind).await?;
         let asked = name.trim_end_matches('.').to_ascii_lowercase();
-        let parts = names.see(|view| view.parts(&asked));
+        let parts = names.see(|view, hostname| {
+            let is_own = hostname.is_some_and(|own| own.is(&asked, view.domain));
+            if is_own { Vec::new() } else { view.parts(&asked) }
+        });
         let may_forward = netnode_dns::Names::may_forward(&*names);
         let resolvers = if may_forward { self.forwarder.upstreams() } else { Vec::new() };
         Ok(Explained { answered, networks: names.seen(), parts, resolvers })

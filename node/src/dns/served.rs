@@ -161,7 +161,8 @@ impl Served {
         let (sockets, files) = opened.map_err(io::Error::other)??;
         // Hosts and sandboxes begin anywhere: they don't all begin with one backend.
         let order = namespace.seed();
-        let names = Sandbox::new(&self.listed, &self.settings, networks.to_vec(), order);
+        let names =
+            Sandbox::new(&self.listed, &self.settings, (path.to_owned(), networks.to_vec()), order);
         let names = Arc::new(names);
         let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
         if sockets.precede_engine(at) {

@@ -97,6 +97,11 @@ impl Endpoints {
     /// The networks of an endpoint's sandbox. `text` is as in [`Self::serve`]; several endpoints of one name may be in
     /// one sandbox.
     pub(crate) fn networks_beside(&self, text: &str) -> Result<Vec<NetworkId>, ServeError> {
+        Ok(self.sandbox_of(text)?.1)
+    }
+
+    /// The same with the path of the sandbox.
+    pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), ServeError> {
         let all = self.list();
         let mut named = all.iter().filter(|e| e.local.name.as_str() == text).map(|e| &e.local);
         let sandbox = match named.next() {
@@ -110,7 +115,7 @@ impl Endpoints {
         };
         let beside = all.iter().filter(|e| e.local.sandbox == sandbox);
         let networks = beside.map(|e| (e.local.network, e.local.gw_priority)).collect();
-        Ok(lookup_order(networks, &self.networks.watch().borrow()))
+        Ok((sandbox, lookup_order(networks, &self.networks.watch().borrow())))
     }
 
     /// One endpoint of this host, named as in [`Self::serve`], or by its caller's id.

@@ -16,7 +16,13 @@ fn on(engines: &Engines, place: usize) -> (&Node, &Machine) {
 }
 
 /// Plugs a container into a network by `netdbctl endpoint attach --pid`, with these further flags.
-async fn plug(node: &Node, machine: &Machine, network: &str, name: &str, flags: &[&str]) {
+pub(crate) async fn plug(
+    node: &Node,
+    machine: &Machine,
+    network: &str,
+    name: &str,
+    flags: &[&str],
+) {
     let pid = machine.pid(name).await.unwrap().to_string();
     let resolv =
         machine.docker(&["inspect", "--format", "{{.ResolvConfPath}}", name]).await.unwrap();

@@ -17,3 +17,4 @@ mod docker;
 mod docker_compose;
 mod docker_restarts;
 mod kubernetes;
+mod names;

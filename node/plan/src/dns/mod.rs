@@ -5,6 +5,7 @@
 //! | `zone` | the names of one network, updated row by row |
 //! | `zones` | the zones of all networks that a node takes part in |
 //! | `check` | which names can be looked up |
+//! | `hostname` | a container's own host name |
 //! | `order` | the order in which a sandbox's networks are asked |
 //! | `search` | questions that a resolver's search list makes of our names |
 //! | `shadowed` | names of services that another service has in DNS |
@@ -14,6 +15,7 @@
 //! must never answer from a row that is gone, and never deny a name that exists.
 
 mod check;
+mod hostname;
 mod order;
 mod search;
 mod shadowed;
@@ -26,6 +28,7 @@ mod zones;
 use core::net::IpAddr;
 
 pub use check::{DnsNameError, check};
+pub use hostname::Hostname;
 pub use order::lookup_order;
 pub use search::{SearchList, Searches};
 pub use shadowed::{Shadowed, shadowed};

@@ -12,6 +12,7 @@ mod conntrack;
 mod dns_sockets;
 mod filter;
 mod forwarding;
+mod hostnames;
 mod identity;
 mod index;
 mod listen;

@@ -158,6 +158,14 @@ impl Sandboxes {
         there.map(|(path, ..)| path).collect()
     }
 
+    /// A process in a sandbox that was attached by one, and its namespace.
+    pub(super) fn process_of(&self, sandbox: &str) -> Option<(Process, Arc<Namespace>)> {
+        pid_in(sandbox)?;
+        let all = self.held();
+        let held = all.get(sandbox)?;
+        Some((held.process.as_ref()?.process, Arc::clone(&held.namespace)))
+    }
+
     /// Holds a sandbox, if it is known.
     pub fn keep(&self, sandbox: &str) -> Hold {
         if let Some(held) = self.held().get_mut(sandbox) {
