@@ -90,6 +90,8 @@ const paths = {
 
 const events = [];
 let drawing = 0;
+const repeats = (event, other) => other.host.id === event.host.id && other.kind === event.kind && other.name === event.name
+  && (other.repeated?.first_us ?? other.at_us) === event.repeated.first_us;
 async function follow() {
   const reader = (await ask('/v1/events?since_s=86400')).body.pipeThrough(new TextDecoderStream()).getReader();
   let text = '';
@@ -100,7 +102,11 @@ async function follow() {
     text = lines.pop();
     for (const line of lines) {
       const event = line.startsWith('data:') ? JSON.parse(line.slice(5)) : null;
-      if (event) events.unshift(event);
+      if (!event) continue;
+      // A repeat stands for the events before it.
+      const earlier = event.repeated ? events.findIndex((other) => repeats(event, other)) : -1;
+      if (earlier >= 0) events.splice(earlier, 1);
+      events.unshift(event);
     }
     events.length = Math.min(events.length, 2000);
     if (current.wants.includes('events') && !drawing) drawing = setTimeout(() => { drawing = 0; show(); }, 500);
@@ -189,7 +195,8 @@ const health = (pair) =>
 
 const eventRows = (count) => events.slice(0, count).map((event) => [
   new Date(event.at_us / 1000).toLocaleString(), named(event.host), event.kind,
-  [event.network, event.name].filter(Boolean).join(' / '), event.what, event.by,
+  [event.network, event.name].filter(Boolean).join(' / '),
+  event.repeated ? `${event.what} (${event.repeated.times} times)` : event.what, event.by,
 ]);
 const EVENTS = ['Time', 'Host', 'Kind', 'Name', 'What happened', 'By'];
 

@@ -127,4 +127,16 @@ pub struct HostEvent {
     /// The user of the control socket who asked for it, and that user's program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
+    /// Set if the same happened before. The host then remembers this event in place of the earlier ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repeated: Option<Repeated>,
+}
+
+/// An event that happened several times, each within an hour of the one before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Repeated {
+    /// How often, with this time.
+    pub times: u64,
+    /// When it happened first, by cluster time, in microseconds since the Unix epoch.
+    pub first_us: u64,
 }

@@ -24,6 +24,7 @@ use super::{
     Control,
     dns::{aliases, askable, other_spelling},
     ipam,
+    journal::{ATTACHED, is_provisional},
     networks::parse,
     problem::{Refused, body, write_problem},
 };
@@ -78,7 +79,7 @@ pub(super) async fn attach(
     if let Some(path) = file {
         wish.resolv_conf = Some((path, control.dns.resolv_conf().await?));
     }
-    let how = if wish.takes_over { "moved here" } else { "attached" };
+    let how = if wish.takes_over { "moved here" } else { ATTACHED };
     let endpoint = control.endpoints.attach(wish).await?;
     // A container may ask for names as soon as it is attached: its DNS server has to be ready.
     stands(&control, &endpoint).await;
@@ -112,14 +113,22 @@ pub(super) async fn change(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Endpoint>, Refused> {
     let wanted = changes(body(bytes)?)?;
+    let before = control.endpoints.named(&endpoint)?.local;
     if let Some(Some(service)) = &wanted.service {
-        let network = control.endpoints.named(&endpoint)?.local.network;
-        check_service(&control, service, network)?;
+        check_service(&control, service, before.network)?;
     }
     let endpoint = control.endpoints.change(&endpoint, wanted).await?;
     stands(&control, &endpoint).await;
     let changed = shown(&control, &endpoint);
-    note(&control, &changed, "changed").await;
+    let local = &endpoint.local;
+    // A runtime that names the sandbox or changes its key only carries out an attach or a detach.
+    if local.name != before.name && is_provisional(Kind::Endpoint, before.name.as_str()) {
+        note(&control, &changed, &format!("{ATTACHED}, {}", changed.addresses.join(" "))).await;
+    } else if (&local.name, &local.aliases, &local.backend)
+        != (&before.name, &before.aliases, &before.backend)
+    {
+        note(&control, &changed, "changed").await;
+    }
     Ok(Json(changed))
 }
 

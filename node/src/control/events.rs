@@ -21,6 +21,7 @@ use tokio::time::{interval, sleep};
 
 use super::{
     Control, convert, endpoints, find,
+    journal::is_provisional,
     names::Names,
     problem::Refused,
     stopped,
@@ -149,7 +150,9 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 if changed.is_err() {
                     return;
                 }
-                let all = endpoints::all(&control);
+                let mut all = endpoints::all(&control);
+                // A fault that lasts is noted under the container's name.
+                all.retain(|it| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
                 let now = all.iter().filter(|it| is_faulty(it)).map(|it| (it.id.clone(), find::state(it)));
                 let now: BTreeMap<String, String> = now.collect();
                 for endpoint in &all {

@@ -1,6 +1,7 @@
 //! The journal of this host: its latest changes, and who asked for them.
 //!
-//! Must never grow without bound: the oldest event makes room for a new one.
+//! Must never grow without bound: the oldest event makes room for a new one. Repeats are folded into one event with a
+//! count, so that a container that keeps crashing doesn't push out all else.
 
 use std::{
     collections::VecDeque,
@@ -15,8 +16,8 @@ use axum::{
     response::Response,
 };
 use netnode_api::{
-    error::Problem,
-    hosts::{HostEvent, Kind},
+    error::{Code, Problem},
+    hosts::{HostEvent, Kind, Repeated},
     node::Who,
     paths,
 };
@@ -32,8 +33,12 @@ const MAX_EVENTS: usize = 1024;
 const NUMBERS: u64 = 1 << 20;
 /// How refusals begin.
 const REFUSED: &str = "refused";
-/// Events among which a refusal is looked for that is the same.
+/// A refusal that is among so many of the latest events is not logged again.
 const LATEST: usize = 16;
+/// An event repeats another if it comes within this time: an hour.
+const REPEATS_US: u64 = 3_600_000_000;
+/// How the event of an attach begins. The addresses that follow differ from one start of a container to the next.
+pub(super) const ATTACHED: &str = "attached";
 
 tokio::task_local! {
     /// The user on whose connection a request came.
@@ -53,6 +58,11 @@ impl Asker {
         Some(Self { uid: Uid::from_raw(peer.uid()), pid: peer.pid() })
     }
 
+    /// Whether it is the plugin for Docker's engine, which runs in this process.
+    fn is_docker(self) -> bool {
+        self.pid.is_some_and(|pid| u32::try_from(pid) == Ok(std::process::id()))
+    }
+
     /// The user's name and program, such as `root (netdbctl)`.
     async fn called(self) -> String {
         // A directory service may answer, which takes time.
@@ -62,8 +72,7 @@ impl Asker {
             _ => format!("uid {}", self.uid),
         };
         let program = match self.pid {
-            // The plugin for Docker's engine runs in this process.
-            Some(pid) if u32::try_from(pid) == Ok(std::process::id()) => Some("Docker".to_owned()),
+            Some(_) if self.is_docker() => Some("Docker".to_owned()),
             Some(pid) => fs::read_to_string(format!("/proc/{pid}/comm")).ok(),
             None => None,
         };
@@ -86,24 +95,27 @@ pub(super) struct Noted {
 pub(super) struct Journal(Arc<Mutex<VecDeque<Noted>>>);
 
 impl Journal {
-    /// Adds an event of this generation of the node; `false` if it is a refusal that came a moment ago as well.
-    fn add(&self, generation: u64, event: HostEvent) -> bool {
+    /// Adds an event of this generation of the node, in place of one that it repeats. Returns whether it is worth a line in
+    /// the log: not if it is a refusal that came a moment ago as well.
+    fn add(&self, generation: u64, mut event: HostEvent) -> bool {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = |noted: &Noted| {
-            let HostEvent { kind, what, by, .. } = &noted.event;
-            (*kind, what, by) == (event.kind, &event.what, &event.by)
-        };
-        // Whoever tries again and again would push out all else.
-        if event.what.starts_with(REFUSED) && events.iter().rev().take(LATEST).any(is_same) {
-            return false;
-        }
         let first = generation.saturating_mul(NUMBERS);
         let number = events.back().map_or(first, |last| first.max(last.number + 1));
+        let place = events.iter().rposition(|noted| is_same(&noted.event, &event));
+        let is_just_now = place.is_some_and(|place| place + LATEST >= events.len());
+        let is_news = !(is_just_now && event.what.starts_with(REFUSED));
+        let is_recent = |noted: &Noted| noted.event.at_us.abs_diff(event.at_us) <= REPEATS_US;
+        let recent = place.filter(|place| events.get(*place).is_some_and(is_recent));
+        if let Some(Noted { event: before, .. }) = recent.and_then(|place| events.remove(place)) {
+            let once = Repeated { times: 1, first_us: before.at_us };
+            let Repeated { times, first_us } = before.repeated.unwrap_or(once);
+            event.repeated = Some(Repeated { times: times.saturating_add(1), first_us });
+        }
         if events.len() >= MAX_EVENTS {
             events.pop_front();
         }
         events.push_back(Noted { number, event });
-        true
+        is_news
     }
 
     /// The latest events after one with this number and since this time, at most so many.
@@ -117,6 +129,28 @@ impl Journal {
     }
 }
 
+/// Whether two events say the same of the same thing.
+fn is_same(one: &HostEvent, other: &HostEvent) -> bool {
+    let is_attach = |event: &HostEvent| event.what.starts_with(ATTACHED);
+    (one.kind, &one.name, &one.network, &one.by)
+        == (other.kind, &other.name, &other.network, &other.by)
+        && (one.what == other.what || (is_attach(one) && is_attach(other)))
+}
+
+/// Whether Docker's plugin calls something so until the engine tells its name, a moment later.
+pub(super) fn is_provisional(kind: Kind, name: &str) -> bool {
+    let is_id = |rest: &str| rest.len() == 12 && rest.bytes().all(|c| c.is_ascii_hexdigit());
+    match (kind, name.strip_prefix("docker-")) {
+        (Kind::Endpoint, Some(rest)) => is_id(rest),
+        (Kind::Network, Some(rest)) => rest.starts_with("subnet-"),
+        _ => false,
+    }
+}
+
+fn asker() -> Option<Asker> {
+    ASKER.try_with(|asker| *asker).ok().flatten()
+}
+
 /// Notes changes of networks, services and endpoints that were refused.
 pub(super) async fn note_refusal(
     State(control): State<Arc<Control>>,
@@ -125,6 +159,11 @@ pub(super) async fn note_refusal(
 ) -> Response {
     let is_change = request.method() != Method::GET;
     let path = request.uri().path().to_owned();
+    // Runtimes remove endpoints by their keys, also those that went with their sandboxes. Docker's plugin also tries
+    // changes to learn whether there is an endpoint.
+    let by_key = path.strip_prefix(paths::ENDPOINTS).is_some_and(|rest| rest.contains("%3A"));
+    let may_be_gone =
+        asker().is_some_and(Asker::is_docker) || (by_key && request.method() == Method::DELETE);
     let response = next.run(request).await;
     let kind = [
         (paths::ENDPOINTS, Kind::Endpoint),
@@ -132,7 +171,10 @@ pub(super) async fn note_refusal(
         (paths::NETWORKS, Kind::Network),
     ];
     let kind = kind.into_iter().find(|(start, _)| is_change && path.starts_with(start));
-    if let (Some((_, kind)), Some(Problem { message, .. })) = (kind, response.extensions().get()) {
+    if let (Some((_, kind)), Some(Problem { message, code, .. })) =
+        (kind, response.extensions().get())
+        && !(may_be_gone && *code == Code::NotFound)
+    {
         control.note(kind, "-", None, &format!("{REFUSED}: {message}")).await;
     }
     response
@@ -141,7 +183,10 @@ pub(super) async fn note_refusal(
 impl Control {
     /// Notes and logs a change that a request has made.
     pub(super) async fn note(&self, kind: Kind, name: &str, network: Option<&str>, what: &str) {
-        let asker = ASKER.try_with(|asker| *asker).ok().flatten();
+        let asker = asker();
+        if asker.is_some_and(Asker::is_docker) && is_provisional(kind, name) {
+            return tracing::debug!(name, network, "{kind} {what}");
+        }
         let by = match asker {
             Some(asker) => Some(asker.called().await),
             None => None,
@@ -168,7 +213,8 @@ impl Control {
         let (offset, generation) =
             node.map_or((0, 0), |node| (node.clock_offset, node.member.generation.0));
         let at_us = cluster_time(offset);
-        self.journal.add(generation, HostEvent { at_us, host, kind, name, network, what, by })
+        let event = HostEvent { at_us, host, kind, name, network, what, by, repeated: None };
+        self.journal.add(generation, event)
     }
 
     /// Cluster time, which is the same on all hosts, in microseconds since the Unix epoch.
@@ -179,34 +225,4 @@ impl Control {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_latest_events_are_kept_and_refusals_once() {
-        let journal = Journal::default();
-        let event = |name: usize, what: &str| HostEvent {
-            at_us: name as u64,
-            host: Who { id: "a".into(), name: None },
-            kind: Kind::Network,
-            name: name.to_string(),
-            network: None,
-            what: what.into(),
-            by: None,
-        };
-        assert!((0..MAX_EVENTS + 2).all(|n| journal.add(7, event(n, "created"))));
-        let all = journal.since(0, 0, usize::MAX);
-        assert_eq!((all.len(), &*all[0].event.name), (MAX_EVENTS, "2"));
-        assert!(all.is_sorted_by(|one, next| one.number < next.number));
-        assert_eq!(journal.since(all[MAX_EVENTS - 2].number, 0, 9), all[MAX_EVENTS - 1..]);
-        assert_eq!(journal.since(0, 0, 2), all[MAX_EVENTS - 2..]);
-        assert_eq!(journal.since(0, MAX_EVENTS as u64 + 1, 9), all[MAX_EVENTS - 1..]);
-        assert!(
-            journal.add(7, event(1, "refused: no")) && !journal.add(7, event(2, "refused: no"))
-        );
-        // Whoever follows goes on after a restart.
-        let restarted = Journal::default();
-        assert!(restarted.add(8, event(1, "created")));
-        assert_eq!(restarted.since(all[MAX_EVENTS - 1].number, 0, 9).len(), 1);
-    }
-}
+mod tests;

@@ -16,5 +16,6 @@ mod cni;
 mod docker;
 mod docker_compose;
 mod docker_restarts;
+mod events;
 mod kubernetes;
 mod names;

@@ -139,18 +139,21 @@ pub(super) async fn events(
 }
 
 fn line(event: &HostEvent, color: bool) -> String {
-    let HostEvent { at_us, host, kind, name, network, what, by } = event;
+    let HostEvent { at_us, host, kind, name, network, what, by, repeated } = event;
     let on = network.as_ref().map(|network| format!(" on {}", text::escaped(network)));
     let by = by.as_ref().map(|by| format!(", by {}", text::escaped(by)));
     let moment = Look::Aside.paint(&text::moment(*at_us), color);
     let (name, what) = (text::escaped(name), text::harmless(what));
     let (on, by) = (on.unwrap_or_default(), by.unwrap_or_default());
-    format!("{moment} {}: {kind} {name}{on}: {what}{by}", called(host))
+    let again =
+        repeated.map(|it| format!(" ({} times since {})", it.times, text::moment(it.first_us)));
+    let again = again.unwrap_or_default();
+    format!("{moment} {}: {kind} {name}{on}: {what}{by}{again}", called(host))
 }
 
 #[cfg(test)]
 mod tests {
-    use netnode_api::hosts::Kind;
+    use netnode_api::hosts::{Kind, Repeated};
 
     use super::*;
 
@@ -164,9 +167,12 @@ mod tests {
             network: Some("web".into()),
             what: "attached, 10.0.0.2/20".into(),
             by: Some("root (netdbctl)".into()),
+            repeated: None,
         };
         let told = line(&event, false);
         let rest = "a: endpoint api-1 on web: attached, 10.0.0.2/20, by root (netdbctl)";
         assert!(told.ends_with(rest), "{told}");
+        let repeated = Some(Repeated { times: 3, first_us: 1_797_923_000_000_000 });
+        assert!(line(&HostEvent { repeated, ..event }, false).contains(") (3 times since 2026-"));
     }
 }

@@ -1,0 +1,59 @@
+//! What the journal keeps.
+
+use super::*;
+
+const MINUTE_US: u64 = 60_000_000;
+
+fn event(at_us: u64, name: &str, what: &str) -> HostEvent {
+    HostEvent {
+        at_us,
+        host: Who { id: "a".into(), name: None },
+        kind: Kind::Endpoint,
+        name: name.into(),
+        network: None,
+        what: what.into(),
+        by: None,
+        repeated: None,
+    }
+}
+
+#[test]
+fn the_latest_events_are_kept_and_refusals_logged_once() {
+    let journal = Journal::default();
+    let created = |n: usize| event(n as u64, &n.to_string(), "created");
+    assert!((0..MAX_EVENTS + 2).all(|n| journal.add(7, created(n))));
+    let all = journal.since(0, 0, usize::MAX);
+    assert_eq!((all.len(), &*all[0].event.name), (MAX_EVENTS, "2"));
+    assert!(all.is_sorted_by(|one, next| one.number < next.number));
+    assert_eq!(journal.since(all[MAX_EVENTS - 2].number, 0, 9), all[MAX_EVENTS - 1..]);
+    assert_eq!(journal.since(0, 0, 2), all[MAX_EVENTS - 2..]);
+    assert_eq!(journal.since(0, MAX_EVENTS as u64 + 1, 9), all[MAX_EVENTS - 1..]);
+    let refused = |at_us| journal.add(7, event(at_us, "-", "refused: no"));
+    assert!(refused(1) && !refused(2));
+    // Whoever follows goes on after a restart.
+    let restarted = Journal::default();
+    assert!(restarted.add(8, created(1)));
+    assert_eq!(restarted.since(all[MAX_EVENTS - 1].number, 0, 9).len(), 1);
+}
+
+#[test]
+fn a_week_of_crashes_leaves_other_events_alone() {
+    let (journal, minutes) = (Journal::default(), 7 * 24 * 60);
+    journal.add(7, event(0, "db", "attached, 10.0.0.2/20"));
+    let mut followed = 0;
+    for minute in 1..=minutes {
+        let attached = format!("attached, 10.0.1.{}/20", minute % 256);
+        for what in [&attached, "changed", "detached"] {
+            journal.add(7, event(minute * MINUTE_US, "web", what));
+        }
+        let news = journal.since(followed, 1, 9);
+        assert_eq!(news.len(), 3, "a follower hears of each");
+        followed = news[2].number;
+    }
+    let all = journal.since(0, 0, usize::MAX);
+    assert_eq!((all.len(), &*all[0].event.name, all[0].event.repeated), (4, "db", None));
+    assert_eq!(all[1].event.repeated, Some(Repeated { times: minutes, first_us: MINUTE_US }));
+    // What happens again much later is an event of its own.
+    journal.add(7, event(minutes * MINUTE_US + REPEATS_US + 1, "web", "detached"));
+    assert_eq!(journal.since(0, 0, usize::MAX).len(), 5);
+}
