@@ -149,7 +149,9 @@ async fn calls_may_come_twice_and_late() {
     let known = valid(json!([{ "containerID": "c", "ifname": "eth0" }]));
     call(machine, "GC", "", &known).await.0.succeeded().unwrap();
     assert_eq!(endpoints(node).await.unwrap(), ["c"]);
-    call(machine, "GC", "", &valid(json!([]))).await.0.succeeded().unwrap();
+    assert_eq!(call(machine, "GC", "", &plain).await.1["code"], 7, "without a list nothing goes");
+    // As libcni writes an empty list, after a reboot.
+    call(machine, "GC", "", &valid(Value::Null)).await.0.succeeded().unwrap();
     assert!(endpoints(node).await.unwrap().is_empty());
     assert_eq!(call(machine, "CHECK", "/run/netns/d", &before).await.1["code"], 3);
     call(machine, "DEL", "", &plain).await.0.succeeded().unwrap();

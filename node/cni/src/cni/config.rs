@@ -22,6 +22,8 @@ use crate::{
 /// The words for us in keys of endpoints: of containers, and of the host itself.
 const RUNTIME: &str = "cni";
 const HOST: &str = "cni-host";
+/// The field with the attachments that GC has to leave.
+const VALID: &str = "cni.dev/valid-attachments";
 
 #[allow(clippy::struct_excessive_bools, reason = "fields of a file, each on its own")]
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -130,6 +132,10 @@ impl Config {
             )
         };
         let mut json: Value = serde_json::from_slice(input).map_err(undecodable)?;
+        // Here null is not the same as no list: a runtime without containers says so by it.
+        if let Some(valid) = json.get_mut(VALID).filter(|valid| valid.is_null()) {
+            *valid = Value::Array(Vec::new());
+        }
         drop_nulls(&mut json);
         if let Some(facts) = json.get_mut("runtimeConfig") {
             lower_keys(facts);
