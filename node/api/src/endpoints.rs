@@ -1,5 +1,7 @@
 //! Endpoints: sandboxes plugged into networks.
 
+use std::ops::RangeInclusive;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +28,9 @@ pub fn check_alias(text: &str) -> Result<(), String> {
         "in DNS something has to stand on either side of a dot".to_owned()
     } else if let Some(long) = text.split('.').find(|label| label.len() > MAX_ALIAS_LABEL) {
         let length = long.len();
-        format!("in DNS a part without a dot has at most {MAX_ALIAS_LABEL} characters, not {length}")
+        format!(
+            "in DNS a part without a dot has at most {MAX_ALIAS_LABEL} characters, not {length}"
+        )
     } else {
         return Ok(());
     };
@@ -92,6 +96,25 @@ pub struct AttachEndpoint {
     /// endpoint all the same.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub ports_held: bool,
+    /// Limits for what the sandbox sends and receives by it. Those of an endpoint that moves stay behind.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub bandwidth: Bandwidth,
+}
+
+/// Bandwidth limits of an endpoint, in bits per second from 1,000 to 100,000,000,000. Packets beyond them are dropped.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Bandwidth {
+    /// For what its sandbox receives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress_bps: Option<u64>,
+    /// For what its sandbox sends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress_bps: Option<u64>,
+}
+
+impl Bandwidth {
+    /// The limits that can be set. The kernel's token bucket overflows not far above them.
+    pub const RATES_BPS: RangeInclusive<u64> = 1_000..=100_000_000_000;
 }
 
 /// Changes to an endpoint of this host, while it works.
@@ -170,6 +193,9 @@ pub struct Endpoint {
     /// Hosts of its network that it can't talk to, or not well, and what to do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub degraded: Vec<String>,
+    /// Its bandwidth limits.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub bandwidth: Bandwidth,
 }
 
 /// An endpoint as a backend of its service.

@@ -27,7 +27,7 @@ pub(crate) struct Attachment {
     pub(crate) request: AttachEndpoint,
     /// Names for the endpoint, the best first.
     pub(crate) names: Vec<String>,
-    /// Why names that the runtime has for the container are not in the request.
+    /// Why names or limits that the runtime has for the container are not in the request.
     pub(crate) left_out: Vec<String>,
     /// Name or id of the network.
     pub(crate) network: String,
@@ -77,12 +77,12 @@ impl Attachment {
             let _ = self.detach(client).await;
             return Err(why);
         }
-        self.tell_names(&endpoint);
+        self.tell_left_out(&endpoint);
         Ok(Attached { endpoint, network, resolver: resolver(client).await? })
     }
 
-    /// Says which names the container doesn't have. Results have no place for that; runtimes log standard error.
-    fn tell_names(&self, endpoint: &Endpoint) {
+    /// Says which names and limits the container doesn't have. Results have no place for that; runtimes log standard error.
+    fn tell_left_out(&self, endpoint: &Endpoint) {
         let best = self.names.first().filter(|best| **best != endpoint.name);
         let taken = best.map(|best| format!("another endpoint of this host has the name {best}"));
         for why in self.left_out.iter().chain(&taken) {

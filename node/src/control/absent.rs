@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use netdb::{Filter, NodeId, OwnerState, Stopped};
-use netnode_api::endpoints::{Endpoint, EndpointState};
+use netnode_api::endpoints::{Bandwidth, Endpoint, EndpointState};
 use netnode_plan::{overlay::Holder, records::ENDPOINTS, tables::Rows};
 
 use super::{Control, endpoints};
@@ -60,6 +60,7 @@ impl Control {
             key: None,
             handed_over: false,
             degraded: Vec::new(),
+            bandwidth: Bandwidth::default(),
         })
     }
 }

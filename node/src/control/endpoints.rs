@@ -10,12 +10,12 @@ use axum::{
 };
 use netdb::Name;
 use netnode_api::{
-    endpoints::{AttachEndpoint, Backend, ChangeBackend, ChangeEndpoint, Endpoint, EndpointState},
+    endpoints::{AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, Endpoint, EndpointState},
     error::{Code, Problem},
     hosts::Kind,
 };
 use netnode_plan::{
-    planner,
+    firewall, planner,
     publish::PublishError,
     records::{self, LinkName, NetworkId},
 };
@@ -236,6 +236,15 @@ fn key(text: String) -> Result<String, Refused> {
     Ok(text)
 }
 
+fn limits(Bandwidth { ingress_bps, egress_bps }: Bandwidth) -> Result<firewall::Bandwidth, Problem> {
+    let rates = Bandwidth::RATES_BPS;
+    if let Some(bad) = ingress_bps.iter().chain(&egress_bps).find(|bps| !rates.contains(bps)) {
+        let told = format!("bandwidth: a limit is in {rates:?} bits per second, not {bad}");
+        return Err(Problem::new(Code::Invalid, told));
+    }
+    Ok(firewall::Bandwidth { ingress_bps, egress_bps })
+}
+
 fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
     let service = service(&wanted)?;
     let told = !(wanted.addresses.is_empty() && wanted.aliases.is_empty())
@@ -268,6 +277,7 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
         key: wanted.key.map(key).transpose()?,
         hand_over: wanted.hand_over,
         ports_held: wanted.ports_held,
+        bandwidth: limits(wanted.bandwidth)?,
     })
 }
 
@@ -277,6 +287,7 @@ fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
     let network = catalog.get(local.network).map(|listed| listed.record.name.to_string());
     let state = state_of(control, endpoint);
     let works = matches!(state, EndpointState::Ready | EndpointState::Pending(_));
+    let firewall::Bandwidth { ingress_bps, egress_bps } = local.bandwidth;
     let misspelt = local.backend.as_ref().and_then(|records::Backend { service, .. }| {
         let there = misspelt_service(control, service, local.network)?;
         Some(format!("it serves {service}, and the service is called {there}: attach it to that"))
@@ -305,6 +316,7 @@ fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
         key: local.key.clone(),
         handed_over: local.handed_over,
         degraded: endpoint.degraded.clone(),
+        bandwidth: Bandwidth { ingress_bps, egress_bps },
     }
 }
 

@@ -28,6 +28,8 @@ pub(super) struct Filters {
 struct Held {
     generation: u32,
     is: Firewall,
+    /// The indices of its links with bandwidth limits: their chains come after them, and go with them.
+    limited: Vec<u32>,
 }
 
 /// What has to be done about one.
@@ -64,6 +66,7 @@ impl Filters {
             let mut is_so =
                 |held: &&Held| !view.is_fresh(at) || kernel.is_unchanged(at, held.generation);
             let held = self.held.get(at).filter(&mut is_so);
+            let held = held.filter(|held| held.limited == limited(firewall, seen, at));
             if held.is_some_and(|held| held.is == *firewall) || !seen.contains_key(at) {
                 continue;
             }
@@ -132,7 +135,7 @@ fn is_about(action: &Action, place: &Place) -> bool {
 impl Held {
     /// From what it is to what it should be, if that can be told by what differs.
     fn step(&self, at: &Place, firewall: &Firewall) -> Option<Step> {
-        let Self { generation, is } = self;
+        let Self { generation, is, limited } = self;
         let edits = if is == firewall { Edits::new() } else { firewall::rebalance(is, firewall)? };
         let pairs = firewall
             .balances
@@ -142,7 +145,7 @@ impl Held {
         let gone =
             pairs.map(|(balance, before)| balance.gone_since(before).collect::<BTreeSet<_>>());
         let ends = gone.reduce(|one, other| one.union(&other).copied().collect());
-        Some(step(at, firewall, *generation, edits, ends))
+        Some(step(at, (firewall, limited.clone()), *generation, edits, ends))
     }
 }
 
@@ -154,19 +157,27 @@ fn whole(at: &Place, firewall: &Firewall, found: &firewall::SeenFirewall, seen: 
     let ends = balances().any(|balance| !balance.is_empty() || !gone.is_empty());
     let none = BTreeMap::new();
     let edits = firewall::edits(firewall, found, seen.get(at).unwrap_or(&none));
-    step(at, firewall, found.generation, edits, ends.then_some(gone))
+    let wanted = (firewall, limited(firewall, seen, at));
+    step(at, wanted, found.generation, edits, ends.then_some(gone))
+}
+
+/// The indices of the links with bandwidth limits that a sandbox has.
+fn limited(firewall: &Firewall, seen: &Seen, at: &Place) -> Vec<u32> {
+    let names = firewall.limits.values().flat_map(|limited| &limited.links);
+    let links = names.filter_map(|name| seen.get(at)?.get(name));
+    links.filter(|link| link.mark.is_some()).map(|link| link.index).collect()
 }
 
 /// With what has to end: addresses that are `gone` are balanced no more.
 fn step(
     at: &Place,
-    firewall: &Firewall,
+    (firewall, limited): (&Firewall, Vec<u32>),
     generation: u32,
     edits: Edits,
     gone: Option<BTreeSet<IpAddr>>,
 ) -> Step {
     let mut actions = Vec::new();
-    let mut left = Held { generation, is: firewall.clone() };
+    let mut left = Held { generation, is: firewall.clone(), limited };
     if !edits.is_empty() {
         left.generation = next_generation(generation);
         actions.push(Action::Filter { at: at.clone(), generation, edits });

@@ -10,15 +10,15 @@ use netdb::{AttachError as ScopeError, Lifetime, Name, NameError, Stopped, Write
 use netnode_plan::{
     bridge::GATEWAY,
     catalog::{Displaced, FindError, Listed, Overlap, Scope},
-    firewall::Family,
+    firewall::{Bandwidth, Family},
     host::{HOST, waiting_name},
     host_nets::{OwnLan, overlap},
     mesh::{self, INGRESS},
     planner::{Local, Locals, State, Taken},
     publish::Published,
     records::{
-        self, Aliases, Backend, Driver, ENDPOINTS, EndpointId, LinkName, LinkNameError, Mac, NetworkId,
-        NetworkRecord, PEER_KEY, PEERS, PeerRecord, RecordError,
+        self, Aliases, Backend, Driver, ENDPOINTS, EndpointId, LinkName, LinkNameError, Mac,
+        NetworkId, NetworkRecord, PEER_KEY, PEERS, PeerRecord, RecordError,
     },
 };
 use tokio::{sync::oneshot, task, time::timeout};
@@ -75,6 +75,7 @@ pub(crate) struct Wish {
     pub(crate) hand_over: bool,
     /// The container runtime listens on the published ports, for nobody else to do so.
     pub(crate) ports_held: bool,
+    pub(crate) bandwidth: Bandwidth,
 }
 
 /// Properties that an endpoint keeps when it moves to another host.
@@ -317,6 +318,7 @@ impl Endpoints {
             key: wish.key,
             handed_over: wish.hand_over,
             beside_docker,
+            bandwidth: wish.bandwidth,
         };
         if listed.record.driver == Driver::Macvlan {
             // The parent may be new.

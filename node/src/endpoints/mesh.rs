@@ -131,6 +131,7 @@ impl Endpoints {
             key: None,
             hand_over: false,
             ports_held: false,
+            bandwidth: netnode_plan::firewall::Bandwidth::default(),
         })
     }
 

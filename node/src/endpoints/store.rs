@@ -159,6 +159,7 @@ mod tests {
             }),
             backend: Some(Backend::new(name("api"), name("api.1"))),
             drained_s: Some(7),
+            bandwidth: netnode_plan::firewall::Bandwidth::default(),
             resolv_conf: Some(serde_json::from_str(FILE_OF_IT).unwrap()),
             key: Some("docker:7".into()),
             handed_over: true,

@@ -86,7 +86,7 @@ fn makes_vlans(lab: &Lab) -> bool {
 }
 
 /// Whether the kernel has egress hooks for frames.
-fn filters_frames(lab: &Lab) -> bool {
+pub(crate) fn filters_frames(lab: &Lab) -> bool {
     let host = &lab.hosts[0].namespace;
     by_hand(host, "nft add table netdev attempt");
     let attempt =

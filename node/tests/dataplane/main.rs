@@ -9,6 +9,7 @@
 
 mod aliases;
 mod balance;
+mod bandwidth;
 mod bridge;
 mod browser;
 mod changes;

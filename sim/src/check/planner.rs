@@ -128,6 +128,7 @@ fn local(record: &EndpointRecord) -> Option<Local> {
         way_out: None,
         backend: record.backend.clone(),
         drained_s: None,
+        bandwidth: netnode_plan::firewall::Bandwidth::default(),
         resolv_conf: None,
         key: None,
         handed_over: false,

@@ -61,7 +61,11 @@ pub(super) async fn run(
         }
         Endpoint::Inspect { endpoint, json } => {
             let endpoint = client.endpoint(&endpoint).await?;
-            if json.json { print_json(io, &endpoint) } else { print_facts(io, 12, &facts(&endpoint)) }
+            if json.json {
+                print_json(io, &endpoint)
+            } else {
+                print_facts(io, 12, &facts(&endpoint))
+            }
         }
         Endpoint::Ls { all: true, format } => hosts::endpoints(client, io, format).await,
         Endpoint::Ls { all: false, format } => {
@@ -83,6 +87,9 @@ fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
     ];
     facts.extend(endpoint.mtu.map(|mtu| ("mtu", mtu.to_string())));
     facts.extend(endpoint.backend.as_ref().map(|backend| ("service", serving(backend))));
+    let limits = [("in", endpoint.bandwidth.ingress_bps), ("out", endpoint.bandwidth.egress_bps)];
+    let limits = limits.into_iter().filter_map(|(way, bps)| Some(format!("{} bit/s {way}", bps?)));
+    facts.extend(limits.map(|limit| ("limit", limit)));
     for (what, all) in [
         ("address", &endpoint.addresses),
         ("port", &endpoint.published),
@@ -171,7 +178,8 @@ fn works(network: &str, name: &str, state: &EndpointState) -> Result<(), Failure
 
 /// What people on other hosts want to know of an endpoint.
 pub(super) fn told_elsewhere(endpoint: &Shown) -> [Cell; 7] {
-    let [network, name, addresses, _interface, ports, service, state, _netns, aliases] = cells(endpoint);
+    let [network, name, addresses, _interface, ports, service, state, _netns, aliases] =
+        cells(endpoint);
     [network, name, addresses, ports, service, state, aliases]
 }
 

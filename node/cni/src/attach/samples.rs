@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use netnode_api::{
-    endpoints::{Endpoint, EndpointState},
+    endpoints::{Bandwidth, Endpoint, EndpointState},
     networks::{Network, Subnet},
 };
 
@@ -52,6 +52,7 @@ pub(crate) fn endpoint(network: &str, name: &str) -> Endpoint {
         works: true,
         key: None,
         degraded: Vec::new(),
+        bandwidth: Bandwidth::default(),
         handed_over: false,
     }
 }

@@ -143,7 +143,7 @@ impl Call {
         // A name that is too long for an endpoint is an alias.
         let wanted = facts.aliases.on(&self.config.name).iter().cloned();
         let wanted = [called.to_owned()].into_iter().chain(wanted).chain(in_namespace);
-        let (aliases, left_out) = aliases(names.first(), wanted);
+        let (aliases, mut left_out) = aliases(names.first(), wanted);
         let ips = facts.ips.iter().chain(&self.config.args.cni.ips).map(String::as_str);
         let ips = ips.chain(arg("IP").into_iter().flat_map(|ips| ips.split(',')));
         let ports = facts.port_mappings.iter().filter(|port| port.host_port != 0);
@@ -160,6 +160,7 @@ impl Call {
             key: Some(self.key()),
             // It listens on them as long as the container runs.
             ports_held: matches!(facts.aliases, Aliases::ByNetwork(_)),
+            bandwidth: self.config.bandwidth(&mut left_out),
             ..AttachEndpoint::default()
         };
         let (network, create) = (self.config.network().to_owned(), self.config.creation());

@@ -8,6 +8,7 @@ use std::{
 
 use netnode_api::{
     DEFAULT_SOCKET, SOCKET_VARIABLE,
+    endpoints::Bandwidth,
     networks::{CreateNetwork, Network},
 };
 use serde::Deserialize;
@@ -45,6 +46,9 @@ pub(super) struct Config {
     ipv6: bool,
     internal: bool,
     options: BTreeMap<String, String>,
+    /// Bandwidth limits of containers that have none of their own, in bits per second.
+    ingress_rate: u64,
+    egress_rate: u64,
     /// For other plugins; addresses come from netnode.
     pub(super) ipam: Map<String, Value>,
     pub(super) dns: Dns,
@@ -91,6 +95,17 @@ pub(super) struct Facts {
     pub(super) port_mappings: Vec<PortMapping>,
     pub(super) aliases: Aliases,
     pub(super) dns: Dns,
+    bandwidth: Rates,
+}
+
+/// Bandwidth limits in bits per second; 0 is none. Bursts are not read: runtimes name hundreds of megabytes for them.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Rates {
+    #[serde(rename = "ingressrate")]
+    ingress: u64,
+    #[serde(rename = "egressrate")]
+    egress: u64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -173,6 +188,22 @@ impl Config {
             compare: true,
             ..CreateNetwork::default()
         })
+    }
+
+    /// The container's bandwidth limits. Notes those that can't be set in `left_out`.
+    pub(super) fn bandwidth(&self, left_out: &mut Vec<String>) -> Bandwidth {
+        let mut limit = |own: u64, of_network: u64| {
+            let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
+            // Kubernetes allows a petabit. Lower rates than netnode takes are mistakes, which it refuses.
+            let is_too_high = bps > *Bandwidth::RATES_BPS.end();
+            left_out.extend(is_too_high.then(|| format!("{bps} bit/s is too high to be enforced")));
+            (!is_too_high).then_some(bps)
+        };
+        let Rates { ingress, egress } = self.facts.bandwidth;
+        Bandwidth {
+            ingress_bps: limit(ingress, self.ingress_rate),
+            egress_bps: limit(egress, self.egress_rate),
+        }
     }
 
     /// netnode's key for the endpoint of an interface.

@@ -85,6 +85,19 @@ fn a_long_name_is_shortened_and_stays_as_an_alias() {
 }
 
 #[test]
+fn limits_of_a_pod_beat_those_of_its_network() {
+    let mut call = recorded("containerd");
+    (call.stdin["ingressRate"], call.stdin["egressRate"]) = (5_000.into(), 6_000.into());
+    for (egress, expected) in [(0, Some(6_000)), (9_000, Some(9_000)), (1_u64 << 50, None)] {
+        call.stdin["runtimeConfig"]["bandwidth"] = json!({ "EgressRate": egress, "EgressBurst": u32::MAX });
+        let pod = read(&call).unwrap().attachment().unwrap();
+        let limits = pod.request.bandwidth;
+        assert_eq!((limits.ingress_bps, limits.egress_bps), (Some(5_000), expected));
+        assert_eq!(pod.left_out.len(), usize::from(expected.is_none()));
+    }
+}
+
+#[test]
 fn capabilities_beat_arguments_and_lists_may_be_null() {
     let mut call = recorded("podman --ip --mac-address");
     call.stdin["runtimeConfig"] = json!({

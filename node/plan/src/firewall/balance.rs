@@ -126,6 +126,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || before.published != now.published
         || before.tunnels != now.tunnels
         || before.sealed != now.sealed
+        || before.limits != now.limits
         || before.mesh != now.mesh
         || before.names != now.names
         || before.own_addresses != now.own_addresses

@@ -83,6 +83,8 @@ pub enum Expr {
         /// The register with the new address.
         from: Register,
     },
+    /// Matches packets beyond this many bytes per second.
+    OverRate(u64),
     /// Exempts the packet from connection tracking.
     Untracked,
     /// Decides about the packet.

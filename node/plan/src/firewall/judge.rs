@@ -173,7 +173,7 @@ fn decide(table: &Table, rule: &Rule, packet: &Packet<'_>) -> Option<Decision> {
                 Match::Maybe
             }
             Expr::States(states) if packet.state & states == 0 => Match::No,
-            Expr::WriteSegment(_) => Match::Maybe,
+            Expr::WriteSegment(_) | Expr::OverRate(_) => Match::Maybe,
             Expr::States(_)
             | Expr::Aside(_)
             | Expr::Put(..)

@@ -1,7 +1,7 @@
 //! The packet filter that a node wants, and the nftables tables that implement it.
 //!
 //! Drivers describe what they want as a [`Firewall`]; [`Firewall::tables`] renders that as tables of `nf_tables`;
-//! [`plan`] compares them with what was read back. Ours are `inet netnode`, `netdev netnode` for the routing mesh,
+//! [`plan`] compares them with what was read back. Ours are `inet netnode`, `netdev netnode` for the routing mesh and bandwidth limits,
 //! and `bridge netnode` (`isolation.rs`); no other table is changed, but for one rule in a chain that is
 //! there for such. `render.rs` lists the chains, their hooks and the reasons.
 //!
@@ -12,6 +12,7 @@
 //! let the traffic pass. Only Docker's engine gets that rule from us (`engine.rs`).
 
 mod balance;
+mod bandwidth;
 mod diff;
 mod engine;
 mod expr;
@@ -43,6 +44,7 @@ use core::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use ipnet::IpNet;
 
 pub use balance::{balanced, rebalance, slots};
+pub use bandwidth::{Bandwidth, Limited};
 pub use diff::{Edit, Edits, edits, plan};
 pub use engine::{ENGINE_COMMENT, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, UserChain};
 pub use expr::{
@@ -114,6 +116,8 @@ pub struct Firewall {
     pub names: BTreeMap<IpAddr, SocketAddr>,
     /// The addresses of such a sandbox, each with the length of its subnet's prefix.
     pub own_addresses: BTreeSet<IpNet>,
+    /// Bandwidth limits of the endpoints in a sandbox, by their interfaces.
+    pub limits: BTreeMap<LinkName, Limited>,
 }
 
 /// A bridge with endpoints behind it.
@@ -194,7 +198,10 @@ impl Firewall {
     /// Whether everything works without a packet filter, as far as it is wanted: the resolver can be reached without
     /// redirected queries, and overlays go on without a guard.
     pub fn is_optional(&self) -> bool {
-        !self.guards() && self.sealed.is_empty() && self.balances.values().all(Balance::is_empty)
+        !self.guards()
+            && self.sealed.is_empty()
+            && self.limits.is_empty()
+            && self.balances.values().all(Balance::is_empty)
     }
 
     /// Whether a port is on the link of the routing mesh, where other nodes hand connections to this one.
@@ -221,8 +228,11 @@ impl Firewall {
 
     /// Our tables, for a namespace with these links.
     pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
-        let packets = self.table().map(|table| (Layer::Packets, table));
-        let frames = self.mesh.as_ref().and_then(|mesh| mesh.frames(links));
+        let packets = self.table().filter(|table| !table.chains.is_empty());
+        let packets = packets.map(|table| (Layer::Packets, table));
+        let mut frames = self.mesh.as_ref().and_then(|mesh| mesh.frames(links)).unwrap_or_default();
+        bandwidth::render_egress(self, links, &mut frames);
+        let frames = Some(frames).filter(|table| !table.chains.is_empty());
         let bridges = isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table));
         packets
             .into_iter()
@@ -255,6 +265,7 @@ impl Firewall {
         }
         self.mesh = self.mesh.take().or(other.mesh);
         self.localhost_via = self.localhost_via.or(other.localhost_via);
+        self.limits.extend(other.limits);
         self.yielded.extend(other.yielded);
         self.own_addresses.extend(other.own_addresses);
         for (router, at) in other.names {

@@ -15,7 +15,7 @@
 //!
 //! Other files have chains of their own: frames of overlays (`frames.rs`), load balancing (`balance.rs`), the routing
 //! mesh (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`) and invalid packets (`invalid.rs`).
-//! `ports.rs` has the backends of published ports, and `uplinks.rs` marks for their replies.
+//! `bandwidth.rs` has limits, `ports.rs` the backends of published ports, and `uplinks.rs` marks for their replies.
 //!
 //! Each chain comes just after the priority at which administrators have their own rules by custom: their address
 //! translation goes before ours.
@@ -27,8 +27,8 @@ use ipnet::IpNet;
 
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
-    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, expr::LOCAL, frames, invalid,
-    localhost, mesh, names, ports, state, status, uplinks,
+    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::LOCAL, frames,
+    invalid, localhost, mesh, names, ports, state, status, uplinks,
 };
 use crate::{host::LOOPBACK as LOOPBACK_LINK, lb::Balance, records::LinkName};
 
@@ -74,6 +74,7 @@ impl Firewall {
         if !self.names.is_empty() {
             names::render(self, &mut table);
         }
+        bandwidth::render_ingress(self, &mut table);
         Some(table)
     }
 

@@ -8,6 +8,7 @@ use netdb_gossip_core::identity::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    firewall::Bandwidth,
     host::{Attached, Identity},
     publish::Published,
     records::{Aliases, Backend, EndpointId, EndpointRecord, LinkName, Mac, NetworkId},
@@ -66,6 +67,9 @@ pub struct Local {
     /// Its sandbox is a Docker container, which may be on networks of Docker's own as well.
     #[serde(default)]
     pub beside_docker: bool,
+    /// Limits for what its sandbox sends and receives by it.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub bandwidth: Bandwidth,
 }
 
 /// A sandbox's interface on the host's gateway, by which it gets out of the cluster.

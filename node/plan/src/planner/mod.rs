@@ -46,7 +46,7 @@ pub use ports::{Busy, Hindrance, MeshPorts};
 use crate::{
     catalog::Catalog,
     desired::Desired,
-    firewall::{Firewall, routers},
+    firewall::{Firewall, Limited, routers},
     host::{HOST, Place},
     host_ports::HostPorts,
     host_setup::HostSetup,
@@ -338,12 +338,16 @@ impl Planner {
         &self.plan
     }
 
-    /// In each sandbox: the services of its network, and the routers that are asked for names.
+    /// In each sandbox: the services of its network, its bandwidth limits, and the routers that are asked for names.
     fn plan_balances(&self, wanted: &mut Desired) {
         for local in self.locals.values().filter(|local| !local.is_waiting()) {
             let place = Place::of_sandbox(&local.sandbox);
             let firewall = wanted.firewalls.entry(place).or_default();
             firewall.balances.insert(local.network, self.balances.of(local.network));
+            if !local.bandwidth.is_unlimited() {
+                let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());
+                firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });
+            }
             // The host itself is not answered: it may have a resolver of its own at its bridges.
             let Some(at) = self.host.names_at.filter(|_| local.sandbox != HOST) else { continue };
             let networks = local.networks().filter_map(|network| self.catalog.get(network));

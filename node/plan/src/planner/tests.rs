@@ -111,6 +111,7 @@ fn local(network: NetworkId, n: u8) -> Local {
         }),
         backend: n.is_multiple_of(2).then(|| Backend::new(name("api"), name(&format!("api-{n}")))),
         drained_s: None,
+        bandwidth: crate::firewall::Bandwidth::default(),
         resolv_conf: None,
         key: None,
         handed_over: false,

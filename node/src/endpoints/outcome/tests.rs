@@ -34,6 +34,7 @@ fn local((network, _): (NetworkId, EndpointId), sandbox: &str) -> Local {
         way_out: None,
         backend: None,
         drained_s: None,
+        bandwidth: netnode_plan::firewall::Bandwidth::default(),
         resolv_conf: None,
         key: None,
         handed_over: false,

@@ -398,6 +398,7 @@ fn local(network: u8, place: u8, sandbox: &str) -> Option<Local> {
         way_out: None,
         backend: None,
         drained_s: None,
+        bandwidth: firewall::Bandwidth::default(),
         resolv_conf: None,
         key: None,
         handed_over: false,

@@ -84,6 +84,7 @@ fn local(n: u8, on: u8, sandbox: u8, gw_priority: i32) -> Local {
         way_out: None,
         backend: None,
         drained_s: None,
+        bandwidth: crate::firewall::Bandwidth::default(),
         resolv_conf: None,
         key: None,
         handed_over: false,

@@ -142,6 +142,7 @@ fn expression(name: &str, read: Read<'_>) -> Option<Expr> {
         }
         "payload" => payload(read)?,
         "bitwise" => mask(read)?,
+        "limit" => over_rate(read)?,
         "cmp" => {
             let equal = match read.number(expr::CMP_OP)? {
                 expr::EQ => true,
@@ -162,6 +163,14 @@ fn expression(name: &str, read: Read<'_>) -> Option<Expr> {
         }
         _ => return decision(name, read),
     })
+}
+
+fn over_rate(read: Read<'_>) -> Option<Expr> {
+    let wide = |kind| read.get(kind)?.try_into().ok().map(u64::from_be_bytes);
+    let how =
+        [expr::LIMIT_BURST, expr::LIMIT_TYPE, expr::LIMIT_FLAGS].map(|kind| read.number(kind));
+    let is_ours = how == [expr::BURST, expr::OF_BYTES, expr::OVER].map(Some);
+    (is_ours && wide(expr::LIMIT_UNIT)? == 1).then_some(Expr::OverRate(wide(expr::LIMIT_RATE)?))
 }
 
 fn meta(read: Read<'_>) -> Option<Expr> {

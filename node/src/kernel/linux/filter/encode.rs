@@ -231,6 +231,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::Reject(how) => ("reject", reject(*how)),
         Expr::SnatV4(from) => ("nat", snat_v4(*from)),
         Expr::WriteV4 { offset, from } => ("payload", write_v4(*offset, *from)),
+        Expr::OverRate(rate) => ("limit", over_rate(*rate)),
         Expr::Masquerade => ("masq", new()),
         Expr::Untracked => ("notrack", new()),
         Expr::Verdict(what) => {
@@ -263,6 +264,15 @@ fn write(bytes: Attributes, from: Register, summed: bool) -> Attributes {
     let written = bytes.number(expr::PAYLOAD_SREG, register(from));
     let flags = if summed { expr::PSEUDO_HEADER } else { 0 };
     written.number(expr::PAYLOAD_CSUM_TYPE, 0).number(expr::PAYLOAD_CSUM_FLAGS, flags)
+}
+
+fn over_rate(bytes_per_s: u64) -> Attributes {
+    Attributes::default()
+        .bytes(expr::LIMIT_RATE, &bytes_per_s.to_be_bytes())
+        .bytes(expr::LIMIT_UNIT, &1_u64.to_be_bytes())
+        .number(expr::LIMIT_BURST, expr::BURST)
+        .number(expr::LIMIT_TYPE, expr::OF_BYTES)
+        .number(expr::LIMIT_FLAGS, expr::OVER)
 }
 
 /// Register 0 takes a verdict, any other one a value.

@@ -205,6 +205,16 @@ pub(super) mod expr {
     pub(in super::super) const ADDRESS_AND_PORT: u32 = 3;
     /// `NF_NAT_RANGE_MAP_IPS`: the address alone.
     pub(in super::super) const ADDRESS: u32 = 1;
+    pub(in super::super) const LIMIT_RATE: u16 = 1;
+    pub(in super::super) const LIMIT_UNIT: u16 = 2;
+    pub(in super::super) const LIMIT_BURST: u16 = 3;
+    pub(in super::super) const LIMIT_TYPE: u16 = 4;
+    pub(in super::super) const LIMIT_FLAGS: u16 = 5;
+    /// `NFT_LIMIT_PKT_BYTES`, and `NFT_LIMIT_F_INV`.
+    pub(in super::super) const OF_BYTES: u32 = 1;
+    pub(in super::super) const OVER: u32 = 1;
+    /// Bytes that a token bucket holds beyond those of one second: two packets that are not segmented yet.
+    pub(in super::super) const BURST: u32 = 128 * 1024;
     pub(in super::super) const NUMGEN_DREG: u16 = 1;
     pub(in super::super) const NUMGEN_MODULUS: u16 = 2;
     pub(in super::super) const NUMGEN_TYPE: u16 = 3;
