@@ -67,7 +67,7 @@ impl Daemon {
         Self { namespace, address, folder, name, settings, by, child: None, client, runtime }
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    pub(crate) fn command(&self, words: &[&str]) -> Command {
         let own = env!("CARGO_BIN_EXE_netnode");
         let mut command = Command::new(self.by.first().map_or(own, |by| by));
         command.args(self.by.iter().skip(1)).args((!self.by.is_empty()).then_some(own));

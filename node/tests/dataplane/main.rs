@@ -16,6 +16,7 @@ mod changes;
 mod clashes;
 mod crowd;
 mod daemon;
+mod daemon_set;
 mod dashboard;
 mod doctor;
 mod egress;
