@@ -10,7 +10,9 @@ use axum::{
 };
 use netdb::Name;
 use netnode_api::{
-    endpoints::{AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, Endpoint, EndpointState},
+    endpoints::{
+        AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, Endpoint, EndpointState,
+    },
     error::{Code, Problem},
     hosts::Kind,
 };
@@ -117,16 +119,16 @@ pub(super) async fn change(
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }
+    // A runtime that names the sandbox or changes its key only carries out an attach or a detach.
+    let is_named = wanted.name.as_ref().is_some_and(|name| *name != before.name);
+    let serves = wanted.service.is_some() || wanted.task.is_some() || wanted.weight.is_some();
+    let matters = is_named || serves || wanted.aliases.is_some();
     let endpoint = control.endpoints.change(&endpoint, wanted).await?;
     stands(&control, &endpoint).await;
     let changed = shown(&control, &endpoint);
-    let local = &endpoint.local;
-    // A runtime that names the sandbox or changes its key only carries out an attach or a detach.
-    if local.name != before.name && is_provisional(Kind::Endpoint, before.name.as_str()) {
+    if is_named && is_provisional(Kind::Endpoint, before.name.as_str()) {
         note(&control, &changed, &format!("{ATTACHED}, {}", changed.addresses.join(" "))).await;
-    } else if (&local.name, &local.aliases, &local.backend)
-        != (&before.name, &before.aliases, &before.backend)
-    {
+    } else if matters {
         note(&control, &changed, "changed").await;
     }
     Ok(Json(changed))
@@ -236,7 +238,9 @@ fn key(text: String) -> Result<String, Refused> {
     Ok(text)
 }
 
-fn limits(Bandwidth { ingress_bps, egress_bps }: Bandwidth) -> Result<firewall::Bandwidth, Problem> {
+fn limits(
+    Bandwidth { ingress_bps, egress_bps }: Bandwidth,
+) -> Result<firewall::Bandwidth, Problem> {
     let rates = Bandwidth::RATES_BPS;
     if let Some(bad) = ingress_bps.iter().chain(&egress_bps).find(|bps| !rates.contains(bps)) {
         let told = format!("bandwidth: a limit is in {rates:?} bits per second, not {bad}");

@@ -17,6 +17,7 @@ use netnode_api::{
     endpoints::{Endpoint, EndpointState},
     hosts::{EventsQuery, HostEvent, Kind},
 };
+use netnode_plan::records::NetworkId;
 use tokio::time::{interval, sleep};
 
 use super::{
@@ -118,10 +119,10 @@ impl Following {
     }
 }
 
-/// Notes what happens without a request, until the node ends: members, and endpoints that stop working.
+/// Notes what happens without a request, until the node ends: members, and endpoints that end or stop working.
 pub(crate) async fn observe(control: Arc<Control>) {
     let Ok(mut events) = control.db.events().await else { return };
-    let mut shown = control.endpoints.watch();
+    let (mut shown, mut ends) = (control.endpoints.watch(), control.endpoints.ends());
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
     let (mut turned_away, mut joins) = (0, interval(JOINS));
     loop {
@@ -146,6 +147,7 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 Ok(_) | Err(EventsError::Missed(_)) => {}
                 Err(EventsError::Stopped(_)) => return,
             },
+            Ok((network, name)) = ends.recv() => note_end(&control, network, name.as_str()).await,
             changed = shown.changed() => {
                 if changed.is_err() {
                     return;
@@ -180,6 +182,15 @@ async fn note_member(control: &Control, node: NodeId, state: MemberState) {
     let name = names.of(node).map_or_else(|| node.short(), ToOwned::to_owned);
     let state = convert::member_state(state).as_str();
     control.note_quietly(Kind::Host, &name, None, state, None).await;
+}
+
+async fn note_end(control: &Control, network: NetworkId, name: &str) {
+    if !is_provisional(Kind::Endpoint, name) {
+        let on = control.networks.catalog().get(network).map(|it| it.record.name.to_string());
+        control
+            .note_quietly(Kind::Endpoint, name, on.as_deref(), "ended with its sandbox", None)
+            .await;
+    }
 }
 
 fn is_faulty(endpoint: &Endpoint) -> bool {

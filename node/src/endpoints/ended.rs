@@ -17,7 +17,7 @@ use netnode_plan::{
     records::{EndpointId, NetworkId, PEER_KEY, PEERS},
 };
 use tokio::{
-    sync::Mutex,
+    sync::{Mutex, broadcast},
     task,
     time::{sleep, timeout},
 };
@@ -43,6 +43,8 @@ pub(super) struct Held {
     ending: Arc<Mutex<()>>,
     /// Recently ended endpoints, the oldest first.
     ended: Arc<Mutex<VecDeque<(NetworkId, Name)>>>,
+    /// Tells of each as it ends. A listener that is [`MAX_ENDED`] behind misses the oldest.
+    told: broadcast::Sender<(NetworkId, Name)>,
     pub(super) unpublished: Unpublished,
 }
 
@@ -53,7 +55,7 @@ impl Held {
         let held = sandboxes.clone();
         task::spawn_blocking(move || hold_again(&held, &locals)).await.map_err(|_| Stopped)?;
         let (ending, ended, unpublished) = Default::default();
-        Ok(Self { sandboxes, ending, ended, unpublished })
+        Ok(Self { sandboxes, ending, ended, told: broadcast::Sender::new(MAX_ENDED), unpublished })
     }
 }
 
@@ -71,6 +73,11 @@ impl Endpoints {
         }
         let paths = locals.values().map(|local| local.sandbox.clone()).collect();
         Ok((Held::again(Arc::new(locals)).await?.sandboxes, paths))
+    }
+
+    /// The networks and names of the endpoints that go with their sandboxes from now on.
+    pub(crate) fn ends(&self) -> broadcast::Receiver<(NetworkId, Name)> {
+        self.held.told.subscribe()
     }
 
     /// Withdraws endpoints of ended sandboxes, until the node stops.
@@ -161,6 +168,8 @@ impl Endpoints {
                 ended.pop_front();
             }
             ended.push_back((local.network, name.clone()));
+            // Nobody may listen.
+            let _ = self.held.told.send((local.network, name.clone()));
         }
         let networks: BTreeSet<NetworkId> = ended.values().map(|local| local.network).collect();
         for network in networks.into_iter().filter(|network| !self.is_used(*network)) {

@@ -26,7 +26,8 @@ async fn restarts_are_folded(engines: Engines) {
             let is_noted = async || {
                 let mut all = events(node).await?;
                 all.retain(|it| it.name == name && it.what.starts_with("attached"));
-                let counts: Vec<_> = all.iter().map(|it| it.repeated.map_or(1, |of| of.times)).collect();
+                let counts: Vec<_> =
+                    all.iter().map(|it| it.repeated.map_or(1, |of| of.times)).collect();
                 ensure!(counts == [times], "{all:?}");
                 Ok(())
             };
@@ -34,8 +35,10 @@ async fn restarts_are_folded(engines: Engines) {
         }
     }
     let all = events(node).await.unwrap();
-    let is_noise = |it: &HostEvent| it.name.starts_with("docker-") || it.what.starts_with("refused");
+    let is_noise =
+        |it: &HostEvent| it.name.starts_with("docker-") || it.what.starts_with("refused");
     assert!(!all.iter().any(is_noise), "{all:#?}");
+    assert!(all.iter().any(|it| it.what.starts_with("ended") || it.what == "detached"), "{all:#?}");
     assert!(all.iter().filter(|it| it.kind == Kind::Endpoint).count() <= 8, "{all:#?}");
 }
 
