@@ -25,6 +25,8 @@ const RUNTIME: &str = "cni";
 const HOST: &str = "cni-host";
 /// The field with the attachments that GC has to leave.
 const VALID: &str = "cni.dev/valid-attachments";
+/// Its name in the first text of version 1.1.0 of the specification.
+const VALID_AT_FIRST: &str = "cni.dev/attachments";
 
 #[allow(clippy::struct_excessive_bools, reason = "fields of a file, each on its own")]
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -148,8 +150,13 @@ impl Config {
         };
         let mut json: Value = serde_json::from_slice(input).map_err(undecodable)?;
         // Here null is not the same as no list: a runtime without containers says so by it.
-        if let Some(valid) = json.get_mut(VALID).filter(|valid| valid.is_null()) {
-            *valid = Value::Array(Vec::new());
+        if let Some(fields) = json.as_object_mut()
+            && let Some(valid) = fields.remove(VALID).or_else(|| fields.remove(VALID_AT_FIRST))
+        {
+            fields.insert(
+                VALID.into(),
+                if valid.is_null() { Value::Array(Vec::new()) } else { valid },
+            );
         }
         drop_nulls(&mut json);
         if let Some(facts) = json.get_mut("runtimeConfig") {

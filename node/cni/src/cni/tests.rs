@@ -89,7 +89,8 @@ fn limits_of_a_pod_beat_those_of_its_network() {
     let mut call = recorded("containerd");
     (call.stdin["ingressRate"], call.stdin["egressRate"]) = (5_000.into(), 6_000.into());
     for (egress, expected) in [(0, Some(6_000)), (9_000, Some(9_000)), (1_u64 << 50, None)] {
-        call.stdin["runtimeConfig"]["bandwidth"] = json!({ "EgressRate": egress, "EgressBurst": u32::MAX });
+        call.stdin["runtimeConfig"]["bandwidth"] =
+            json!({ "EgressRate": egress, "EgressBurst": u32::MAX });
         let pod = read(&call).unwrap().attachment().unwrap();
         let limits = pod.request.bandwidth;
         assert_eq!((limits.ingress_bps, limits.egress_bps), (Some(5_000), expected));
@@ -109,6 +110,19 @@ fn capabilities_beat_arguments_and_lists_may_be_null() {
     assert_eq!(request.addresses, ["10.1.0.7", "fd00::7"]);
     assert_eq!(request.mac.as_deref(), Some("02:00:00:00:00:01"));
     assert_eq!(request.aliases, ["api"]);
+}
+
+#[test]
+fn gc_needs_a_list_which_may_be_null() {
+    let keys = |config: Value| Config::read(config.to_string().as_bytes())?.valid_keys();
+    assert!(keys(json!({})).is_err());
+    for field in ["cni.dev/valid-attachments", "cni.dev/attachments"] {
+        assert!(keys(json!({ field: null })).unwrap().is_empty());
+        assert_eq!(
+            keys(json!({ field: [{ "containerID": "c", "ifname": "e" }] })).unwrap().len(),
+            1
+        );
+    }
 }
 
 #[test]
