@@ -104,7 +104,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
 
     /// The claimant that holds something, or what clashes with it: the oldest of several.
     pub(crate) fn holder(&self, claim: &C) -> Option<I> {
-        holder(self.places.get(&claim.place())?, claim)
+        holder(self.places.get(&claim.place())?, claim, None)
     }
 
     /// The claimants of a claim's place, whether they clash with it or not; the oldest first.
@@ -115,7 +115,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
     /// Which of these claims are in conflict if `id` makes them.
     pub(crate) fn conflicts(&self, id: Option<I>, claims: Vec<C>) -> Vec<Conflict<C, I>> {
         let conflict = |claim: C| {
-            let with = self.holder(&claim).filter(|with| Some(*with) != id)?;
+            let with = holder(self.places.get(&claim.place())?, &claim, id)?;
             Some(Conflict { claim, with })
         };
         claims.into_iter().filter_map(conflict).collect()
@@ -137,7 +137,7 @@ fn settle<C: Claim, A, I: Copy + Ord>(there: &mut [Claimed<C, A, I>], changed: &
     for at in 0..there.len() {
         let (older, [this, ..]) = there.split_at_mut(at) else { return };
         // Two claims of the same claimant don't exclude each other.
-        let with = holder(older, &this.claim).filter(|with| *with != this.id);
+        let with = holder(older, &this.claim, Some(this.id));
         if with != this.with {
             this.with = with;
             changed.insert(this.id);
@@ -145,9 +145,14 @@ fn settle<C: Claim, A, I: Copy + Ord>(there: &mut [Claimed<C, A, I>], changed: &
     }
 }
 
-fn holder<C: Claim, A, I: Copy>(there: &[Claimed<C, A, I>], claim: &C) -> Option<I> {
-    let clashes = |of: &&Claimed<C, A, I>| of.with.is_none() && of.claim.clashes(claim);
-    there.iter().find(clashes).map(|of| of.id)
+/// The oldest claimant other than `but` that holds something which clashes with a claim.
+fn holder<C: Claim, A, I: Copy + Ord>(
+    there: &[Claimed<C, A, I>],
+    claim: &C,
+    but: Option<I>,
+) -> Option<I> {
+    let mut held = there.iter().filter(|of| of.with.is_none() && Some(of.id) != but);
+    held.find(|of| of.claim.clashes(claim)).map(|of| of.id)
 }
 
 /// A name or id that means nothing, or several things.
@@ -239,6 +244,15 @@ mod tests {
         // When the first goes, the second has what it claims, and the third no longer.
         assert_eq!(all.replace('a', &[Of(7, 1)], None), ['b', 'c'].into());
         assert_eq!(all.holder(&Of(7, 2)), Some('b'));
+    }
+
+    #[test]
+    fn a_claim_that_grows_meets_those_of_younger_claimants() {
+        let mut all = Claims::default();
+        all.replace('a', &[], Some((1, [Of(7, 1)].into())));
+        all.replace('b', &[], Some((2, [Of(7, 2)].into())));
+        let conflict = Conflict { claim: Of(7, 0), with: 'b' };
+        assert_eq!(all.conflicts(Some('a'), [Of(7, 0)].into()), [conflict]);
     }
 
     proptest! {
