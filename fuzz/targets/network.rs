@@ -154,6 +154,7 @@ fn service(mode: ServiceMode, publish: PublishMode) -> ServiceRecord {
         target: 80,
         mode: publish,
         bind: "192.0.2.1".parse().ok(),
+        count: 1,
     };
     ServiceRecord {
         vips: if mode == ServiceMode::Vip { vips.to_vec() } else { vec![] },

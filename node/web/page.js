@@ -155,6 +155,11 @@ function pairs() {
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
+function portText({ published, target, protocol, count }) {
+  const numbers = (first) => (count ? `${first}-${first + count - 1}` : first);
+  return `${numbers(published)}→${numbers(target)}/${protocol}`;
+}
+
 // One square for each pair of hosts: worse is stronger. The table below it says the same of the worst.
 function matrix(all) {
   const names = new Map(all.flatMap((pair) => [[pair.from, pair.fromName], [pair.to, pair.toName]]));
@@ -281,7 +286,7 @@ const views = {
       const serving = (last.endpoints?.endpoints ?? []).filter((it) => it.backend);
       const rows = (last.services ?? []).map((service) => [
         service.name, service.network_name, service.vips.join(' ') || '–',
-        service.ports.map((port) => `${port.published}→${port.target}/${port.protocol}`).join(' '),
+        service.ports.map(portText).join(' '),
         service.backends ? `${service.backends.ready} of ${service.backends.all}` : '–', stateOf(service),
       ]);
       const { flows = [], uncounted = [] } = last.flows ?? {};

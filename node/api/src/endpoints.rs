@@ -61,7 +61,8 @@ pub struct AttachEndpoint {
     /// The name of its interface; the next ethN by default.
     #[serde(default)]
     pub interface: Option<String>,
-    /// Ports of the host that are to lead to it, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]`.
+    /// Ports of the host that are to lead to it, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]`. Both ports may be
+    /// ranges `FIRST-LAST` of the same length.
     #[serde(default)]
     pub published: Vec<String>,
     /// The service that it is to serve; that may be created later.

@@ -1,12 +1,62 @@
 //! Ports of services as people write them.
 
-use std::str::FromStr;
+use std::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
 
 use crate::services::{PublishedPort, TargetPort};
 
 impl PublishedPort {
-    /// Its short form in text.
+    /// Its short form in text. PUBLISHED and TARGET are ports, or ranges `FIRST-LAST` of the same length.
     pub const FORM: &str = "[BIND:]PUBLISHED:TARGET[/PROTOCOL]";
+
+    /// The most ports in a range: as many as there are dynamic ports, which TURN servers use by default.
+    pub const MAX_COUNT: u16 = 16_384;
+
+    /// Whether a host can't have both: they share a protocol, a port number and an address. A range in the routing mesh
+    /// has its numbers at all addresses.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let (own, theirs) = (self.numbers(self.published), other.numbers(other.published));
+        let shared = own.start() <= theirs.end() && theirs.start() <= own.end();
+        let in_mesh = self.mode == INGRESS && other.mode == INGRESS;
+        let everywhere = in_mesh && (self.count.max(other.count) > Some(1));
+        self.protocol == other.protocol && shared && (everywhere || self.shares_address(other))
+    }
+
+    fn shares_address(&self, other: &Self) -> bool {
+        let address = |port: &Self| port.bind.as_deref()?.parse::<IpAddr>().ok();
+        address(self).zip(address(other)).is_none_or(|(one, other)| {
+            let all = one.is_unspecified() || other.is_unspecified();
+            one == other || (all && one.is_ipv4() == other.is_ipv4())
+        })
+    }
+
+    /// As many ports as it has, from `first` on.
+    fn numbers(&self, first: u16) -> RangeInclusive<u16> {
+        first..=first.saturating_add(self.count.unwrap_or(1).saturating_sub(1))
+    }
+}
+
+/// The default mode, and the only one that the short form has.
+const INGRESS: &str = "ingress";
+
+/// The short form; the long one for the mode `host`. Both parse back.
+impl fmt::Display for PublishedPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { protocol, mode, bind, .. } = self;
+        let [published, target] = [self.published, self.target].map(|first| {
+            let last = *self.numbers(first).end();
+            if last == first { first.to_string() } else { format!("{first}-{last}") }
+        });
+        if mode != INGRESS {
+            write!(f, "mode={mode},published={published},target={target},protocol={protocol}")?;
+            return bind.iter().try_for_each(|bind| write!(f, ",bind={bind}"));
+        }
+        match bind {
+            Some(v6) if v6.contains(':') => write!(f, "[{v6}]:")?,
+            Some(v4) => write!(f, "{v4}:")?,
+            None => {}
+        }
+        write!(f, "{published}:{target}/{protocol}")
+    }
 }
 
 /// Docker's short form, or its long one: `mode=host,published=8080,target=80,protocol=udp`.
@@ -24,7 +74,10 @@ impl FromStr for TargetPort {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (target, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        Ok(Self { protocol: protocol.to_owned(), target: port(target)? })
+        let (target, 1) = range(target)? else {
+            return Err("a range is unpublished as a whole: name its first port".to_owned());
+        };
+        Ok(Self { protocol: protocol.to_owned(), target })
     }
 }
 
@@ -36,13 +89,9 @@ fn short(text: &str) -> Result<PublishedPort, String> {
         Some((bind, published)) => (Some(unbracketed(bind)?), published),
         None => (None, front),
     };
-    Ok(PublishedPort {
-        protocol: protocol.to_owned(),
-        published: port(published)?,
-        target: port(target)?,
-        mode: "ingress".to_owned(),
-        bind,
-    })
+    let (published, target, count) = ranges(published, target)?;
+    let (protocol, mode) = (protocol.to_owned(), INGRESS.to_owned());
+    Ok(PublishedPort { protocol, published, target, mode, bind, count })
 }
 
 /// An address of IPv6 is in brackets, since it has colons itself.
@@ -57,13 +106,13 @@ fn unbracketed(text: &str) -> Result<String, String> {
 
 fn long(text: &str) -> Result<PublishedPort, String> {
     let (mut published, mut target, mut bind) = (None, None, None);
-    let (mut protocol, mut mode) = ("tcp".to_owned(), "ingress".to_owned());
+    let (mut protocol, mut mode) = ("tcp".to_owned(), INGRESS.to_owned());
     for part in text.split(',') {
         let (name, value) =
             part.split_once('=').ok_or_else(|| format!("{part:?} is not NAME=VALUE"))?;
         match name {
-            "published" => published = Some(port(value)?),
-            "target" => target = Some(port(value)?),
+            "published" => published = Some(value),
+            "target" => target = Some(value),
             "protocol" => value.clone_into(&mut protocol),
             "mode" => value.clone_into(&mut mode),
             "bind" => bind = Some(value.to_owned()),
@@ -76,7 +125,29 @@ fn long(text: &str) -> Result<PublishedPort, String> {
     }
     let published = published.ok_or("published=PORT is missing: no port is chosen by itself")?;
     let target = target.ok_or("target=PORT is missing")?;
-    Ok(PublishedPort { protocol, published, target, mode, bind })
+    let (published, target, count) = ranges(published, target)?;
+    Ok(PublishedPort { protocol, published, target, mode, bind, count })
+}
+
+/// The first port of each side, and how many there are if they are ranges.
+fn ranges(published: &str, target: &str) -> Result<(u16, u16, Option<u16>), String> {
+    let ((first, count), (first_target, targets)) = (range(published)?, range(target)?);
+    if count != targets {
+        return Err(format!("{published} and {target} are not the same number of ports"));
+    }
+    if count > PublishedPort::MAX_COUNT {
+        let most = PublishedPort::MAX_COUNT;
+        return Err(format!("{published} is a range of {count} ports, {most} at most"));
+    }
+    Ok((first, first_target, (count > 1).then_some(count)))
+}
+
+/// The first port of `PORT` or `FIRST-LAST`, and how many there are.
+fn range(text: &str) -> Result<(u16, u16), String> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (port(first)?, port(last)?);
+    let more = last.checked_sub(first).ok_or_else(|| format!("{text} ends before it begins"))?;
+    Ok((first, more.saturating_add(1)))
 }
 
 fn port(text: &str) -> Result<u16, String> {
@@ -91,7 +162,8 @@ mod tests {
     #[test]
     fn a_published_port_is_said_as_to_docker() {
         let said = |text: &str| {
-            let PublishedPort { protocol, published, target, mode, bind } = text.parse().unwrap();
+            let PublishedPort { protocol, published, target, mode, bind, .. } =
+                text.parse().unwrap();
             let bind = bind.unwrap_or_default();
             format!("{bind} {published} {target} {protocol} {mode}")
         };
@@ -114,5 +186,42 @@ mod tests {
         assert!(told("published=80,target=80,to=80").contains("none of published"));
         assert_eq!("80/udp".parse::<TargetPort>().unwrap().protocol, "udp");
         assert!("http".parse::<TargetPort>().is_err());
+    }
+
+    #[test]
+    fn ranges_are_shown_as_they_are_read() {
+        for (text, count) in [
+            ("8080:80/tcp", None),
+            ("30000-39999:30000-39999/udp", Some(10_000)),
+            ("[::1]:8000-8009:9000-9009/tcp", Some(10)),
+            (
+                "mode=host,published=49152-65535,target=49152-65535,protocol=udp,bind=::1",
+                Some(16_384),
+            ),
+        ] {
+            let port: PublishedPort = text.parse().unwrap();
+            assert_eq!((port.to_string().as_str(), port.count), (text, count));
+            assert_eq!(serde_json::to_string(&port).unwrap().contains("count"), count.is_some());
+        }
+        assert_eq!("80-80:81-81".parse::<PublishedPort>(), "80:81".parse());
+        let told = |text: &str| text.parse::<PublishedPort>().unwrap_err();
+        assert_eq!(told("80-89:80"), "80-89 and 80 are not the same number of ports");
+        assert_eq!(told("89-80:89-80"), "89-80 ends before it begins");
+        assert_eq!(told("1-16385:1-16385"), "1-16385 is a range of 16385 ports, 16384 at most");
+        assert!(told("80-:80-").contains("not a port") && told("1-2-3:1-3").contains("not a port"));
+        assert!("80-89/udp".parse::<TargetPort>().unwrap_err().contains("its first port"));
+    }
+
+    #[test]
+    fn ports_overlap_where_a_host_can_not_have_both() {
+        let overlap = |one: &str, other: &str| {
+            let [one, other] = [one, other].map(|text| text.parse::<PublishedPort>().unwrap());
+            assert_eq!(one.overlaps(&other), other.overlaps(&one));
+            one.overlaps(&other)
+        };
+        assert!(overlap("80:1", "80:2") && overlap("80-89:80-89", "89-90:89-90"));
+        assert!(!overlap("80-89:80-89", "90:90") && !overlap("80-89:80-89", "85:85/udp"));
+        assert!(overlap("0.0.0.0:80:1", "192.0.2.1:80:1") && !overlap("[::]:80:1", "0.0.0.0:80:1"));
+        assert!(overlap("192.0.2.1:80-89:80-89", "192.0.2.2:85:1"));
     }
 }

@@ -59,7 +59,8 @@ pub struct UpdateService {
     /// Ports at which hosts are to have it as well.
     #[serde(default)]
     pub publish: Vec<PublishedPort>,
-    /// Ports of the backends that no port of the hosts is to lead to any more.
+    /// Ports of the backends that no port of the hosts is to lead to any more. The first port of a range stands for all
+    /// of it.
     #[serde(default)]
     pub unpublish: Vec<TargetPort>,
     /// Notes that are added, or replaced.
@@ -82,7 +83,7 @@ pub struct UpdateService {
     pub health_port: Option<u16>,
 }
 
-/// A port of hosts that leads to a service.
+/// A port of hosts that leads to a service, or a range of such ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PublishedPort {
@@ -99,6 +100,9 @@ pub struct PublishedPort {
     /// Which address of a host has it; all if not said.
     #[serde(default)]
     pub bind: Option<String>,
+    /// For a range: the number of its ports, 16,384 at most. `published` and `target` are the first ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u16>,
 }
 
 /// A port of the backends.

@@ -201,10 +201,16 @@ port on every host, which leads to all backends.
 mode=host,published=PORT,target=PORT[,protocol=PROTOCOL][,bind=ADDRESS] opens
 it on hosts with a backend, which leads to that backend.
 
+Both ports may be ranges FIRST-LAST of the same length: up to 16384 ports, or
+1024 if the numbers differ. A client of a service with a range gets the same
+backend at all ports of a host.
+
 Examples:
   netdbctl service create --network shop web
   netdbctl service create --network shop --vip 10.0.0.80 -p 8080:80 \\
     -p 192.0.2.1:53:53/udp web
+  netdbctl service create --network shop -p 21:21 \\
+    -p 30000-39999:30000-39999 ftp
   netdbctl service create --network shop --endpoint-mode dnsrr \\
     -p mode=host,published=9100,target=9100 db";
 

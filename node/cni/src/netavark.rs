@@ -17,7 +17,7 @@ use crate::{
     converse,
     failure::{Failure, Kind},
     names::{aliases, candidates, key},
-    ports::published,
+    ports::{Mapping, published},
 };
 
 /// The word for us in keys of endpoints.
@@ -210,7 +210,9 @@ impl Exec {
             mac: options.static_mac,
             netns: netns.to_owned(),
             interface: Some(options.interface_name),
-            published: self.port_mappings.iter().flatten().flat_map(PortMapping::all).collect(),
+            published: published(
+                self.port_mappings.iter().flatten().flat_map(PortMapping::all).collect(),
+            ),
             key: Some(key),
             // Podman listens on them as long as the container runs.
             ports_held: true,
@@ -221,16 +223,15 @@ impl Exec {
 }
 
 impl PortMapping {
-    /// Each port by itself.
-    fn all(&self) -> Vec<String> {
-        let port = |protocol: &str, n: u16| {
-            let (host, port) = (u32::from(self.host_port), u32::from(self.container_port));
-            published(&self.host_ip, host + u32::from(n), port + u32::from(n), protocol)
-        };
-        let protocols = self.protocol.split(',');
-        protocols
-            .flat_map(|protocol| (0..self.range.max(1)).map(move |n| port(protocol, n)))
-            .collect()
+    /// One for each protocol.
+    fn all(&self) -> impl Iterator<Item = Mapping<'_>> {
+        self.protocol.split(',').map(|protocol| Mapping {
+            address: &self.host_ip,
+            protocol,
+            host_port: self.host_port.into(),
+            port: self.container_port.into(),
+            count: self.range.max(1).into(),
+        })
     }
 }
 
@@ -301,11 +302,12 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_protocols_are_taken_apart() {
+    fn ranges_stay_whole_for_each_protocol() {
         let (host_ip, protocol) = ("127.0.0.1".into(), "tcp,udp".into());
         let mapping =
             PortMapping { container_port: 80, host_ip, host_port: 8080, protocol, range: 2 };
-        assert_eq!(mapping.all()[1..3], ["127.0.0.1:8081:81/tcp", "127.0.0.1:8080:80/udp"]);
+        let each = ["127.0.0.1:8080-8081:80-81/tcp", "127.0.0.1:8080-8081:80-81/udp"];
+        assert_eq!(published(mapping.all().collect()), each);
     }
 
     #[test]

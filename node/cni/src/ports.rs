@@ -4,15 +4,52 @@
 
 use netnode_api::{endpoints::Endpoint, networks::Network};
 
-/// A port as netnode takes it. Whether it can be had netnode says.
-pub(crate) fn published(address: &str, host_port: u32, port: u32, protocol: &str) -> String {
-    let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol.to_lowercase() };
-    let at = match address {
-        "" => String::new(),
-        v6 if v6.contains(':') => format!("[{v6}]:"),
-        v4 => format!("{v4}:"),
-    };
-    format!("{at}{host_port}:{port}/{protocol}")
+/// The most ports and ranges that netnode takes for an endpoint.
+const MAX_PUBLISHED: usize = 256;
+
+/// Consecutive ports of the host, and those of the container.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Mapping<'a> {
+    pub(crate) address: &'a str,
+    pub(crate) protocol: &'a str,
+    pub(crate) host_port: u32,
+    pub(crate) port: u32,
+    pub(crate) count: u32,
+}
+
+/// Ports as netnode takes them. CNI has no ranges, so runtimes list each port: if these are too many, consecutive ones
+/// are joined. Others stay single, since netnode holds those with sockets.
+pub(crate) fn published(mut all: Vec<Mapping<'_>>) -> Vec<String> {
+    if all.len() > MAX_PUBLISHED {
+        all.sort();
+        all.dedup_by(|next, run| {
+            let ends = [run.host_port, run.port].map(|first| first.checked_add(run.count));
+            let follows = (next.address, next.protocol) == (run.address, run.protocol)
+                && ends == [Some(next.host_port), Some(next.port)];
+            if follows {
+                run.count = run.count.saturating_add(next.count);
+            }
+            follows
+        });
+    }
+    all.iter().map(Mapping::text).collect()
+}
+
+impl Mapping<'_> {
+    /// Whether it can be had netnode says.
+    fn text(&self) -> String {
+        let protocol = if self.protocol.is_empty() { "tcp" } else { self.protocol };
+        let at = match self.address {
+            "" => String::new(),
+            v6 if v6.contains(':') => format!("[{v6}]:"),
+            v4 => format!("{v4}:"),
+        };
+        let [host_port, port] = [self.host_port, self.port].map(|first| match self.count {
+            0 | 1 => first.to_string(),
+            count => format!("{first}-{}", first.saturating_add(count - 1)),
+        });
+        format!("{at}{host_port}:{port}/{}", protocol.to_lowercase())
+    }
 }
 
 /// Why the ports of a container are not published by its endpoint on `network`, if so. `beside` are the other endpoints
@@ -35,11 +72,35 @@ mod tests {
     use super::*;
     use crate::attach::samples::{endpoint, network};
 
+    fn one(
+        address: &'static str,
+        host_port: u32,
+        port: u32,
+        protocol: &'static str,
+    ) -> Mapping<'static> {
+        Mapping { address, protocol, host_port, port, count: 1 }
+    }
+
     #[test]
     fn ports_are_written_as_netnode_takes_them() {
-        assert_eq!(published("", 8080, 80, ""), "8080:80/tcp");
-        assert_eq!(published("127.0.0.1", 53, 53, "UDP"), "127.0.0.1:53:53/udp");
-        assert_eq!(published("::1", 1, 2, "tcp"), "[::1]:1:2/tcp");
+        assert_eq!(one("", 8080, 80, "").text(), "8080:80/tcp");
+        assert_eq!(one("127.0.0.1", 53, 53, "UDP").text(), "127.0.0.1:53:53/udp");
+        assert_eq!(one("::1", 1, 2, "tcp").text(), "[::1]:1:2/tcp");
+    }
+
+    #[test]
+    fn consecutive_ports_are_joined_if_they_are_too_many() {
+        let both = |n| [one("", n, n, "udp"), one("", n, n, "tcp")];
+        assert_eq!(published((1..=128).flat_map(both).collect()).len(), MAX_PUBLISHED);
+        let mut all: Vec<_> = (30_000..40_000).rev().flat_map(both).collect();
+        all.extend([one("", 40_000, 80, "tcp"), one("::1", 40_000, 40_000, "udp")]);
+        let joined = [
+            "30000-39999:30000-39999/tcp",
+            "40000:80/tcp",
+            "30000-39999:30000-39999/udp",
+            "[::1]:40000:40000/udp",
+        ];
+        assert_eq!(published(all), joined);
     }
 
     #[test]

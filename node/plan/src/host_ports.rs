@@ -180,7 +180,7 @@ mod tests {
     fn port(published: u16, mode: PublishMode, bind: Option<&str>) -> PublishedPort {
         let bind = bind.map(|address| address.parse().unwrap());
         let (protocol, target) = (Protocol::Tcp, published - 8000);
-        PublishedPort { protocol, published, target, mode, bind }
+        PublishedPort { protocol, published, target, mode, bind, count: 1 }
     }
 
     fn services(ports: &[PublishedPort]) -> Services {

@@ -1,5 +1,5 @@
 //! A port of this host that leads to an endpoint, as users write it:
-//! `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]`.
+//! `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]`. Both ports may be ranges `FIRST-LAST` of the same length.
 
 use alloc::string::{String, ToString};
 use core::{
@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     firewall::{Backs, Bind, Front, Protocol},
-    records::{LinkName, PublishedPort},
+    records::{LinkName, PortRange, PublishedPort, RangeError},
 };
 
-/// The most published ports of one endpoint.
+/// The most published ports of one endpoint. A range counts as one.
 pub const MAX_PUBLISHED: usize = 256;
 
 /// A published port.
@@ -25,7 +25,7 @@ pub const MAX_PUBLISHED: usize = 256;
 pub struct Published {
     /// The port on this host. `0.0.0.0` and `::` are all addresses of their family.
     pub front: Front,
-    /// The endpoint's port.
+    /// The endpoint's port; of a range, the first.
     pub to: u16,
 }
 
@@ -38,6 +38,15 @@ pub enum PublishError {
     /// No port has this number.
     #[error("{0:?} is not a port in 1..=65535")]
     Port(String),
+    /// The higher port comes first.
+    #[error("{0} ends before it begins")]
+    Backwards(String),
+    /// Each port of a range leads to one of the endpoint.
+    #[error("{0} and {1} are not the same number of ports")]
+    Lengths(PortRange, PortRange),
+    /// A range exceeds a limit.
+    #[error(transparent)]
+    Range(#[from] RangeError),
     /// Unknown, or without ports.
     #[error("{0:?} is not a protocol with ports: tcp or udp is expected")]
     Protocol(String),
@@ -59,9 +68,21 @@ impl FromStr for Published {
             Some((bind, host_port)) => (self::bind(bind)?, host_port),
             None => (Bind::Any, front),
         };
-        let front = Front { bind, protocol, port: port(host_port)? };
-        Ok(Self { front, to: port(to)? })
+        let (numbers, to) = (range(host_port)?, range(to)?);
+        if numbers.count != to.count {
+            return Err(PublishError::Lengths(numbers, to));
+        }
+        PortRange::check_all([(numbers, to.first)])?;
+        let front = Front { bind, protocol, port: numbers.first, count: numbers.count };
+        Ok(Self { front, to: to.first })
     }
+}
+
+fn range(text: &str) -> Result<PortRange, PublishError> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (port(first)?, port(last)?);
+    let more = last.checked_sub(first).ok_or_else(|| PublishError::Backwards(text.into()))?;
+    Ok(PortRange { first, count: more.saturating_add(1) })
 }
 
 fn port(text: &str) -> Result<u16, PublishError> {
@@ -82,14 +103,15 @@ fn bind(text: &str) -> Result<Bind, PublishError> {
 
 impl fmt::Display for Published {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Front { bind, protocol, port } = &self.front;
+        let Front { bind, protocol, count, .. } = &self.front;
         match bind {
             Bind::Any => {}
             Bind::Address(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
             Bind::Address(address) => write!(f, "{address}:")?,
             Bind::Link(name) => write!(f, "{name}:")?,
         }
-        write!(f, "{port}:{}/{protocol}", self.to)
+        let to = PortRange { first: self.to, count: *count };
+        write!(f, "{}:{to}/{protocol}", self.front.numbers())
     }
 }
 
@@ -111,7 +133,8 @@ impl From<PublishedPort> for Published {
     /// A service's port, as one host publishes it.
     fn from(port: PublishedPort) -> Self {
         let bind = port.bind.map_or(Bind::Any, Bind::Address);
-        let front = Front { bind, protocol: port.protocol, port: port.published };
+        let front =
+            Front { bind, protocol: port.protocol, port: port.published, count: port.count };
         Self { front, to: port.target }
     }
 }
@@ -119,8 +142,14 @@ impl From<PublishedPort> for Published {
 impl Published {
     /// Whether some packet would match both.
     pub fn clashes(&self, other: &Self) -> bool {
-        let same = |a: &Front, b: &Front| (a.protocol, a.port) == (b.protocol, b.port);
-        same(&self.front, &other.front) && overlap(&self.front.bind, &other.front.bind)
+        self.front.shares_number(&other.front) && overlap(&self.front.bind, &other.front.bind)
+    }
+
+    /// One port of a range by itself; `None` if the number is outside.
+    pub fn single(&self, port: u16) -> Option<Self> {
+        let offset = self.front.offset(port)?;
+        let front = Front { port, count: 1, ..self.front.clone() };
+        Some(Self { front, to: self.to.checked_add(offset)? })
     }
 
     /// The port and its backends, for an endpoint with these addresses; `None` if it has none of the family that the
@@ -145,8 +174,40 @@ impl Published {
         });
         let v4 = v4.map(|(address, port)| SocketAddrV4::new(address, port));
         let v6 = v6.map(|(address, port)| SocketAddrV6::new(address, port, 0, 0));
-        let backs = Backs { v4: v4.into_iter().collect(), v6: v6.into_iter().collect() };
+        let backs =
+            Backs { v4: v4.into_iter().collect(), v6: v6.into_iter().collect(), hash_seed: None };
         (backs != Backs::default()).then_some((front, backs))
+    }
+}
+
+/// The published ports of an endpoint on disk. Earlier releases don't start with one in `published` that they can't
+/// parse, so those are in a field that they pass over.
+pub(crate) mod stored {
+    use alloc::vec::Vec;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Published;
+
+    #[derive(Serialize, Deserialize)]
+    struct Fields {
+        #[serde(default)]
+        published: Vec<Published>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        more_published: Vec<Published>,
+    }
+
+    pub(crate) fn serialize<S: Serializer>(all: &[Published], to: S) -> Result<S::Ok, S::Error> {
+        let is_new = |port: &Published| port.front.is_range();
+        let (more_published, published) = all.iter().cloned().partition(is_new);
+        Fields { published, more_published }.serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Vec<Published>, D::Error> {
+        let Fields { published, more_published } = Fields::deserialize(from)?;
+        Ok([published, more_published].concat())
     }
 }
 
@@ -180,6 +241,8 @@ mod tests {
             "[2001:db8::1]:443:8443/tcp",
             "eth0.41:80:80/tcp",
             "0.0.0.0:80:80/tcp",
+            "30000-39999:30000-39999/udp",
+            "br-lan:8000-8009:9000-9009/tcp",
         ] {
             assert_eq!(published(text).to_string(), text);
         }
@@ -193,6 +256,10 @@ mod tests {
         assert_eq!(told("0:80"), "\"0\" is not a port in 1..=65535");
         assert_eq!(told("80:65536"), "\"65536\" is not a port in 1..=65535");
         assert!(told("80:80/sctp").starts_with("\"sctp\" is not a protocol"));
+        assert_eq!(told("80-89:80"), "80-89 and 80 are not the same number of ports");
+        assert_eq!(told("89-80:89-80"), "89-80 ends before it begins");
+        assert!(told("1-65535:1-65535").contains("1 to 16384 are possible"));
+        assert!(told("1-1025:2-1026").contains("use the same numbers on both sides"));
         for text in ["::1:80:80", ":80:80", "[192.0.2.1]:80:80", "a b:80:80"] {
             assert!(told(text).contains("neither an address"), "{text}");
         }
@@ -206,6 +273,7 @@ mod tests {
             clash
         };
         assert!(clash("80:1", "80:2"));
+        assert!(clash("80-89:80-89", "89:1") && !clash("80-89:80-89", "90-99:90-99"));
         assert!(clash("80:1", "192.0.2.1:80:2") && clash("eth0:80:1", "192.0.2.1:80:2"));
         assert!(clash("80:1", "eth0:80:1") && clash("0.0.0.0:80:1", "192.0.2.1:80:2"));
         assert!(!clash("80:1", "81:1") && !clash("80:1", "80:1/udp"));

@@ -34,8 +34,8 @@ pub enum Place {
     Name(Name),
     /// One address.
     Vip(NetworkId, IpAddr),
-    /// One port, at whatever address.
-    Port(Protocol, u16),
+    /// The ports of one protocol: a range may overlap with any of them.
+    Ports(Protocol),
 }
 
 impl claims::Claim for Claim {
@@ -45,13 +45,13 @@ impl claims::Claim for Claim {
         match self {
             Self::Name(name) => Place::Name(lower_case(name)),
             Self::Vip(network, address) => Place::Vip(*network, *address),
-            Self::Port(port) => Place::Port(port.protocol, port.published),
+            Self::Port(port) => Place::Ports(port.protocol),
         }
     }
 
     fn clashes(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Port(one), Self::Port(other)) => one.clashes(other),
+            (Self::Port(one), Self::Port(other)) => one.clashes(other) || one.shares_range(other),
             _ => self == other,
         }
     }
@@ -172,7 +172,7 @@ impl Services {
 
     /// The services that claim ports of all hosts.
     pub fn with_ports(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
-        let ids = self.claims.claimants_from(&Place::Port(Protocol::Tcp, 0));
+        let ids = self.claims.claimants_from(&Place::Ports(Protocol::Tcp));
         ids.into_iter().filter_map(|id| Some((id, self.get(id)?)))
     }
 
@@ -267,7 +267,7 @@ mod tests {
 
     fn port(published: u16, bind: &str) -> PublishedPort {
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
-        PublishedPort { protocol, published, target: 80, mode, bind: bind.parse().ok() }
+        PublishedPort { protocol, published, target: 80, mode, bind: bind.parse().ok(), count: 1 }
     }
 
     fn service(called: &str, vip: u8, ports: Vec<PublishedPort>, created_us: u64) -> ServiceRecord {
@@ -322,6 +322,23 @@ mod tests {
     }
 
     #[test]
+    fn a_range_is_one_claim_to_its_numbers_at_all_addresses() {
+        let range = |first, count| PublishedPort { count, ..port(first, "192.0.2.1") };
+        let all = Services::new([
+            (id(1), service("ftp", 1, vec![range(100, 100)], 1)),
+            (id(2), service("web", 2, vec![port(200, "any")], 2)),
+        ]);
+        let clash = |id, port| {
+            let record = service("new", 3, vec![port], 3);
+            all.taken(id, &record).first().map(|conflict| conflict.with)
+        };
+        assert_eq!(clash(None, port(199, "192.0.2.2")), Some(id(1)));
+        assert_eq!(clash(None, range(91, 10)), Some(id(1)));
+        assert_eq!(clash(None, range(90, 10)), None);
+        assert_eq!(clash(Some(id(1)), range(100, 101)), Some(id(2)));
+    }
+
+    #[test]
     fn a_service_is_ready_when_somebody_serves_it() {
         let rows = [(id(1), service("web", 1, vec![], 1)), (id(2), service("web", 2, vec![], 2))];
         let all = Services::new(rows);
@@ -345,7 +362,7 @@ mod tests {
         fn row_by_row_they_become_what_all_rows_make_at_once(
             steps in many(
                 (0_u8..8, option::weighted(0.8, (
-                    "[ab]", 0_u8..3, many((80_u16..82, 0_usize..4), 0..3), 0_u64..4, 1_u8..3,
+                    "[ab]", 0_u8..3, many((80_u16..84, 0_usize..4, 1_u16..3), 0..3), 0_u64..4, 1_u8..3,
                 ))),
                 1..40,
             ),
@@ -354,7 +371,9 @@ mod tests {
             let (mut services, mut rows) = (Services::default(), BTreeMap::new());
             for (n, row) in steps {
                 let row = row.map(|(called, vip, ports, at, network)| {
-                    let ports = ports.into_iter().map(|(number, bind)| port(number, binds[bind]));
+                    let ports = ports.into_iter().map(|(number, bind, count)| {
+                        PublishedPort { count, ..port(number, binds[bind]) }
+                    });
                     let record = service(&called, vip, ports.collect(), at);
                     ServiceRecord { network: NetworkId([network; 16]), ..record }
                 });

@@ -53,6 +53,8 @@ pub(super) async fn list(
     let lost = shadowed(all.iter());
     let shown = all.iter().map(|(id, listed)| service(&control, id, listed, &standing, &names));
     let shown = shown.map(|service| with_lost_names(&control, service, &lost));
+    let earlier = control.services.hosts_without_ranges().await?;
+    let shown = shown.map(|service| with_earlier(service, earlier.as_deref()));
     let mut shown: Vec<Service> = shown.collect();
     shown.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     Ok(Json(shown))
@@ -89,6 +91,7 @@ pub(super) async fn inspect(
     let service = service(&control, id, &listed, &standing, &names);
     let service =
         with_lost_names(&control, service, &shadowed(control.services.all().on(*network)));
+    let service = with_earlier(service, control.services.hosts_without_ranges().await?.as_deref());
     Ok(Json(ServiceDetail { service, backends }))
 }
 
@@ -124,7 +127,22 @@ async fn changed(
     let standing = control.services.standing(Some((*network, name))).await?;
     let names = Names::ask(&control.db).await?;
     let service = service(control, id, &listed, &standing, &names);
-    Ok(Json(with_lost_names(control, service, &shadowed(control.services.all().on(*network)))))
+    let service = with_lost_names(control, service, &shadowed(control.services.all().on(*network)));
+    let earlier = control.services.hosts_without_ranges().await?;
+    Ok(Json(with_earlier(service, earlier.as_deref())))
+}
+
+/// Shows a conflict for a service with a range of ports, if there are hosts that open its first port only.
+fn with_earlier(mut service: Service, hosts: Option<&str>) -> Service {
+    let range = service.ports.iter().find(|port| port.count.is_some());
+    if let Some((range, hosts)) = range.zip(hosts)
+        && !matches!(service.state, ServiceState::Conflict(_))
+    {
+        let why =
+            format!("only the first port of {range} is open on {hosts}: upgrade netnode there");
+        service.state = ServiceState::Conflict(why);
+    }
+    service
 }
 
 fn wanted(wanted: CreateService) -> Result<Wanted, Refused> {
@@ -196,6 +214,7 @@ fn port(wanted: &PublishedPort) -> Result<Port, Problem> {
         target: wanted.target,
         mode: parse("mode", &wanted.mode)?,
         bind: wanted.bind.as_deref().map(|bind| parse("bind", bind)).transpose()?,
+        count: wanted.count.unwrap_or(1),
     })
 }
 
@@ -356,6 +375,7 @@ fn shown_port(port: &Port) -> PublishedPort {
         target: port.target,
         mode: port.mode.to_string(),
         bind: port.bind.map(|bind| bind.to_string()),
+        count: port.is_range().then_some(port.count),
     }
 }
 
@@ -397,6 +417,7 @@ impl From<ChangeError> for Refused {
             | ChangeError::Driver(_)
             | ChangeError::Name(_)
             | ChangeError::Record(_)
+            | ChangeError::InRange(_)
             | ChangeError::Vip(VipError::Outside(_) | VipError::Two(..)) => {
                 with(Code::Invalid).into()
             }
@@ -410,6 +431,7 @@ impl From<ChangeError> for Refused {
             }
             ChangeError::Ingress(_)
             | ChangeError::Misled { .. }
+            | ChangeError::NoRanges { .. }
             | ChangeError::Vip(VipError::Visit(_)) => with(Code::Conflict).into(),
             ChangeError::Vip(VipError::Stopped(stopped)) | ChangeError::Stopped(stopped) => {
                 (*stopped).into()

@@ -61,7 +61,12 @@ mod tests {
     #[test]
     fn ports_are_the_same_after_a_restart() {
         let folder = tempfile::tempdir().unwrap();
-        let target = |port| Target { service: ServiceId([7; 16]), protocol: Protocol::Tcp, port };
+        let target = |port| Target {
+            service: ServiceId([7; 16]),
+            protocol: Protocol::Tcp,
+            port,
+            range: None,
+        };
         let mut store = EntranceStore::load(folder.path());
         assert_eq!(store.saved(), &IngressPorts::new());
         let both = [(target(80), 50_000), (target(81), 50_001)].into();

@@ -104,6 +104,7 @@ pub(crate) use planning::{AddError, Shown};
 use planning::{Command, Planning, Reconciler, Surroundings};
 use ports::HeldPorts;
 pub(crate) use ports::PortError;
+pub(crate) use ports::used_ports;
 use protection::Protection;
 pub(crate) use serving::{ServeError, Served, Service};
 use store::{Resting, Store};

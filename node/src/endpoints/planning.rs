@@ -143,7 +143,7 @@ pub(crate) struct Shown {
     /// Endpoints of this host that share their name with one of another host, and with which.
     pub(super) namesakes: BTreeMap<EndpointId, String>,
     /// Ports of this host that lead to endpoints since their services publish them.
-    pub(super) hosted: BTreeMap<EndpointId, Vec<Published>>,
+    pub(crate) hosted: BTreeMap<EndpointId, Vec<Published>>,
     /// Ports of services that a program of this host had first.
     pub(crate) program_ports: BTreeSet<Published>,
     /// Ports of the mesh.

@@ -2,7 +2,7 @@
 //!
 //! A port that leads to endpoints needs no socket. It is held by one all the same: another process would listen there in
 //! vain, and a container engine would lead the port to a container of its own. Ports that a program had first are the
-//! exception: see `program_ports`.
+//! exception: see `program_ports`. So are ranges, which would take a socket for each port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,11 +18,12 @@ use netnode_plan::{
     host::Place,
     planner::{Busy, Hindrance},
     publish::{MAX_PUBLISHED, Published},
-    records::{Driver, NetworkRecord},
+    records::{Driver, NetworkRecord, PortRange, RangeError},
 };
 use socket2::{Domain, Socket, Type};
 
 use super::planning::Planning;
+use crate::kernel::server_ports;
 
 /// Ports that are held, with up to two sockets each. Those beyond work as well, but others can take them.
 const MAX_HELD: usize = 1024;
@@ -35,6 +36,8 @@ pub(super) const AGAIN: Duration = Duration::from_secs(1);
 pub(crate) enum PortError {
     #[error("{0} published ports, {MAX_PUBLISHED} at most")]
     TooMany(usize),
+    #[error(transparent)]
+    Range(#[from] RangeError),
     #[error("{0} and {1} are published at once")]
     Twice(Published, Published),
     #[error("endpoints of the {0} driver are reached where they are: they publish no ports")]
@@ -69,6 +72,7 @@ pub(super) fn check(
     if ports.len() > MAX_PUBLISHED {
         return Err(PortError::TooMany(ports.len()));
     }
+    PortRange::check_all(ports.iter().map(|port| (port.front.numbers(), port.to)))?;
     if !matches!(network.driver, Driver::Bridge | Driver::Overlay) {
         return Err(PortError::Driver(network.driver));
     }
@@ -98,7 +102,8 @@ impl Planning {
 
     /// Whether a port opens as soon as another process gives it free, or closes as soon as that is back.
     pub(super) fn waits_for_ports(&self) -> bool {
-        !self.program_ports.all().is_empty()
+        let is_in_use = |why: &Hindrance| matches!(why, Hindrance::InUse(_));
+        !self.program_ports.all().is_empty() || self.busy.values().any(is_in_use)
     }
 
     /// Looks at those ports again. Returns whether a new plan is needed.
@@ -144,7 +149,16 @@ pub(super) fn attempt(port: &Published) -> io::Result<()> {
 
 /// The same; `anywhere`: the address need not be this host's.
 fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
-    let Front { bind, protocol, port: number } = &port.front;
+    let Front { bind, protocol, port: number, .. } = &port.front;
+    if port.front.is_range() {
+        // Port 0 is always free: this tells whether the host has the address.
+        let front = Front { port: 0, count: 1, ..port.front.clone() };
+        bind_once(&Published { front, to: 0 }, anywhere)?;
+        return used_ports(port).next().map_or(Ok(()), |used| {
+            let told = format!("a program uses port {}", used.front.port);
+            Err(io::Error::new(io::ErrorKind::AddrInUse, told))
+        });
+    }
     let listen = |address: IpAddr| {
         let socket = socket(address, *protocol)?;
         if *protocol == Protocol::Tcp {
@@ -170,6 +184,15 @@ fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
         // A process on that port may listen on other links only.
         Bind::Link(_) => Ok(()),
     }
+}
+
+/// The ports of a range that programs of this host have. Only those with a socket are tried, however long the range is.
+pub(crate) fn used_ports(range: &Published) -> impl Iterator<Item = Published> {
+    let inside =
+        server_ports(range.front.protocol).into_iter().filter_map(|port| range.single(port));
+    inside.filter(|port| {
+        bind_once(port, true).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    })
 }
 
 /// A socket for one IP version: somebody else may have the port in the other one.
@@ -202,6 +225,7 @@ struct Held {
 impl HeldPorts {
     /// Holds these ports and no others, as far as they can be had.
     pub(super) fn settle<'a>(&self, wanted: impl Iterator<Item = (&'a Front, &'a Backs)>) {
+        let wanted = wanted.filter(|(front, _)| !front.is_range());
         let wanted: BTreeMap<&Front, [bool; 2]> =
             wanted.map(|(front, backs)| (front, versions(backs))).collect();
         let Held { sockets, of_runtimes, lacks } = &mut *self.held();
@@ -226,7 +250,7 @@ impl HeldPorts {
         let Held { sockets, lacks, .. } = &mut *self.held();
         for port in ports {
             let before = sockets.len();
-            sockets.retain(|front, _| number(front) != number(&port.front));
+            sockets.retain(|front, _| !front.shares_number(&port.front));
             *lacks |= sockets.len() < before;
         }
     }
@@ -234,7 +258,8 @@ impl HeldPorts {
     /// Notes whether a container runtime holds these ports itself: then they stay free.
     pub(super) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
         let of_runtimes = &mut self.held().of_runtimes;
-        for port in ports.iter().map(|port| number(&port.front)) {
+        for port in ports.iter().filter(|port| !port.front.is_range()) {
+            let port = number(&port.front);
             if holds {
                 of_runtimes.insert(port);
             } else {
@@ -346,6 +371,21 @@ mod tests {
     }
 
     #[test]
+    fn a_range_is_not_free_with_a_server_inside_but_with_a_client() {
+        let socket = std::net::UdpSocket::bind("127.0.0.77:0").unwrap();
+        let number = socket.local_addr().unwrap().port();
+        let around = format!("{}-{number}", number - 1);
+        let at = |address: &str| format!("{address}:{around}:{around}/udp").parse().unwrap();
+        let told = attempt(&at("127.0.0.77")).unwrap_err().to_string();
+        assert_eq!(told, format!("a program uses port {number}"));
+        let is_used = |address| used_ports(&at(address)).any(|used| used.front.port == number);
+        assert!(!is_used("127.0.0.78"));
+        socket.connect(socket.local_addr().unwrap()).unwrap();
+        assert!(!is_used("127.0.0.77"));
+        assert!(matches!(hindrance(&at("192.0.2.77")), Some(Hindrance::NoAddress { .. })));
+    }
+
+    #[test]
     fn a_port_that_leads_to_endpoints_can_not_be_had_by_others() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let number = listener.local_addr().unwrap().port();
@@ -381,8 +421,9 @@ mod tests {
         assert!(!free(&v4) && free(&v6));
         drop(listener);
         let held = HeldPorts::default();
-        let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port: number };
-        let backs = Backs { v4: vec!["192.0.2.1:80".parse().unwrap()], v6: vec![] };
+        let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port: number, count: 1 };
+        let backs =
+            Backs { v4: vec!["192.0.2.1:80".parse().unwrap()], v6: vec![], hash_seed: None };
         held.settle([(&front, &backs)].into_iter());
         assert!(!free(&v4) && free(&v6));
     }

@@ -2,7 +2,8 @@
 //! before that program.
 //!
 //! Such a port leads to the service while the program is away, but is never held: the program can start again at any
-//! time, and gets its clients back. It is forgotten when no service publishes it.
+//! time, and gets its clients back. It is forgotten when no service publishes it. Of a range, just the ports that
+//! programs had are kept: clients of the host may get any other one for a moment, which must not close the range.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -14,10 +15,13 @@ use netnode_plan::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::ports::used_ports;
 use crate::{kernel::listening_ports, state_file::StateFile};
 
 /// Name in the state directory.
 const FILE: &str = "program-ports.json";
+/// The most ports that are kept of one range. A program with further ones finds the range open if it starts later.
+const MAX_OF_RANGE: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Content {
@@ -50,15 +54,21 @@ impl ProgramPorts {
     /// Adds the ports that were found in use, and drops those that no service publishes.
     pub(super) fn update(&mut self, busy: &Busy, services: &Services) {
         let in_use = busy.iter().filter(|(_, why)| **why != Hindrance::NoAddress { is_free: true });
-        let known: Vec<&Published> = in_use.map(|(port, _)| port).chain(self.all()).collect();
+        let (ranges, mut known): (Vec<_>, Vec<_>) =
+            in_use.map(|(port, _)| port.clone()).partition(|port| port.front.is_range());
+        known.extend(self.all().iter().cloned());
+        known.extend(ranges.iter().flat_map(|range| used_ports(range).take(MAX_OF_RANGE)));
         if known.is_empty() && !self.is_unsaved {
             return;
         }
         let published = services.iter().flat_map(|(_, listed)| &listed.record.ports);
-        let ports: BTreeSet<Published> = published
-            .map(|port| Published::from(*port))
-            .filter(|port| known.iter().any(|known| known.clashes(port)))
-            .collect();
+        let mut ports = BTreeSet::new();
+        for port in published.map(|port| Published::from(*port)) {
+            let inside = known.iter().filter(|known| known.clashes(&port));
+            ports.extend(
+                inside.filter_map(|known| port.single(known.front.port)).take(MAX_OF_RANGE),
+            );
+        }
         if ports != self.content.ports || self.is_unsaved {
             self.content = Content { ports };
             let failed = self.file.save(&self.content).err();

@@ -149,7 +149,7 @@ mod tests {
             default_route: true,
             gw_priority: -1,
             moves: 3,
-            published: vec!["[::1]:8080:80/udp".parse().unwrap()],
+            published: ["[::1]:8080:80/udp", "90-99:90-99"].map(|p| p.parse().unwrap()).into(),
             way_out: Some(WayOut {
                 network: NetworkId([2; 16]),
                 interface: LinkName::new("gw0").unwrap(),
@@ -165,6 +165,9 @@ mod tests {
             handed_over: true,
             beside_docker: false,
         };
+        // Earlier releases parse this field, and know single ports only.
+        let stored = serde_json::to_value(&local).unwrap();
+        assert_eq!(stored["published"], serde_json::json!(["[::1]:8080:80/udp"]));
         assert_eq!(local.networks().count(), local.interfaces().count());
         assert_eq!(local.all_addresses().count(), 2);
         let addresses: Vec<_> = local.all_addresses().collect();

@@ -98,12 +98,18 @@ pub(crate) enum ChangeError {
          upgrade netnode there, or publish another port"
     )]
     Misled { port: PublishedPort, by: Name, hosts: String },
+    /// Hosts of an earlier release would open only the first port of a range.
+    #[error("only the first port of {port} would be open on {hosts}: upgrade netnode there")]
+    NoRanges { port: PublishedPort, hosts: String },
     /// There is no ingress network to lead its ports to other nodes.
     #[error("nodes have no network {INGRESS} to lead ports to each other on: {0}")]
     Ingress(Box<CreateError>),
     /// The port to take back is not published.
     #[error("the service publishes no port that leads to {0}/{1}")]
     NotPublished(u16, Protocol),
+    /// The port to take back is inside of a range.
+    #[error("{0} is unpublished as a whole: name its first port, {first}/{protocol}", first = .0.target, protocol = .0.protocol)]
+    InRange(PublishedPort),
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
@@ -283,9 +289,11 @@ impl Services {
                 ServiceMode::DnsRr => named.to_vec(),
             };
             record.check()?;
+            record.check_ranges()?;
             self.refuse_taken(id, before, &record)?;
+            let known = before.map(|before| &*before.record.ports).unwrap_or_default();
+            self.refuse_new_ranges(known, &record).await?;
             if record.ports.iter().any(|port| port.mode == PublishMode::Ingress) {
-                let known = before.map(|before| &*before.record.ports).unwrap_or_default();
                 self.refuse_misled(id, known, &record).await?;
                 self.ensure_ingress().await?;
             }
@@ -381,7 +389,11 @@ fn changed(mut record: ServiceRecord, change: Change) -> Result<ServiceRecord, C
         let before = record.ports.len();
         record.ports.retain(|port| (port.target, port.protocol) != (target, protocol));
         if record.ports.len() == before {
-            return Err(ChangeError::NotPublished(target, protocol));
+            let mut ports = record.ports.iter().filter(|port| port.protocol == protocol);
+            return Err(match ports.find(|port| port.targets().contains(target)) {
+                Some(range) => ChangeError::InRange(*range),
+                None => ChangeError::NotPublished(target, protocol),
+            });
         }
     }
     record.ports.extend(change.publish);
@@ -410,7 +422,7 @@ mod tests {
 
     fn port(published: u16, target: u16) -> PublishedPort {
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
-        PublishedPort { protocol, published, target, mode, bind: None }
+        PublishedPort { protocol, published, target, mode, bind: None, count: 1 }
     }
 
     fn service() -> ServiceRecord {
@@ -445,5 +457,16 @@ mod tests {
         let change = Change { unpublish: vec![(80, Protocol::Udp)], ..Change::default() };
         let told = changed(service(), change).unwrap_err().to_string();
         assert_eq!(told, "the service publishes no port that leads to 80/udp");
+    }
+
+    #[test]
+    fn a_range_is_taken_back_by_its_first_port() {
+        let ports = vec![PublishedPort { count: 10, ..port(8000, 9000) }];
+        let without = |target| {
+            let change = Change { unpublish: vec![(target, Protocol::Tcp)], ..Change::default() };
+            changed(ServiceRecord { ports: ports.clone(), ..service() }, change)
+        };
+        assert_eq!(without(9000).unwrap().ports, []);
+        assert!(without(9009).unwrap_err().to_string().ends_with("its first port, 9000/tcp"));
     }
 }

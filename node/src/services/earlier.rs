@@ -1,8 +1,9 @@
-//! Hosts of earlier releases in the routing mesh. They tell services apart by the number of the published port alone.
+//! Hosts of earlier releases in the routing mesh. They tell services apart by the number of the published port alone,
+//! and open only the first port of a range.
 
 use std::time::Duration;
 
-use netdb::{Lifetime, Name, NodeId};
+use netdb::{Lifetime, MemberState, Name, NodeId, Stopped};
 use netnode_plan::{
     mesh,
     records::{ENDPOINTS, INGRESS_PORTS, PublishedPort, ServiceId, ServiceRecord},
@@ -21,8 +22,43 @@ use crate::{
 const HEARING: Duration = Duration::from_secs(2);
 /// Pause between two looks.
 const AGAIN: Duration = Duration::from_millis(100);
+/// Releases that speak this version of the protocol know ranges of ports.
+const RANGES_SINCE: u8 = 4;
 
 impl Services {
+    /// Refuses a new range of ports, as long as hosts are up that would open its first port only.
+    pub(super) async fn refuse_new_ranges(
+        &self,
+        before: &[PublishedPort],
+        record: &ServiceRecord,
+    ) -> Result<(), ChangeError> {
+        let mut ranges = record.ports.iter().filter(|port| port.is_range());
+        let Some(port) = ranges.find(|port| !before.contains(port)) else { return Ok(()) };
+        let began = Instant::now();
+        while let Some(hosts) = self.hosts_without_ranges().await? {
+            if began.elapsed() > HEARING {
+                return Err(ChangeError::NoRanges { port: *port, hosts });
+            }
+            sleep(AGAIN).await;
+        }
+        Ok(())
+    }
+
+    /// The hosts that are up and don't know ranges of ports, in words; `None` if there are none.
+    pub(crate) async fn hosts_without_ranges(&self) -> Result<Option<String>, Stopped> {
+        let mut behind = self.db.versions().await?.behind;
+        behind.retain(|(_, speaks)| *speaks < RANGES_SINCE);
+        if behind.is_empty() {
+            return Ok(None);
+        }
+        let mut members = self.db.members().await?;
+        members.retain(|info| {
+            !matches!(info.state, MemberState::Failed | MemberState::Left)
+                && behind.iter().any(|(node, _)| *node == info.member.id)
+        });
+        Ok((!members.is_empty()).then(|| in_short(members.iter().map(called))))
+    }
+
     /// Refuses a new port whose number another service publishes at other addresses, as long as there are hosts that
     /// would lead it to that one.
     pub(super) async fn refuse_misled(

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `backends` | the backends of each service, here or elsewhere |
 //! | `change` | creating and updating: from a request to a row |
-//! | `earlier` | ports that hosts of earlier releases would lead to another service |
+//! | `earlier` | ports that hosts of earlier releases would lead to another service, or not open |
 //! | `shown` | all services, kept up with their table |
 //! | `vips` | virtual addresses, taken and given back |
 //!

@@ -251,6 +251,7 @@ fn the_younger_of_two_shows_the_conflict_everywhere() {
             target: 80,
             mode: records::PublishMode::Ingress,
             bind: None,
+            count: 1,
         }],
         created_us: u64::MAX,
         ..ServiceRecord::new(name.parse().unwrap(), network.parse().unwrap(), ServiceMode::Vip)

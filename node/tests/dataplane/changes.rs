@@ -82,7 +82,8 @@ fn a_host_that_left_has_nothing_of_netnode_any_more() {
     let host = lab.hosts[1].namespace.clone();
     let before = (links(&host), by_hand(&host, "ip rule"), by_hand(&host, "ip -6 rule"));
     let (protocol, mode) = ("tcp".to_owned(), "ingress".to_owned());
-    let port = PublishedPort { published: 8080, target: 80, protocol, mode, bind: None };
+    let port =
+        PublishedPort { published: 8080, target: 80, protocol, mode, bind: None, count: None };
     let api = CreateService {
         name: "api".into(),
         network: "web".into(),

@@ -105,7 +105,7 @@ fn ports_stay_open_whichever_network_has_the_default_route() {
     }
     let service = |name: &str, network: &str, published, mode: &str| {
         let (protocol, mode) = ("tcp".into(), mode.into());
-        let port = PublishedPort { published, target: 80, protocol, mode, bind: None };
+        let port = PublishedPort { published, target: 80, protocol, mode, bind: None, count: None };
         let (name, network) = (name.into(), network.into());
         let wanted = CreateService { name, network, ports: vec![port], ..Default::default() };
         daemon.ask(daemon.client.create_service(&wanted)).unwrap();

@@ -83,9 +83,10 @@ impl Site {
         let back = Backs {
             v4: vec![format!("10.{number}.0.2:80").parse().unwrap()],
             v6: vec![format!("[fd0{number}::2]:80").parse().unwrap()],
+            hash_seed: None,
         };
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let front = Front { bind: bind.clone(), protocol, port };
+            let front = Front { bind: bind.clone(), protocol, port, count: 1 };
             self.firewall().published.insert(front, back.clone());
         }
     }

@@ -21,7 +21,7 @@ use crate::{
 
 fn port(published: u16, protocol: &str) -> PublishedPort {
     let (protocol, mode) = (protocol.to_owned(), "host".to_owned());
-    PublishedPort { published, target: 80, protocol, mode, bind: None }
+    PublishedPort { published, target: 80, protocol, mode, bind: None, count: None }
 }
 
 fn plug(site: &Site, host: usize, name: &str) -> Endpoint {

@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 fn port(protocol: &str) -> PublishedPort {
     let (protocol, mode) = (protocol.to_owned(), "ingress".to_owned());
-    PublishedPort { published: 8080, target: 80, protocol, mode, bind: None }
+    PublishedPort { published: 8080, target: 80, protocol, mode, bind: None, count: None }
 }
 
 /// Creates `api`, published at port 8080 of these protocols, with further options.

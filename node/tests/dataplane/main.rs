@@ -49,6 +49,7 @@ mod outer;
 mod overlay;
 mod own_rows;
 mod ping;
+mod port_ranges;
 mod probes;
 mod random;
 mod refusals;

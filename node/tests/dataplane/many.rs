@@ -84,8 +84,8 @@ fn ten_thousand_published_ports() {
         let [_, _, high, low] = number.to_be_bytes();
         let to = SocketAddrV4::new(Ipv4Addr::new(10, 1, high, low), 80);
         let port = u16::try_from(number + 1).unwrap();
-        let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port };
-        firewall.published.insert(front, Backs { v4: vec![to], v6: vec![] });
+        let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port, count: 1 };
+        firewall.published.insert(front, Backs { v4: vec![to], v6: vec![], hash_seed: None });
     }
     let mut settle = |firewall: &Firewall| {
         let firewalls = [(Place::Host, firewall.clone())].into();

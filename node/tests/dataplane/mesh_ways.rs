@@ -140,8 +140,9 @@ impl Site {
 fn publish(firewall: &mut Firewall, port: u16, v4: &str, v6: &str) {
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let (v4, v6) = (v4.parse().ok(), v6.parse().ok());
-        let backs = Backs { v4: v4.into_iter().collect(), v6: v6.into_iter().collect() };
-        firewall.published.insert(Front { bind: Bind::Any, protocol, port }, backs);
+        let backs =
+            Backs { v4: v4.into_iter().collect(), v6: v6.into_iter().collect(), hash_seed: None };
+        firewall.published.insert(Front { bind: Bind::Any, protocol, port, count: 1 }, backs);
     }
 }
 

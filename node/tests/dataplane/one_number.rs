@@ -18,7 +18,7 @@ use crate::{
 fn publish(site: &Site, name: &str, at: &[(&str, u16)]) {
     let port = |(bind, target): &(&str, u16)| {
         let (protocol, mode, bind) = ("tcp".into(), "ingress".into(), Some((*bind).to_owned()));
-        PublishedPort { published: 8080, target: *target, protocol, mode, bind }
+        PublishedPort { published: 8080, target: *target, protocol, mode, bind, count: None }
     };
     let (ports, network) = (at.iter().map(port).collect(), "web".to_owned());
     let wanted = CreateService { name: name.into(), network, ports, ..CreateService::default() };

@@ -181,7 +181,8 @@ impl Evaluation<'_> {
                 Expr::Put(Target::Mark, from) => {
                     packet.mark = u32::from_ne_bytes(registers.bytes(*from));
                 }
-                Expr::Random { modulus, into } => {
+                // Clients may have any address.
+                Expr::Random { modulus, into } | Expr::Hash { modulus, at: into, .. } => {
                     registers.put(*into, &packet.choices.choose(*modulus).to_ne_bytes());
                 }
                 expression if !self.matches(expression, packet, &mut registers) => {
@@ -241,6 +242,9 @@ impl Evaluation<'_> {
             Expr::Immediate(bytes, into) => registers.put(*into, bytes),
             Expr::Compare { from, equal, value } => {
                 return registers.from(*from).starts_with(value) == *equal;
+            }
+            Expr::Between { from, first, last } => {
+                return (*first..=*last).contains(&u16::from_be_bytes(registers.bytes(*from)));
             }
             Expr::Lookup { set, key, into } => {
                 let Some(set) = self.table.sets.get(set) else { return false };

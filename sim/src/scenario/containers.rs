@@ -202,7 +202,7 @@ impl Hosts {
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
         let record = ServiceRecord {
             vips: vips(network, number),
-            ports: vec![PublishedPort { protocol, published, target: 80, mode, bind }],
+            ports: vec![PublishedPort { protocol, published, target: 80, mode, bind, count: 1 }],
             created_us: world.fabric.clocks(host).wall.unix_secs() * 1_000_000,
             ..ServiceRecord::new(world.name(service)?, daemon::id(network), ServiceMode::Vip)
         };

@@ -12,6 +12,7 @@
 #![cfg(target_os = "linux")]
 
 mod load;
+mod port_ranges;
 mod site;
 mod stored;
 mod streams;
@@ -33,16 +34,7 @@ const RELEASED: &str = "NETDB_RELEASED";
 
 #[test]
 fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
-    let test = "a_cluster_is_upgraded_host_by_host_and_taken_back";
-    let Some(released) = env::var_os(RELEASED) else {
-        let how = "`cargo xtask test --lane upgrade` finds or builds them";
-        return left_out(test, &format!("${RELEASED} names no released programs: {how}"));
-    };
-    if let Err(why) = set_apart() {
-        return left_out(test, &why);
-    }
-    let released = Binaries::within(Path::new(&released)).unwrap();
-    let both = Releases { released, current: Binaries::find().unwrap() };
+    let Some(both) = releases("a_cluster_is_upgraded_host_by_host_and_taken_back") else { return };
     // Its threads are where this one is now.
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
@@ -56,6 +48,21 @@ fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
         }
         versions::finish(&mut site).await;
     });
+}
+
+/// The programs of both releases, with this thread in namespaces of its own; `None`, with a message, if either can't be had.
+fn releases(test: &str) -> Option<Releases> {
+    let Some(released) = env::var_os(RELEASED) else {
+        let how = "`cargo xtask test --lane upgrade` finds or builds them";
+        left_out(test, &format!("${RELEASED} names no released programs: {how}"));
+        return None;
+    };
+    if let Err(why) = set_apart() {
+        left_out(test, &why);
+        return None;
+    }
+    let released = Binaries::within(Path::new(&released)).unwrap();
+    Some(Releases { released, current: Binaries::find().unwrap() })
 }
 
 /// Gives one host after the other these programs, while the cluster is used.

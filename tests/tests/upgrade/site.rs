@@ -85,6 +85,7 @@ impl Site {
             target,
             mode: "ingress".into(),
             bind: None,
+            count: None,
         };
         let service = CreateService {
             name: SERVICE.into(),

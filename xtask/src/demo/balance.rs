@@ -85,7 +85,8 @@ async fn published(
 ) -> Result<()> {
     let node = cluster.nodes.first().context("there is a node")?;
     let (protocol, mode) = ("tcp".to_owned(), "ingress".to_owned());
-    let port = PublishedPort { protocol, published: PORT, target: TARGET, mode, bind: None };
+    let port =
+        PublishedPort { protocol, published: PORT, target: TARGET, mode, bind: None, count: None };
     let change = UpdateService { publish: vec![port], ..UpdateService::default() };
     let began = Instant::now();
     node.client().update_service(SERVICE, &change).await?;

@@ -88,7 +88,7 @@ pub(crate) struct Attach {
     /// Name of its interface; the next free ethN by default
     #[arg(long)]
     pub(crate) interface: Option<String>,
-    /// Publish a port of this host; TCP by default
+    /// Publish a port of this host, or a range FIRST-LAST:FIRST-LAST; TCP by default
     #[arg(long, short, value_name = "[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]")]
     pub(crate) publish: Vec<String>,
     /// The service that it is a backend of; can be created later

@@ -55,7 +55,7 @@ pub(crate) struct Create {
     /// Request a virtual address, at most one of each IP version
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) vip: Vec<String>,
-    /// Publish a port; TCP by default
+    /// Publish a port or a range of ports; TCP by default
     #[arg(long, short, value_name = PublishedPort::FORM)]
     pub(crate) publish: Vec<PublishedPort>,
     /// A further name on its network
@@ -90,10 +90,10 @@ pub(crate) struct Update {
     /// Change its virtual address
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) vip: Vec<String>,
-    /// Publish a further port
+    /// Publish a further port or range of ports
     #[arg(long, value_name = PublishedPort::FORM)]
     pub(crate) publish_add: Vec<PublishedPort>,
-    /// No longer publish this port of the backends
+    /// No longer publish this port of the backends, or the range that begins with it
     #[arg(long, value_name = "TARGET[/PROTOCOL]")]
     pub(crate) publish_rm: Vec<TargetPort>,
     /// Add or replace a label

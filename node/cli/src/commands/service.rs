@@ -138,13 +138,8 @@ fn state(state: &ServiceState) -> (String, Look) {
 
 /// As it was asked for.
 fn port(port: &PublishedPort) -> String {
-    let bind = match port.bind.as_deref() {
-        Some(v6) if v6.contains(':') => format!("[{v6}]:"),
-        Some(v4) => format!("{v4}:"),
-        None => String::new(),
-    };
     let mode = if port.mode == "ingress" { String::new() } else { format!("({})", port.mode) };
-    format!("{bind}{}:{}/{}{mode}", port.published, port.target, port.protocol)
+    format!("{}{mode}", PublishedPort { mode: "ingress".to_owned(), ..port.clone() })
 }
 
 fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Failure> {
@@ -231,6 +226,7 @@ mod tests {
             target: 80,
             mode: "ingress".into(),
             bind: Some("2001:db8::1".into()),
+            count: None,
         };
         Shown {
             id: "00".repeat(16),
@@ -283,11 +279,14 @@ mod tests {
             target: 80,
             mode: "ingress".into(),
             bind: None,
+            count: None,
         };
         assert_eq!(port(&published), "8080:80/tcp");
         published.bind = Some("::1".into());
         assert_eq!(port(&published), "[::1]:8080:80/tcp");
         (published.bind, published.mode) = (Some("192.0.2.1".into()), "host".into());
         assert_eq!(port(&published), "192.0.2.1:8080:80/tcp(host)");
+        published.count = Some(10);
+        assert_eq!(port(&published), "192.0.2.1:8080-8089:80-89/tcp(host)");
     }
 }

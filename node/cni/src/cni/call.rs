@@ -9,7 +9,7 @@ use crate::{
     attach::Attachment,
     failure::{Failure, Kind},
     names::{aliases, candidates},
-    ports::published,
+    ports::{Mapping, published},
 };
 
 /// The longest name of an interface (IFNAMSIZ without the zero).
@@ -147,6 +147,13 @@ impl Call {
         let ips = facts.ips.iter().chain(&self.config.args.cni.ips).map(String::as_str);
         let ips = ips.chain(arg("IP").into_iter().flat_map(|ips| ips.split(',')));
         let ports = facts.port_mappings.iter().filter(|port| port.host_port != 0);
+        let ports = ports.map(|it| Mapping {
+            address: &it.host_ip,
+            protocol: &it.protocol,
+            host_port: it.host_port,
+            port: it.container_port,
+            count: 1,
+        });
         let request = AttachEndpoint {
             aliases,
             // Some name the length of the prefix as well.
@@ -154,9 +161,7 @@ impl Call {
             mac: facts.mac.clone().or_else(|| arg("MAC").cloned()),
             netns: self.netns.clone(),
             interface: Some(self.interface.clone()),
-            published: ports
-                .map(|it| published(&it.host_ip, it.host_port, it.container_port, &it.protocol))
-                .collect(),
+            published: published(ports.collect()),
             key: Some(self.key()),
             // It listens on them as long as the container runs.
             ports_held: matches!(facts.aliases, Aliases::ByNetwork(_)),

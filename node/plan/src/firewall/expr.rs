@@ -47,6 +47,15 @@ pub enum Expr {
         /// The bytes.
         value: Vec<u8>,
     },
+    /// Matches if the port in a register is in a range.
+    Between {
+        /// The register, with the port in network byte order.
+        from: Register,
+        /// The lowest port that matches.
+        first: u16,
+        /// The highest.
+        last: u16,
+    },
     /// Matches if the key is in a set. Of a map it loads the value.
     Lookup {
         /// The set's name.
@@ -99,6 +108,17 @@ pub enum Expr {
         modulus: u32,
         /// The register it goes to.
         into: Register,
+    },
+    /// Replaces the bytes in a register with a number that is a hash of them (`jhash`).
+    Hash {
+        /// The register.
+        at: Register,
+        /// The number of bytes.
+        length: u32,
+        /// The number is below this.
+        modulus: u32,
+        /// The same bytes and seed give the same number.
+        seed: u32,
     },
     /// Loads constant bytes.
     Immediate(Vec<u8>, Register),

@@ -10,8 +10,9 @@ use ipnet::IpNet;
 use super::{Bind, Egress, Firewall, Flow, Front, Protocol};
 use crate::lb::Kept;
 
-/// A protocol number, a published port, the host address that it is bound to if it is, and a backend of it.
-pub type PortBackend = (u8, u16, Option<IpAddr>, SocketAddr);
+/// A protocol number, a published port, the host address that it is bound to if it is, a backend of it, and the
+/// number of ports: 1 unless both begin a range.
+pub type PortBackend = (u8, u16, Option<IpAddr>, SocketAddr, u16);
 
 /// Other nodes that published ports lead to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +31,8 @@ pub struct ConntrackFlush {
     subnets: BTreeSet<IpNet>,
     endpoints: BTreeMap<IpAddr, Kept>,
     leads: BTreeSet<PortBackend>,
+    /// Those of them that are ranges, which can't be looked up by a port.
+    ranges: BTreeSet<PortBackend>,
     /// Subnets whose endpoints leave with the host's address.
     masqueraded: BTreeSet<IpNet>,
     yielded: BTreeSet<Front>,
@@ -49,7 +52,8 @@ impl ConntrackFlush {
                 Bind::Address(at) => Some(at),
                 Bind::Link(_) | Bind::Any => None,
             };
-            leads.extend(backs.iter().map(|to| (front.protocol.number(), front.port, at, to)));
+            let lead = |to| (front.protocol.number(), front.port, at, to, front.count);
+            leads.extend(backs.iter().map(lead));
         }
         let out = wanted.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
         let masqueraded = out.flat_map(|bridge| bridge.subnets.iter().copied()).collect();
@@ -57,6 +61,7 @@ impl ConntrackFlush {
         Self {
             subnets: subnets.collect(),
             endpoints,
+            ranges: leads.iter().filter(|lead| lead.4 > 1).copied().collect(),
             leads,
             masqueraded,
             yielded: wanted.yielded.clone(),
@@ -133,20 +138,30 @@ impl ConntrackFlush {
             Bind::Address(own) => own == at,
             Bind::Link(_) | Bind::Any => true,
         };
-        let port = (Protocol::Udp, flow.front.port());
+        let has_port = |front: &Front| {
+            front.protocol == Protocol::Udp && front.numbers().contains(flow.front.port())
+        };
         flow.protocol == Protocol::Udp.number()
-            && self.yielded.iter().any(|is| (is.protocol, is.port) == port && has_address(is))
+            && self.yielded.iter().any(|is| has_port(is) && has_address(is))
     }
 
     /// The present backends of the port that a connection came to.
     fn leads_by(&self, flow: &Flow) -> impl Iterator<Item = SocketAddr> {
         let by = (flow.protocol, flow.front.port());
-        let first = (by.0, by.1, None, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
-        let all = move || self.leads.range(first..).take_while(move |lead| (lead.0, lead.1) == by);
+        let first = (by.0, by.1, None, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0), 0);
+        let all = move || {
+            let same = self.leads.range(first..).take_while(move |lead| (lead.0, lead.1) == by);
+            let within = self.ranges.iter().filter_map(move |&(protocol, port, at, to, count)| {
+                let offset = by.1.checked_sub(port).filter(|offset| *offset < count)?;
+                let to = SocketAddr::new(to.ip(), to.port().checked_add(offset)?);
+                (protocol == by.0).then_some((at, to))
+            });
+            same.filter(|lead| lead.4 == 1).map(|lead| (lead.2, lead.3)).chain(within)
+        };
         // A port of one address goes before that of all.
         let own = Some(flow.front.ip());
-        let at = own.filter(|_| all().any(|lead| lead.2 == own));
-        all().filter(move |lead| lead.2 == at).map(|lead| lead.3)
+        let at = own.filter(|_| all().any(|(bound, _)| bound == own));
+        all().filter(move |(bound, _)| *bound == at).map(|(_, to)| to)
     }
 
     /// Whether a connection shows an endpoint's own address to the outside, because it began while there were no
@@ -174,8 +189,9 @@ mod tests {
         let endpoints = endpoints.iter().map(|(at, kept)| (at.parse().unwrap(), *kept));
         firewall.endpoints = endpoints.collect();
         firewall.attached = firewall.endpoints.keys().copied().collect();
-        let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 53 };
-        let backs = Backs { v4: [leads_to.parse().unwrap()].into(), v6: [].into() };
+        let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 53, count: 1 };
+        let backs =
+            Backs { v4: [leads_to.parse().unwrap()].into(), v6: [].into(), hash_seed: None };
         firewall.published.insert(front, backs);
         ConntrackFlush::of(&firewall)
     }
@@ -226,13 +242,28 @@ mod tests {
         let ends = other.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
         // A backend that drains keeps its connections.
-        other.leads.insert((Protocol::Udp.number(), 53, None, ONE.parse().unwrap()));
+        other.leads.insert((Protocol::Udp.number(), 53, None, ONE.parse().unwrap(), 1));
         let ends = other.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && keeps(&ends, &udp(ONE)));
         // Unless the port now leads to another port of the same endpoint: UDP moves there.
         let other = host(&[("10.1.0.2", Kept::All)], "10.1.0.2:53");
         let ends = other.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
+    }
+
+    #[test]
+    fn each_port_of_a_range_leads_to_its_own_port_of_the_backend() {
+        let mut firewall = Firewall::default();
+        firewall.away.subnets = ["10.1.0.0/24".parse().unwrap()].into();
+        let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 50, count: 10 };
+        let backs = Backs { v4: [ONE.parse().unwrap()].into(), ..Backs::default() };
+        firewall.published.insert(front, backs);
+        let ends = ConntrackFlush::of(&firewall).ends_of(&ConntrackFlush::default()).unwrap();
+        let is_kept = |front, to| keeps(&ends, &flow(Protocol::Udp, front, to));
+        assert!(is_kept("192.0.2.1:50", ONE) && is_kept("192.0.2.1:59", "10.1.0.2:5362"));
+        assert!(!is_kept("192.0.2.1:59", ONE) && !is_kept("192.0.2.1:60", "10.1.0.2:5363"));
+        // Flows from before the range was published.
+        assert!(!is_kept(FRONT, FRONT) && is_kept("192.0.2.1:60", "192.0.2.1:60"));
     }
 
     #[test]
@@ -253,8 +284,9 @@ mod tests {
             let mut firewall = Firewall::default();
             for (n, to) in [(1, first), (2, second)] {
                 let bind = Bind::Address([192, 0, 2, n].into());
-                let front = Front { bind, protocol: Protocol::Udp, port: 53 };
-                let backs = Backs { v4: [to.parse().unwrap()].into(), v6: [].into() };
+                let front = Front { bind, protocol: Protocol::Udp, port: 53, count: 1 };
+                let backs =
+                    Backs { v4: [to.parse().unwrap()].into(), v6: [].into(), hash_seed: None };
                 firewall.published.insert(front, backs);
             }
             let subnets = ["10.1.0.0/24".parse().unwrap()].into();

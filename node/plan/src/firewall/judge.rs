@@ -168,6 +168,8 @@ fn decide(table: &Table, rule: &Rule, packet: &Packet<'_>) -> Option<Decision> {
             Expr::Lookup { into: Some(_), .. }
             | Expr::RouteSegment(_)
             | Expr::ToNetwork(_)
+            | Expr::Between { .. }
+            | Expr::Hash { .. }
             | Expr::Other(_) => {
                 registers = Registers::default();
                 Match::Maybe

@@ -28,6 +28,7 @@ mod mesh;
 mod model;
 mod names;
 mod others;
+mod port_ranges;
 mod ports;
 mod render;
 mod table;
@@ -65,7 +66,7 @@ pub use crate::records::Protocol;
 use crate::{
     host::{Place, SeenLink},
     lb::{Balance, Kept},
-    records::{LinkName, NetworkId},
+    records::{LinkName, NetworkId, PortRange},
 };
 
 /// The name of our tables.
@@ -139,7 +140,7 @@ pub enum Egress {
     Masqueraded,
 }
 
-/// A published port of this host.
+/// A published port of this host, or a range of ports that begins with it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Front {
     /// The host addresses on which it is open.
@@ -148,6 +149,30 @@ pub struct Front {
     pub protocol: Protocol,
     /// The port.
     pub port: u16,
+    /// The number of ports: 1 unless it is a range.
+    pub count: u16,
+}
+
+impl Front {
+    /// Whether it is more than one port.
+    pub fn is_range(&self) -> bool {
+        self.count > 1
+    }
+
+    /// Its port numbers.
+    pub fn numbers(&self) -> PortRange {
+        PortRange { first: self.port, count: self.count }
+    }
+
+    /// Whether both have a port of one protocol and number, at whatever address.
+    pub fn shares_number(&self, other: &Self) -> bool {
+        self.protocol == other.protocol && self.numbers().overlaps(other.numbers())
+    }
+
+    /// How far a port is from its first; `None` if it is not among its numbers.
+    pub fn offset(&self, port: u16) -> Option<u16> {
+        port.checked_sub(self.port).filter(|offset| *offset < self.count)
+    }
 }
 
 /// The host addresses on which a published port is open. If two bindings match, the first in this order wins.
@@ -162,13 +187,15 @@ pub enum Bind {
 }
 
 /// Backends of a published port, for each IP version. A new connection goes to a random slot, and a backend may have
-/// several.
+/// several. For a range, each backend has the port that the first one leads to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backs {
     /// For IPv4.
     pub v4: Vec<SocketAddrV4>,
     /// For IPv6.
     pub v6: Vec<SocketAddrV6>,
+    /// If set, the slot follows from a hash of the client's address with this seed.
+    pub hash_seed: Option<u32>,
 }
 
 impl Backs {
@@ -186,6 +213,7 @@ impl Backs {
         if self.v6.is_empty() {
             self.v6 = other.v6;
         }
+        self.hash_seed = self.hash_seed.or(other.hash_seed);
     }
 }
 

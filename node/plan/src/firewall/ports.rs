@@ -6,10 +6,11 @@
 //! | `ports-v4` | maps such a port and a slot to the backend's address and port |
 //! | `address-ports-v4-N`, `address-ports-v4` | the same for ports on one address |
 //! | `link-ports-v4-N`, `link-ports-v4` | the same for ports on one link |
+//! | `ports-v4-N-hash-SEED` and so on | ports whose slot follows from the client's address |
 //!
 //! As with virtual addresses (`balance.rs`) there is a rule for each number of slots, and no more for ten thousand
 //! ports than for one. A port with one endpoint has one slot. A port without a backend has none, and is refused like
-//! a closed one.
+//! a closed one. Ranges of ports are in `port_ranges.rs`.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -21,9 +22,10 @@ use alloc::{
 use core::net::SocketAddr;
 
 use super::{
-    Backs, Bind, Expr, Family, Field, Front, Rule, Set, Verdict,
+    Backs, Bind, Expr, Family, Field, Front, Register, Rule, Set, Verdict, port_ranges,
     render::{
-        FIRST, address, address_field, end, keyed, link, number, port, protocol_number, translated,
+        FIRST, address, address_field, end, keyed, link, number, port, protocol_number,
+        sender_into, translated,
     },
 };
 
@@ -55,9 +57,12 @@ impl Ports {
         .into()
     }
 
-    /// Name of the set of ports with this number of slots.
-    fn tier(self, family: Family, slots: usize) -> String {
-        format!("{}-{slots}", self.name(family))
+    /// Name of the set of ports that choose a slot alike.
+    fn tier(self, family: Family, Choice { slots, hash_seed }: Choice) -> String {
+        match hash_seed {
+            Some(seed) => format!("{}-{slots}-hash-{seed}", self.name(family)),
+            None => format!("{}-{slots}", self.name(family)),
+        }
     }
 
     fn key(self, family: Family) -> Vec<Field> {
@@ -82,6 +87,27 @@ impl Ports {
     }
 }
 
+/// How a new connection gets its slot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Choice {
+    slots: usize,
+    hash_seed: Option<u32>,
+}
+
+impl Choice {
+    pub(super) fn new(slots: usize, backs: &Backs) -> Self {
+        Self { slots, hash_seed: backs.hash_seed.filter(|_| slots > 1) }
+    }
+
+    /// Loads the slot: `numgen random mod N`, or `jhash ip saddr mod N seed SEED`.
+    pub(super) fn load(self, of: Family, into: Register) -> Vec<Expr> {
+        let modulus = u32::try_from(self.slots).unwrap_or(u32::MAX);
+        let Some(seed) = self.hash_seed else { return vec![Expr::Random { modulus, into }] };
+        let length = if of == Family::V4 { 4 } else { 16 };
+        vec![sender_into(of, into), Expr::Hash { at: into, length, modulus, seed }]
+    }
+}
+
 impl Backs {
     /// Backends of one IP version; `None` if all are of the other.
     fn slots(&self, family: Family) -> Option<Vec<SocketAddr>> {
@@ -91,18 +117,31 @@ impl Backs {
     }
 }
 
-/// The sets and maps of published ports.
-pub(super) fn sets(published: &BTreeMap<Front, Backs>) -> BTreeMap<String, Set> {
-    let mut sets = BTreeMap::new();
+/// The rules of the chain `publish`, and their sets and maps.
+pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap<String, Set>) {
+    let (mut rules, mut sets) = (Vec::new(), BTreeMap::new());
+    let shifted = port_ranges::shifted(published);
     for (kind, family) in kinds() {
         let key = kind.key(family);
         let with_slot = [key.clone(), vec![Field::Mark]].concat();
         let mut map = Set::new(&with_slot, &[address_field(family), Field::Port]);
-        for (front, backs) in published {
+        let (mut tiers, mut ranges) = (BTreeSet::new(), Vec::new());
+        for (front, backs) in published.iter().chain(&shifted) {
             let (Some(at), Some(slots)) = (kind.key_of(family, front), backs.slots(family)) else {
                 continue;
             };
-            let tier = sets.entry(kind.tier(family, slots.len()));
+            let choice = Choice::new(slots.len(), backs);
+            if front.is_range() {
+                if !port_ranges::is_shifted(front, backs) {
+                    let name = format!("{}-range-{}", kind.name(family), ranges.len());
+                    let (rule, map) = port_ranges::rule(front, family, &slots, choice, &name);
+                    ranges.push(rule);
+                    sets.extend(map.map(|map| (name, map)));
+                }
+                continue;
+            }
+            tiers.insert(choice);
+            let tier = sets.entry(kind.tier(family, choice));
             let tier = tier.or_insert_with(|| Set::new(&key, &[]));
             tier.elements.insert(at.clone(), Vec::new());
             for (slot, to) in slots.into_iter().enumerate() {
@@ -110,22 +149,10 @@ pub(super) fn sets(published: &BTreeMap<Front, Backs>) -> BTreeMap<String, Set> 
             }
         }
         sets.insert(kind.name(family), map);
+        rules.extend(tiers.into_iter().map(|choice| rule(kind, family, choice)));
+        rules.append(&mut ranges);
     }
-    sets
-}
-
-/// A rule for each number of slots.
-pub(super) fn rules(published: &BTreeMap<Front, Backs>) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for (kind, family) in kinds() {
-        let slots = published.iter().filter_map(|(front, backs)| {
-            kind.key_of(family, front)?;
-            Some(backs.slots(family)?.len())
-        });
-        let tiers: BTreeSet<usize> = slots.collect();
-        rules.extend(tiers.into_iter().map(|slots| rule(kind, family, slots)));
-    }
-    rules
+    (rules, sets)
 }
 
 fn kinds() -> impl Iterator<Item = (Ports, Family)> {
@@ -133,15 +160,14 @@ fn kinds() -> impl Iterator<Item = (Ports, Family)> {
 }
 
 /// `th dport . meta l4proto @ports-v4-N dnat ip to … . numgen random mod N map @ports-v4`
-fn rule(kind: Ports, of: Family, slots: usize) -> Rule {
+fn rule(kind: Ports, of: Family, choice: Choice) -> Rule {
     let (mut rule, at) = keyed(of, &kind.key(of));
-    rule.push(Expr::Lookup { set: kind.tier(of, slots), key: FIRST, into: None });
-    if slots == 0 {
+    rule.push(Expr::Lookup { set: kind.tier(of, choice), key: FIRST, into: None });
+    if choice.slots == 0 {
         rule.push(Expr::Verdict(Verdict::Accept));
         return rule;
     }
-    let modulus = u32::try_from(slots).unwrap_or(u32::MAX);
-    rule.push(Expr::Random { modulus, into: at });
+    rule.extend(choice.load(of, at));
     rule.extend(translated(kind.name(of), of));
     rule
 }

@@ -82,12 +82,13 @@ impl Firewall {
     fn render_guards(&self, table: &mut Table) {
         let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
         let nat = |hook, priority, rules| chain(Kind::Nat, hook, priority, rules);
+        let (publish, port_sets) = ports::render(&self.published);
         let chains = [
             ("guard", filter(Hook::Prerouting, RAW, self.guard())),
             ("leaving", filter(Hook::Output, RAW, self.leaving())),
             ("prerouting", nat(Hook::Prerouting, DSTNAT, vec![to_this_host()])),
             ("output", nat(Hook::Output, DSTNAT, vec![to_this_host()])),
-            (PUBLISH, Chain { base: None, rules: ports::rules(&self.published) }),
+            (PUBLISH, Chain { base: None, rules: publish }),
             (USER, Chain::default()),
             ("forward", filter(Hook::Forward, FILTER, forward())),
             ("postrouting", nat(Hook::Postrouting, SRCNAT, self.postrouting())),
@@ -96,7 +97,7 @@ impl Firewall {
         table.chains.extend([invalid::resets()]);
         table.chains.extend(self.localhost_via.into_iter().flat_map(localhost::chains));
         table.sets.extend(named(self.bridge_sets()));
-        table.sets.extend(ports::sets(&self.published));
+        table.sets.extend(port_sets);
         uplinks::render(&self.uplinks, table);
     }
 
@@ -314,8 +315,12 @@ pub(super) fn family(family: Family) -> Vec<Expr> {
 
 /// Loads the source address of packets of one IP version.
 pub(super) fn sender(of: Family) -> Expr {
+    sender_into(of, FIRST)
+}
+
+pub(super) fn sender_into(of: Family, into: Register) -> Expr {
     let (offset, length) = if of == Family::V4 { (12, 4) } else { (8, 16) };
-    Expr::Payload { base: Header::Network, offset, length, into: FIRST }
+    Expr::Payload { base: Header::Network, offset, length, into }
 }
 
 /// Matches source addresses in a subnet.

@@ -13,11 +13,11 @@ fn name(text: &str) -> LinkName {
 }
 
 fn front(bind: Bind, port: u16) -> Front {
-    Front { bind, protocol: Protocol::Tcp, port }
+    Front { bind, protocol: Protocol::Tcp, port, count: 1 }
 }
 
 fn back(to: &str) -> Backs {
-    Backs { v4: vec![to.parse().unwrap()], v6: vec![] }
+    Backs { v4: vec![to.parse().unwrap()], v6: vec![], hash_seed: None }
 }
 
 fn firewall() -> Firewall {
@@ -111,7 +111,11 @@ fn ports_with_as_many_slots_share_a_rule() {
     let rules = |more: &Firewall| more.table().unwrap().chains["publish"].rules.len();
     let one_slot_each = rules(&firewall());
     let mut more = firewall();
-    let both = || Backs { v4: [back("10.1.0.2:1").v4, back("10.1.0.3:1").v4].concat(), v6: vec![] };
+    let both = || Backs {
+        v4: [back("10.1.0.2:1").v4, back("10.1.0.3:1").v4].concat(),
+        v6: vec![],
+        hash_seed: None,
+    };
     more.published.insert(front(Bind::Any, 443), both());
     assert_eq!(rules(&more), one_slot_each + 1);
     settle(&mut model, &more);

@@ -5,6 +5,8 @@
 //! from outside needs to know nothing of the service's own network: it chooses by weight among its own backends and
 //! the other nodes, and the chosen node chooses among its backends. That is one hop, but for the moment in which a
 //! node has lost its last backend and the others have yet to hear of it: then it passes their connections on.
+//! If a service has a range of ports, both choices follow from the client's address, for all its ports: the connections
+//! of one client belong together, as in FTP.
 //! `numbers` has the ports by which the nodes reach each other's backends.
 
 mod numbers;
@@ -29,8 +31,8 @@ use crate::{
     lb::{Kept, slots},
     records::{
         ANNOUNCES, AddressesRecord, Backend, BackendState, Driver, EndpointRecord, ExternalTraffic,
-        IngressPort, IngressRecord, MAX_MESH_WEIGHT, Mac, MeshRecord, NetworkId, Protocol,
-        PublishMode, PublishedPort, ServiceId, ServiceRecord,
+        IngressPort, IngressRecord, MAX_MESH_WEIGHT, Mac, MeshRecord, NetworkId, PublishMode,
+        PublishedPort, ServiceId, ServiceRecord,
     },
     services::{Claim, Listed, Services},
 };
@@ -38,6 +40,11 @@ pub use numbers::{ByNumber, IngressPorts, Target, choose, shares_number};
 
 /// Name of the network on which nodes hand each other connections from outside, as in Docker.
 pub const INGRESS: &str = "ingress";
+
+/// Seeds for the hash of a client's address: on the node that it connects to, and on the one that is chosen there. With
+/// the same seed, a node would get just those clients that hash to some of its backends.
+const FIRST_SEED: u32 = 1;
+const SECOND_SEED: u32 = 2;
 
 /// The network that connects the nodes. `None` if nobody has created it, or if another kind of network has the name.
 pub fn network(catalog: &Catalog) -> Option<(NetworkId, &catalog::Listed)> {
@@ -87,6 +94,14 @@ impl Peer<'_> {
         port: &PublishedPort,
         numbers: &ByNumber,
     ) -> Option<(MeshRecord, u16)> {
+        if port.is_range() {
+            // Nodes of earlier releases announce nothing, and take the first port alone.
+            let announced = self.announced.get(&service)?;
+            let (protocol, target) = (port.protocol, port.target);
+            let takes =
+                announced.ports.contains(&IngressPort { protocol, target, port: port.published });
+            return takes.then_some((announced.share, port.published));
+        }
         if let Some(announced) = self.announced.get(&service) {
             let leads =
                 |of: &&IngressPort| (of.protocol, of.target) == (port.protocol, port.target);
@@ -241,6 +256,7 @@ pub fn settle(
             }
             ExternalTraffic::Local => Vec::new(),
         };
+        let by_client = record.ports.iter().any(|of| of.is_range() && of.mode == port.mode);
         let by_number = numbers.leads(id, &port).then_some(port.published);
         let entrance = entrances.get(&Target::new(id, &port)).copied();
         for net in peers.get(&node).iter().flat_map(|peer| &peer.endpoint.addresses) {
@@ -248,9 +264,9 @@ pub fn settle(
             // Only a node that had backends has an entrance, and gets connections that it can't serve.
             let passes_on = entrance.is_some() && !to_own.iter().any(fits);
             let to = if passes_on { &others } else { &to_own };
-            let backs = backs(to.iter().copied().filter(fits));
+            let backs = backs(to.iter().copied().filter(fits), by_client.then_some(SECOND_SEED));
             for number in by_number.into_iter().chain(entrance) {
-                let front = front(Bind::Address(net.addr()), port.protocol, number);
+                let front = front(Bind::Address(net.addr()), &port, number);
                 mesh.published.insert(front, backs.clone());
             }
         }
@@ -264,11 +280,11 @@ pub fn settle(
         let fits = |to: &SocketAddr| port.bind.is_none_or(|bind| bind.is_ipv4() == to.is_ipv4());
         mesh.leads.extend(going_on(node, (id, record), port, peers, &numbers));
         let all = to_own.into_iter().chain(others).filter(|(to, _)| fits(to));
-        let backs = backs(all);
+        let backs = backs(all, by_client.then_some(FIRST_SEED));
         // A port without a backend is refused like any closed port. Two services can share one, each with the addresses
         // of one IP version.
         if backs != Backs::default() {
-            let there = mesh.published.entry(front(bind, port.protocol, port.published));
+            let there = mesh.published.entry(front(bind, &port, port.published));
             there.or_default().absorb(backs);
         }
     }
@@ -306,7 +322,9 @@ fn going_on<'a>(
         let addresses = peer.endpoint.addresses.iter().map(IpNet::addr);
         addresses.flat_map(move |at| {
             let to = entrances.clone().into_iter().map(move |entrance| (at, entrance).into());
-            to.map(move |to: SocketAddr| (port.protocol.number(), port.published, bound, to))
+            to.map(move |to: SocketAddr| {
+                (port.protocol.number(), port.published, bound, to, port.count)
+            })
         })
     })
 }
@@ -337,7 +355,9 @@ pub fn going_on_here(
             let fronts: Vec<_> = at_link.chain([(port.published, bound)]).collect();
             for to in reached.iter().copied().flatten() {
                 let to = SocketAddr::new(to.addr(), port.target);
-                let lead = |(number, at): &(u16, _)| (port.protocol.number(), *number, *at, to);
+                let lead = |(number, at): &(u16, _)| {
+                    (port.protocol.number(), *number, *at, to, port.count)
+                };
                 leads.extend(fronts.iter().map(lead));
             }
         }
@@ -371,12 +391,12 @@ fn to_others(
     others.into_iter().map(|(_, to, weight)| (to, weight)).collect()
 }
 
-fn front(bind: Bind, protocol: Protocol, port: u16) -> Front {
-    Front { bind, protocol, port }
+fn front(bind: Bind, of: &PublishedPort, port: u16) -> Front {
+    Front { bind, protocol: of.protocol, port, count: of.count }
 }
 
 /// Turns weights into slots.
-fn backs(weights: impl Iterator<Item = (SocketAddr, usize)>) -> Backs {
+fn backs(weights: impl Iterator<Item = (SocketAddr, usize)>, hash_seed: Option<u32>) -> Backs {
     let (mut v4, mut v6) = (BTreeMap::new(), BTreeMap::new());
     for (to, weight) in weights {
         match to {
@@ -384,7 +404,9 @@ fn backs(weights: impl Iterator<Item = (SocketAddr, usize)>) -> Backs {
             SocketAddr::V6(to) => drop(v6.insert(to, weight)),
         }
     }
-    Backs { v4: slots::give(&[], slots::counts(&v4)), v6: slots::give(&[], slots::counts(&v6)) }
+    let hash_seed = hash_seed.filter(|_| v4.len().max(v6.len()) > 1);
+    let (v4, v6) = (slots::give(&[], slots::counts(&v4)), slots::give(&[], slots::counts(&v6)));
+    Backs { v4, v6, hash_seed }
 }
 
 /// A node's number: the last 24 bits of its address on the ingress network. No other node has it, and it stays as

@@ -4,6 +4,9 @@
 //! chooses, for each service and port of its backends here, a port of its address on the ingress network that leads to
 //! exactly these, and announces it. Once chosen a number stays, since other nodes may use it for a while after a change.
 //!
+//! A range keeps its published numbers on the way, since a rule can't shift them. No other service has any of these, at
+//! whatever address. A node announces the first one, which tells the others that it takes the range.
+//!
 //! Earlier releases don't announce anything and send connections to the published port. Nodes of this release take them
 //! there as well, for the oldest service with that number. A node of an earlier release leads a number to the last service
 //! by id, and gets no connections to others from here.
@@ -20,14 +23,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{Own, open, serving};
 use crate::{
-    records::{IngressPort, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord},
+    records::{
+        IngressPort, PortRange, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord,
+    },
     services::Services,
 };
 
 /// The first of the numbers to choose from (RFC 6335, section 6: dynamic ports). Hardly anybody publishes them.
 const FIRST: u16 = 49152;
-/// How many there are. Backends beyond them are reached by the published port.
+/// How many there are.
 const COUNT: u16 = u16::MAX - FIRST + 1;
+/// The lowest number that is chosen when ranges have all of those.
+const LOWEST: u16 = 1024;
 
 /// Backends of one service at one of their ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,11 +45,15 @@ pub struct Target {
     pub protocol: Protocol,
     /// The port of the backends.
     pub port: u16,
+    /// The first published port, if `port` begins a range.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<u16>,
 }
 
 impl Target {
     pub(super) fn new(service: ServiceId, port: &PublishedPort) -> Self {
-        Self { service, protocol: port.protocol, port: port.target }
+        let range = port.is_range().then_some(port.published);
+        Self { service, protocol: port.protocol, port: port.target, range }
     }
 
     /// The place among the numbers where the search for a free one begins (FNV-1a).
@@ -62,9 +73,11 @@ pub type IngressPorts = BTreeMap<Target, u16>;
 /// backend may come soon. One that is free now is nobody else's at once.
 pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> IngressPorts {
     let (mut wanted, mut taken) = (BTreeSet::new(), BTreeSet::new());
-    let mut serves = BTreeMap::new();
+    let (mut serves, mut ranges) = (BTreeMap::new(), Vec::new());
     for (id, record, port) in open(services) {
-        if port.published >= FIRST {
+        if port.is_range() {
+            ranges.push((port.protocol, port.numbers()));
+        } else {
             taken.insert((port.protocol, port.published));
         }
         let target = Target::new(id, &port);
@@ -74,9 +87,16 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
             wanted.insert((record.created_us, target));
         }
     }
+    let range_of = |protocol: Protocol, port: u16| {
+        let found = ranges.iter().find(|(of, range)| *of == protocol && range.contains(port));
+        found.map(|(_, range)| *range)
+    };
     let mut chosen = IngressPorts::new();
     for (_, target) in &wanted {
-        if let Some(port) = before.get(target)
+        if let Some(first) = target.range {
+            chosen.insert(*target, first);
+        } else if let Some(port) = before.get(target)
+            && range_of(target.protocol, *port).is_none()
             && taken.insert((target.protocol, *port))
         {
             chosen.insert(*target, *port);
@@ -88,9 +108,17 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
             continue;
         }
         let begin = target.begin();
-        let mut numbers = (0..COUNT).map(|step| FIRST + begin.wrapping_add(step) % COUNT);
-        if let Some(port) = numbers.find(|port| taken.insert((target.protocol, *port))) {
-            chosen.insert(target, port);
+        let (mut port, mut wraps) = (FIRST + begin, [FIRST, LOWEST].into_iter());
+        // Upwards, then from the first dynamic port, then from the lowest. A range is passed in one step.
+        loop {
+            let range = range_of(target.protocol, port);
+            if range.is_none() && taken.insert((target.protocol, port)) {
+                chosen.insert(target, port);
+                break;
+            }
+            let next = range.map_or(port, PortRange::last).checked_add(1);
+            let Some(next) = next.or_else(|| wraps.next()) else { break };
+            port = next;
         }
     }
     chosen
@@ -98,7 +126,7 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
 
 /// The ports of one service among them.
 pub(super) fn of_service(ports: &IngressPorts, service: ServiceId) -> Vec<IngressPort> {
-    let first = Target { service, protocol: Protocol::Tcp, port: 0 };
+    let first = Target { service, protocol: Protocol::Tcp, port: 0, range: None };
     let of = ports.range(first..).take_while(|(target, _)| target.service == service);
     let row = |(target, port): (&Target, &u16)| IngressPort {
         protocol: target.protocol,

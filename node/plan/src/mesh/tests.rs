@@ -28,6 +28,7 @@ fn port(bind: Option<&str>) -> PublishedPort {
         target: 80,
         mode: PublishMode::Ingress,
         bind: bind.map(|bind| bind.parse().unwrap()),
+        count: 1,
     }
 }
 
@@ -187,7 +188,7 @@ fn connections_to_other_nodes_are_kept_while_those_have_backends() {
     peers.insert(node(4), Peer { shares: BTreeMap::new(), ..idle });
     let mesh = settled(&services(None), &[], &peers, &[]);
     assert!(anywhere(&mesh).is_empty());
-    let at = |text: &str| (Protocol::Tcp.number(), 8080, None, text.parse().unwrap());
+    let at = |text: &str| (Protocol::Tcp.number(), 8080, None, text.parse().unwrap(), 1);
     assert_eq!(mesh.leads, [at("10.255.0.2:8080"), at("[fd00::2]:8080")].into());
     assert_eq!((mesh.kept.len(), mesh.peers.len()), (6, 3));
 }
@@ -248,11 +249,11 @@ fn a_draining_backend_keeps_its_connections_whatever_led_them_there() {
     let services = services(None);
     let mut backends = Backends::new(&["172.18.0.2/16"]);
     backends.0[0].0.state = BackendState::Draining;
-    let target = Target { service: WEB, protocol: Protocol::Tcp, port: 80 };
+    let target = Target { service: WEB, protocol: Protocol::Tcp, port: 80, range: None };
     let link = ["10.255.0.1/24".parse().unwrap()];
     let leads = |own: &[Own<'_>]| {
         let all = going_on_here(&services, own, &link, &[(target, 50_000)].into());
-        let shown = all.into_iter().map(|(_, port, at, to)| {
+        let shown = all.into_iter().map(|(_, port, at, to, _)| {
             let at = at.map_or("any".into(), |at| at.to_string());
             alloc::format!("{at}:{port} {to}")
         });
@@ -262,4 +263,43 @@ fn a_draining_backend_keeps_its_connections_whatever_led_them_there() {
     assert_eq!(leads(&backends.own()), to.map(|at| alloc::format!("{at} 172.18.0.2:80")));
     backends.0[0].0.state = BackendState::Disabled;
     assert!(leads(&backends.own()).is_empty());
+}
+
+/// A service with port 8080, and all dynamic ports as a range.
+fn with_range() -> Services {
+    let range = PublishedPort { published: 49_152, target: 49_152, count: 16_384, ..port(None) };
+    let mut record = record("web", port(None), 1);
+    record.ports.push(range);
+    Services::new([(WEB, record)])
+}
+
+#[test]
+fn a_range_is_announced_by_its_first_port_and_no_other_entrance_is_inside() {
+    let (services, backends) = (with_range(), Backends::new(&["172.18.0.2/16"]));
+    let before = choose(&self::services(None), &backends.own(), &IngressPorts::new());
+    let rows = rows(&services, &backends.own(), &choose(&services, &backends.own(), &before));
+    let ports: Vec<_> = rows.announced[&WEB].ports.iter().map(|of| (of.target, of.port)).collect();
+    assert_eq!(ports, [(80, 1024), (49_152, 49_152)]);
+}
+
+#[test]
+fn a_range_leads_to_nodes_that_announce_it_by_the_address_of_the_client() {
+    let (services, backends) = (with_range(), Backends::new(&["172.18.0.2/16", "172.18.0.3/16"]));
+    let entrances = choose(&services, &backends.own(), &IngressPorts::new());
+    let rows = rows(&services, &backends.own(), &entrances);
+    let endpoints = [endpoint(1), endpoint(2), endpoint(3)];
+    let peers = (1..).zip(&endpoints).map(|(n, at)| (node(n), peer(at, 2, OwnerState::Alive)));
+    let mut peers: BTreeMap<NodeId, Peer<'_>> = peers.collect();
+    // The third is of an earlier release.
+    peers.get_mut(&node(2)).unwrap().announced =
+        rows.announced.iter().map(|(id, row)| (*id, row)).collect();
+    let mesh = settle(node(1), &services, &backends.own(), &peers, &BTreeSet::new(), &entrances);
+    let at =
+        |bind, port, count| &mesh.published[&Front { bind, protocol: Protocol::Tcp, port, count }];
+    let range = at(Bind::Any, 49_152, 16_384);
+    let to: BTreeSet<String> = range.iter().map(|to| to.to_string()).collect();
+    assert!(to.iter().eq(["10.255.0.2:49152", "172.18.0.2:49152", "172.18.0.3:49152"]), "{to:?}");
+    assert_eq!([range.hash_seed, at(Bind::Any, 8080, 1).hash_seed], [Some(FIRST_SEED); 2]);
+    let entrance = at(Bind::Address([10, 255, 0, 1].into()), 49_152, 16_384);
+    assert_eq!((entrance.v4.len(), entrance.hash_seed), (2, Some(SECOND_SEED)));
 }

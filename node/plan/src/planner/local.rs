@@ -43,7 +43,7 @@ pub struct Local {
     /// How often it moved from one node to another.
     pub moves: u32,
     /// Ports of the host that lead to it.
-    #[serde(default)]
+    #[serde(flatten, with = "crate::publish::stored")]
     pub published: Vec<Published>,
     /// On an overlay with the default route: its interface on the host's gateway.
     #[serde(default)]

@@ -71,10 +71,11 @@ impl Planner {
         of_host.chain(of_mesh.map(|(.., port)| port.into())).collect()
     }
 
-    /// Handles that another process listens on a port that the last plan has: it is to be tried again.
+    /// Handles that another process listens on a port that the last plan has, by itself or in a range: that is to be tried again.
     pub fn handle_port_in_use(&mut self, port: &Published) {
-        self.plan.mesh.open.retain(|open| Published::from(*open) != *port);
-        self.plan.ports.given.values_mut().for_each(|given| given.retain(|had| had != port));
+        let has = |had: &Published| had.single(port.front.port).as_ref() == Some(port);
+        self.plan.mesh.open.retain(|open| !has(&Published::from(*open)));
+        self.plan.ports.given.values_mut().for_each(|given| given.retain(|had| !has(had)));
     }
 
     /// Gives endpoints the ports that their services publish on each host that has a backend.

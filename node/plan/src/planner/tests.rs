@@ -56,6 +56,7 @@ fn services() -> Arc<Services> {
         target: 80,
         mode,
         bind: None,
+        count: 1,
     };
     let record = ServiceRecord {
         vips: vec!["10.0.0.200".parse().unwrap()],

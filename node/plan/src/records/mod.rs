@@ -29,6 +29,7 @@ mod mac;
 mod mesh;
 mod network;
 mod peer;
+mod port_range;
 mod routes;
 mod service;
 mod subnet;
@@ -65,6 +66,7 @@ pub use network::{
     NetworkError, NetworkOptions, NetworkRecord, Parent,
 };
 pub use peer::{MAX_TUNNELS, PeerError, PeerRecord};
+pub use port_range::{MAX_RANGE, MAX_SHIFTED, PortRange, RANGE_LABEL, RangeError};
 pub use routes::{MAX_ROUTES, RoutesError, RoutesRecord};
 pub use service::{
     ALIASES, MAX_PORTS, ParseProtocolError, ParsePublishModeError, ParseServiceModeError, Protocol,

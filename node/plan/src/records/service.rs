@@ -6,9 +6,12 @@ use core::{fmt, net::IpAddr, str::FromStr};
 use netdb_gossip_core::identity::Name;
 use serde::{Deserialize, Serialize};
 
-use super::{ExternalTraffic, MAX_LABEL, MAX_LABELS, NetworkId, Record, network::labels_fit};
+use super::{
+    ExternalTraffic, MAX_LABEL, MAX_LABELS, NetworkId, PortRange, RANGE_LABEL, RangeError, Record,
+    network::labels_fit,
+};
 
-/// The most ports that a service publishes.
+/// The most ports that a service publishes. A range counts as one.
 pub const MAX_PORTS: usize = 64;
 
 /// The label with further names of a service on its network, separated by commas. Names of services are unique in the
@@ -17,6 +20,7 @@ pub const ALIASES: &str = "netnode.aliases";
 
 /// A service. The row's key is the service's id. Endpoints say themselves that they are its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ServiceRecord {
     /// Its name. If two services have the same, the older one wins.
     pub name: Name,
@@ -51,7 +55,7 @@ pub enum ServiceMode {
     DnsRr,
 }
 
-/// A port that hosts open for a service.
+/// A port that hosts open for a service, or a range of ports that begins with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// TCP or UDP.
@@ -64,6 +68,13 @@ pub struct PublishedPort {
     pub mode: PublishMode,
     /// The host address on which it is open: all if not set; `0.0.0.0` and `::` are all of their family.
     pub bind: Option<IpAddr>,
+    /// The number of ports: 1 unless it is a range. The row has it in a label: see `port_range.rs`.
+    #[serde(skip, default = "one")]
+    pub count: u16,
+}
+
+fn one() -> u16 {
+    1
 }
 
 /// Which hosts open a published port.
@@ -114,6 +125,15 @@ pub enum ServiceError {
     /// Some packets would match both.
     #[error("{0} and {1} are one port")]
     TwicePublished(PublishedPort, PublishedPort),
+    /// A range has a number of another port.
+    #[error("{0} and {1} overlap")]
+    Overlap(PublishedPort, PublishedPort),
+    /// A range exceeds a limit.
+    #[error(transparent)]
+    Range(#[from] RangeError),
+    /// A label of a user begins with [`RANGE_LABEL`].
+    #[error("labels that begin with {RANGE_LABEL} are reserved")]
+    ReservedLabel,
     /// All hosts lead to its virtual address, and there is none.
     #[error("{0}: a service of the mode dnsrr publishes ports in the mode host only")]
     IngressWithoutVip(PublishedPort),
@@ -121,7 +141,7 @@ pub enum ServiceError {
     #[error("port {0} can't say how the service is doing: it leads to it")]
     HealthPort(u16),
     /// Over [`MAX_LABELS`] or [`MAX_LABEL`].
-    #[error("labels: {MAX_LABELS} at most, of {MAX_LABEL} bytes each")]
+    #[error("labels: {MAX_LABELS} at most, of {MAX_LABEL} bytes each; a port range counts as one")]
     Labels,
 }
 
@@ -166,6 +186,7 @@ impl ServiceRecord {
         if self.ports.len() > MAX_PORTS {
             return Err(ServiceError::TooManyPorts(self.ports.len()));
         }
+        PortRange::check_all(self.ports.iter().map(|port| (port.numbers(), port.target)))?;
         for (place, port) in self.ports.iter().enumerate() {
             if port.published == 0 || port.target == 0 {
                 return Err(ServiceError::Port(*port));
@@ -177,7 +198,7 @@ impl ServiceRecord {
                 return Err(ServiceError::IngressWithoutVip(*port));
             }
             let mut before = self.ports.iter().take(place);
-            if let Some(other) = before.find(|other| other.clashes(port)) {
+            if let Some(other) = before.find(|other| other.first().clashes(&port.first())) {
                 return Err(ServiceError::TwicePublished(*other, *port));
             }
         }
@@ -196,7 +217,14 @@ impl ServiceRecord {
     pub fn health(&self) -> Option<PublishedPort> {
         let number = self.health_port?;
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
-        Some(PublishedPort { protocol, published: number, target: number, mode, bind: None })
+        Some(PublishedPort {
+            protocol,
+            published: number,
+            target: number,
+            mode,
+            bind: None,
+            count: 1,
+        })
     }
 }
 
@@ -210,7 +238,7 @@ impl Record for ServiceRecord {
             if number == 0 {
                 return Err(ServiceError::Port(health));
             }
-            if self.ports.iter().any(|port| port.clashes(&health)) {
+            if self.ports.iter().any(|port| port.first().clashes(&health)) {
                 return Err(ServiceError::HealthPort(number));
             }
         }
@@ -218,14 +246,14 @@ impl Record for ServiceRecord {
         if self.publish_on.as_ref().is_some_and(bad) {
             return Err(ServiceError::Labels);
         }
-        if labels_fit(&self.labels) { Ok(()) } else { Err(ServiceError::Labels) }
+        if labels_fit(&self.stored_labels()) { Ok(()) } else { Err(ServiceError::Labels) }
     }
 }
 
 impl PublishedPort {
     /// Whether some packet to a host would match both.
     pub fn clashes(&self, other: &Self) -> bool {
-        let same = (self.protocol, self.published) == (other.protocol, other.published);
+        let same = self.protocol == other.protocol && self.numbers().overlaps(other.numbers());
         same && match (self.bind, other.bind) {
             (None, _) | (_, None) => true,
             (Some(one), Some(other)) => {
@@ -332,7 +360,7 @@ impl fmt::Display for PublishedPort {
             Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
             Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
         }
-        write!(f, "{}:{}/{}", self.published, self.target, self.protocol)
+        write!(f, "{}:{}/{}", self.numbers(), self.targets(), self.protocol)
     }
 }
 
@@ -345,7 +373,7 @@ mod tests {
 
     fn port(published: u16) -> PublishedPort {
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
-        PublishedPort { protocol, published, target: 80, mode, bind: None }
+        PublishedPort { protocol, published, target: 80, mode, bind: None, count: 1 }
     }
 
     fn service() -> ServiceRecord {

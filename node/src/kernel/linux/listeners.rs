@@ -12,9 +12,20 @@ use netnode_plan::records::Protocol;
 
 /// `TCP_LISTEN` in the column of states.
 const LISTEN: &str = "0A";
+/// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
+const CONNECTED: &str = "01";
 
 /// The ports with a listening TCP socket, or any UDP socket, at any address.
 pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
+    ports(protocol, true)
+}
+
+/// The same without connected UDP sockets: those are clients, and get their replies also inside of a published range.
+pub fn server_ports(protocol: Protocol) -> BTreeSet<u16> {
+    ports(protocol, false)
+}
+
+fn ports(protocol: Protocol, with_clients: bool) -> BTreeSet<u16> {
     let mut ports = BTreeSet::new();
     for version in ["", "6"] {
         // The kernel may lack an IP version.
@@ -25,6 +36,9 @@ pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
             // Listeners come first, and there may be very many connections.
             if protocol == Protocol::Tcp && state != Some(LISTEN) {
                 break;
+            }
+            if !with_clients && state == Some(CONNECTED) {
+                continue;
             }
             let port = local.rsplit(':').next().unwrap_or_default();
             ports.extend(u16::from_str_radix(port, 16));

@@ -64,7 +64,7 @@ pub use dns_sockets::DnsSockets;
 pub use filter::{FlowCount, FlowCounter, FlowCounters, input_filters};
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{ask_engine, open_dns_sockets, reuse_dns_sockets};
-pub use listeners::listening_ports;
+pub use listeners::{listening_ports, server_ports};
 pub use nets::{host_nets, swarm_nets};
 pub use notices::HostChanges;
 pub use path_socket::{PathSocket, PathSockets};

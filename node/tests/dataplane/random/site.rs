@@ -266,6 +266,7 @@ impl Site {
                 target: 80,
                 mode: "ingress".into(),
                 bind: Some(bind.into()),
+                count: None,
             };
             let (name, network) = (name.to_owned(), network.name().to_owned());
             let wanted = CreateService { name, network, ports: vec![port], ..Default::default() };

@@ -38,7 +38,7 @@ fn service(n: u8, created_us: u64, ports: Ports) -> ServiceRecord {
     let port = |(bind, published, target): (usize, _, _)| {
         let (protocol, mode, bind) =
             (Protocol::Tcp, PublishMode::Ingress, BINDS[bind].parse().ok());
-        PublishedPort { protocol, published, target, mode, bind }
+        PublishedPort { protocol, published, target, mode, bind, count: 1 }
     };
     let mut record = ServiceRecord::new(name(n), NET, ServiceMode::Vip);
     record.created_us = created_us;
@@ -131,7 +131,7 @@ impl Host {
                         }
                     }
                     let (bind, protocol) = (Bind::Address(at), port.protocol);
-                    let front = Front { bind, protocol, port: port.published };
+                    let front = Front { bind, protocol, port: port.published, count: 1 };
                     mesh.published.insert(front, backs);
                 }
             }
@@ -150,7 +150,7 @@ fn first(mesh: &Mesh, port: &PublishedPort, v4: bool) -> Vec<SocketAddr> {
 }
 
 fn backs(mesh: &Mesh, bind: Bind, port: u16) -> Vec<SocketAddr> {
-    let front = Front { bind, protocol: Protocol::Tcp, port };
+    let front = Front { bind, protocol: Protocol::Tcp, port, count: 1 };
     mesh.published.get(&front).map(|backs| backs.iter().collect()).unwrap_or_default()
 }
 
@@ -265,8 +265,12 @@ fn a_number_stays_and_is_not_given_again_at_once() {
     let host = Host::new(1, false, &[1]);
     let first = choose(&services, &host.own(), &IngressPorts::new());
     assert_eq!(first.len(), 2);
-    let [one, other] =
-        [8000, 8001].map(|port| Target { service: id(1), protocol: Protocol::Tcp, port });
+    let [one, other] = [8000, 8001].map(|port| Target {
+        service: id(1),
+        protocol: Protocol::Tcp,
+        port,
+        range: None,
+    });
     // Another one had the number that would be the first choice.
     let before: IngressPorts = [(other, first[&one])].into();
     let now = choose(&services, &host.own(), &before);

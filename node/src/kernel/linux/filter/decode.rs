@@ -143,6 +143,8 @@ fn expression(name: &str, read: Read<'_>) -> Option<Expr> {
         "payload" => payload(read)?,
         "bitwise" => mask(read)?,
         "limit" => over_rate(read)?,
+        "range" => between(read)?,
+        "hash" => hash(read)?,
         "cmp" => {
             let equal = match read.number(expr::CMP_OP)? {
                 expr::EQ => true,
@@ -171,6 +173,26 @@ fn over_rate(read: Read<'_>) -> Option<Expr> {
         [expr::LIMIT_BURST, expr::LIMIT_TYPE, expr::LIMIT_FLAGS].map(|kind| read.number(kind));
     let is_ours = how == [expr::BURST, expr::OF_BYTES, expr::OVER].map(Some);
     (is_ours && wide(expr::LIMIT_UNIT)? == 1).then_some(Expr::OverRate(wide(expr::LIMIT_RATE)?))
+}
+
+fn between(read: Read<'_>) -> Option<Expr> {
+    let port = |kind| read.nested(kind)?.get(data::VALUE)?.try_into().ok().map(u16::from_be_bytes);
+    let (first, last) = (port(expr::RANGE_FROM)?, port(expr::RANGE_TO)?);
+    let from = register(read.number(expr::RANGE_SREG)?)?;
+    (read.number(expr::RANGE_OP)? == expr::EQ).then_some(Expr::Between { from, first, last })
+}
+
+fn hash(read: Read<'_>) -> Option<Expr> {
+    let (from, into) = (read.number(expr::HASH_SREG)?, read.number(expr::HASH_DREG)?);
+    let plain = from == into
+        && read.number(expr::HASH_TYPE) == Some(expr::JENKINS)
+        && read.number(expr::HASH_OFFSET).unwrap_or(0) == 0;
+    Some(Expr::Hash {
+        at: register(from).filter(|_| plain)?,
+        length: read.number(expr::HASH_LEN)?,
+        modulus: read.number(expr::HASH_MODULUS)?,
+        seed: read.number(expr::HASH_SEED)?,
+    })
 }
 
 fn meta(read: Read<'_>) -> Option<Expr> {

@@ -224,6 +224,8 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             ("bitwise", bitwise(*at, &others, bits))
         }
         Expr::Compare { from, equal, value } => ("cmp", compare(*from, *equal, value)),
+        Expr::Between { from, first, last } => ("range", between(*from, *first, *last)),
+        Expr::Hash { at, length, modulus, seed } => ("hash", hash(*at, *length, *modulus, *seed)),
         Expr::Lookup { set, key, into } => ("lookup", lookup(set, *key, into.map(register))),
         Expr::VerdictMap { map, key } => ("lookup", lookup(map, *key, Some(0))),
         Expr::Dnat { family, address, port } => ("nat", dnat(*family, *address, *port)),
@@ -391,6 +393,25 @@ fn random(modulus: u32, into: Register) -> Attributes {
         .number(expr::NUMGEN_DREG, register(into))
         .number(expr::NUMGEN_MODULUS, modulus)
         .number(expr::NUMGEN_TYPE, expr::RANDOM)
+}
+
+fn hash(at: Register, length: u32, modulus: u32, seed: u32) -> Attributes {
+    Attributes::default()
+        .number(expr::HASH_SREG, register(at))
+        .number(expr::HASH_DREG, register(at))
+        .number(expr::HASH_LEN, length)
+        .number(expr::HASH_MODULUS, modulus)
+        .number(expr::HASH_SEED, seed)
+        .number(expr::HASH_TYPE, expr::JENKINS)
+}
+
+fn between(from: Register, first: u16, last: u16) -> Attributes {
+    let value = |port: u16| Attributes::default().bytes(data::VALUE, &port.to_be_bytes());
+    Attributes::default()
+        .number(expr::RANGE_SREG, register(from))
+        .number(expr::RANGE_OP, expr::EQ)
+        .nest(expr::RANGE_FROM, value(first))
+        .nest(expr::RANGE_TO, value(last))
 }
 
 fn reject(how: Refusal) -> Attributes {

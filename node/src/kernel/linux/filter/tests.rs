@@ -25,11 +25,18 @@ fn firewall() -> Firewall {
     let to = Backs {
         v4: vec!["10.1.0.2:80".parse().unwrap()],
         v6: vec!["[fd01::2]:80".parse().unwrap()],
+        hash_seed: None,
     };
     let binds =
         [Bind::Any, Bind::Link(name("eth0")), Bind::Address("2001:db8::1".parse().unwrap())];
-    let front = |bind| Front { bind, protocol: Protocol::Udp, port: 53 };
-    let published = binds.into_iter().map(|bind| (front(bind), to.clone())).collect();
+    let hashed = Backs { v4: to.v4.repeat(2), v6: to.v6.repeat(2), hash_seed: Some(1) };
+    let ports = [(53, 1, &to), (54, 1, &hashed), (80, 10, &to), (80, 20, &hashed)];
+    let with = |bind: Bind| {
+        ports.map(|(port, count, to)| {
+            (Front { bind: bind.clone(), protocol: Protocol::Udp, port, count }, to.clone())
+        })
+    };
+    let published = binds.into_iter().flat_map(with).collect();
     let tunnels = [4789].into();
     let mut balance = Balance::default();
     for (vip, to) in [("10.1.0.9", "10.1.0.2"), ("fd01::9", "fd01::2")] {

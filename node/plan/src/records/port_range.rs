@@ -1,0 +1,256 @@
+//! Ranges of published ports: their limits, and their place in the row of a service.
+//!
+//! The row keeps the form that earlier releases read and write back. It lists the first port of a range, and a reserved
+//! label has the number of ports: `netnode.range.30000:30000/udp=10000`. Decoding takes these labels out again.
+
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+};
+use core::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{PublishMode, PublishedPort, ServiceError, ServiceRecord};
+
+/// The most ports in a range: as many as there are dynamic ports (RFC 6335), which TURN servers use by default.
+pub const MAX_RANGE: u16 = 16_384;
+
+/// The most ports in shifted ranges, such as `8000-8009:9000-9009`, of one service or endpoint. nftables can't add to a
+/// port number, so each of them is an element of a map.
+pub const MAX_SHIFTED: usize = 1024;
+
+/// The start of the labels that have the lengths of ranges.
+pub const RANGE_LABEL: &str = "netnode.range.";
+
+/// Consecutive port numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortRange {
+    /// The lowest.
+    pub first: u16,
+    /// How many: 1 for a single port.
+    pub count: u16,
+}
+
+/// Why ranges can't be published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RangeError {
+    /// Empty, or over [`MAX_RANGE`].
+    #[error("a range of {0} ports: 1 to {MAX_RANGE} are possible")]
+    Count(u16),
+    /// It ends beyond the highest port.
+    #[error("a range of {} ports from {} on ends beyond 65535", .0.count, .0.first)]
+    End(PortRange),
+    /// Over [`MAX_SHIFTED`].
+    #[error(
+        "{0} ports in ranges that lead to other port numbers, {MAX_SHIFTED} at most: use the same numbers on both sides"
+    )]
+    Shifted(usize),
+}
+
+impl PortRange {
+    /// The highest number.
+    pub fn last(self) -> u16 {
+        self.first.saturating_add(self.count.saturating_sub(1))
+    }
+
+    /// Whether a number is among them.
+    pub fn contains(self, port: u16) -> bool {
+        (self.first..=self.last()).contains(&port)
+    }
+
+    /// Whether they have a number in common.
+    pub fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last() && other.first <= self.last()
+    }
+
+    /// Checks the ranges of one service or endpoint, each with the first port that it leads to.
+    ///
+    /// # Errors
+    /// The first limit that they exceed.
+    pub fn check_all(all: impl IntoIterator<Item = (Self, u16)>) -> Result<(), RangeError> {
+        let mut shifted = 0;
+        for (range, target) in all {
+            let Self { first, count } = range;
+            if !(1..=MAX_RANGE).contains(&count) {
+                return Err(RangeError::Count(count));
+            }
+            let highest = first.max(target);
+            if highest.checked_add(count - 1).is_none() {
+                return Err(RangeError::End(Self { first: highest, count }));
+            }
+            if count > 1 && first != target {
+                shifted += usize::from(count);
+            }
+        }
+        if shifted > MAX_SHIFTED { Err(RangeError::Shifted(shifted)) } else { Ok(()) }
+    }
+}
+
+/// `PORT` or `FIRST-LAST`.
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.first)?;
+        if self.count > 1 { write!(f, "-{}", self.last()) } else { Ok(()) }
+    }
+}
+
+impl PublishedPort {
+    /// Whether it is more than one port.
+    pub fn is_range(&self) -> bool {
+        self.count > 1
+    }
+
+    /// Its numbers on the hosts.
+    pub fn numbers(&self) -> PortRange {
+        PortRange { first: self.published, count: self.count }
+    }
+
+    /// Its numbers on the backends.
+    pub fn targets(&self) -> PortRange {
+        PortRange { first: self.target, count: self.count }
+    }
+
+    /// Whether one is a range with a number of the other, at whatever address. Nodes hand each other connections to a
+    /// range by its own numbers, so in the routing mesh these can lead to one place only.
+    pub fn shares_range(&self, other: &Self) -> bool {
+        (self.is_range() || other.is_range())
+            && (self.mode, other.mode) == (PublishMode::Ingress, PublishMode::Ingress)
+            && self.protocol == other.protocol
+            && self.numbers().overlaps(other.numbers())
+    }
+
+    /// The part that earlier releases know.
+    pub(super) fn first(&self) -> Self {
+        Self { count: 1, ..*self }
+    }
+
+    fn label(&self) -> String {
+        format!("{RANGE_LABEL}{}", self.first())
+    }
+}
+
+impl ServiceRecord {
+    /// Checks what must hold before the row is written, beyond [`Record::check`](super::Record::check). Rows that are read
+    /// may fail this: an earlier release adds a port inside of a range without knowing.
+    ///
+    /// # Errors
+    /// A range overlaps with another port of the service, or a label is reserved.
+    pub fn check_ranges(&self) -> Result<(), ServiceError> {
+        if self.labels.keys().any(|name| name.starts_with(RANGE_LABEL)) {
+            return Err(ServiceError::ReservedLabel);
+        }
+        let shift = |port: &PublishedPort| port.target.wrapping_sub(port.published);
+        for (place, port) in self.ports.iter().enumerate() {
+            let overlaps = |other: &&PublishedPort| {
+                other.clashes(port) || (other.shares_range(port) && shift(other) != shift(port))
+            };
+            if let Some(other) = self.ports.iter().take(place).find(overlaps) {
+                return Err(ServiceError::Overlap(*other, *port));
+            }
+            if let Some(health) = self.health().filter(|health| health.clashes(port)) {
+                return Err(ServiceError::HealthPort(health.published));
+            }
+        }
+        Ok(())
+    }
+
+    /// Its labels as the row has them.
+    pub(super) fn stored_labels(&self) -> BTreeMap<String, String> {
+        let ranges = self.ports.iter().filter(|port| port.is_range());
+        let mut labels = self.labels.clone();
+        labels.extend(ranges.map(|port| (port.label(), port.count.to_string())));
+        labels
+    }
+}
+
+impl Serialize for ServiceRecord {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // The derived function, which `serde(remote = "Self")` makes an inherent one.
+        Self::serialize(&Self { labels: self.stored_labels(), ..self.clone() }, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for ServiceRecord {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut record = Self::deserialize(deserializer)?;
+        if record.labels.keys().any(|name| name.starts_with(RANGE_LABEL)) {
+            for port in &mut record.ports {
+                let count = record.labels.get(&port.label()).and_then(|count| count.parse().ok());
+                port.count = count.unwrap_or(1);
+            }
+            // Also those of ports that an earlier release has unpublished.
+            record.labels.retain(|name, _| !name.starts_with(RANGE_LABEL));
+        }
+        Ok(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{vec, vec::Vec};
+
+    use netdb_gossip_core::identity::Name;
+
+    use super::*;
+    use crate::records::{MAX_LABELS, NetworkId, Protocol, Record, ServiceMode, decode, encode};
+
+    fn range(published: u16, target: u16, count: u16) -> PublishedPort {
+        let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
+        PublishedPort { protocol, published, target, mode, bind: None, count }
+    }
+
+    fn service(ports: &[PublishedPort]) -> ServiceRecord {
+        ServiceRecord {
+            vips: vec!["10.0.0.9".parse().unwrap()],
+            ports: ports.to_vec(),
+            ..ServiceRecord::new(Name::new("ftp").unwrap(), NetworkId([1; 16]), ServiceMode::Vip)
+        }
+    }
+
+    #[test]
+    fn earlier_releases_see_the_first_port_and_a_label() {
+        let record = service(&[range(21, 21, 1), range(30_000, 30_000, 10_000)]);
+        let mut earlier = service(&[range(21, 21, 1), range(30_000, 30_000, 1)]);
+        earlier.labels.insert("netnode.range.30000:30000/tcp".into(), "10000".into());
+        assert_eq!(encode(&record), encode(&earlier));
+        assert_eq!(decode(&encode(&record)), Ok(record));
+        assert_eq!(earlier.check_ranges(), Err(ServiceError::ReservedLabel));
+        // They may add a port inside of the range, or unpublish it.
+        earlier.ports.push(range(30_005, 80, 1));
+        let read: ServiceRecord = decode(&encode(&earlier)).unwrap();
+        let told = read.check_ranges().unwrap_err().to_string();
+        assert_eq!(told, "30000-39999:30000-39999/tcp and 30005:80/tcp overlap");
+        earlier.ports.truncate(1);
+        assert_eq!(decode(&encode(&earlier)), Ok(service(&[range(21, 21, 1)])));
+    }
+
+    #[test]
+    fn ranges_are_bounded() {
+        let checked = |ports: &[PublishedPort]| service(ports).check();
+        let refused = |error| Err(ServiceError::Range(error));
+        assert_eq!(checked(&[range(49_152, 49_152, MAX_RANGE), range(1, 2, 1024)]), Ok(()));
+        for count in [0, MAX_RANGE + 1] {
+            assert_eq!(checked(&[range(1, 1, count)]), refused(RangeError::Count(count)));
+        }
+        let beyond = RangeError::End(PortRange { first: 65_535, count: 2 });
+        assert_eq!(checked(&[range(1, 65_535, 2)]), refused(beyond));
+        let shifted = [range(1, 2, 1000), range(2000, 3000, 25)];
+        assert_eq!(checked(&shifted), refused(RangeError::Shifted(MAX_SHIFTED + 1)));
+        // Earlier releases drop a row with too many labels.
+        let mut full = service(&[range(1, 1, 2)]);
+        full.labels = (0..MAX_LABELS).map(|n| (n.to_string(), String::new())).collect();
+        assert_eq!(full.check(), Err(ServiceError::Labels));
+    }
+
+    #[test]
+    fn numbers_of_a_range_lead_to_one_place_at_all_addresses() {
+        let at = |n: u8, port| PublishedPort { bind: Some([192, 0, 2, n].into()), ..port };
+        let is_fine = |ports: Vec<_>| service(&ports).check_ranges().is_ok();
+        assert!(is_fine(vec![at(1, range(80, 80, 10)), at(2, range(80, 80, 10))]));
+        assert!(!is_fine(vec![at(1, range(80, 80, 10)), at(2, range(85, 1, 1))]));
+        let watched = ServiceRecord { health_port: Some(85), ..service(&[range(80, 80, 10)]) };
+        assert_eq!(watched.check_ranges(), Err(ServiceError::HealthPort(85)));
+    }
+}

@@ -1,0 +1,68 @@
+//! Ranges of ports, which released programs don't know: a host that goes back starts, and ranges of services stay.
+
+use anyhow::{Result, ensure};
+use netdb_tests::{
+    binaries::Binaries, cluster::Cluster, endpoints::create_overlay, hosts::Hosts, node::Node,
+    wait::until,
+};
+use tokio::runtime::Runtime;
+
+use crate::{
+    releases,
+    site::{FLAGS, NETWORK, Releases},
+};
+
+const RANGE: &str = "30000-39999:30000-39999/udp";
+
+#[test]
+fn ranges_outlast_a_host_that_goes_back() {
+    let Some(both) = releases("ranges_outlast_a_host_that_goes_back") else { return };
+    Runtime::new().unwrap().block_on(go_back(both)).unwrap();
+}
+
+async fn go_back(Releases { released, current }: Releases) -> Result<()> {
+    let hosts = Hosts::new(2)?;
+    let mut cluster = Cluster::on_hosts(current.clone(), &hosts.hosts, FLAGS).await?;
+    create_overlay(&cluster.nodes, NETWORK).await?;
+    let [new, old] = &mut cluster.nodes[..] else { panic!("two hosts were asked for") };
+    say(new, &format!("service create --network {NETWORK} -p {RANGE} turn")).await?;
+    let netns = hosts.namespaces.make("pbx")?;
+    let ports = "-p 5060:5060 -p 10000-20000:10000-20000/udp";
+    let attach = format!("endpoint attach --network {NETWORK} --name pbx {ports} --netns");
+    say(old, &format!("{attach} {}", netns.display())).await?;
+    shows(old, "service inspect turn", RANGE).await?;
+
+    replace(old, released).await?;
+    shows(old, "endpoint ls --json", "5060:5060/tcp").await?;
+    let conflict = format!("only the first port of {RANGE} is open on host {}", old.name());
+    shows(new, "service ls --json", &conflict).await?;
+    let refused = say(new, "service update turn --publish-add 80-89:80-89").await.unwrap_err();
+    ensure!(refused.to_string().contains("upgrade netnode there"), "{refused}");
+    say(old, "service update turn --label-add changed=there").await?;
+    shows(new, "service inspect turn", "changed=there").await?;
+
+    replace(old, current).await?;
+    shows(old, "service inspect turn", RANGE).await?;
+    shows(new, "service inspect turn", "it has no backend").await
+}
+
+async fn replace(node: &mut Node, binaries: Binaries) -> Result<()> {
+    node.terminate().await?;
+    node.set_binaries(binaries);
+    node.start().await.map(drop)
+}
+
+/// Runs netdbctl, and returns its output.
+async fn say(node: &Node, words: &str) -> Result<String> {
+    let words: Vec<&str> = words.split(' ').collect();
+    Ok(node.netdbctl(&words).await?.succeeded()?.stdout)
+}
+
+async fn shows(node: &Node, words: &str, expected: &str) -> Result<()> {
+    until(&format!("`{words}` shows {expected}"), async || {
+        let said = say(node, words).await?;
+        ensure!(said.contains(expected), "{said}");
+        Ok(())
+    })
+    .await
+}
