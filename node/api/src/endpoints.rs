@@ -61,7 +61,7 @@ pub struct AttachEndpoint {
     /// The name of its interface; the next ethN by default.
     #[serde(default)]
     pub interface: Option<String>,
-    /// Ports of the host that are to lead to it, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]`. Both ports may be
+    /// Ports of the host that are to lead to it, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]`. Both ports may be
     /// ranges `FIRST-LAST` of the same length.
     #[serde(default)]
     pub published: Vec<String>,

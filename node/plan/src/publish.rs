@@ -1,5 +1,5 @@
 //! A port of this host that leads to an endpoint, as users write it:
-//! `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]`. Both ports may be ranges `FIRST-LAST` of the same length.
+//! `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]`. Both ports may be ranges `FIRST-LAST` of the same length.
 
 use alloc::string::{String, ToString};
 use core::{
@@ -33,7 +33,7 @@ pub struct Published {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The text has another form.
-    #[error("{0:?} is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]")]
+    #[error("{0:?} is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]")]
     Form(String),
     /// No port has this number.
     #[error("{0:?} is not a port in 1..=65535")]
@@ -48,7 +48,7 @@ pub enum PublishError {
     #[error(transparent)]
     Range(#[from] RangeError),
     /// Unknown, or without ports.
-    #[error("{0:?} is not a protocol with ports: tcp or udp is expected")]
+    #[error("{0:?} is not a protocol with ports: tcp, udp or sctp is expected")]
     Protocol(String),
     /// Neither an address nor an interface.
     #[error("{0:?} is neither an address (of IPv6 in brackets) nor an interface")]
@@ -187,7 +187,7 @@ pub(crate) mod stored {
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::Published;
+    use super::{Protocol, Published};
 
     #[derive(Serialize, Deserialize)]
     struct Fields {
@@ -198,7 +198,8 @@ pub(crate) mod stored {
     }
 
     pub(crate) fn serialize<S: Serializer>(all: &[Published], to: S) -> Result<S::Ok, S::Error> {
-        let is_new = |port: &Published| port.front.is_range();
+        let is_new =
+            |port: &Published| port.front.is_range() || port.front.protocol == Protocol::Sctp;
         let (more_published, published) = all.iter().cloned().partition(is_new);
         Fields { published, more_published }.serialize(to)
     }
@@ -241,6 +242,7 @@ mod tests {
             "[2001:db8::1]:443:8443/tcp",
             "eth0.41:80:80/tcp",
             "0.0.0.0:80:80/tcp",
+            "8080:80/sctp",
             "30000-39999:30000-39999/udp",
             "br-lan:8000-8009:9000-9009/tcp",
         ] {
@@ -252,10 +254,10 @@ mod tests {
     #[test]
     fn invalid_ports_are_refused() {
         let told = |text: &str| text.parse::<Published>().unwrap_err().to_string();
-        assert_eq!(told("80"), "\"80\" is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]");
+        assert_eq!(told("80"), "\"80\" is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]");
         assert_eq!(told("0:80"), "\"0\" is not a port in 1..=65535");
         assert_eq!(told("80:65536"), "\"65536\" is not a port in 1..=65535");
-        assert!(told("80:80/sctp").starts_with("\"sctp\" is not a protocol"));
+        assert!(told("80:80/icmp").starts_with("\"icmp\" is not a protocol"));
         assert_eq!(told("80-89:80"), "80-89 and 80 are not the same number of ports");
         assert_eq!(told("89-80:89-80"), "89-80 ends before it begins");
         assert!(told("1-65535:1-65535").contains("1 to 16384 are possible"));

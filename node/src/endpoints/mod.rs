@@ -186,7 +186,7 @@ pub(crate) struct Endpoint {
     pub(crate) state: State,
     /// Another endpoint of its network that has the same name.
     pub(crate) namesake: Option<String>,
-    /// Hosts that it can't talk to, or not well, and what to do.
+    /// Hosts that it can't talk to, or not well, and what to do; ports that the kernel can't publish.
     pub(crate) degraded: Vec<String>,
     /// MTU in bytes, if known.
     pub(crate) mtu: Option<u32>,
@@ -508,6 +508,7 @@ fn of_shown(shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
     let mtu = shown.mtus.get(&local.network).copied();
     let hosted = shown.hosted.get(&id).cloned().unwrap_or_default();
     let namesake = shown.namesakes.get(&id).cloned();
-    let degraded = shown.paths.degraded.get(&id).cloned().unwrap_or_default();
+    let mut degraded = shown.paths.degraded.get(&id).cloned().unwrap_or_default();
+    degraded.extend(ports::lacking(&local.published));
     Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
 }

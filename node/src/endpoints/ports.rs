@@ -2,7 +2,8 @@
 //!
 //! A port that leads to endpoints needs no socket. It is held by one all the same: another process would listen there in
 //! vain, and a container engine would lead the port to a container of its own. Ports that a program had first are the
-//! exception: see `program_ports`. So are ranges, which would take a socket for each port.
+//! exception: see `program_ports`. So are ranges, which would take a socket for each port, and ports of SCTP:
+//! such a socket loads the kernel's module for it, which breaks programs that speak SCTP by raw sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,7 @@ use netnode_plan::{
 use socket2::{Domain, Socket, Type};
 
 use super::planning::Planning;
-use crate::kernel::server_ports;
+use crate::kernel::{missing_sctp, server_ports};
 
 /// Ports that are held, with up to two sockets each. Those beyond work as well, but others can take them.
 const MAX_HELD: usize = 1024;
@@ -85,6 +86,12 @@ pub(super) fn check(
         }
     }
     if held { Ok(()) } else { ports.iter().try_for_each(is_free) }
+}
+
+/// What this kernel lacks for some of these ports. The endpoint works without them.
+pub(super) fn lacking(ports: &[Published]) -> Option<String> {
+    let has_sctp = ports.iter().any(|port| port.front.protocol == Protocol::Sctp);
+    has_sctp.then(missing_sctp)?.map(|feature| feature.to_string())
 }
 
 /// Whether no process of this host listens there: it would get no connections any more.
@@ -150,9 +157,9 @@ pub(super) fn attempt(port: &Published) -> io::Result<()> {
 /// The same; `anywhere`: the address need not be this host's.
 fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
     let Front { bind, protocol, port: number, .. } = &port.front;
-    if port.front.is_range() {
+    if !has_socket(&port.front) {
         // Port 0 is always free: this tells whether the host has the address.
-        let front = Front { port: 0, count: 1, ..port.front.clone() };
+        let front = Front { bind: bind.clone(), protocol: Protocol::Udp, port: 0, count: 1 };
         bind_once(&Published { front, to: 0 }, anywhere)?;
         return used_ports(port).next().map_or(Ok(()), |used| {
             let told = format!("a program uses port {}", used.front.port);
@@ -191,8 +198,14 @@ pub(crate) fn used_ports(range: &Published) -> impl Iterator<Item = Published> {
     let inside =
         server_ports(range.front.protocol).into_iter().filter_map(|port| range.single(port));
     inside.filter(|port| {
-        bind_once(port, true).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        !has_socket(&port.front)
+            || bind_once(port, true).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
     })
+}
+
+/// Whether a port is tried and held by a socket.
+fn has_socket(front: &Front) -> bool {
+    !front.is_range() && front.protocol != Protocol::Sctp
 }
 
 /// A socket for one IP version: somebody else may have the port in the other one.
@@ -200,6 +213,7 @@ fn socket(address: IpAddr, protocol: Protocol) -> io::Result<Socket> {
     let kind = match protocol {
         Protocol::Tcp => Type::STREAM,
         Protocol::Udp => Type::DGRAM,
+        Protocol::Sctp => return Err(io::ErrorKind::Unsupported.into()),
     };
     let socket = Socket::new(Domain::for_address((address, 0).into()), kind, None)?;
     if address.is_ipv6() {
@@ -225,7 +239,7 @@ struct Held {
 impl HeldPorts {
     /// Holds these ports and no others, as far as they can be had.
     pub(super) fn settle<'a>(&self, wanted: impl Iterator<Item = (&'a Front, &'a Backs)>) {
-        let wanted = wanted.filter(|(front, _)| !front.is_range());
+        let wanted = wanted.filter(|(front, _)| has_socket(front));
         let wanted: BTreeMap<&Front, [bool; 2]> =
             wanted.map(|(front, backs)| (front, versions(backs))).collect();
         let Held { sockets, of_runtimes, lacks } = &mut *self.held();
@@ -258,7 +272,7 @@ impl HeldPorts {
     /// Notes whether a container runtime holds these ports itself: then they stay free.
     pub(super) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
         let of_runtimes = &mut self.held().of_runtimes;
-        for port in ports.iter().filter(|port| !port.front.is_range()) {
+        for port in ports.iter().filter(|port| has_socket(&port.front)) {
             let port = number(&port.front);
             if holds {
                 of_runtimes.insert(port);

@@ -149,7 +149,9 @@ mod tests {
             default_route: true,
             gw_priority: -1,
             moves: 3,
-            published: ["[::1]:8080:80/udp", "90-99:90-99"].map(|p| p.parse().unwrap()).into(),
+            published: ["[::1]:8080:80/udp", "90-99:90-99", "9:9/sctp"]
+                .map(|p| p.parse().unwrap())
+                .into(),
             way_out: Some(WayOut {
                 network: NetworkId([2; 16]),
                 interface: LinkName::new("gw0").unwrap(),
@@ -165,7 +167,7 @@ mod tests {
             handed_over: true,
             beside_docker: false,
         };
-        // Earlier releases parse this field, and know single ports only.
+        // Earlier releases parse this field, and know single ports of TCP and UDP only.
         let stored = serde_json::to_value(&local).unwrap();
         assert_eq!(stored["published"], serde_json::json!(["[::1]:8080:80/udp"]));
         assert_eq!(local.networks().count(), local.interfaces().count());

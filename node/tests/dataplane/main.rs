@@ -60,6 +60,7 @@ mod resolvers;
 mod restarts;
 mod reuse;
 mod sandboxes;
+mod sctp;
 mod services;
 mod sites;
 mod spellings;

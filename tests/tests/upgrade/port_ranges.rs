@@ -27,7 +27,7 @@ async fn go_back(Releases { released, current }: Releases) -> Result<()> {
     let [new, old] = &mut cluster.nodes[..] else { panic!("two hosts were asked for") };
     say(new, &format!("service create --network {NETWORK} -p {RANGE} turn")).await?;
     let netns = hosts.namespaces.make("pbx")?;
-    let ports = "-p 5060:5060 -p 10000-20000:10000-20000/udp";
+    let ports = "-p 5060:5060 -p 5060:5060/sctp -p 10000-20000:10000-20000/udp";
     let attach = format!("endpoint attach --network {NETWORK} --name pbx {ports} --netns");
     say(old, &format!("{attach} {}", netns.display())).await?;
     shows(old, "service inspect turn", RANGE).await?;

@@ -89,7 +89,7 @@ pub(crate) struct Attach {
     #[arg(long)]
     pub(crate) interface: Option<String>,
     /// Publish a port of this host, or a range FIRST-LAST:FIRST-LAST; TCP by default
-    #[arg(long, short, value_name = "[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp]")]
+    #[arg(long, short, value_name = "[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]")]
     pub(crate) publish: Vec<String>,
     /// The service that it is a backend of; can be created later
     #[arg(long)]

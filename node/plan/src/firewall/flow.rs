@@ -27,7 +27,8 @@ pub struct Flow {
 impl Flow {
     /// Whether both ends have a state that would break without the entry.
     pub(super) fn is_connection(&self) -> bool {
-        self.protocol == Protocol::Tcp.number() && self.is_answered
+        [Protocol::Tcp, Protocol::Sctp].map(Protocol::number).contains(&self.protocol)
+            && self.is_answered
     }
 
     /// Whether these balances keep it. The addresses in `gone` were balanced before.

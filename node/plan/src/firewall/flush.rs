@@ -309,6 +309,7 @@ mod tests {
             assert!(others.iter().all(|to| keeps(&ends, &flow(Protocol::Udp, to, to))));
             // TCP connections to the host itself, from before the port was published, are kept.
             assert!(keeps(&ends, &flow(Protocol::Tcp, FRONT, FRONT)));
+            assert!(flow(Protocol::Sctp, FRONT, FRONT).is_connection());
         }
         // The endpoint may not be known yet.
         assert!(keeps(&now.untranslated().unwrap(), &flow(Protocol::Udp, FRONT, "10.1.0.7:53")));

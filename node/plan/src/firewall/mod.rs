@@ -145,7 +145,7 @@ pub enum Egress {
 pub struct Front {
     /// The host addresses on which it is open.
     pub bind: Bind,
-    /// TCP or UDP.
+    /// TCP, UDP or SCTP.
     pub protocol: Protocol,
     /// The port.
     pub port: u16,

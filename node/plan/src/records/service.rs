@@ -96,6 +96,8 @@ pub enum Protocol {
     Tcp,
     /// RFC 768.
     Udp,
+    /// RFC 9260. Endpoints publish such ports; services don't.
+    Sctp,
 }
 
 /// Why a service is invalid.
@@ -119,6 +121,9 @@ pub enum ServiceError {
     /// There is no port 0.
     #[error("{0}: a port is in 1..=65535")]
     Port(PublishedPort),
+    /// Earlier releases could not read the row.
+    #[error("{0}: services publish tcp and udp; for sctp, publish a port of each endpoint")]
+    Sctp(PublishedPort),
     /// No host has this address.
     #[error("{0} is not an address that a host has")]
     Bind(IpAddr),
@@ -190,6 +195,9 @@ impl ServiceRecord {
         for (place, port) in self.ports.iter().enumerate() {
             if port.published == 0 || port.target == 0 {
                 return Err(ServiceError::Port(*port));
+            }
+            if port.protocol == Protocol::Sctp {
+                return Err(ServiceError::Sctp(*port));
             }
             if let Some(bind) = port.bind.filter(IpAddr::is_multicast) {
                 return Err(ServiceError::Bind(bind));
@@ -270,6 +278,7 @@ impl Protocol {
         match self {
             Self::Tcp => 6,
             Self::Udp => 17,
+            Self::Sctp => 132,
         }
     }
 }
@@ -286,7 +295,7 @@ pub struct ParsePublishModeError;
 
 /// Not a [`Protocol`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected tcp or udp")]
+#[error("expected tcp, udp or sctp")]
 pub struct ParseProtocolError;
 
 impl fmt::Display for ServiceMode {
@@ -336,6 +345,7 @@ impl fmt::Display for Protocol {
         f.pad(match self {
             Self::Tcp => "tcp",
             Self::Udp => "udp",
+            Self::Sctp => "sctp",
         })
     }
 }
@@ -347,6 +357,7 @@ impl FromStr for Protocol {
         match text {
             "tcp" => Ok(Self::Tcp),
             "udp" => Ok(Self::Udp),
+            "sctp" => Ok(Self::Sctp),
             _ => Err(ParseProtocolError),
         }
     }
@@ -421,6 +432,8 @@ mod tests {
         assert_eq!(full.check(), Ok(()));
         assert_eq!(refused(|s| s.ports = many(most + 1)), "65 published ports, 64 at most");
         assert_eq!(refused(|s| s.ports = vec![port(0)]), "0:80/tcp: a port is in 1..=65535");
+        let sctp = PublishedPort { protocol: Protocol::Sctp, ..port(80) };
+        assert!(refused(|s| s.ports = vec![sctp]).contains("services publish tcp and udp"));
         let no_target = PublishedPort { target: 0, ..port(80) };
         assert!(refused(|s| s.ports = vec![no_target]).starts_with("80:0/tcp"));
         let bound = PublishedPort { bind: Some("192.0.2.1".parse().unwrap()), ..port(8080) };
@@ -466,11 +479,11 @@ mod tests {
         for mode in [PublishMode::Ingress, PublishMode::Host] {
             assert_eq!(mode.to_string().parse(), Ok(mode));
         }
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
+        for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
             assert_eq!(protocol.to_string().parse(), Ok(protocol));
         }
         assert_eq!("rr".parse::<ServiceMode>(), Err(ParseServiceModeError));
         assert_eq!("any".parse::<PublishMode>(), Err(ParsePublishModeError));
-        assert_eq!("sctp".parse::<Protocol>(), Err(ParseProtocolError));
+        assert_eq!("icmp".parse::<Protocol>(), Err(ParseProtocolError));
     }
 }

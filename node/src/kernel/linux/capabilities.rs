@@ -4,7 +4,7 @@ use std::{
     fs::File,
     io,
     net::{Ipv4Addr, Ipv6Addr, UdpSocket},
-    path::PathBuf,
+    path::{Path, PathBuf},
     thread,
 };
 
@@ -89,6 +89,11 @@ pub const EGRESS: MissingFeature = MissingFeature {
     without: "what comes to another node's published port for a backend here can't be answered with the client's own \
               address in sight",
 };
+const SCTP: MissingFeature = MissingFeature {
+    what: "connection tracking for SCTP",
+    option: "CONFIG_NF_CT_PROTO_SCTP",
+    without: "published SCTP ports do not work",
+};
 const V6: MissingFeature = MissingFeature {
     what: "IPv6",
     option: "CONFIG_IPV6",
@@ -105,6 +110,18 @@ pub fn missing_feature(kind: &Kind) -> Option<MissingFeature> {
         Kind::Macvlan { .. } => Some(MACVLAN),
         Kind::Vlan { .. } => Some(VLAN),
     }
+}
+
+/// The missing feature, if this kernel can't translate ports of SCTP. Its rules for them are accepted all the same.
+pub fn missing_sctp() -> Option<MissingFeature> {
+    lacks_sctp(Path::new("/proc/sys/net/netfilter")).then_some(SCTP)
+}
+
+/// Conntrack has settings for each protocol that it knows, and none at all before the first rule needs it.
+fn lacks_sctp(settings: &Path) -> bool {
+    let has =
+        |name: &str| settings.join(format!("nf_conntrack_{name}_timeout_established")).exists();
+    has("tcp") && !has("sctp")
 }
 
 /// Whether this kernel has IPv6: it was built with it, and not started with `ipv6.disable=1`.
@@ -193,4 +210,20 @@ fn has_chains(own: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
     // The kernel has no such chains, or not even their family.
     let unknown = [Errno::EOPNOTSUPP, Errno::ENOENT].map(|code| Some(code as i32));
     Ok(!tried.is_err_and(|error| unknown.contains(&error.raw_os_error())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sctp_is_missing_where_conntrack_knows_tcp_alone() {
+        let settings = tempfile::tempdir().unwrap();
+        assert!(!lacks_sctp(settings.path()));
+        for (name, lacks) in [("tcp", true), ("sctp", false)] {
+            let setting = format!("nf_conntrack_{name}_timeout_established");
+            File::create(settings.path().join(setting)).unwrap();
+            assert_eq!(lacks_sctp(settings.path()), lacks);
+        }
+    }
 }

@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs::File,
+    fs::{self, File},
     io::{BufRead, BufReader},
 };
 
@@ -15,7 +15,7 @@ const LISTEN: &str = "0A";
 /// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
 const CONNECTED: &str = "01";
 
-/// The ports with a listening TCP socket, or any UDP socket, at any address.
+/// The ports with a listening TCP socket, or any UDP or SCTP socket, at any address.
 pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
     ports(protocol, true)
 }
@@ -26,6 +26,10 @@ pub fn server_ports(protocol: Protocol) -> BTreeSet<u16> {
 }
 
 fn ports(protocol: Protocol, with_clients: bool) -> BTreeSet<u16> {
+    if protocol == Protocol::Sctp {
+        // The file is missing until a program uses SCTP.
+        return sctp_ports(&fs::read_to_string("/proc/net/sctp/eps").unwrap_or_default());
+    }
     let mut ports = BTreeSet::new();
     for version in ["", "6"] {
         // The kernel may lack an IP version.
@@ -45,4 +49,21 @@ fn ports(protocol: Protocol, with_clients: bool) -> BTreeSet<u16> {
         }
     }
     ports
+}
+
+/// The column `LPORT` of the table of SCTP endpoints.
+fn sctp_ports(table: &str) -> BTreeSet<u16> {
+    table.lines().filter_map(|line| line.split_ascii_whitespace().nth(5)?.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_of_sctp_are_read() {
+        let table = " ENDPT     SOCK   STY SST HBKT LPORT   UID INODE LADDRS\n\
+                     \x20      0        0 2   10  29   3868      0 20481 0.0.0.0 \n";
+        assert_eq!(sctp_ports(table), [3868].into());
+    }
 }

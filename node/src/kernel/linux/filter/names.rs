@@ -219,10 +219,8 @@ impl Rewrite {
 
 /// Writes the first register over the port at this offset, and corrects the checksum.
 pub(super) fn write_port(protocol: Protocol, offset: u32) -> (&'static str, Attributes) {
-    let checksum = match protocol {
-        Protocol::Udp => 6,
-        Protocol::Tcp => 16,
-    };
+    // DNS has no other protocols.
+    let checksum = if protocol == Protocol::Udp { 6 } else { 16 };
     let write = payload(Header::Transport, offset, 2)
         .number(expr::PAYLOAD_SREG, register(FIRST))
         .number(expr::PAYLOAD_CSUM_TYPE, expr::CSUM_INET)
