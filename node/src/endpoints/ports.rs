@@ -195,8 +195,11 @@ fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
 
 /// The ports of a range that programs of this host have. Only those with a socket are tried, however long the range is.
 pub(crate) fn used_ports(range: &Published) -> impl Iterator<Item = Published> {
-    let inside =
-        server_ports(range.front.protocol).into_iter().filter_map(|port| range.single(port));
+    // A shifted range is single ports in the packet filter.
+    let with_loopback = !range.front.skips_loopback() || range.to != range.front.port;
+    let inside = server_ports(range.front.protocol, with_loopback)
+        .into_iter()
+        .filter_map(|port| range.single(port));
     inside.filter(|port| {
         !has_socket(&port.front)
             || bind_once(port, true).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)

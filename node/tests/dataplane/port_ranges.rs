@@ -69,18 +69,28 @@ fn check(site: &Site, host: usize, backend: &str) {
 fn a_range_leads_to_an_endpoint_by_one_rule() {
     let Some(mut site) = Site::new("a_range_leads_to_an_endpoint_by_one_rule", 1) else { return };
     let daemon = &site.daemons[0];
-    let one = daemon.publish("web", "one", &sandbox(&site, "one"), &[TCP, UDP, SHIFTED]).unwrap();
-    assert_eq!(one.published, [&format!("{TCP}/tcp"), UDP, &format!("{SHIFTED}/tcp")]);
+    // Programs at loopback addresses keep their ports inside of a long range.
+    let at_loopback = ["127.0.0.1:39999", "[::1]:39999"];
+    for at in at_loopback {
+        serve_as(site.host(0), at, "program");
+    }
+    let ports = [&format!("{TCP}/tcp"), UDP, &format!("{SHIFTED}/tcp"), "20-29:20-29/tcp"];
+    let one = daemon.publish("web", "one", &sandbox(&site, "one"), &ports).unwrap();
+    assert_eq!(one.published, ports);
     check(&site, 0, "one");
-    for to in ["127.0.0.1:39999", "[::1]:39999", "192.0.2.1:39999"] {
-        assert!(Call::to(site.host(0), to.parse().unwrap()).is_ok(), "{to}");
+    let from_host = |to: &str| Call::to(site.host(0), to.parse().unwrap()).unwrap().hello;
+    for to in at_loopback {
+        assert!(from_host(to).starts_with("program "), "{to}");
+    }
+    for to in ["127.0.0.1:21", "[::1]:21", "127.0.0.1:8009", "192.0.2.1:39999"] {
+        assert!(from_host(to).starts_with("one "), "{to}");
     }
     // One for each protocol and IP version.
     let table = by_hand(site.host(0), "nft list table inet netnode");
     assert_eq!(table.matches("30000").count(), 4, "{table}");
     let other = site.lab.namespace("other");
     let refused = |port| daemon.publish("web", "other", &other, &[port]).unwrap_err().to_string();
-    assert!(refused("39999-40001:39999-40001").contains("leads to endpoint one already"));
+    assert!(refused("29999-30000:29999-30000").contains("leads to endpoint one already"));
     let _program = inside(site.host(0), || TcpListener::bind("0.0.0.0:20500").unwrap());
     assert!(refused("20000-20999:20000-20999").ends_with("a program uses port 20500"));
     site.daemons[0].kill();

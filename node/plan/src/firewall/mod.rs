@@ -75,6 +75,9 @@ pub const TABLE: &str = "netnode";
 /// The administrator's chain in the host's table: forwarded packets come there first.
 pub const USER: &str = "user";
 
+/// The most ports of a range that is open at loopback addresses without being bound to one.
+const MAX_AT_LOOPBACK: u16 = 256;
+
 /// The wanted packet filter of one namespace. An empty one needs no table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Firewall {
@@ -157,6 +160,17 @@ impl Front {
     /// Whether it is more than one port.
     pub fn is_range(&self) -> bool {
         self.count > 1
+    }
+
+    /// Whether it is a long range on all addresses, which leaves out those of loopback. Programs listen there at random
+    /// ports, such as containerd and netnode's own resolver, and would lose their clients.
+    pub fn skips_loopback(&self) -> bool {
+        self.count > MAX_AT_LOOPBACK
+            && match self.bind {
+                Bind::Address(at) => at.is_unspecified(),
+                Bind::Link(_) => false,
+                Bind::Any => true,
+            }
     }
 
     /// Its port numbers.

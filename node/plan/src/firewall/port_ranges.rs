@@ -7,7 +7,7 @@
 //! there are [`MAX_SHIFTED`](crate::records::MAX_SHIFTED) at most for a service or an endpoint.
 
 use alloc::{collections::BTreeMap, vec};
-use core::net::SocketAddr;
+use core::net::{Ipv6Addr, SocketAddr};
 
 use super::{
     Backs, Bind, Expr, Family, Field, Front, Rule, Set, Verdict,
@@ -27,6 +27,7 @@ pub(super) fn rule(
     match &front.bind {
         Bind::Address(at) => rule.extend([load(address_field(of), FIRST), equals(address(*at))]),
         Bind::Link(by) => rule.extend([load(Field::Link, FIRST), equals(link(by))]),
+        Bind::Any if front.skips_loopback() => rule.extend(not_loopback(of)),
         Bind::Any => {}
     }
     rule.extend([protocol(FIRST), equals(vec![front.protocol.number()])]);
@@ -49,6 +50,16 @@ pub(super) fn rule(
         }
     }
     (rule, None)
+}
+
+/// `ip daddr != 127.0.0.0/8`, or `ip6 daddr != ::1`.
+fn not_loopback(of: Family) -> Rule {
+    let to = load(address_field(of), FIRST);
+    let differs = |value| Expr::Compare { from: FIRST, equal: false, value };
+    match of {
+        Family::V4 => vec![to, Expr::Mask(FIRST, vec![255, 0, 0, 0]), differs(vec![127, 0, 0, 0])],
+        Family::V6 => vec![to, differs(Ipv6Addr::LOCALHOST.octets().into())],
+    }
 }
 
 /// Whether a range leads to other port numbers.

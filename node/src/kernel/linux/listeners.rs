@@ -6,6 +6,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     io::{BufRead, BufReader},
+    net::IpAddr,
 };
 
 use netnode_plan::records::Protocol;
@@ -17,15 +18,26 @@ const CONNECTED: &str = "01";
 
 /// The ports with a listening TCP socket, or any UDP or SCTP socket, at any address.
 pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
-    ports(protocol, true)
+    ports(protocol, |_, _| true)
 }
 
 /// The same without connected UDP sockets: those are clients, and get their replies also inside of a published range.
-pub fn server_ports(protocol: Protocol) -> BTreeSet<u16> {
-    ports(protocol, false)
+pub fn server_ports(protocol: Protocol, with_loopback: bool) -> BTreeSet<u16> {
+    ports(protocol, |at, state| state != Some(CONNECTED) && (with_loopback || !is_loopback(at)))
 }
 
-fn ports(protocol: Protocol, with_clients: bool) -> BTreeSet<u16> {
+/// Whether an address in the table is one of loopback. It is written as 32-bit words in the host's byte order.
+fn is_loopback(address: &str) -> bool {
+    let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
+    let bytes: Vec<u8> = (0..4).map_while(word).flat_map(u32::to_ne_bytes).collect();
+    match <[u8; 16]>::try_from(bytes.as_slice()) {
+        Ok(v6) => IpAddr::from(v6).to_canonical().is_loopback(),
+        Err(_) => bytes.first() == Some(&127),
+    }
+}
+
+/// The ports of the sockets that count, by their address and state.
+fn ports(protocol: Protocol, counts: impl Fn(&str, Option<&str>) -> bool) -> BTreeSet<u16> {
     if protocol == Protocol::Sctp {
         // The file is missing until a program uses SCTP.
         return sctp_ports(&fs::read_to_string("/proc/net/sctp/eps").unwrap_or_default());
@@ -41,11 +53,10 @@ fn ports(protocol: Protocol, with_clients: bool) -> BTreeSet<u16> {
             if protocol == Protocol::Tcp && state != Some(LISTEN) {
                 break;
             }
-            if !with_clients && state == Some(CONNECTED) {
-                continue;
+            let (address, port) = local.split_once(':').unwrap_or_default();
+            if counts(address, state) {
+                ports.extend(u16::from_str_radix(port, 16));
             }
-            let port = local.rsplit(':').next().unwrap_or_default();
-            ports.extend(u16::from_str_radix(port, 16));
         }
     }
     ports
