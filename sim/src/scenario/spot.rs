@@ -41,7 +41,7 @@ const LIFE: Duration = Duration::from_mins(1);
 const CONTAINERS: usize = 3;
 /// Addresses of a subnet from the default pool.
 const ADDRESSES: u128 = 4096;
-const SIZES: [&str; 4] = ["rows", "writers", "bytes on disk", "copies of a key"];
+const SIZES: [&str; 5] = ["ranges", "rows", "writers", "bytes on disk", "copies of a key"];
 
 fn tune(options: &mut Options, lives_per_day: u32) {
     let (config, day) = (&mut options.config, LIFE * lives_per_day);
@@ -112,23 +112,26 @@ fn one_life(world: &mut World) -> Outcome {
 }
 
 /// The [`SIZES`] on the first host.
-fn measure(world: &mut World) -> Outcome<[usize; 4]> {
+fn measure(world: &mut World) -> Outcome<[usize; SIZES.len()]> {
     let disk = world.fabric.disk(0).iter().map(|(key, value)| key.len() + value.len()).sum();
     let cluster = world.name(CLUSTER_NETWORK)?;
     let sealed = Filter { table: Some(world.name(SEALED_KEYS)?), ..Filter::default() };
+    let ranges = world.host(0).and_then(|host| host.ring()).map_or(0, |ring| ring.rows().count());
     world.on(0, |node, _| {
         let rows = node.network(&cluster).map_or(0, |info| info.entries + info.tombstones);
         let prefix = node.gossip().keyring().primary().id().0.to_vec();
-        [rows, node.received(&cluster).len(), disk, node.rows(&Filter { prefix, ..sealed }).len()]
+        let copies = node.rows(&Filter { prefix, ..sealed }).len();
+        [ranges, rows, node.received(&cluster).len(), disk, copies]
     })
 }
 
 /// Steady growth would double each size from the first half of the run to the second.
-fn check_flat(world: &mut World, sizes: &[[usize; 4]]) -> Outcome {
+fn check_flat(world: &mut World, sizes: &[[usize; SIZES.len()]]) -> Outcome {
     let (early, late) = sizes.split_at(sizes.len() / 2);
     for (place, what) in SIZES.into_iter().enumerate() {
-        let peak =
-            |days: &[[usize; 4]]| days.iter().filter_map(|day| day.get(place)).max().copied();
+        let peak = |days: &[[usize; SIZES.len()]]| {
+            days.iter().filter_map(|day| day.get(place)).max().copied()
+        };
         let (early, late) = (peak(early).unwrap_or(0), peak(late).unwrap_or(0));
         world.figures.number(&format!("most {what}, first half"), early as u64);
         world.figures.number(&format!("most {what}, second half"), late as u64);

@@ -81,6 +81,8 @@ impl Ring {
         if let Some(span) = promised {
             return self.confirm(span.start, handle);
         }
+        // A node that has just joined may not have heard of the absent members yet.
+        let most = self.share_while_absent(to).map_or(most, |share| share.min(most));
         let spare = self.spare(most).filter(|(_, piece)| piece.end - piece.start >= least);
         let Some((start, piece)) = spare else {
             // A search for more than one number is ahead of need, and does not wait.

@@ -313,6 +313,7 @@ impl Ring {
                 (node, alive.then(|| since.unwrap_or(now)))
             })
             .collect();
+        self.absent = self.members.values().filter(|since| since.is_none()).count();
         // A fair share is another one now.
         self.stocked = false;
     }

@@ -262,8 +262,8 @@ impl Ring {
             mine.filter_map(|(start, _)| Some((start, self.ranges.span(start)?))).collect();
         for (start, span) in mine {
             let piece = self.rested_piece(start, &span).unwrap_or(span);
-            let place = piece.start.to_be_bytes();
-            if let Some(heir) = rendezvous::winner(&place, here.iter().copied()) {
+            let block = self.block_of(piece.start);
+            if let Some(heir) = rendezvous::winner(&block, here.iter().copied()) {
                 self.promise(start, piece, heir);
             }
         }

@@ -68,7 +68,6 @@ impl Ring {
         self.handle_members(now, peers.others.iter().map(|(node, alive)| (*node, *alive)));
         self.left.clone_from(&peers.left);
         (self.roster, self.agrees) = (Arc::clone(&peers.roster), peers.agrees);
-        self.absent = self.members.values().filter(|since| since.is_none()).count();
         if peers.trusted {
             self.handle_synced(now);
         } else {

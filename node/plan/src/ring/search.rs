@@ -224,7 +224,8 @@ impl Ring {
         {
             search.asked.insert(holder, Outcome::Open);
             open += 1;
-            let ask = Ask::Share { least: search.least, most: self.wanted_share() };
+            let most = self.share_while_absent(self.me).unwrap_or_else(|| self.fair_share());
+            let ask = Ask::Share { least: search.least, most };
             self.ask(holder, &ask, Purpose::Share(search.least));
         }
         let ahead = search.ahead.is_some();
@@ -326,14 +327,28 @@ impl Ring {
     /// An equal share of the space for each node. It shrinks with every absent member: hosts that die one after the other
     /// would otherwise take the whole space along before the first is given up.
     pub(super) fn fair_share(&self) -> u128 {
-        let parts = (self.members.len() + 1).saturating_mul(self.absent + 1);
-        (self.space.dynamic() / u128::try_from(parts).unwrap_or(1)).max(1)
+        self.share_of(self.space.dynamic())
     }
 
-    /// The most numbers to ask for. Where shares have shrunk, a busy node grows by a quarter each time.
-    fn wanted_share(&self) -> u128 {
-        let used = if self.absent > 0 { self.report().used } else { 0 };
-        self.fair_share().max(used / 4)
+    fn share_of(&self, numbers: u128) -> u128 {
+        let parts = (self.members.len() + 1).saturating_mul(self.absent + 1);
+        (numbers / u128::try_from(parts).unwrap_or(1)).max(1)
+    }
+
+    /// The most numbers that a node gets at once while members are absent: a share of what the live ones hold, since the rest
+    /// is out of reach for days. A busy node grows by a quarter each time.
+    pub(super) fn share_while_absent(&self, taker: NodeId) -> Option<u128> {
+        let held_by = |node| -> u128 {
+            let spans = self.ranges.held_by(node).filter_map(|(start, _)| self.ranges.span(start));
+            spans
+                .map(|span| self.in_window(&span))
+                .map(|span| span.end.saturating_sub(span.start))
+                .sum()
+        };
+        let live = self.ranges.holders().filter(|node| *node == self.me || self.is_alive(*node));
+        (self.absent > 0).then(|| {
+            self.share_of(live.map(held_by).sum()).max(self.small()).max(held_by(taker) / 4)
+        })
     }
 
     /// Every holder was asked: the waiting requests are refused, unless numbers may become free soon.

@@ -16,6 +16,8 @@ use super::{MAX_DOWN, Ring, Row, State, TakeoverError};
 
 /// A node that was seen to fail so long after a row was written has that row: failures are noticed sooner.
 const NOTICED: Duration = Duration::from_secs(15);
+/// The parts of a space that each have one heir: enough to spread it evenly over a few nodes.
+const BLOCKS: u128 = 32;
 
 /// The heir of ranges that are taken over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,8 +136,14 @@ impl Ring {
         let here = here.chain([self.me]);
         let joined = |node| self.roster.nodes.get(&node).map(|entry| entry.admitted_at);
         let older = here.clone().filter(|node| joined(*node) < joined(lost));
-        let place = start.to_be_bytes();
-        rendezvous::winner(&place, older).or_else(|| rendezvous::winner(&place, here))
+        let block = self.block_of(start);
+        rendezvous::winner(&block, older).or_else(|| rendezvous::winner(&block, here))
+    }
+
+    /// The key by which a range's heir is chosen. Neighbouring ranges have one heir, who joins them: otherwise the space
+    /// would fall into as many pieces as there ever were nodes.
+    pub(super) fn block_of(&self, start: u128) -> [u8; 16] {
+        (start / (self.space.dynamic() / BLOCKS).max(1)).to_be_bytes()
     }
 
     /// Ranges of nodes that were given up, or that left without handing them over, go to those that stay, without an

@@ -377,3 +377,33 @@ fn bounds_hold() {
     }
     assert!(ring.confirmations.len() <= 16);
 }
+
+#[test]
+fn neighbouring_ranges_of_a_lost_or_leaving_node_have_one_heir() {
+    for leaves in [false, true] {
+        let mut net = Net::new(5, &space(1 << 16));
+        // Single numbers with gaps between them, each a range of its own.
+        (1..20).for_each(|n| assert_eq!(net.take(4, Wish::Exact(2 * n)), Ok(2 * n)));
+        net.run(Duration::from_secs(31));
+        if leaves {
+            net.leave(4);
+        } else {
+            net.kill(4);
+            net.run(Duration::from_secs(1));
+            assert_eq!(net.reclaim(0, &[4], Heir::Anyone), Ok(19));
+        }
+        net.run(Duration::from_secs(2));
+        let heirs: BTreeSet<_> = (1..20).map(|n| net.ring(0).holder_of(2 * n)).collect();
+        assert!(heirs.len() == 1 && !heirs.contains(&Some(node(4))), "{heirs:?}");
+    }
+}
+
+#[test]
+fn a_share_is_one_of_what_live_nodes_hold_even_if_the_taker_knows_of_no_absence() {
+    let mut net = Net::new(3, &space(1200));
+    assert_eq!(net.take(1, Wish::Any), Ok(800));
+    net.kill(1);
+    net.run(Duration::from_secs(1));
+    net.with(2, |ring, now| ring.handle_members(now, [(node(0), true)]));
+    assert_eq!(net.take(2, Wish::Any), Ok(800 - 800 / (3 * 2)));
+}
