@@ -450,3 +450,38 @@ fn the_first_network_with_a_name_answers_alone() {
         assert_eq!(view.parts(asked).len(), usize::from(verdict != Verdict::Unsure));
     }
 }
+
+#[test]
+fn a_further_name_of_two_services_leads_to_the_one_with_backends() {
+    let mut site = Site::new();
+    let labels: alloc::collections::BTreeMap<_, _> = [(ALIASES.into(), "www".into())].into();
+    let old = ServiceRecord { name: name("old"), ..service(ServiceMode::Vip, &["10.0.0.8"], 1) };
+    for (id, record) in [(1, old), (2, service(ServiceMode::Vip, &["10.0.0.9"], 2))] {
+        let record = ServiceRecord { labels: labels.clone(), ..record };
+        site.zone.put_service(ServiceId([id; 16]), Some(&record));
+    }
+    assert_eq!(site.v4("www"), ["10.0.0.8"]);
+    put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), Standing::Up);
+    assert_eq!(site.v4("www"), ["10.0.0.9"]);
+    // A sick backend keeps the name: its clients must not reach another program instead.
+    let sick = Backend { health: Health::Unhealthy, ..Backend::new(name("old"), name("two")) };
+    let sick = EndpointRecord { backend: Some(sick), ..endpoint("two", &["10.0.0.2/24"]) };
+    put(&mut site.zone, A, 2, &sick, Standing::Up);
+    assert_eq!(site.v4("www"), ["10.0.0.8"]);
+}
+
+#[test]
+fn an_alias_of_several_backends_leads_to_those_that_are_ready() {
+    let mut site = Site::new();
+    let with = |task: &str, address: &str, health| {
+        let backend = Some(Backend { health, ..Backend::new(name("web"), name(task)) });
+        EndpointRecord { aliases: vec![name("api")], backend, ..endpoint(task, &[address]) }
+    };
+    let one = with("one", "10.0.0.1/24", Health::Healthy);
+    put(&mut site.zone, A, 1, &one, Standing::Up);
+    put(&mut site.zone, B, 2, &with("two", "10.0.0.2/24", Health::Unhealthy), Standing::Up);
+    assert_eq!(site.v4("api"), ["10.0.0.1"]);
+    assert_eq!(site.v4("two"), ["10.0.0.2"]);
+    put(&mut site.zone, A, 1, &one, Standing::Failed);
+    assert_eq!(site.v4("api"), ["10.0.0.2"]);
+}

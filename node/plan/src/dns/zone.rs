@@ -104,7 +104,7 @@ pub struct Zone {
     alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
     services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
     names: BTreeMap<String, Meant>,
-    /// Services by their further names, the oldest first: that one has it, unless another service is called so.
+    /// Services by their further names, the oldest first. The first with backends has it, unless a service is called so.
     aliases: BTreeMap<String, BTreeSet<(u64, ServiceId)>>,
     /// The endpoints and services with an address.
     holders: BTreeMap<IpAddr, BTreeSet<Holder>>,
@@ -267,13 +267,14 @@ impl Zone {
             up.extend(service.vips.iter().filter(|vip| family.has(vip)));
             return true;
         }
+        let any_ready = meant.any_ready();
         for ((id, role), held) in &meant.endpoints {
             let out = match held.standing {
                 Standing::Up => &mut *up,
                 Standing::Suspected => &mut *late,
                 Standing::Failed => continue,
             };
-            if held.is_told_as(*role) {
+            if held.is_told_as(*role, any_ready) {
                 let own = held.addresses.iter().filter(|address| self.has(*id, held, address));
                 out.extend(own.filter(|address| family.has(address)));
             }
@@ -287,10 +288,19 @@ impl Zone {
             Some(service) => (BACKENDS, service),
             None => ("", name),
         };
-        let (_, id) = self.aliases.get(alias)?.first()?;
-        let is_own = self.names.get(alias).is_some_and(|meant| !meant.services.is_empty());
-        let service = self.services.get(id).filter(|_| !is_own)?;
-        Some(format!("{backends}{}", lower(&service.name)))
+        let claimants = self.aliases.get(alias)?;
+        if self.names.get(alias).is_some_and(|meant| !meant.services.is_empty()) {
+            return None;
+        }
+        let mut services = claimants.iter().filter_map(|(_, id)| self.services.get(id));
+        let oldest = services.clone().next()?;
+        let service = services.find(|service| claimants.len() > 1 && self.has_backends(service));
+        Some(format!("{backends}{}", lower(&service.unwrap_or(oldest).name)))
+    }
+
+    /// Whether a service has backends, whatever their state.
+    fn has_backends(&self, service: &ServiceRecord) -> bool {
+        self.names.get(&lower(&service.name)).is_some_and(Meant::has_backends)
     }
 
     /// Whether an endpoint has an address that it claims. If two claim one, packets reach only the winner: clients of
@@ -313,7 +323,7 @@ impl Zone {
         let own = self.name_of_service(name);
         let name = own.as_deref().unwrap_or(name);
         let Some(meant) = self.names.get(name) else { return Vec::new() };
-        let by_address = meant.by_address(name);
+        let (by_address, any_ready) = (meant.by_address(name), meant.any_ready());
         let mut services = meant.services.iter().filter(|(_, s)| is_called(s, name)).peekable();
         let holder = services.peek().map(|((_, id), _)| *id);
         let service = |((_, id), service): (&(u64, ServiceId), &Arc<ServiceRecord>)| {
@@ -328,7 +338,7 @@ impl Zone {
             serves: *role == Role::Serves,
             told: by_address.is_none()
                 && held.standing != Standing::Failed
-                && held.is_told_as(*role),
+                && held.is_told_as(*role, any_ready),
         };
         services.map(service).chain(meant.endpoints.iter().map(endpoint)).collect()
     }
@@ -357,14 +367,23 @@ impl Zone {
     /// Whether there is a service of this name, or backends of it.
     pub(super) fn has_service(&self, name: &str) -> bool {
         self.aliases.contains_key(name)
-            || self.names.get(name).is_some_and(|meant| {
-                !meant.services.is_empty()
-                    || meant.endpoints.keys().any(|(_, r)| *r == Role::Serves)
-            })
+            || self
+                .names
+                .get(name)
+                .is_some_and(|meant| !meant.services.is_empty() || meant.has_backends())
     }
 }
 
 impl Meant {
+    fn has_backends(&self) -> bool {
+        self.endpoints.keys().any(|(_, role)| *role == Role::Serves)
+    }
+
+    /// Whether one of its endpoints accepts new connections.
+    fn any_ready(&self) -> bool {
+        self.endpoints.values().any(|held| held.standing != Standing::Failed && held.is_ready())
+    }
+
     /// The service that has a name, if the name resolves to virtual addresses. That of its backends (`tasks.`) never
     /// does.
     fn by_address(&self, name: &str) -> Option<&ServiceRecord> {
@@ -394,9 +413,14 @@ impl Held {
         }
     }
 
-    fn is_told_as(&self, role: Role) -> bool {
-        let takes_new = || self.serves.as_ref().is_some_and(|(.., takes_new)| *takes_new);
-        role == Role::Itself || takes_new()
+    /// Whether it accepts new connections. Only a backend can say that it does not.
+    fn is_ready(&self) -> bool {
+        self.serves.as_ref().is_none_or(|(.., takes_new)| *takes_new)
+    }
+
+    /// A backend that is not ready is found by a name of its own only if no ready endpoint shares that name.
+    fn is_told_as(&self, role: Role, any_ready: bool) -> bool {
+        self.is_ready() || (role == Role::Itself && !any_ready)
     }
 
     /// All its names, if it has these aliases as well.

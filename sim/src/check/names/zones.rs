@@ -8,7 +8,7 @@ use std::{
 use netdb_core::view::Event;
 use netnode_plan::{
     dns::{DEFAULT_DOMAIN, Family, Seat, Verdict, View, Zone, Zones},
-    records::{EndpointRecord, NetworkId, ServiceMode, ServiceRecord},
+    records::{Backend, EndpointRecord, NetworkId, ServiceMode, ServiceRecord},
     tables::Change,
 };
 
@@ -102,7 +102,10 @@ impl Rows {
             return service.vips.iter().copied().collect();
         }
         let told = self.endpoints.iter().filter(|row| is_told(&row.record, name));
-        told.flat_map(|row| addresses(&row.record)).collect()
+        let is_ready = |row: &&Endpoint| row.record.backend.as_ref().is_none_or(Backend::takes_new);
+        let (ready, others): (Vec<_>, Vec<_>) = told.partition(is_ready);
+        let told = if ready.is_empty() { others } else { ready };
+        told.into_iter().flat_map(|row| addresses(&row.record)).collect()
     }
 }
 
