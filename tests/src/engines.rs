@@ -24,14 +24,36 @@ use crate::{binaries::Binaries, cluster::Cluster, hosts::Hosts, namespaces::set_
 
 /// The image that every engine has: busybox. Its containers sleep, and serve `/www` if told to.
 pub const IMAGE: &str = "bb";
-/// The environment variable with the root of a Debian 13. The lane `engines` makes one.
-pub const DEBIAN_13: &str = "NETDB_DEBIAN_13";
 /// The programs that engines and their hosts need.
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];
 /// On a busy machine a node may be late with its answers. And each is Docker's network driver.
 const FLAGS: &[&str] =
     &["--suspicion", "20s", "--docker-plugin", "/run/docker/plugins/netnode.sock"];
+
+/// A Debian with newer engines than this machine's. The lane `engines` makes their files.
+#[derive(Clone, Copy, Debug)]
+pub enum Debian {
+    /// With Docker 26, Compose 2 and Podman 5.
+    Trixie,
+    /// With Docker 28.5.
+    Forky,
+}
+
+impl Debian {
+    /// Its version.
+    pub fn number(self) -> u8 {
+        match self {
+            Self::Trixie => 13,
+            Self::Forky => 14,
+        }
+    }
+
+    /// The environment variable with the root of its files.
+    pub fn variable(self) -> String {
+        format!("NETDB_DEBIAN_{}", self.number())
+    }
+}
 
 /// Hosts on one network. On each of the first runs a netnode, all in one cluster.
 #[derive(Debug)]
@@ -51,50 +73,59 @@ impl Engines {
     /// # Errors
     /// If something does not start.
     pub async fn start(test: &str, count: u8) -> Result<Option<Self>> {
-        let Some(mut engines) = Self::without_engines(test, count).await? else { return Ok(None) };
+        Self::start_on(test, &vec![None; count.into()]).await
+    }
+
+    /// The same with the programs of a newer Debian on some hosts. `None` as well where its files are missing.
+    ///
+    /// # Errors
+    /// If something does not start.
+    pub async fn start_on(test: &str, systems: &[Option<Debian>]) -> Result<Option<Self>> {
+        let Some(mut engines) = Self::boot(test, systems).await? else { return Ok(None) };
         for machine in &mut engines.machines {
             machine.start_docker(&[]).await?;
         }
         Ok(Some(engines))
     }
 
-    /// The same without an engine that runs.
+    /// Hosts without an engine that runs.
     ///
     /// # Errors
     /// If something does not start.
     pub async fn without_engines(test: &str, count: u8) -> Result<Option<Self>> {
-        Self::boot(test, count, None).await
+        Self::boot(test, &vec![None; count.into()]).await
     }
 
-    /// The same on hosts that have the programs of Debian 13, with its newer engines. `None` as well where there is no
-    /// [`DEBIAN_13`].
+    /// The same on hosts that have the programs of Debian 13.
     ///
     /// # Errors
     /// If something does not start.
     pub async fn on_debian_13(test: &str, count: u8) -> Result<Option<Self>> {
-        let Some(root) = env::var_os(DEBIAN_13).map(PathBuf::from) else {
-            skips::left_out(
-                test,
-                "no files of Debian 13: `cargo xtask test --lane engines` has them",
-            );
-            return Ok(None);
-        };
-        Self::boot(test, count, Some(&root)).await
+        Self::boot(test, &vec![Some(Debian::Trixie); count.into()]).await
     }
 
-    async fn boot(test: &str, count: u8, debian_13: Option<&Path>) -> Result<Option<Self>> {
+    async fn boot(test: &str, systems: &[Option<Debian>]) -> Result<Option<Self>> {
+        let root = |debian: Debian| env::var_os(debian.variable()).map(PathBuf::from);
+        if let Some(debian) = systems.iter().flatten().find(|debian| root(**debian).is_none()) {
+            let why = format!(
+                "no files of Debian {}: `cargo xtask test --lane engines` has them",
+                debian.number()
+            );
+            skips::left_out(test, &why);
+            return Ok(None);
+        }
         if let Err(why) = possible() {
             skips::left_out(test, &why);
             return Ok(None);
         }
-        let mut hosts = Hosts::new(count)?;
+        let mut hosts = Hosts::new(systems.len().try_into()?)?;
         let folder = hosts.namespaces.folder().to_owned();
         // Sandboxes that the test makes in there are seen by the hosts, too.
         mount(None::<&Path>, &folder, None::<&Path>, MsFlags::MS_SHARED, None::<&Path>)?;
         make_image(&folder.join("image"))?;
         let mut machines = Vec::new();
-        for host in &mut hosts.hosts {
-            machines.push(Machine::boot(host, &folder, debian_13)?);
+        for (host, system) in hosts.hosts.iter_mut().zip(systems) {
+            machines.push(Machine::boot(host, &folder, system.and_then(root).as_deref())?);
         }
         let cluster = Cluster::on_hosts(Binaries::find()?, &hosts.hosts, FLAGS).await?;
         Ok(Some(Self { cluster, machines, hosts }))

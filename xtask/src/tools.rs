@@ -4,7 +4,7 @@
 //! A missing client of the data plane must never fail a lane: the tests that need it report that they
 //! were skipped.
 
-pub(crate) mod debian_13;
+pub(crate) mod debian_root;
 
 use std::{
     env,

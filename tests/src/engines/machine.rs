@@ -56,15 +56,15 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Gives a host mounts and processes of its own, files in `folder`, and the programs of `debian_13` if that is named.
-    pub(super) fn boot(host: &mut Host, folder: &Path, debian_13: Option<&Path>) -> Result<Self> {
+    /// Gives a host mounts and processes of its own, files in `folder`, and the programs below `root` if that is named.
+    pub(super) fn boot(host: &mut Host, folder: &Path, root: Option<&Path>) -> Result<Self> {
         let name = host.namespace.file_name().context("a host has a name")?.to_string_lossy();
         let own = folder.join(format!("{name}.files"));
         fs::create_dir_all(own.join("client"))?;
         let resolv = own.join("resolv.conf");
         fs::write(&resolv, "nameserver 192.0.2.254\noptions timeout:1 attempts:1\n")?;
         let mut boot = Command::new("sh");
-        boot.args(["-c", BOOT, "sh", &name]).arg(&resolv).arg(debian_13.unwrap_or(Path::new("")));
+        boot.args(["-c", BOOT, "sh", &name]).arg(&resolv).arg(root.unwrap_or(Path::new("")));
         boot.stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(own.join("boot.log"))?);
@@ -183,7 +183,7 @@ impl Machine {
         command
     }
 
-    /// Runs Compose for the project `shop`, with these variables. Later files add to earlier ones.
+    /// Runs Compose with these variables, for the project `shop` unless they name another. Later files add to earlier ones.
     pub async fn compose(
         &self,
         files: &[&str],
@@ -191,7 +191,7 @@ impl Machine {
         words: &[&str],
     ) -> Result<()> {
         let mut compose = self.docker_client("docker-compose");
-        compose.args(["--project-name", "shop"]).envs(variables.iter().copied());
+        compose.env("COMPOSE_PROJECT_NAME", "shop").envs(variables.iter().copied());
         for (text, number) in files.iter().zip(0..) {
             let file = self.folder.join(format!("compose-{number}.yml"));
             fs::write(&file, text)?;

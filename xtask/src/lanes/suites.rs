@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use netdb_tests::engines::DEBIAN_13;
+use netdb_tests::engines::Debian;
 
 use super::{Lane, Verdict, package};
 use crate::{
@@ -80,8 +80,8 @@ pub(crate) const LANES: &[Lane] = &[
     },
     Lane {
         name: ENGINES,
-        about: "netnode beside Docker, Podman and containerd, also those of Debian 13, with daemons of their own",
-        limit: Duration::from_mins(12),
+        about: "netnode beside Docker, Podman and containerd, also those of Debian 13 and 14, with daemons of their own",
+        limit: Duration::from_mins(25),
         run: engines,
     },
     Lane {
@@ -188,17 +188,22 @@ fn engines(shell: &Shell) -> Result<Verdict> {
     if let Err(why) = tools::engines(shell) {
         return Ok(Verdict::Skipped(format!("{why:#}")));
     }
-    let debian_13 = tools::debian_13::files(shell);
-    shell.build_all()?;
     let mut test = cargo(["test", "--workspace", "--test", ENGINES]);
-    match debian_13 {
-        Ok(folder) => test.env(DEBIAN_13, folder).env("NETDB_SKIPS_NOTHING", "1"),
-        // Its tests report that they were left out.
-        Err(why) => {
-            println!("NO DEBIAN 13, so none of its engines is tested: {why:#}");
-            &mut test
-        }
-    };
+    test.env("NETDB_SKIPS_NOTHING", "1");
+    for debian in [Debian::Trixie, Debian::Forky] {
+        match tools::debian_root::files(shell, debian) {
+            Ok(folder) => test.env(debian.variable(), folder),
+            // Its tests report that they were left out.
+            Err(why) => {
+                println!(
+                    "NO DEBIAN {}, so none of its engines is tested: {why:#}",
+                    debian.number()
+                );
+                test.env_remove("NETDB_SKIPS_NOTHING")
+            }
+        };
+    }
+    shell.build_all()?;
     shell.run(longer(shell, &mut test))?;
     Ok(Verdict::Passed)
 }
