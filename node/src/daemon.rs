@@ -23,7 +23,6 @@ use crate::{
     Failure,
     control::{self, Control, ControlSocket, ORDERS, Order, Parts, Server},
     dns::Dns,
-    docker_plugin,
     doctor::{back, examine_once, refused},
     duplicates,
     endpoints::Endpoints,
@@ -70,6 +69,7 @@ pub(crate) async fn run(
     sources: Sources,
     resolved: Resolved,
     logging: Logging,
+    docker: Option<netnode_docker::Config>,
 ) -> Result<(), Failure> {
     for warning in &resolved.warnings {
         tracing::warn!("{warning}");
@@ -88,7 +88,7 @@ pub(crate) async fn run(
     };
     let (orders, mut ordered) = mpsc::channel(ORDERS);
     let (stop, stopping) = watch::channel(false);
-    let parts = start_parts(&db, settings).await?;
+    let parts = start_parts(&db, settings, docker).await?;
     let (ipam, endpoints, dns) =
         (parts.networks.ipam().clone(), parts.endpoints.clone(), parts.dns.clone());
     start_monitors(&db, &parts);
@@ -148,7 +148,11 @@ fn start_monitors(db: &NetDb, parts: &Parts) {
 }
 
 /// Starts the parts of the node: networks, services, this host's endpoints, and DNS.
-async fn start_parts(db: &NetDb, settings: &Settings) -> Result<Parts, Failure> {
+async fn start_parts(
+    db: &NetDb,
+    settings: &Settings,
+    docker: Option<netnode_docker::Config>,
+) -> Result<Parts, Failure> {
     let further = settings.advertise_further.0.iter();
     let further = further.map(|ip| SocketAddr::new(*ip, db.local_addr().port()));
     db.advertise_further(further.collect()).await.map_err(Failure::new)?;
@@ -168,7 +172,6 @@ async fn start_parts(db: &NetDb, settings: &Settings) -> Result<Parts, Failure> 
         endpoints.map_err(|error| Failure::new(format!("endpoints can't be started: {error}")))?;
     let dns = Dns::start(db, &networks, &endpoints, settings).await;
     let dns = dns.map_err(|error| Failure::new(format!("DNS can't be started: {error}")))?;
-    let docker = docker_plugin(settings);
     Ok(Parts { networks, services, endpoints, dns, docker })
 }
 

@@ -169,11 +169,11 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
         }
         Action::Run => {
             let logging = logging::start(&resolved.settings);
-            let plugin = docker_plugin(&resolved.settings);
+            let docker = docker_plugin(&resolved.settings);
             block_on(async {
                 // From the first moment to the last: an engine that finds no plugin waits for it, and starts nothing.
-                let plugin = plugin.map(|config| tokio::spawn(netnode_docker::run(config)));
-                let ran = daemon::run(sources, resolved, logging).await;
+                let plugin = docker.clone().map(|config| tokio::spawn(netnode_docker::run(config)));
+                let ran = daemon::run(sources, resolved, logging, docker).await;
                 if let Some(plugin) = plugin {
                     plugin.abort();
                     // Its socket is gone then.
@@ -192,6 +192,7 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
         engine: settings.docker_engine.clone(),
         node: settings.socket.clone(),
         state: settings.state_dir.join("docker.json"),
+        notes: netnode_docker::Notes::default(),
     })
 }
 

@@ -76,6 +76,8 @@ pub enum Cause {
     Network,
     /// A service publishes a port that a program of this host uses.
     Port,
+    /// A container does not get a name or a port that it asks for.
+    Container,
     /// The state can't be written.
     Disk,
     /// This host's clock is wrong.
@@ -88,7 +90,7 @@ pub enum Cause {
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Address,
         Self::Copy,
         Self::Firewall,
@@ -99,6 +101,7 @@ impl Cause {
         Self::Routes,
         Self::Network,
         Self::Port,
+        Self::Container,
         Self::Disk,
         Self::Clock,
         Self::Down,
@@ -118,6 +121,7 @@ impl Cause {
             Self::Network => "network",
             Self::Copy => "copy",
             Self::Port => "port",
+            Self::Container => "container",
             Self::Disk => "disk",
             Self::Clock => "clock",
             Self::Down => "down",

@@ -197,6 +197,9 @@ pub struct Endpoint {
     /// Its bandwidth limits.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub bandwidth: Bandwidth,
+    /// Names and labels of its Docker container that are left out or shortened, and why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// An endpoint as a backend of its service.

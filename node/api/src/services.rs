@@ -165,6 +165,9 @@ pub struct Service {
     /// Hosts that its backends on the answering node can't talk to, or not well, and what to do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub degraded: Vec<String>,
+    /// What Docker's containers of it ask for and don't get, and whether hosts run different programs under its name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// Its state.
     pub state: ServiceState,
 }

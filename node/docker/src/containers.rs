@@ -1,39 +1,58 @@
-//! Names and services of containers. The engine tells its plugins of neither, so they are read from its API.
+//! Names, health and services of containers. The engine tells its plugins of none, so they are read from its API.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
 
 use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
-use tokio::time::sleep;
 
 use crate::{
     CallError, Plugin,
+    backends::Plug,
     driver::{HOST, ignore_unknown, key_of},
     engine::{Container, ContainerNetwork, is_unknown},
+    health::{Health, Stop, health},
     looks::News,
-    names::{Called, Health, Serves, called, health, serves, stop_signal},
+    names::{Called, called, label_notes, serves},
 };
 
-/// Pauses after looks that failed: a name may still be an earlier container's, or netnode busy.
-const AGAIN: [Duration; 3] =
-    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(5)];
-
 impl Plugin {
-    /// Gives a container what it lacks. Returns whether it is stopping.
-    pub(crate) async fn look_until_right(self: Arc<Self>, id: &str, mut news: News) -> bool {
+    /// Gives a container's endpoints their names, health and services, and notes what they don't get.
+    pub(crate) async fn look(self: &Arc<Self>, id: &str, news: &News) -> Result<(), CallError> {
         if let Some(network) = &news.connects_to
             && let Err(error) = self.name_early(id, network).await
         {
             tracing::debug!(container = id, %error, "a container has no name yet");
         }
-        let mut pauses = AGAIN.into_iter();
-        while let Err(error) = self.look(id, &mut news).await {
-            let Some(pause) = pauses.next() else {
-                tracing::warn!(container = id, %error, "a container lacks its name or its service");
-                break;
-            };
-            sleep(pause).await;
+        let container = match self.engine.container(id).await {
+            Err(error) if error.is_unknown() => return Ok(()),
+            container => container?,
+        };
+        let mut plugs = self.plugs(&container).await?;
+        if plugs.is_empty() {
+            return Ok(());
         }
-        news.stops
+        let now = SystemTime::now();
+        let stops = [Stop::among(&news.signals, &container), self.state.stop(id)];
+        let stop = stops.into_iter().flatten().find(|stop| stop.holds(&container, now));
+        let health = if stop.is_some() { Health::Unwell } else { health(&container) };
+        let mut looked = Ok(());
+        for plug in &mut plugs {
+            let described = self.describe(&container, plug, health).await;
+            looked = plug.noting("its name or health is not set", described).and(looked);
+        }
+        if let Some(stop) = stop {
+            self.remember_stop(id, stop, now);
+        }
+        let name = container.name.trim_start_matches('/');
+        if let Some(serves) = serves(name, &container.config.labels) {
+            looked = self.serve(&serves, &mut plugs, health).await.and(looked);
+        }
+        if let Some(first) = plugs.first_mut() {
+            first.notes.extend(label_notes(name, &container.config.labels));
+        }
+        for plug in plugs {
+            self.notes.set(&plug.key, name, plug.notes);
+        }
+        looked
     }
 
     /// Names a container that is starting, before its first instruction. The engine tells its aliases only afterwards.
@@ -41,104 +60,94 @@ impl Plugin {
         let there = self.engine.network(network).await?.containers;
         let Some(endpoint) = there.get(container) else { return Ok(()) };
         let Some(listed) = self.engine.listed(container).await? else { return Ok(()) };
-        let name = listed.names.first().map_or("", String::as_str);
-        let called = called((name, &listed.id), &listed.labels, &[], &self.own().await?.name);
+        let host = &self.own().await?.name;
+        let called = called((listed.name(), &listed.id), &listed.labels, &[], host);
         self.call(&key_of(&endpoint.endpoint_id), called).await
     }
 
-    /// Gives a container's endpoints their names, service and health.
-    async fn look(self: &Arc<Self>, id: &str, news: &mut News) -> Result<(), CallError> {
-        let container = match self.engine.container(id).await {
-            Err(error) if error.is_unknown() => return Ok(()),
-            container => container?,
-        };
-        if !container.state.running {
-            return Ok(());
-        }
-        let stops_by = stop_signal(&container.config.stop_signal);
-        news.stops |= news.signal.take().is_some_and(|signal| signal == stops_by);
-        let health = if news.stops { Health::Unwell } else { health(&container) };
+    /// The endpoints of a container that runs, those on internal networks last.
+    async fn plugs(&self, container: &Container) -> Result<Vec<Plug>, CallError> {
+        let mut plugs = Vec::new();
         let networks = container.network_settings.networks.values();
-        let ours = networks.filter_map(|on| Some((self.state.network(&on.network_id)?, on)));
-        let mut ours: Vec<_> = ours.map(|(known, on)| (known.wish.internal, on)).collect();
-        // A service is on the first one, and no port leads into an internal one.
-        ours.sort_by_key(|(is_internal, _)| *is_internal);
-        let mut looked = Ok(());
-        for (_, on) in ours {
-            looked = self.describe(&container, on, health).await.and(looked);
+        for ContainerNetwork { network_id, endpoint_id, aliases } in
+            networks.filter(|_| container.state.running)
+        {
+            let Some(known) = self.state.network(network_id) else { continue };
+            let key = key_of(endpoint_id);
+            let endpoint = match self.node.endpoint(&key).await {
+                Err(error) if is_unknown(&error) => continue,
+                endpoint => endpoint?,
+            };
+            let (aliases, notes) = (aliases.clone(), Vec::new());
+            let (is_internal, is_local) = (known.wish.internal, known.is_local());
+            plugs.push(Plug { key, endpoint, aliases, is_internal, is_local, notes });
         }
-        looked
+        plugs.sort_by_key(|plug| plug.is_internal);
+        Ok(plugs)
     }
 
+    /// Sets the health and the names of an endpoint.
     async fn describe(
         self: &Arc<Self>,
         container: &Container,
-        on: &ContainerNetwork,
+        plug: &mut Plug,
         health: Health,
     ) -> Result<(), CallError> {
-        let labels = &container.config.labels;
-        let host = &self.own().await?.name;
-        let wanted = called((&container.name, &container.id), labels, &on.aliases, host);
-        let key = key_of(&on.endpoint_id);
-        let endpoint = match self.node.endpoint(&key).await {
-            Err(error) if is_unknown(&error) => return Ok(()),
-            endpoint => endpoint?,
-        };
-        if endpoint.netns == HOST && !self.is_joining(&key) {
+        let Plug { key, endpoint, aliases, notes, .. } = plug;
+        if endpoint.netns == HOST && !self.is_joining(key) {
             // netnode was restarted meanwhile.
             self.clone().hand_over(key.clone(), container.network_settings.sandbox_key.clone());
         }
-        let is_called = wanted.name.as_ref().is_none_or(|name| *name == endpoint.name);
-        let named = if is_called && wanted.aliases == endpoint.aliases {
-            Ok(())
-        } else {
-            self.call(&key, wanted).await
-        };
-        match serves(container) {
-            Some(serves) => self.serve(&endpoint, &key, &serves, health).await.and(named),
-            None => named,
+        self.set_health(key, endpoint, health).await?;
+        let (labels, host) = (&container.config.labels, &self.own().await?.name);
+        let mut wanted = called((&container.name, &container.id), labels, aliases, host);
+        notes.append(&mut wanted.notes);
+        let aliases: BTreeSet<String> = endpoint.aliases.iter().cloned().collect();
+        if wanted.name == endpoint.name && wanted.aliases == aliases {
+            return Ok(());
         }
+        self.call(key, wanted).await
+    }
+
+    async fn set_health(
+        &self,
+        key: &str,
+        endpoint: &Endpoint,
+        health: Health,
+    ) -> Result<(), CallError> {
+        let told = match health {
+            Health::Well => "healthy",
+            Health::Unwell => "unhealthy",
+            // One that starts goes on as it began.
+            Health::Starting => return Ok(()),
+        };
+        if endpoint.backend.as_ref().is_none_or(|backend| backend.health == told) {
+            return Ok(());
+        }
+        let change = ChangeBackend { health: Some(told.to_owned()), ..ChangeBackend::default() };
+        ignore_unknown(self.node.change_backend(key, &change).await.map(|_| ()))
     }
 
     /// Changes the names of an endpoint. If its name is another's, it gets the further ones all the same.
     async fn call(&self, key: &str, called: Called) -> Result<(), CallError> {
-        let Called { name, aliases } = called;
-        let mut change =
-            ChangeEndpoint { name, aliases: Some(aliases), ..ChangeEndpoint::default() };
+        let (name, aliases) = (Some(called.name), Some(called.aliases.into_iter().collect()));
+        let mut change = ChangeEndpoint { name, aliases, ..ChangeEndpoint::default() };
         let changed = self.node.change_endpoint(key, &change).await.map(|_| ());
-        if changed.as_ref().is_err_and(|error| !is_unknown(error)) && change.name.take().is_some() {
+        if changed.as_ref().is_err_and(|error| !is_unknown(error)) {
+            change.name = None;
             ignore_unknown(self.node.change_endpoint(key, &change).await.map(|_| ()))?;
         }
         ignore_unknown(changed)
     }
 
-    async fn serve(
-        &self,
-        endpoint: &Endpoint,
-        key: &str,
-        serves: &Serves,
-        health: Health,
-    ) -> Result<(), CallError> {
-        let backend = endpoint.backend.as_ref().filter(|own| own.service == serves.service);
-        let told = if health == Health::Unwell { "unhealthy" } else { "healthy" };
-        if let Some(backend) = backend {
-            // One that starts goes on as it began.
-            if health != Health::Starting && backend.health != told {
-                let change = ChangeBackend { health: Some(told.to_owned()), ..Default::default() };
-                ignore_unknown(self.node.change_backend(key, &change).await.map(|_| ()))?;
-            }
-            return Ok(());
+    /// The engine does not say of a container that it is stopping, so that has to outlive netnode.
+    fn remember_stop(&self, id: &str, stop: Stop, now: SystemTime) {
+        let stored = self.state.change(|all| {
+            all.stops.retain(|_, stop| !stop.is_over(now));
+            all.stops.insert(id.to_owned(), stop);
+        });
+        if let Err(error) = stored {
+            tracing::warn!(container = id, %error, "can't store that a container is stopping");
         }
-        if health == Health::Unwell {
-            return Ok(());
-        }
-        let service = self.service(serves, &endpoint.network).await?;
-        let has_others = service.backends.is_none_or(|backends| backends.ready > 0);
-        // A service is on one network: on its others the container has its names alone.
-        if service.network != endpoint.network || (health == Health::Starting && has_others) {
-            return Ok(());
-        }
-        let change = ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() };
-        ignore_unknown(self.node.change_endpoint(key, &change).await.map(|_| ()))
     }
 }

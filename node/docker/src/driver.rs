@@ -58,6 +58,8 @@ impl Plugin {
     ) -> Result<(), CallError> {
         let wish = self.with_ranges(wish(&asked, &self.driver)?);
         let id = asked.network_id;
+        let chosen = self.has_chosen(&wish.subnets);
+        let settling = self.settling.lock().await;
         let all = self.node.networks().await?;
         let is_known = !wish.name.is_empty() || with_subnet(&all, &wish.subnets).is_some();
         let held = if is_known || self.is_following.load(Ordering::Relaxed) {
@@ -66,7 +68,8 @@ impl Plugin {
             let name = self.provisional(&all).await?;
             Some(self.create_shared(&CreateNetwork { name, ..wish.clone() }).await?.id)
         };
-        let known = Known { wish, held, ..Known::default() };
+        drop(settling);
+        let known = Known { wish, held, chosen, ..Known::default() };
         self.state.change(|all| all.networks.insert(id.clone(), known))?;
         if is_known && let Err(error) = self.settle(&id).await {
             self.state.change(|all| all.networks.remove(&id))?;
@@ -98,6 +101,9 @@ impl Plugin {
         } else {
             if wish.name.is_empty() {
                 wish.name = cluster_name(&self.engine.network(id).await?.spec.name);
+            }
+            if known.chosen && all.iter().any(|network| network.name == wish.name) {
+                return Err(chosen_in_vain(&wish.name).into());
             }
             if let Some(held) = &known.held {
                 ignore_unknown(self.node.remove_network(held).await)?;
@@ -261,6 +267,7 @@ impl Plugin {
     pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<(), CallError> {
         let key = key_of(endpoint);
         self.stop_joining(&key);
+        self.notes.forget(&key);
         ignore_unknown(self.node.remove_endpoint(&key).await)
     }
 
@@ -275,6 +282,14 @@ impl Plugin {
             joining.abort();
         }
     }
+}
+
+/// The error for a network that the cluster has already, with other subnets than netnode chose for it.
+fn chosen_in_vain(name: &str) -> String {
+    format!(
+        "the cluster has a network {name} already, and Docker asked for a subnet without naming it: create it here with \
+         `--ipam-opt netnode.network={name}`, or with `--ipam-driver null`"
+    )
 }
 
 /// After a crash the engine takes back endpoints that are gone already: that is no error.

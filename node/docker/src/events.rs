@@ -1,18 +1,28 @@
 //! The engine's events: after each, its container is looked at. And endpoints that the engine has forgotten.
 
-use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use tokio::{
+    sync::Notify,
     task::JoinSet,
-    time::{MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout_at},
 };
 
 use crate::{
     CallError, Plugin,
     driver::{KEY, ignore_unknown, key_of},
     engine::{Event, Events},
+    follow::SERVICES,
+    health::STOPPING,
     ipam::RESERVED,
     looks::{Looks, News},
+    names,
+    review::Review,
+    usage::USAGE,
 };
 
 /// Pause before the engine is called again.
@@ -23,16 +33,19 @@ const LIST_PERIOD: Duration = Duration::from_mins(5);
 const CLEAN_PERIOD: Duration = Duration::from_mins(1);
 /// An endpoint that the engine doesn't know for this long is forgotten: a new one is known a moment later.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
+/// Pause after a review: events come in bursts.
+const REVIEW_PAUSE: Duration = Duration::from_secs(1);
+/// Pauses after looks that failed: a name may still be an earlier container's, or netnode busy.
+const AGAIN: [Duration; 3] =
+    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(5)];
 
 /// The result of a task.
 enum Done {
-    Looked {
-        id: String,
-        stops: bool,
-    },
-    Listed(BTreeSet<String>),
-    /// With the services that had no backend.
-    Cleaned(BTreeSet<String>),
+    /// With the news that it had, if the look failed.
+    Looked(String, Option<News>),
+    /// Containers to look at.
+    Wanted(Vec<(String, News)>),
+    Cleaned,
 }
 
 impl Plugin {
@@ -44,7 +57,12 @@ impl Plugin {
                     tracing::info!("connected to Docker's engine");
                     // Networks may have changed before the events began.
                     self.changed.notify_one();
-                    self.clone().follow_events(events).await;
+                    tokio::select! {
+                        () = self.clone().follow_events(events) => {}
+                        () = self.follow_services() => {}
+                    }
+                    self.notes.keys().iter().for_each(|key| self.notes.forget(key));
+                    self.notes.set_others(Vec::new());
                     self.engine.note_end();
                 }
                 Err(error) => tracing::trace!(%error, "no engine yet"),
@@ -53,32 +71,55 @@ impl Plugin {
         }
     }
 
+    /// Reviews services after each change of containers, and while one lacks a port after each change of services.
+    async fn follow_services(&self) {
+        let changed = Notify::new();
+        let reviews = async {
+            let (mut review, mut full_at) = (Review::default(), Instant::now());
+            loop {
+                let full = full_at <= Instant::now();
+                match self.review(&mut review, full).await {
+                    Ok(()) if full => full_at = Instant::now() + CLEAN_PERIOD,
+                    Ok(()) => {}
+                    Err(error) => {
+                        tracing::debug!(%error, "services can't be compared with containers");
+                        self.containers_changed.notify_one();
+                    }
+                }
+                sleep(REVIEW_PAUSE).await;
+                tokio::select! {
+                    _ = timeout_at(full_at, self.containers_changed.notified()) => {}
+                    () = changed.notified(), if review.lacks_ports => {}
+                }
+            }
+        };
+        tokio::join!(reviews, self.watch(SERVICES, &changed), self.watch(USAGE, &changed));
+    }
+
     async fn follow_events(self: Arc<Self>, mut events: Events) {
-        let mut looks = Looks::default();
-        let (mut work, mut idle) = (JoinSet::new(), BTreeSet::new());
+        let (mut looks, mut work) = (Looks::default(), JoinSet::new());
+        work.spawn(self.clone().missed_signals());
         let [mut to_list, mut to_clean] = [LIST_PERIOD, CLEAN_PERIOD].map(interval);
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             while let Some((id, news)) = looks.begin() {
-                let plugin = self.clone();
-                work.spawn(async move {
-                    Done::Looked { stops: plugin.look_until_right(&id, news).await, id }
-                });
+                work.spawn(self.clone().look_once(id, news));
             }
             tokio::select! {
                 Some(done) = work.join_next() => match done {
-                    Ok(Done::Looked { id, stops }) => looks.done(id, stops),
-                    Ok(Done::Listed(ids)) => {
-                        for id in ids {
-                            looks.want(id, News::default());
+                    Ok(Done::Looked(id, failed)) => {
+                        looks.done(&id);
+                        if let Some(news) = failed {
+                            work.spawn(again(id, news));
                         }
                     }
-                    Ok(Done::Cleaned(services)) => idle = services,
+                    Ok(Done::Wanted(all)) => all.into_iter().for_each(|(id, news)| looks.want(id, news)),
+                    Ok(Done::Cleaned) => {}
                     Err(_) => looks.lost(),
                 },
                 _ = to_list.tick() => drop(work.spawn(self.clone().list())),
-                _ = to_clean.tick() => drop(work.spawn(self.clone().clean(mem::take(&mut idle)))),
+                _ = to_clean.tick() => drop(work.spawn(self.clone().clean())),
                 event = events.next(), if looks.has_room() => match event {
                     Ok(event) => self.handle(event, &mut looks),
                     Err(error) => {
@@ -90,49 +131,69 @@ impl Plugin {
         }
     }
 
+    async fn look_once(self: Arc<Self>, id: String, news: News) -> Done {
+        let looked = self.look(&id, &news).await;
+        if let Err(error) = &looked {
+            tracing::debug!(container = id, %error, "a container lacks its name or its service");
+        }
+        Done::Looked(id, looked.is_err().then_some(news))
+    }
+
     fn handle(&self, event: Event, looks: &mut Looks) {
-        let Event { kind, action, actor } = event;
-        let mut news = News::default();
+        let Event { kind, action, actor, .. } = &event;
+        // Labels are among the attributes of a container's event.
+        let has_labels = names::serves("", &actor.attributes).is_some()
+            || names::ours(&actor.attributes).next().is_some();
         match (kind.as_str(), action.as_str()) {
             ("network", "connect") => {
                 let known = self.state.network(&actor.id);
                 if let Some(container) =
                     actor.attributes.get("container").filter(|_| known.is_some())
                 {
-                    news.connects_to = Some(actor.id);
+                    let news = News { connects_to: Some(actor.id.clone()), ..News::default() };
                     looks.want(container.clone(), news);
                 }
             }
-            ("network", "create" | "destroy") => self.changed.notify_one(),
-            ("container", "die") => looks.ended(actor.id),
-            ("container", "kill") => {
-                news.signal = actor.attributes.get("signal").and_then(|text| text.parse().ok());
-                looks.want(actor.id, news);
+            ("network", "disconnect") if self.state.network(&actor.id).is_some() => {
+                self.containers_changed.notify_one();
             }
-            ("container", "pause" | "unpause" | "rename") => looks.want(actor.id, news),
+            ("network", "create" | "destroy") => self.changed.notify_one(),
+            ("container", "create" | "start" | "die" | "destroy") if has_labels => {
+                self.containers_changed.notify_one();
+            }
+            ("container", "kill") => looks.want(actor.id.clone(), signalled(&event)),
+            ("container", "pause" | "unpause" | "rename") => {
+                looks.want(event.actor.id, News::default());
+            }
             ("container", action) if action.starts_with("health_status") => {
-                looks.want(actor.id, news);
+                looks.want(event.actor.id, News::default());
             }
             _ => {}
         }
     }
 
-    /// All containers: events may have been missed, or names and ports have become free.
+    /// Containers that were sent a signal before the events began, as far as the engine remembers.
+    async fn missed_signals(self: Arc<Self>) -> Done {
+        let now = SystemTime::now();
+        let kills = self.engine.kills(now.checked_sub(STOPPING).unwrap_or(now)..now).await;
+        let kills = kills.unwrap_or_else(|error| {
+            tracing::debug!(%error, "earlier events can't be read");
+            Vec::new()
+        });
+        Done::Wanted(kills.iter().map(|kill| (kill.actor.id.clone(), signalled(kill))).collect())
+    }
+
+    /// All containers: events may have been missed, or names have become free.
     async fn list(self: Arc<Self>) -> Done {
         let known = self.known_by_engine().await.unwrap_or_else(|error| {
             tracing::debug!(%error, "containers can't be listed");
             Default::default()
         });
-        Done::Listed(known.0)
+        Done::Wanted(known.0.into_iter().map(|id| (id, News::default())).collect())
     }
 
-    /// Removes services without containers, and endpoints that the engine has forgotten: it gives up on requests that fail for
-    /// long, and after a crash.
-    async fn clean(self: Arc<Self>, idle: BTreeSet<String>) -> Done {
-        let services = self.remove_idle(&idle).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "services without containers stay");
-            BTreeSet::new()
-        });
+    /// Removes endpoints that the engine has forgotten: it gives up on requests that fail for long, and after a crash.
+    async fn clean(self: Arc<Self>) -> Done {
         let removed = async {
             let before = self.forgotten().await?;
             if before.is_empty() {
@@ -148,7 +209,7 @@ impl Plugin {
         if let Err(error) = removed.await {
             tracing::debug!(%error, "endpoints can't be compared with Docker's");
         }
-        Done::Cleaned(services)
+        Done::Cleaned
     }
 
     /// Keys of endpoints that the engine doesn't know.
@@ -182,4 +243,17 @@ impl Plugin {
         }
         Ok((containers, endpoints))
     }
+}
+
+/// Asks for another look after one that failed, unless that was the last try.
+async fn again(id: String, news: News) -> Done {
+    let Some(pause) = AGAIN.get(news.failures) else { return Done::Wanted(Vec::new()) };
+    sleep(*pause).await;
+    Done::Wanted(vec![(id, News { connects_to: None, failures: news.failures + 1, ..news })])
+}
+
+fn signalled(kill: &Event) -> News {
+    let signal = kill.actor.attributes.get("signal").and_then(|text| text.parse().ok());
+    let at = UNIX_EPOCH + Duration::from_nanos(kill.time_ns);
+    News { signals: signal.map(|signal| (signal, at)).into_iter().collect(), ..News::default() }
 }

@@ -2,17 +2,11 @@
 //! engine for it, never from within a request of that engine.
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use netnode_api::{
-    Payload,
-    client::ClientError,
-    node::MemberState,
-    rows::{Lifetime, Operation, RowQuery, Write},
-};
+use netnode_api::{client::ClientError, rows::Operation};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -24,10 +18,10 @@ use crate::{
     state::Known,
 };
 
-/// The cluster's own scope of tables.
-const SCOPE: &str = "_cluster";
 /// The cluster's networks.
 const NETWORKS: &str = "networks";
+/// The cluster's services.
+pub(crate) const SERVICES: &str = "services";
 /// Claims of engines: the key is `NETWORK/NODE`, the value the network as that engine has it.
 const CLAIMS: &str = "docker-networks";
 /// Period of looks without a reason.
@@ -65,24 +59,7 @@ impl Plugin {
                 }
             }
         };
-        tokio::join!(look, self.watch(NETWORKS), self.watch(CLAIMS));
-    }
-
-    async fn watch(&self, table: &str) {
-        let query = RowQuery {
-            network: Some(SCOPE.to_owned()),
-            table: Some(table.to_owned()),
-            lifetime: Some(Lifetime::Cluster),
-            ..RowQuery::default()
-        };
-        loop {
-            if let Ok(mut events) = self.node.watch(&query).await {
-                while let Ok(Some(_)) = events.next().await {
-                    self.changed.notify_one();
-                }
-            }
-            sleep(RETRY).await;
-        }
+        tokio::join!(look, self.watch(NETWORKS, &self.changed), self.watch(CLAIMS, &self.changed));
     }
 
     async fn align(&self) -> Result<(), CallError> {
@@ -159,11 +136,7 @@ impl Plugin {
     /// Removes a network of the engine that the cluster has no more. One that containers name is kept: it comes back to
     /// the cluster when one of them starts.
     async fn remove_unused(&self, id: &str) -> Result<bool, CallError> {
-        let is_synced = |scopes: netnode_api::node::Scopes| {
-            scopes.attached.iter().any(|scope| scope.name == SCOPE && scope.synced)
-        };
-        if !is_synced(self.node.scopes().await?) || !self.engine.containers_on(id).await?.is_empty()
-        {
+        if !self.is_synced().await? || !self.engine.containers_on(id).await?.is_empty() {
             return Ok(false);
         }
         self.engine.remove_network(id).await?;
@@ -194,9 +167,7 @@ impl Plugin {
     }
 
     async fn give_up(&self, network: &str) -> Result<(), CallError> {
-        let own = key(network, &self.own().await?.id);
-        let delete = self.write(own, Operation::Delete, None);
-        ignore_unknown(delete.await)?;
+        self.delete(CLAIMS, network, &self.own().await?.id).await?;
         let mut all = self.node.networks().await?.into_iter();
         let is_for_engines = all.any(|one| one.id == network && one.labels.contains_key(LABEL));
         if !is_for_engines || self.claims().await?.iter().any(|claim| claim.network == network) {
@@ -210,47 +181,21 @@ impl Plugin {
 
     async fn claim(&self, network: &str, spec: &Spec) -> Result<(), CallError> {
         let value = serde_json::to_vec(spec).map_err(EngineError::from)?;
-        let own = key(network, &self.own().await?.id);
-        Ok(self.write(own, Operation::Upsert, Some(value)).await?)
-    }
-
-    async fn write(
-        &self,
-        key: String,
-        operation: Operation,
-        value: Option<Vec<u8>>,
-    ) -> Result<(), ClientError> {
-        let write = Write {
-            network: SCOPE.to_owned(),
-            table: CLAIMS.to_owned(),
-            lifetime: Lifetime::Cluster,
-            operation,
-            key: Payload(key.into_bytes()),
-            value: value.map(Payload),
-        };
-        self.node.write(&write).await.map(|_| ())
+        let own = &self.own().await?.id;
+        Ok(self.write(CLAIMS, (network, own), Operation::Upsert, Some(value)).await?)
     }
 
     /// The claims of all engines. Those that can't be read are a newer netnode's. Those of nodes that have left go.
     async fn claims(&self) -> Result<Vec<Claim>, CallError> {
-        let query = RowQuery {
-            network: Some(SCOPE.to_owned()),
-            table: Some(CLAIMS.to_owned()),
-            lifetime: Some(Lifetime::Cluster),
-            ..RowQuery::default()
-        };
-        let members = self.node.members().await?.into_iter();
-        let gone = members.filter(|member| member.state == MemberState::Left);
-        let gone: BTreeSet<String> = gone.map(|member| member.id).collect();
+        let (rows, is_former) = (self.rows(CLAIMS, "").await?, self.is_former().await?);
         let mut claims = Vec::new();
-        for row in self.node.rows(&query).await?.collect().await? {
+        for row in rows {
             let Some((network, node)) = row.key.as_text().and_then(|key| key.split_once('/'))
             else {
                 continue;
             };
-            if gone.contains(node) {
-                let delete = self.write(key(network, node), Operation::Delete, None);
-                ignore_unknown(delete.await)?;
+            if is_former(node) {
+                self.delete(CLAIMS, network, node).await?;
             } else if let Ok(spec) = serde_json::from_slice(&row.value.0) {
                 let (network, node) = (network.to_owned(), node.to_owned());
                 claims.push(Claim { network, node, spec });
@@ -276,8 +221,4 @@ impl Plugin {
         };
         Ok(self.own.get_or_try_init(ask).await?)
     }
-}
-
-fn key(network: &str, node: &str) -> String {
-    format!("{network}/{node}")
 }

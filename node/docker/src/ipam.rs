@@ -4,7 +4,11 @@
 //! The engine asks for a subnet before it tells anything else of a network. So a subnet that netnode chooses is held by a
 //! network with a provisional name until the engine has told the right one.
 
-use std::{net::IpAddr, sync::PoisonError};
+use std::{
+    net::IpAddr,
+    sync::PoisonError,
+    time::{Duration, Instant},
+};
 
 use ipnet::IpNet;
 use netnode_api::{
@@ -22,6 +26,11 @@ use crate::{
 
 /// The most subnets that networks are about to have; the first goes for one more.
 const MAX_POOLS: usize = 64;
+/// The most subnets that the engine may pass over. It asks for another as long as they overlap routes of its host, for
+/// ever, unless it gets an error.
+const MAX_OFFERS: usize = 8;
+/// Offers are forgotten after this time: the engine has ended.
+const OFFERED_FOR: Duration = Duration::from_mins(1);
 /// How the keys of endpoints begin that reserve addresses.
 pub(crate) const RESERVED: &str = "docker-ip:";
 
@@ -34,6 +43,8 @@ pub(crate) struct Asked {
     range: String,
     /// The network that holds the subnet.
     held: Option<String>,
+    /// When netnode offered the subnet, each time, as long as the engine has not accepted it.
+    offers: Vec<Instant>,
 }
 
 /// The key of the endpoint that reserves addresses on a network.
@@ -48,24 +59,55 @@ impl Plugin {
     ) -> Result<Value, CallError> {
         let protocol::RequestPool { pool, sub_pool: range, options, v6 } = asked;
         let name = named_by(&options).to_owned();
-        let (pool, held) = if !pool.is_empty() {
-            (pool, None)
-        } else if !name.is_empty() {
-            (subnet_of(&self.hold(name.clone(), v6).await?, v6)?, None)
-        } else {
-            let network =
-                self.hold(self.provisional(&self.node.networks().await?).await?, v6).await?;
-            (subnet_of(&network, v6)?, Some(network.id))
-        };
+        let is_offer = pool.is_empty();
+        let (pool, held) = if is_offer { self.choose_pool(&name, v6).await? } else { (pool, None) };
         let surplus = {
             let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-            pools.insert(pool.clone(), Asked { name, range, held });
+            let mut offers = pools.remove(&pool).map(|asked| asked.offers).unwrap_or_default();
+            offers.extend(is_offer.then(Instant::now));
+            pools.insert(pool.clone(), Asked { name, range, held, offers });
             if pools.len() > MAX_POOLS { pools.pop_first() } else { None }
         };
         if let Some(held) = surplus.and_then(|(_, asked)| asked.held) {
             ignore_unknown(self.node.remove_network(&held).await)?;
         }
         Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
+    }
+
+    /// The subnet of the network with this name; without a name a free one, and the network that holds it.
+    async fn choose_pool(
+        &self,
+        name: &str,
+        v6: bool,
+    ) -> Result<(String, Option<String>), CallError> {
+        // Two requests at once would choose the same provisional name, and so the same subnet.
+        let _settling = self.settling.lock().await;
+        self.check_offers()?;
+        if !name.is_empty() {
+            return Ok((subnet_of(&self.hold(name.to_owned(), v6).await?, v6)?, None));
+        }
+        let network = self.hold(self.provisional(&self.node.networks().await?).await?, v6).await?;
+        Ok((subnet_of(&network, v6)?, Some(network.id)))
+    }
+
+    fn check_offers(&self) -> Result<(), String> {
+        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        pools.values_mut().for_each(|asked| asked.offers.retain(|at| at.elapsed() < OFFERED_FOR));
+        let count: usize = pools.values().map(|asked| asked.offers.len()).sum();
+        let first = pools.iter().find(|(_, asked)| !asked.offers.is_empty());
+        let Some((pool, _)) = first.filter(|_| count >= MAX_OFFERS) else { return Ok(()) };
+        let told = format!(
+            "Docker takes none of the subnets that netnode offers, such as {pool}: they overlap a route or a name server \
+             of this host, as with a VPN. Name one with `--subnet`, or use `--ipam-driver null`"
+        );
+        pools.values_mut().for_each(|asked| asked.offers.clear());
+        Err(told)
+    }
+
+    /// Whether netnode chose one of these subnets without knowing for which network.
+    pub(crate) fn has_chosen(&self, subnets: &[String]) -> bool {
+        let pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        subnets.iter().filter_map(|subnet| pools.get(subnet)).any(|asked| asked.held.is_some())
     }
 
     async fn hold(&self, name: String, ipv6: bool) -> Result<Network, CallError> {
@@ -123,6 +165,12 @@ impl Plugin {
             .map_err(|_| format!("{:?} is no subnet that netnode gave", asked.pool_id))?;
         let with_length = |address: &str| format!("{}/{}", bare(address), pool.prefix_len());
         let mac = text(&asked.options, MAC_ADDRESS);
+        // The engine asks for the gateway as soon as it has accepted a subnet.
+        if let Some(accepted) =
+            self.pools.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&asked.pool_id)
+        {
+            accepted.offers.clear();
+        }
         if asked.is_gateway() && asked.address.is_empty() {
             let all = self.node.networks().await?;
             let network = with_subnet(&all, std::slice::from_ref(&asked.pool_id));

@@ -15,9 +15,17 @@
 //! | `plan` | which networks an engine lacks or has for nothing: decides only |
 //! | `events` | what the engine tells of its containers; endpoints without a container |
 //! | `looks` | which container to look at, and when: decides only |
-//! | `containers` | names and services of containers |
-//! | `services` | services that containers serve, and their ports |
-//! | `names` | what a container is called, serves and publishes: decides only |
+//! | `containers` | names and health of containers |
+//! | `backends` | containers as backends, on each of their networks |
+//! | `services` | the services that they serve |
+//! | `publish` | the ports of these services |
+//! | `review` | services compared with all containers of the engine |
+//! | `usage` | which engine has containers of which service: decides only |
+//! | `names` | what a container is called and serves: decides only |
+//! | `ports` | the label with its ports: decides only |
+//! | `health` | whether it gets new connections: decides only |
+//! | `notes` | what containers asked for and don't have |
+//! | `tables` | the plugin's rows in the cluster |
 //!
 //! It knows nothing of the daemon's insides: netnode runs it as a task of its own, from its first moment to its last. An
 //! engine that finds no plugin waits for it, and starts no container meanwhile.
@@ -26,21 +34,29 @@
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
 )]
 
+mod backends;
 mod containers;
 mod differences;
 mod driver;
 mod engine;
 mod events;
 mod follow;
+mod health;
 mod ipam;
 mod looks;
 mod names;
 mod networks;
+mod notes;
 mod plan;
+mod ports;
 mod protocol;
+mod publish;
+mod review;
 mod services;
 mod socket;
 mod state;
+mod tables;
+mod usage;
 
 use std::{
     collections::BTreeMap,
@@ -62,9 +78,11 @@ use tokio::{
 
 pub use differences::{Difference, differences};
 use engine::{Engine, EngineError};
+pub use notes::{Note, Notes};
 use protocol::{failed, read};
 use socket::PluginSocket;
 use state::State;
+pub use usage::{USAGE, Usages, listed_as};
 
 /// Pause before the socket is tried again.
 const BIND_RETRY: Duration = Duration::from_secs(10);
@@ -82,6 +100,8 @@ pub struct Config {
     pub node: PathBuf,
     /// The file for what has to outlive netnode.
     pub state: PathBuf,
+    /// Where the plugin notes what containers don't get.
+    pub notes: Notes,
 }
 
 impl Config {
@@ -195,12 +215,15 @@ struct Plugin {
     pools: Mutex<BTreeMap<String, ipam::Asked>>,
     /// Interfaces on their way into a sandbox, by the key of their endpoint.
     joining: Mutex<BTreeMap<String, AbortHandle>>,
-    /// Held while a network of the engine gets its network of the cluster.
+    /// Held while a network of the engine gets its subnet, or its network of the cluster.
     settling: tokio::sync::Mutex<()>,
     /// The engine is being asked for a network that the cluster has already.
     is_following: AtomicBool,
     /// Networks of the engine or of the cluster may have changed.
     changed: Notify,
+    /// Containers with services may have changed.
+    containers_changed: Notify,
+    notes: Notes,
 }
 
 impl Plugin {
@@ -216,6 +239,8 @@ impl Plugin {
             settling: tokio::sync::Mutex::default(),
             is_following: AtomicBool::new(false),
             changed: Notify::new(),
+            containers_changed: Notify::new(),
+            notes: config.notes.clone(),
         }
     }
 

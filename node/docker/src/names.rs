@@ -1,34 +1,38 @@
-//! What a container is called on its networks, what it serves, and whether it is well. Decides only.
+//! What a container is called on its networks, and what it serves. Decides only.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use netnode_api::services::PublishedPort;
-use nix::sys::signal::Signal;
+use netnode_api::endpoints::{MAX_ALIASES, check_alias};
 
-use crate::engine::Container;
+use crate::notes::Note;
 
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// `docker compose run`: a container beside the service.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that names the cluster's service of a container.
-const SERVICE: &str = "netnode.service";
+pub(crate) const SERVICE: &str = "netnode.service";
 /// The label that names ports which every host opens for the service of a container.
 pub(crate) const PUBLISH: &str = "netnode.publish";
 
 /// Limits of names in DNS, and of netnode.
 const MAX_NAME: usize = 64;
 const MAX_LABEL: usize = 63;
+/// Characters that are kept of a name that is too long: a hash follows them.
+const MAX_KEPT: usize = 46;
 /// The engine's short form of an id, which is a name of the container too.
 const SHORT_ID: usize = 12;
+
+/// Labels of a container or a service.
+pub(crate) type Labels = BTreeMap<String, String>;
 
 /// The names of a container on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Called {
-    /// Its name, unless that can't be one in DNS.
-    pub(crate) name: Option<String>,
-    /// Its further names, sorted.
-    pub(crate) aliases: Vec<String>,
+    pub(crate) name: String,
+    pub(crate) aliases: BTreeSet<String>,
+    /// Names that it does not get.
+    pub(crate) notes: Vec<Note>,
 }
 
 /// The names of a container with this name and id, and with these aliases on the network.
@@ -37,24 +41,41 @@ pub(crate) struct Called {
 /// their names, and what the engine calls them is an alias.
 pub(crate) fn called(
     (name, id): (&str, &str),
-    labels: &BTreeMap<String, String>,
+    labels: &Labels,
     aliases: &[String],
     host: &str,
 ) -> Called {
     let own = name.trim_start_matches('/');
     let of_service = labels.get(COMPOSE_SERVICE).filter(|_| !is_one_off(labels));
-    let name =
+    let full =
         if labels.contains_key(COMPOSE_PROJECT) { format!("{own}.{host}") } else { own.to_owned() };
-    let name = Some(name).filter(|name| is_name(name));
-    let all = aliases.iter().chain(of_service).map(String::as_str);
-    let all = all.chain([own]).chain(id.get(..SHORT_ID));
-    let mut aliases: Vec<String> = all
-        .filter(|alias| is_name(alias) && Some(*alias) != name.as_deref())
-        .map(str::to_owned)
-        .collect();
-    aliases.sort();
-    aliases.dedup();
-    Called { name, aliases }
+    let name = fitted(&full);
+    // If there are too many, those that the engine gives every container stay.
+    let all = [own].into_iter().chain(of_service.map(String::as_str)).chain(id.get(..SHORT_ID));
+    let all = all.chain([full.as_str()].into_iter().filter(|full| check_alias(full).is_ok()));
+    let all = all.chain(aliases.iter().map(String::as_str)).filter(|alias| *alias != name);
+    let (mut aliases, mut notes, mut surplus) = (BTreeSet::new(), Vec::new(), 0);
+    for alias in all {
+        if let Err(why) = check_alias(alias) {
+            let note = if alias == own {
+                Note::warning(format!("DNS can't carry its name, so it is called {name}"))
+            } else {
+                Note::warning(format!("the alias {alias:?} is left out: {why}"))
+            };
+            if !notes.contains(&note) {
+                notes.push(note);
+            }
+        } else if aliases.len() < MAX_ALIASES {
+            aliases.insert(alias.to_owned());
+        } else {
+            surplus += usize::from(!aliases.contains(alias));
+        }
+    }
+    if surplus > 0 {
+        let what = format!("its last {surplus} aliases are left out: {MAX_ALIASES} at most");
+        notes.push(Note::fault(what));
+    }
+    Called { name, aliases, notes }
 }
 
 /// What a container serves.
@@ -62,74 +83,84 @@ pub(crate) fn called(
 pub(crate) struct Serves {
     /// The service's name in the cluster, where that is the only one of this name.
     pub(crate) service: String,
+    /// The name that its labels ask for, which may be none that a service can have.
+    pub(crate) wanted: String,
     /// What its network calls it as well: each compose file may have a `web`.
     pub(crate) alias: Option<String>,
     /// The ports that every host opens for it, as its label has them.
     pub(crate) publish: String,
 }
 
+impl Serves {
+    /// The service's name on a further network. A service has its virtual addresses on one network, so each network gets a
+    /// service of its own.
+    pub(crate) fn name_on(&self, network: &str) -> String {
+        fitted(&format!("{}.{network}", self.service))
+    }
+}
+
 /// The service of a container: its label names it, or its compose file does. With ports and without either it is a service
 /// by itself.
-pub(crate) fn serves(container: &Container) -> Option<Serves> {
-    let labels = &container.config.labels;
+pub(crate) fn serves(name: &str, labels: &Labels) -> Option<Serves> {
     if is_one_off(labels) {
         return None;
     }
     let of_compose = labels.get(COMPOSE_SERVICE);
     let with_project = || Some(format!("{}_{}", labels.get(COMPOSE_PROJECT)?, of_compose?));
     let publish = labels.get(PUBLISH).cloned().unwrap_or_default();
-    let own = || Some(container.name.trim_start_matches('/').to_owned());
-    let service = labels.get(SERVICE).cloned().or_else(with_project);
-    let service = service.or_else(|| own().filter(|_| !publish.is_empty()));
-    let service = service.filter(|name| is_name(name))?;
+    let own = || Some(name.trim_start_matches('/').to_owned());
+    let wanted = labels.get(SERVICE).cloned().or_else(with_project);
+    let wanted = wanted.or_else(|| own().filter(|_| !publish.is_empty()));
+    let wanted = wanted.filter(|name| !name.is_empty())?;
+    let service = fitted(&wanted);
     let alias = of_compose.filter(|alias| is_name(alias) && **alias != service).cloned();
-    Some(Serves { service, alias, publish })
+    Some(Serves { service, wanted, alias, publish })
 }
 
-/// The ports in a label, separated by commas: `8080:80, 53:53/udp`.
-pub(crate) fn ports(text: &str) -> Result<Vec<PublishedPort>, String> {
-    let port = |text: &str| {
-        let ports = text.split('/').next().filter(|ports| !ports.contains(':'));
-        let both = ports.map_or_else(|| text.to_owned(), |port| format!("{port}:{text}"));
-        let port: PublishedPort = both.parse().ok()?;
-        let is_known = port.bind.is_none() && matches!(port.protocol.as_str(), "tcp" | "udp");
-        is_known.then_some(port)
+/// Labels of a container on our networks that have no effect, or another one than they say.
+pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
+    let is_known = |label: &&String| [SERVICE, PUBLISH].contains(&label.as_str());
+    let unknown = ours(labels).map(|(label, _)| label).filter(|label| !is_known(label));
+    let unknown = unknown.map(|label| {
+        Note::warning(format!("the label {label} is not known: there are {PUBLISH} and {SERVICE}"))
+    });
+    let publishes = labels.get(PUBLISH).is_some_and(|ports| !ports.is_empty());
+    let of_service = match serves(name, labels) {
+        Some(Serves { service, wanted, .. }) if service != wanted => Some(Note::warning(format!(
+            "no service can have the name {wanted:?}, so it serves {service}"
+        ))),
+        None if publishes && !is_one_off(labels) => Some(Note::fault(format!(
+            "the label {PUBLISH} opens no port: ports lead to a service, and {SERVICE} is empty"
+        ))),
+        _ => None,
     };
-    let all = text.split(',').map(str::trim).filter(|text| !text.is_empty());
-    let told = |text| format!("{text:?} is not PORT:PORT[/udp], such as 8080:80");
-    all.map(|text| port(text).ok_or_else(|| told(text))).collect()
+    unknown.chain(of_service).collect()
 }
 
-/// Health of a container, by the engine's checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Health {
-    /// It was found well, or is not checked.
-    Well,
-    /// It was not checked yet. Whoever needs it to start itself may reach it, if there is nobody better.
-    Starting,
-    /// It is to get no new connections.
-    Unwell,
+/// The labels for netnode that ask for something.
+pub(crate) fn ours(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
+    labels.iter().filter(|(label, value)| label.starts_with("netnode.") && !value.is_empty())
 }
 
-pub(crate) fn health(container: &Container) -> Health {
-    let state = &container.state;
-    match state.health.as_ref().map_or("", |health| &health.status) {
-        _ if state.paused => Health::Unwell,
-        "" | "none" | "healthy" => Health::Well,
-        "starting" => Health::Starting,
-        _ => Health::Unwell,
-    }
-}
-
-/// The number of the signal that asks a container to stop, as `STOPSIGNAL` has it. Docker's own is `SIGTERM`.
-pub(crate) fn stop_signal(text: &str) -> i32 {
-    let name = text.trim_start_matches("SIG");
-    let known = || format!("SIG{name}").parse::<Signal>().map(|signal| signal as i32).ok();
-    text.parse().ok().or_else(known).unwrap_or(Signal::SIGTERM as i32)
-}
-
-fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
+pub(crate) fn is_one_off(labels: &Labels) -> bool {
     labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// A name that netnode takes: the text itself, or else its start and a hash, the same on every host.
+fn fitted(text: &str) -> String {
+    if is_name(text) {
+        return text.to_owned();
+    }
+    let kept = text.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' });
+    let start: String = kept.skip_while(|c| *c == '-').take(MAX_KEPT).collect();
+    format!("{start}-{:016x}", hash(text)).trim_start_matches('-').to_owned()
+}
+
+/// FNV-1a.
+pub(crate) fn hash(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    })
 }
 
 /// Whether a container can ask for it, and netnode takes it.
@@ -145,72 +176,69 @@ pub(crate) fn is_name(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::ContainerConfig;
 
-    fn labels(all: &[(&str, &str)]) -> BTreeMap<String, String> {
+    const ID: &str = "94770be761733eb0a05224cc9c85e1712ad8a9a8";
+    const WEB: [(&str, &str); 2] = [(COMPOSE_PROJECT, "shop"), (COMPOSE_SERVICE, "web")];
+
+    fn labels(all: &[(&str, &str)]) -> Labels {
         all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
     #[test]
     fn a_container_has_its_name_its_aliases_and_its_short_id() {
-        let id = "94770be761733eb0a05224cc9c85e1712ad8a9a8";
-        let aliases = ["www", "no name", "94770be76173", "a..b"].map(str::to_owned);
-        let found = called(("/c1", id), &BTreeMap::new(), &aliases, "h1");
-        assert_eq!(found.name.as_deref(), Some("c1"));
-        assert_eq!(found.aliases, ["94770be76173", "www"]);
-        let long = format!("/{}", "x".repeat(65));
-        assert_eq!(called((&long, id), &BTreeMap::new(), &[], "h1").name, None);
+        let long = ["x"; 100].join(".");
+        let aliases = ["www", "no name", "94770be76173", "a..b", &long].map(str::to_owned);
+        let found = called(("/c1", ID), &Labels::new(), &aliases, "h1");
+        assert_eq!(found.name, "c1");
+        assert!(found.aliases.iter().eq(["94770be76173", "www", &long]));
+        let told: Vec<_> = found.notes.iter().map(|note| &note.what).collect();
+        assert!(told.len() == 2 && told[0].contains("no name") && told[1].contains("a..b"));
+    }
+
+    #[test]
+    fn aliases_beyond_the_limit_are_counted_and_the_engines_own_names_stay() {
+        let aliases: Vec<_> = (0..MAX_ALIASES).map(|n| format!("a{n}")).collect();
+        let found = called(("/shop_web_1", ID), &labels(&WEB), &aliases, "h1");
+        assert!(found.aliases.len() == MAX_ALIASES && found.aliases.contains("web"));
+        assert!(found.notes[0].what.starts_with("its last 3 aliases"), "{:?}", found.notes);
+    }
+
+    #[test]
+    fn names_that_are_too_long_are_shortened_and_stay_apart() {
+        let [one, two] = ["1", "2"].map(|end| format!("{}{end}", "x".repeat(70)));
+        let names = [&one, &two, "--", "my service", "\u{e9}"].map(fitted);
+        assert!(names.iter().all(|name| is_name(name)) && names[0] != names[1], "{names:?}");
+        let found = called((&one, ID), &Labels::new(), &[], "h1");
+        assert!(found.name == names[0] && found.notes[0].what.ends_with(&names[0]));
+        let long = labels(&[(COMPOSE_PROJECT, &one), (COMPOSE_SERVICE, "web")]);
+        let service = serves("/c1", &long).unwrap();
+        assert!(is_name(&service.service) && is_name(&service.name_on("back")));
+        assert!(label_notes("/c1", &long)[0].what.ends_with(&service.service));
     }
 
     #[test]
     fn a_compose_service_has_its_project_in_its_name_and_containers_have_their_host() {
-        let web = [(COMPOSE_PROJECT, "shop"), (COMPOSE_SERVICE, "web")];
-        let serves_as = |labels: &BTreeMap<_, _>| {
-            let config = ContainerConfig { labels: labels.clone(), ..Default::default() };
-            let container = Container { name: "/c1".into(), config, ..Default::default() };
-            serves(&container).map(|serves| (serves.service, serves.alias))
-        };
-        assert_eq!(serves_as(&labels(&web)), Some(("shop_web".into(), Some("web".into()))));
-        let found = called(("/shop_web_1", "0123456789abcdef"), &labels(&web), &[], "h1");
-        assert_eq!(found.name.as_deref(), Some("shop_web_1.h1"));
-        assert_eq!(found.aliases, ["0123456789ab", "shop_web_1", "web"]);
-        let named = labels(&[&web[..], &[(SERVICE, "api")]].concat());
+        let serves_as = |labels: &Labels| serves("/c1", labels).map(|it| (it.service, it.alias));
+        assert_eq!(serves_as(&labels(&WEB)), Some(("shop_web".into(), Some("web".into()))));
+        let found = called(("/shop_web_1", "0123456789abcdef"), &labels(&WEB), &[], "h1");
+        assert_eq!(found.name, "shop_web_1.h1");
+        assert!(found.aliases.iter().eq(["0123456789ab", "shop_web_1", "web"]));
+        let named = labels(&[&WEB[..], &[(SERVICE, "api")]].concat());
         assert_eq!(serves_as(&named), Some(("api".into(), Some("web".into()))));
-        let beside = labels(&[&web[..], &[(COMPOSE_ONE_OFF, "True")]].concat());
+        let beside = labels(&[&WEB[..], &[(COMPOSE_ONE_OFF, "True")]].concat());
         assert_eq!(serves_as(&beside), None);
         // Clusters that find each other by name say so.
-        assert_eq!(serves_as(&labels(&[&web[..], &[(SERVICE, "")]].concat())), None);
+        assert_eq!(serves_as(&labels(&[&WEB[..], &[(SERVICE, "")]].concat())), None);
         assert_eq!(serves_as(&labels(&[(PUBLISH, "80:80")])), Some(("c1".into(), None)));
         assert_eq!(serves_as(&labels(&[])), None);
-        assert_eq!(called(("/a", "b"), &beside, &[], "h1").aliases, ["a"]);
+        assert!(called(("/a", "b"), &beside, &[], "h1").aliases.iter().eq(["a"]));
     }
 
     #[test]
-    fn health_is_what_the_engine_says_and_a_pause_is_none() {
-        let with = |state: &str| {
-            let text = format!(r#"{{"State":{{"Running":true,{state}}}}}"#);
-            health(&serde_json::from_str(&text).unwrap())
-        };
-        assert_eq!(with(r#""Paused":false"#), Health::Well);
-        assert_eq!(with(r#""Health":{"Status":"healthy"}"#), Health::Well);
-        assert_eq!(with(r#""Health":{"Status":"starting"}"#), Health::Starting);
-        for state in [r#""Health":{"Status":"unhealthy"}"#, r#""Paused":true"#] {
-            assert_eq!(with(state), Health::Unwell, "{state}");
-        }
-    }
-
-    #[test]
-    fn ports_and_signals_are_read_as_people_write_them() {
-        let read = ports("8080:80, 53:53/udp,443").unwrap();
-        let shown = read.iter().map(|port| (port.published, port.target, port.protocol.as_str()));
-        assert_eq!(
-            shown.collect::<Vec<_>>(),
-            [(8080, 80, "tcp"), (53, 53, "udp"), (443, 443, "tcp")]
-        );
-        for wrong in ["web", "0:80", "80:80/sctp", "1:2:3", "70000:80"] {
-            assert!(ports(wrong).unwrap_err().contains(wrong), "{wrong}");
-        }
-        let signals = ["", "SIGQUIT", "WINCH", "12", "SIGRTMIN+3"].map(stop_signal);
-        assert_eq!(signals, [15, 3, 28, 12, 15]);
+    fn labels_without_effect_are_noted() {
+        let told = |all: &[(&str, &str)]| label_notes("/c1", &labels(all)).pop().map(|it| it.what);
+        assert_eq!(told(&[(PUBLISH, "80"), (SERVICE, "web"), ("other", "x")]), None);
+        assert!(told(&[("netnode.ports", "80")]).unwrap().contains("netnode.ports is not known"));
+        assert!(told(&[(PUBLISH, "80"), (SERVICE, "")]).unwrap().contains("opens no port"));
     }
 }

@@ -6,7 +6,7 @@ use netnode_api::networks::{CreateNetwork, Network};
 
 use crate::{
     engine::{Ipam, IpamConfig, Spec},
-    names::is_name,
+    names::{hash, is_name},
     protocol::{self, GENERIC, Options, Pool, text},
 };
 
@@ -27,8 +27,8 @@ const OF_ENGINE: [&str; 2] = ["LocalDefault", "GlobalDefault"];
 const NULL: &str = "null";
 /// Characters that are kept of a name that the cluster can't have.
 const MAX_KEPT: usize = 32;
-/// The pool of that driver.
-const ALL: &str = "0.0.0.0/0";
+/// The pools of that driver.
+const ALL: [&str; 2] = ["0.0.0.0/0", "::/0"];
 
 /// What a new network of the engine is to be in the cluster. It has no name if the user said none: the engine tells its
 /// own name only afterwards. `driver` is what the engine calls this plugin.
@@ -43,6 +43,9 @@ pub(crate) fn wish(asked: &protocol::CreateNetwork, driver: &str) -> Result<Crea
     let flag = |name: &str| asked.options.get(name).and_then(serde_json::Value::as_bool);
     let mut options = generic(&asked.options);
     let named: Vec<&Pool> = pools().filter(|pool| !is_null(&pool.subnet)).collect();
+    if named.is_empty() && flag("com.docker.network.enable_ipv4") == Some(false) {
+        return Err(format!("a network without IPv4 needs `--ipam-driver {driver}`"));
+    }
     let aux = named.iter().flat_map(|pool| &pool.aux_addresses);
     let gateways = named.iter().map(|pool| bare(&pool.gateway)).filter(|text| !text.is_empty());
     Ok(CreateNetwork {
@@ -69,10 +72,7 @@ pub(crate) fn cluster_name(text: &str) -> String {
     }
     let replaced = text.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
     let start: String = replaced.take(MAX_KEPT).collect();
-    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-    });
-    format!("net-{start}-{hash:016x}")
+    format!("net-{start}-{:016x}", hash(text))
 }
 
 /// The options that a user typed.
@@ -116,6 +116,11 @@ pub(crate) fn spec_of(network: &Network, driver: &str) -> Spec {
     Spec {
         name: network.name.clone(),
         internal: network.internal,
+        enable_v4: network
+            .subnets
+            .iter()
+            .all(|subnet| subnet.subnet.contains(':'))
+            .then_some(false),
         enable_v6: network.subnets.iter().any(|subnet| subnet.subnet.contains(':')),
         attachable: true,
         options: BTreeMap::new(),
@@ -128,6 +133,16 @@ pub(crate) fn spec_of(network: &Network, driver: &str) -> Spec {
 pub(crate) fn repeatable(mut spec: Spec) -> Spec {
     if spec.ipam.driver == NULL {
         spec.ipam.config.clear();
+    }
+    spec
+}
+
+/// The same for an engine before Docker 28. It insists on a pool of IPv4, and its null driver refuses IPv6. With that driver
+/// and no word of IPv6, it takes the addresses that netnode gives.
+pub(crate) fn for_older_engine(mut spec: Spec) -> Spec {
+    if spec.enable_v4.take() == Some(false) || spec.ipam.driver == NULL {
+        spec.ipam = Ipam { driver: NULL.to_owned(), ..Ipam::default() };
+        spec.enable_v6 = false;
     }
     spec
 }
@@ -160,7 +175,7 @@ pub(crate) fn named_by(options: &Options) -> &str {
 }
 
 fn is_null(pool: &str) -> bool {
-    pool.is_empty() || pool == ALL
+    pool.is_empty() || ALL.contains(&pool)
 }
 
 /// An address without the length of its prefix.

@@ -12,6 +12,8 @@ use std::{
 use netnode_api::networks::CreateNetwork;
 use serde::{Deserialize, Serialize};
 
+use crate::health::Stop;
+
 /// The state as it is on disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -20,6 +22,8 @@ pub(crate) struct Stored {
     pub(crate) networks: BTreeMap<String, Known>,
     /// Networks of the cluster that were removed from this engine: they don't come back by themselves.
     pub(crate) removed: BTreeSet<String>,
+    /// Containers that were asked to stop, by their ids.
+    pub(crate) stops: BTreeMap<String, Stop>,
 }
 
 /// A network of the engine.
@@ -37,6 +41,16 @@ pub(crate) struct Known {
     /// The engine has listed it: if it doesn't any more, it was removed while netnode was away.
     #[serde(default)]
     pub(crate) listed: bool,
+    /// netnode chose its subnets, before it knew which network of the cluster is meant.
+    #[serde(default)]
+    pub(crate) chosen: bool,
+}
+
+impl Known {
+    /// Whether it is a network of this host alone.
+    pub(crate) fn is_local(&self) -> bool {
+        self.wish.driver == "bridge"
+    }
 }
 
 /// The state, and its file.
@@ -68,6 +82,10 @@ impl State {
 
     pub(crate) fn network(&self, id: &str) -> Option<Known> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).networks.get(id).cloned()
+    }
+
+    pub(crate) fn stop(&self, container: &str) -> Option<Stop> {
+        self.stored.lock().unwrap_or_else(PoisonError::into_inner).stops.get(container).copied()
     }
 
     /// Changes it; what changed is on disk when this returns.

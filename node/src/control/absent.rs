@@ -60,6 +60,7 @@ impl Control {
             key: None,
             handed_over: false,
             degraded: Vec::new(),
+            notes: Vec::new(),
             bandwidth: Bandwidth::default(),
         })
     }

@@ -9,7 +9,7 @@ use axum::{
 };
 use netdb::{KeysInfo, MemberInfo, TOKEN_LASTS, TokenInfo};
 use netnode_api::{
-    doctor::{Cause, Diagnosis, Finding},
+    doctor::Diagnosis,
     error::{Code, Problem},
     hosts::Kind,
     keys::{Keys, RotateToken, Token},
@@ -20,12 +20,12 @@ use netnode_plan::{firewall::SOURCE_PORTS, records::Driver};
 use tokio::sync::oneshot;
 
 use super::{
-    Control, Order, convert, endpoints, evict, networks,
+    Control, Order, convert, docker, endpoints, evict,
     problem::{self, Refused},
     upgrade,
 };
 use crate::{
-    doctor::{examine, fault, networks::set_aside, of_node, refused::refused_by, roster::minority},
+    doctor::{examine, networks::set_aside, of_node, refused::refused_by, roster::minority},
     duplicates,
     endpoints::Endpoint,
     kernel::unprivileged_ports,
@@ -97,30 +97,8 @@ fn last_epoch(keys: &KeysInfo) -> Option<String> {
 pub(super) async fn doctor(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Diagnosis>, Refused> {
-    let of_docker = of_docker(&control);
+    let of_docker = docker::findings(&control);
     Ok(Json(examine(&control.db, &control.networks, &control.endpoints, of_docker).await?))
-}
-
-/// Networks that are not what Docker's engine says of them.
-async fn of_docker(control: &Control) -> Vec<Finding> {
-    let Some(docker) = &control.docker else { return Vec::new() };
-    let catalog = control.networks.catalog();
-    let all: Vec<_> = catalog.iter().map(|(id, listed)| networks::network(id, listed)).collect();
-    let told = |found: netnode_docker::Difference| {
-        let netnode_docker::Difference { name, network, what, is_used } = found;
-        let effect = if is_used {
-            "its containers are on it all the same"
-        } else {
-            "containers on it don't start"
-        };
-        let what = what.join("; ");
-        let told = format!(
-            "network {network} is not what Docker says of {name}: {what}. Here {effect}. Remove it on all hosts and create \
-             it anew, or create it here as it is in the cluster"
-        );
-        fault(Cause::Network, told)
-    };
-    netnode_docker::differences(docker, &all).await.into_iter().map(told).collect()
 }
 
 pub(super) async fn members(

@@ -25,7 +25,7 @@ use netnode_plan::{
 use super::{
     Control,
     dns::{aliases, askable, other_spelling},
-    ipam,
+    docker, ipam,
     journal::{ATTACHED, is_provisional},
     networks::parse,
     problem::{Refused, body, write_problem},
@@ -321,6 +321,7 @@ fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
         handed_over: local.handed_over,
         degraded: endpoint.degraded.clone(),
         bandwidth: Bandwidth { ingress_bps, egress_bps },
+        notes: docker::texts(docker::endpoint_notes(control, local.key.as_deref())),
     }
 }
 

@@ -10,6 +10,7 @@ mod dashboard;
 mod debug;
 mod diff;
 mod dns;
+mod docker;
 mod drivers;
 mod endpoints;
 mod events;

@@ -48,6 +48,11 @@ impl Names {
         self.0.get(&node)?.name.as_deref()
     }
 
+    /// The name of a member that is up.
+    pub(super) fn of_up(&self, node: NodeId) -> Option<&str> {
+        self.0.get(&node).filter(|known| known.is_up)?.name.as_deref()
+    }
+
     pub(super) fn who(&self, node: NodeId) -> Who {
         Who { id: node.to_string(), name: self.of(node).map(ToOwned::to_owned) }
     }

@@ -19,6 +19,7 @@ use netnode_api::{
         ServiceConflict, ServiceDetail, ServiceState, UpdateService,
     },
 };
+use netnode_docker::Usages;
 use netnode_plan::{
     backends::{Serving, Standing as NodeStanding},
     dns::{Shadowed, shadowed},
@@ -32,6 +33,7 @@ use netnode_plan::{
 use super::{
     Control,
     dns::{askable, other_spelling},
+    docker,
     endpoints::state_of,
     ipam,
     names::Names,
@@ -51,7 +53,8 @@ pub(super) async fn list(
     let standing = control.services.standing(None).await?;
     let (all, names) = (control.services.all(), Names::ask(&control.db).await?);
     let lost = shadowed(all.iter());
-    let shown = all.iter().map(|(id, listed)| service(&control, id, listed, &standing, &names));
+    let usages = docker::usages(&control.db, None).await?;
+    let shown = all.iter().map(|one| service(&control, one, &standing, &names, &usages));
     let shown = shown.map(|service| with_lost_names(&control, service, &lost));
     let earlier = control.services.hosts_without_ranges().await?;
     let shown = shown.map(|service| with_earlier(service, earlier.as_deref()));
@@ -88,10 +91,7 @@ pub(super) async fn inspect(
         all.sort_by(|one, other| (&one.task, &one.endpoint).cmp(&(&other.task, &other.endpoint)));
         all
     });
-    let service = service(&control, id, &listed, &standing, &names);
-    let service =
-        with_lost_names(&control, service, &shadowed(control.services.all().on(*network)));
-    let service = with_earlier(service, control.services.hosts_without_ranges().await?.as_deref());
+    let service = completed(&control, (id, &listed), &standing, &names).await?;
     Ok(Json(ServiceDetail { service, backends }))
 }
 
@@ -126,10 +126,21 @@ async fn changed(
     control.note(Kind::Service, name.as_str(), None, what).await;
     let standing = control.services.standing(Some((*network, name))).await?;
     let names = Names::ask(&control.db).await?;
-    let service = service(control, id, &listed, &standing, &names);
-    let service = with_lost_names(control, service, &shadowed(control.services.all().on(*network)));
+    Ok(Json(completed(control, (id, &listed), &standing, &names).await?))
+}
+
+/// One service, with all that the list would show of it.
+async fn completed(
+    control: &Control,
+    (id, listed): (ServiceId, &Listed),
+    standing: &services::Standing,
+    names: &Names,
+) -> Result<Service, Refused> {
+    let usages = docker::usages(&control.db, Some(&listed.record)).await?;
+    let service = service(control, (id, listed), standing, names, &usages);
+    let lost = shadowed(control.services.all().on(listed.record.network));
     let earlier = control.services.hosts_without_ranges().await?;
-    Ok(Json(with_earlier(service, earlier.as_deref())))
+    Ok(with_earlier(with_lost_names(control, service, &lost), earlier.as_deref()))
 }
 
 /// Shows a conflict for a service with a range of ports, if there are hosts that open its first port only.
@@ -220,10 +231,10 @@ fn port(wanted: &PublishedPort) -> Result<Port, Problem> {
 
 fn service(
     control: &Control,
-    id: ServiceId,
-    listed: &Listed,
+    (id, listed): (ServiceId, &Listed),
     standing: &services::Standing,
     names: &Names,
+    usages: &Usages,
 ) -> Service {
     let ServiceRecord { name, network, mode, vips, ports, labels, .. } = &listed.record;
     let ServiceRecord { prefers_local, external, publish_on, health_port, created_us, .. } =
@@ -272,6 +283,7 @@ fn service(
             .map(|tally| BackendCount { ready: count(tally.ready), all: count(tally.all) }),
         hindered,
         degraded: own.first().map(|endpoint| endpoint.degraded.clone()).unwrap_or_default(),
+        notes: docker::texts(docker::service_notes(usages, &listed.record, names)),
         state,
     }
 }

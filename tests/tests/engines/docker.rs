@@ -23,7 +23,7 @@ pub(crate) async fn wait_network(machine: &Machine, name: &str, is_there: bool) 
 }
 
 /// Waits until a container reaches another one by its name.
-async fn wait_ping(machine: &Machine, from: &str, to: &str) {
+pub(crate) async fn wait_ping(machine: &Machine, from: &str, to: &str) {
     let words = ["exec", from, "ping", "-c1", "-W1", to];
     until(&format!("{from} reaches {to}"), async || machine.docker(&words).await).await.unwrap();
 }
@@ -152,11 +152,14 @@ async fn options_of_a_network_are_those_of_the_cluster() {
     }
 }
 
-/// The findings about networks of `netdbctl doctor`.
-async fn told_by_doctor(node: &Node) -> Vec<String> {
+/// The findings of `netdbctl doctor` with this cause.
+pub(crate) async fn findings(node: &Node, cause: Cause) -> Vec<String> {
     let findings = node.client().doctor().await.unwrap().findings.into_iter();
-    let of_networks = findings.filter(|finding| finding.cause == Cause::Network);
-    of_networks.map(|finding| finding.what).collect()
+    findings.filter(|finding| finding.cause == cause).map(|finding| finding.what).collect()
+}
+
+async fn told_by_doctor(node: &Node) -> Vec<String> {
+    findings(node, Cause::Network).await
 }
 
 #[tokio::test]
@@ -217,20 +220,5 @@ async fn engines_that_create_one_network_at_once_have_it_together() {
     }
     for node in &engines.cluster.nodes {
         assert_eq!(told_by_doctor(node).await, [""; 0]);
-    }
-}
-
-#[tokio::test]
-async fn a_network_that_was_removed_comes_back_with_a_container_that_wants_it() {
-    let test = "a_network_that_was_removed_comes_back_with_a_container_that_wants_it";
-    let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
-    let (machine, client) = (&engines.machines[0], engines.cluster.nodes[0].client());
-    for ipam in ["null", "netnode"] {
-        machine.docker(&[&CREATE[..], &[ipam, "--internal", ipam]].concat()).await.unwrap();
-        machine.container(ipam, &["--network", ipam], &[]).await.unwrap();
-        machine.docker(&["stop", "--time", "0", ipam]).await.unwrap();
-        client.remove_network(ipam).await.unwrap();
-        machine.docker(&["start", ipam]).await.unwrap();
-        assert!(client.network(ipam).await.unwrap().network.internal);
     }
 }

@@ -8,7 +8,10 @@ use netdb_tests::{
     wait::until,
 };
 
-use crate::docker::{CREATE, wait_network};
+use crate::{
+    docker::{CREATE, wait_network},
+    docker_edits::wait_served,
+};
 
 /// The README has the file that both hosts run.
 const README: &str = include_str!("../../../README.md");
@@ -27,28 +30,12 @@ services:
     image: bb
     stop_grace_period: 1s
 "#;
-/// Asks twelve times.
-const ASK: &str =
-    "for n in 1 2 3 4 5 6 7 8 9 10 11 12; do timeout 1 wget -qO- http://web/ || echo none; done";
 
 async fn compose(machine: &Machine, mark: &str, words: &[&str]) -> Result<()> {
     let (_, page) = README.split_once("```yaml\n").context("a file in the README")?;
     let (file, _) = page.split_once("```").context("its end")?;
     let variables = [("HOST", &*machine.run(&["hostname"]).await?), ("MARK", mark)];
     machine.compose(&[file, MORE], &variables, words).await
-}
-
-/// Waits until these answer at `http://web/`, and nobody else.
-async fn wait_served(from: &Machine, by: &[&str]) {
-    let wanted: BTreeSet<&str> = by.iter().copied().collect();
-    until(&format!("{wanted:?} serve"), async || {
-        let told = from.docker(&["exec", "client", "sh", "-c", ASK]).await?;
-        let told: BTreeSet<&str> = told.lines().collect();
-        ensure!(told == wanted, "{told:?} answer");
-        Ok(())
-    })
-    .await
-    .unwrap();
 }
 
 #[tokio::test]
@@ -74,7 +61,7 @@ async fn compose_one_service(mut engines: Engines) {
             compose(machine, "1", &["up", "--detach"]).await.unwrap();
         }
         for machine in &engines.machines {
-            wait_served(machine, &["host1-1", "host2-1"]).await;
+            wait_served(machine, "web", &["host1-1", "host2-1"]).await;
         }
         for machine in &engines.machines {
             compose(machine, "1", &["down"]).await.unwrap();
@@ -119,7 +106,7 @@ async fn containers_that_change_stop_or_are_unwell_get_no_requests() {
     for machine in [a, b] {
         compose(machine, "1", &["up", "--detach"]).await.unwrap();
     }
-    wait_served(b, &["host1-1", "host2-1"]).await;
+    wait_served(b, "web", &["host1-1", "host2-1"]).await;
     // The label opens a port on both hosts.
     let url = format!("http://{}:8080/", a.host.address);
     for (machine, url) in [(a, "http://127.0.0.1:8080/"), (b, &*url)] {
@@ -133,12 +120,12 @@ async fn containers_that_change_stop_or_are_unwell_get_no_requests() {
         .unwrap();
     }
     a.docker(&["exec", &web(a).await, "rm", "/well"]).await.unwrap();
-    wait_served(b, &["host2-1"]).await;
+    wait_served(b, "web", &["host2-1"]).await;
     a.docker(&["exec", &web(a).await, "touch", "/well"]).await.unwrap();
-    wait_served(b, &["host1-1", "host2-1"]).await;
+    wait_served(b, "web", &["host1-1", "host2-1"]).await;
     // Another environment: a container made anew under the name of the old one.
     compose(a, "2", &["up", "--detach"]).await.unwrap();
-    wait_served(b, &["host1-2", "host2-1"]).await;
+    wait_served(b, "web", &["host1-2", "host2-1"]).await;
     let wait_backends = async |count| {
         until(&format!("{count} backends"), async || {
             let detail = engines.cluster.nodes[1].client().service("shop_web").await?;
@@ -154,7 +141,7 @@ async fn containers_that_change_stop_or_are_unwell_get_no_requests() {
     compose(b, "1", &["up", "--detach", "--scale", "web=1"]).await.unwrap();
     wait_backends(2).await;
     compose(a, "2", &["restart", "web"]).await.unwrap();
-    wait_served(b, &["host1-2", "host2-1"]).await;
+    wait_served(b, "web", &["host1-2", "host2-1"]).await;
     a.docker(&["kill", &web(a).await]).await.unwrap();
-    wait_served(b, &["host2-1"]).await;
+    wait_served(b, "web", &["host2-1"]).await;
 }

@@ -11,7 +11,7 @@ use netdb_tests::{
 };
 use nix::sys::signal::Signal;
 
-use crate::docker::CREATE;
+use crate::docker::{CREATE, wait_ping};
 
 /// Waits until a node has these endpoints and no others.
 async fn wait_endpoints(node: &Node, wanted: &[&str]) {
@@ -24,11 +24,6 @@ async fn wait_endpoints(node: &Node, wanted: &[&str]) {
     })
     .await
     .unwrap();
-}
-
-async fn wait_ping(machine: &Machine, from: &str, to: &str) {
-    let words = ["exec", from, "ping", "-c1", "-W1", to];
-    until(&format!("{from} reaches {to}"), async || machine.docker(&words).await).await.unwrap();
 }
 
 #[tokio::test]

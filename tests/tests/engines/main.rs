@@ -11,10 +11,40 @@
 )]
 #![cfg(target_os = "linux")]
 
+/// Makes two tests of `async fn NAME(Engines)`, with this many hosts: on this machine's Docker, and on Docker 28.
+macro_rules! on_old_and_new_docker {
+    ($name:ident, $hosts:expr) => {
+        mod $name {
+            use netdb_tests::engines::{Debian, Engines};
+
+            async fn on(system: Option<Debian>) {
+                let engines = Engines::start_on(stringify!($name), &[system; $hosts]).await;
+                if let Some(engines) = engines.unwrap() {
+                    Box::pin(super::$name(engines)).await;
+                }
+            }
+
+            #[tokio::test]
+            async fn old() {
+                on(None).await;
+            }
+
+            #[tokio::test]
+            async fn new() {
+                on(Some(Debian::Forky)).await;
+            }
+        }
+    };
+}
+
 mod beside;
 mod cni;
 mod docker;
 mod docker_compose;
+mod docker_edits;
+mod docker_health;
+mod docker_labels;
+mod docker_networks;
 mod docker_restarts;
 mod events;
 mod kubernetes;

@@ -8,7 +8,7 @@ use netnode_api::{
 };
 use serde_json::json;
 
-use super::{hosts, print_facts, print_json, print_list};
+use super::{hosts, print_facts, print_json, print_list, print_notes};
 use crate::{
     Io,
     args::endpoint::{Attach, Endpoint},
@@ -70,7 +70,8 @@ pub(super) async fn run(
         Endpoint::Ls { all: true, format } => hosts::endpoints(client, io, format).await,
         Endpoint::Ls { all: false, format } => {
             let endpoints = client.endpoints().await?;
-            print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint).into())
+            print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint).into())?;
+            print_notes(io, format, endpoints.iter().map(|one| (&one.name, &one.notes)))
         }
     }
 }

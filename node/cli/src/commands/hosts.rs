@@ -7,7 +7,7 @@ use netnode_api::{
     node::Who,
 };
 
-use super::{called, endpoint, print_line, print_list};
+use super::{called, endpoint, print_line, print_list, print_notes};
 use crate::{
     Io,
     args::Format,
@@ -48,6 +48,8 @@ pub(super) async fn endpoints(
         cells.extend(endpoint::told_elsewhere(endpoint));
         cells
     })?;
+    let endpoints = all.endpoints.iter().map(|one| &one.endpoint);
+    print_notes(io, format, endpoints.map(|one| (&one.name, &one.notes)))?;
     tell_silent(io, &all.silent)
 }
 

@@ -160,6 +160,21 @@ fn print_list<T: Serialize>(
     print_items(io, columns, format.wide, items, cells)
 }
 
+/// Notes about the items of a table, below it, where no column cuts them. JSON has them in the items.
+fn print_notes<'a>(
+    io: &mut Io<'_>,
+    format: Format,
+    items: impl IntoIterator<Item = (&'a String, &'a Vec<String>)>,
+) -> Result<(), Failure> {
+    io.out.flush()?;
+    for (name, notes) in items.into_iter().filter(|_| !format.json && !format.jsonl) {
+        for note in notes {
+            writeln!(io.err, "{}", text::harmless(&format!("note: {name}: {note}")))?;
+        }
+    }
+    Ok(())
+}
+
 /// Items as the rows of a table.
 fn print_items<T>(
     io: &mut Io<'_>,

@@ -10,7 +10,9 @@ use netnode_api::{
     },
 };
 
-use super::{called, heading, print_facts, print_items, print_json, print_list, remove_each};
+use super::{
+    called, heading, print_facts, print_items, print_json, print_list, print_notes, remove_each,
+};
 use crate::{
     Io,
     args::service::{Create, Service, Update},
@@ -45,7 +47,8 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
         Service::Create(wanted) => create(wanted, client, io).await,
         Service::Ls { format } => {
             let services = client.services().await?;
-            print_list(io, format, &COLUMNS, &services, cells)
+            print_list(io, format, &COLUMNS, &services, cells)?;
+            print_notes(io, format, services.iter().map(|one| (&one.name, &one.notes)))
         }
         Service::Inspect { service, wide, json } => {
             let detail = client.service(&service).await?;
@@ -184,6 +187,7 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
         facts.push(("hindered", format!("{endpoint} on {}: {how}", called(node))));
     }
     facts.extend(service.degraded.iter().map(|why| ("degraded", why.clone())));
+    facts.extend(service.notes.iter().map(|note| ("note", note.clone())));
     print_facts(io, 12, &facts)?;
     match &detail.backends {
         Some(backends) => {
@@ -246,6 +250,7 @@ mod tests {
             closed: vec![],
             hindered: vec![],
             degraded: vec![],
+            notes: vec![],
             backends,
             state,
         }

@@ -53,6 +53,7 @@ pub(crate) fn endpoint(network: &str, name: &str) -> Endpoint {
         key: None,
         degraded: Vec::new(),
         bandwidth: Bandwidth::default(),
+        notes: Vec::new(),
         handed_over: false,
     }
 }

@@ -5,9 +5,10 @@ mod objects;
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use activation::Lost;
@@ -16,12 +17,11 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
 use hyper_util::rt::TokioIo;
 use netnode_api::client::ClientError;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{net::UnixStream, time::timeout};
 
-#[cfg(test)]
-pub(crate) use objects::ContainerConfig;
 pub(crate) use objects::{
     Container, ContainerNetwork, EngineNetwork, Event, Ipam, IpamConfig, Listed, Spec,
 };
@@ -32,8 +32,6 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const MAX_ANSWER: usize = 64 << 20;
 /// The most bytes of one event.
 const MAX_EVENT: usize = 1 << 20;
-/// `{"type":["container","network"]}`
-const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 
 /// Why the engine gave no answer.
 #[derive(Debug, thiserror::Error)]
@@ -103,15 +101,34 @@ impl Engine {
 
     /// A container, whatever its state, also while it starts.
     pub(crate) async fn listed(&self, id: &str) -> Result<Option<Listed>, EngineError> {
-        let path = format!("/containers/json?all=1&filters=%7B%22id%22%3A%5B%22{id}%22%5D%7D");
-        Ok(self.ask::<Vec<Listed>>(Method::GET, &path, None).await?.into_iter().next())
+        Ok(self.containers_with(&json!({ "id": [id] })).await?.into_iter().next())
     }
 
-    /// Containers that are to be on a network when they run.
-    pub(crate) async fn containers_on(&self, network: &str) -> Result<Vec<Listed>, EngineError> {
-        let path =
-            format!("/containers/json?all=1&filters=%7B%22network%22%3A%5B%22{network}%22%5D%7D");
-        self.ask(Method::GET, &path, None).await
+    /// All containers, whatever their state.
+    pub(crate) async fn containers(&self) -> Result<Vec<Listed>, EngineError> {
+        self.containers_with(&json!({})).await
+    }
+
+    /// Containers that are to be on a network when they run. One that never ran knows it by its name alone.
+    pub(crate) async fn containers_on(&self, id: &str) -> Result<Vec<Listed>, EngineError> {
+        let name = self.network(id).await?.spec.name;
+        self.containers_with(&json!({ "network": [id, name] })).await
+    }
+
+    async fn containers_with(&self, wanted: &Value) -> Result<Vec<Listed>, EngineError> {
+        self.ask(Method::GET, &format!("/containers/json?all=1&{}", filters(wanted)), None).await
+    }
+
+    /// The signals that containers were sent in a time that is over. The engine remembers some hundred events.
+    pub(crate) async fn kills(&self, within: Range<SystemTime>) -> Result<Vec<Event>, EngineError> {
+        let [since, until] = [within.start, within.end].map(|time| {
+            let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+            format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
+        });
+        let kills = filters(&json!({ "type": ["container"], "event": ["kill"] }));
+        let path = format!("/events?since={since}&until={until}&{kills}");
+        let lines = self.exchange(Method::GET, &path, None).await?;
+        Ok(serde_json::Deserializer::from_slice(&lines).into_iter().collect::<Result<_, _>>()?)
     }
 
     /// All about a container. A container that is starting is told about when it has started.
@@ -121,7 +138,8 @@ impl Engine {
 
     /// What happens from now on.
     pub(crate) async fn events(&self) -> Result<Events, EngineError> {
-        let opened = timeout(PATIENCE, self.open(Method::GET, EVENTS, None)).await;
+        let path = format!("/events?{}", filters(&json!({ "type": ["container", "network"] })));
+        let opened = timeout(PATIENCE, self.open(Method::GET, &path, None)).await;
         let body = opened.map_err(|_| EngineError::TimedOut)??;
         self.is_up.store(true, Ordering::Relaxed);
         Ok(Events { body, read: BytesMut::new() })
@@ -222,6 +240,11 @@ impl EngineError {
 pub(crate) fn is_unknown(error: &ClientError) -> bool {
     let ClientError::Refused(problem) = error else { return false };
     problem.code == netnode_api::error::Code::NotFound
+}
+
+/// Filters as a parameter of a query. Names in them may be any text.
+fn filters(wanted: &Value) -> String {
+    format!("filters={}", utf8_percent_encode(&wanted.to_string(), NON_ALPHANUMERIC))
 }
 
 fn broken(error: impl std::fmt::Display) -> EngineError {

@@ -12,6 +12,9 @@ use crate::protocol::or_default;
 pub(crate) struct Spec {
     pub(crate) name: String,
     pub(crate) internal: bool,
+    /// Engines before Docker 28 don't say it: all their networks have IPv4.
+    #[serde(rename = "EnableIPv4", skip_serializing_if = "Option::is_none")]
+    pub(crate) enable_v4: Option<bool>,
     #[serde(rename = "EnableIPv6")]
     pub(crate) enable_v6: bool,
     pub(crate) attachable: bool,
@@ -75,9 +78,34 @@ pub(crate) struct NetworkEndpoint {
 pub(crate) struct Listed {
     pub(crate) id: String,
     #[serde(deserialize_with = "or_default")]
-    pub(crate) names: Vec<String>,
+    names: Vec<String>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) image: String,
+    pub(crate) command: String,
+    state: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) host_config: HostConfig,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) network_settings: NetworkSettings,
+}
+
+impl Listed {
+    /// Its own name. Containers that `--link` to it give it further ones below theirs.
+    pub(crate) fn name(&self) -> &str {
+        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
+        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+    }
+
+    pub(crate) fn runs(&self) -> bool {
+        matches!(self.state.as_str(), "running" | "paused")
+    }
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct HostConfig {
+    pub(crate) network_mode: String,
 }
 
 /// A container.
@@ -96,6 +124,8 @@ pub(crate) struct Container {
 pub(crate) struct ContainerState {
     pub(crate) running: bool,
     pub(crate) paused: bool,
+    /// As in RFC 3339.
+    pub(crate) started_at: String,
     pub(crate) health: Option<Health>,
 }
 
@@ -113,6 +143,8 @@ pub(crate) struct ContainerConfig {
     /// As the image or its user wrote it; empty if nobody did.
     #[serde(deserialize_with = "or_default")]
     pub(crate) stop_signal: String,
+    /// In seconds; negative for no limit.
+    pub(crate) stop_timeout: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -142,6 +174,9 @@ pub(crate) struct Event {
     pub(crate) kind: String,
     pub(crate) action: String,
     pub(crate) actor: Actor,
+    /// Since the Unix epoch.
+    #[serde(rename = "timeNano")]
+    pub(crate) time_ns: u64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -1,0 +1,126 @@
+//! Whether a container gets new connections: its health checks, and signals that ask it to stop. Decides only.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
+
+use nix::sys::signal::Signal;
+use serde::{Deserialize, Serialize};
+
+use crate::engine::Container;
+
+/// How long a container may take to stop, unless its own timeout is longer. One that still runs then ignores the signal.
+pub(crate) const STOPPING: Duration = Duration::from_mins(10);
+/// The numbers that Docker gives `SIGRTMIN` and `SIGRTMAX`, whatever the C library.
+const REAL_TIME: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
+
+/// Signals that a container was sent: when last, by number.
+pub(crate) type Signals = BTreeMap<i32, SystemTime>;
+
+/// Health of a container, by the engine's checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Health {
+    /// It was found well, or is not checked.
+    Well,
+    /// It was not checked yet. It gets connections only while no other backend is ready.
+    Starting,
+    /// It is to get no new connections.
+    Unwell,
+}
+
+pub(crate) fn health(container: &Container) -> Health {
+    let state = &container.state;
+    match state.health.as_ref().map_or("", |health| &health.status) {
+        _ if state.paused => Health::Unwell,
+        "" | "none" | "healthy" => Health::Well,
+        "starting" => Health::Starting,
+        _ => Health::Unwell,
+    }
+}
+
+/// A container was asked to stop. It may refuse connections long before it ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stop {
+    since: SystemTime,
+    until: SystemTime,
+}
+
+impl Stop {
+    /// The stop signal among these, if there is one.
+    pub(crate) fn among(signals: &Signals, container: &Container) -> Option<Self> {
+        let since = *signals.get(&stop_signal(&container.config.stop_signal))?;
+        let timeout_s = container.config.stop_timeout.and_then(|s| u32::try_from(s).ok());
+        let timeout = Duration::from_secs(timeout_s.unwrap_or(0).into());
+        Some(Self { since, until: since.checked_add(timeout.max(STOPPING))? })
+    }
+
+    /// Whether the container is still stopping. A signal means nothing to one that was started after it.
+    pub(crate) fn holds(&self, container: &Container, now: SystemTime) -> bool {
+        let started = humantime::parse_rfc3339(&container.state.started_at).ok();
+        // A start in the future is from before the clock was set back.
+        !self.is_over(now) && started.is_none_or(|at| at <= self.since || at > now)
+    }
+
+    pub(crate) fn is_over(&self, now: SystemTime) -> bool {
+        now >= self.until
+    }
+}
+
+/// The number of the signal that asks a container to stop, as `STOPSIGNAL` has it. Docker's own is `SIGTERM`.
+fn stop_signal(text: &str) -> i32 {
+    let text = text.to_ascii_uppercase();
+    let name = text.strip_prefix("SIG").unwrap_or(&text);
+    let known = || format!("SIG{name}").parse::<Signal>().map(|signal| signal as i32).ok();
+    let real_time = || {
+        REAL_TIME.into_iter().find_map(|(end, number)| match name.strip_prefix(end)? {
+            "" => Some(number),
+            offset => number.checked_add(offset.parse().ok()?),
+        })
+    };
+    text.parse().ok().or_else(known).or_else(real_time).unwrap_or(Signal::SIGTERM as i32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn container(state: &str, config: &str) -> Container {
+        let text = format!(r#"{{"State":{{"Running":true,{state}}},"Config":{{{config}}}}}"#);
+        serde_json::from_str(&text).unwrap()
+    }
+
+    #[test]
+    fn health_is_what_the_engine_says_and_a_pause_is_none() {
+        let with = |state: &str| health(&container(state, ""));
+        assert_eq!(with(r#""Paused":false"#), Health::Well);
+        assert_eq!(with(r#""Health":{"Status":"healthy"}"#), Health::Well);
+        assert_eq!(with(r#""Health":{"Status":"starting"}"#), Health::Starting);
+        for state in [r#""Health":{"Status":"unhealthy"}"#, r#""Paused":true"#] {
+            assert_eq!(with(state), Health::Unwell, "{state}");
+        }
+    }
+
+    #[test]
+    fn signals_are_read_as_docker_reads_them() {
+        let names = ["", "SIGQUIT", "WINCH", "12", "sigint", "SIGRTMIN+3", "rtmin", "RTMAX-1"];
+        assert_eq!(names.map(stop_signal), [15, 3, 28, 12, 2, 37, 34, 63]);
+    }
+
+    #[test]
+    fn a_stop_holds_until_the_container_starts_again_or_has_ignored_it() {
+        let at = |time: &str| humantime::parse_rfc3339(&format!("2026-01-01T{time}Z")).unwrap();
+        let started = |time: &str, config: &str| {
+            container(&format!(r#""StartedAt":"2026-01-01T{time}Z""#), config)
+        };
+        let (running, signals) = (started("09:00:00.5", ""), [(15, at("10:00:00"))].into());
+        let stop = Stop::among(&signals, &running).unwrap();
+        assert!(stop.holds(&running, at("10:09:00")));
+        assert!(!stop.holds(&running, at("10:11:00")));
+        assert!(!stop.holds(&started("10:00:00.001", ""), at("10:00:01")));
+        assert!(stop.holds(&started("23:00:00", ""), at("10:00:01")), "the clock was set back");
+        let patient = started("09:00:00", r#""StopTimeout":3600"#);
+        assert!(Stop::among(&signals, &patient).unwrap().holds(&patient, at("10:59:00")));
+        assert_eq!(Stop::among(&signals, &started("09:00:00", r#""StopSignal":"QUIT""#)), None);
+    }
+}

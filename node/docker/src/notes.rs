@@ -1,0 +1,93 @@
+//! What containers of this host asked for and don't have, kept for `endpoint ls` and `doctor`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+/// Something that was left out, shortened or refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Note {
+    /// What, why, and what to do.
+    pub what: String,
+    /// Whether something does not work because of it.
+    pub is_fault: bool,
+}
+
+impl Note {
+    pub(crate) fn fault(what: impl Into<String>) -> Self {
+        Self { what: what.into(), is_fault: true }
+    }
+
+    pub(crate) fn warning(what: impl Into<String>) -> Self {
+        Self { what: what.into(), is_fault: false }
+    }
+
+    /// The same with its subject in front.
+    #[must_use]
+    pub fn about(&self, subject: &str) -> Self {
+        Self { what: format!("{subject}: {}", self.what), is_fault: self.is_fault }
+    }
+}
+
+/// The notes about this host's containers. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Notes(Arc<Mutex<All>>);
+
+#[derive(Debug, Default)]
+struct All {
+    /// By the endpoint's key, with the name of its container.
+    of_endpoints: BTreeMap<String, (String, Vec<Note>)>,
+    /// Of containers without an endpoint.
+    others: Vec<Note>,
+}
+
+impl Notes {
+    /// The notes about the endpoint with this key.
+    pub fn of_endpoint(&self, key: &str) -> Vec<Note> {
+        self.lock().of_endpoints.get(key).map(|(_, notes)| notes.clone()).unwrap_or_default()
+    }
+
+    /// All notes, each with the name of its container.
+    pub fn all(&self) -> Vec<Note> {
+        let all = self.lock();
+        let of_endpoints = all.of_endpoints.values().flat_map(|(container, notes)| {
+            notes.iter().map(move |note| note.about(&format!("container {container}")))
+        });
+        of_endpoints.chain(all.others.iter().cloned()).collect()
+    }
+
+    /// Replaces the notes about an endpoint, and logs the new ones.
+    pub(crate) fn set(&self, key: &str, container: &str, notes: Vec<Note>) {
+        let mut all = self.lock();
+        let (_, before) = all.of_endpoints.remove(key).unwrap_or_default();
+        for note in notes.iter().filter(|note| !before.contains(note)) {
+            tracing::warn!(container, "{}", note.what);
+        }
+        if !notes.is_empty() {
+            all.of_endpoints.insert(key.to_owned(), (container.to_owned(), notes));
+        }
+    }
+
+    /// The same for all containers without an endpoint.
+    pub(crate) fn set_others(&self, notes: Vec<Note>) {
+        let mut all = self.lock();
+        for note in notes.iter().filter(|note| !all.others.contains(note)) {
+            tracing::warn!("{}", note.what);
+        }
+        all.others = notes;
+    }
+
+    /// Keys of the endpoints that have notes.
+    pub(crate) fn keys(&self) -> BTreeSet<String> {
+        self.lock().of_endpoints.keys().cloned().collect()
+    }
+
+    pub(crate) fn forget(&self, key: &str) {
+        self.lock().of_endpoints.remove(key);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, All> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

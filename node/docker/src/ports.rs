@@ -1,0 +1,166 @@
+//! The label `netnode.publish`: its ports, and how a service keeps it. Decides only.
+
+use std::collections::BTreeSet;
+
+use netnode_api::services::{PublishedPort, Service, TargetPort, UpdateService};
+
+use crate::names::{Labels, PUBLISH};
+
+/// The most bytes of a service's label. A longer one of a container is kept in several.
+const MAX_PART: usize = 256;
+/// The most of these parts: room for more ports than a service can have.
+const MAX_PARTS: usize = 16;
+
+/// The ports in a label, separated by commas (`8080:80, 53:53/udp`), and what is wrong with the rest.
+pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
+    let (mut ports, mut wrong) = (Vec::new(), Vec::new());
+    for text in label.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+        match port(text) {
+            Ok(port) if ports.contains(&port) => {}
+            Ok(port) => ports.push(port),
+            Err(why) => wrong.push(format!("{text:?} of the label {PUBLISH} is left out: {why}")),
+        }
+    }
+    (ports, wrong)
+}
+
+fn port(text: &str) -> Result<PublishedPort, String> {
+    let alone = text.split('/').next().filter(|ports| !ports.contains(':'));
+    let both = alone.map_or_else(|| text.to_owned(), |port| format!("{port}:{text}"));
+    let port: PublishedPort = both.to_ascii_lowercase().parse()?;
+    if port.bind.is_some() || !matches!(port.protocol.as_str(), "tcp" | "udp") {
+        return Err("PORT:PORT or PORT:PORT/udp is expected, such as 8080:80".to_owned());
+    }
+    Ok(port)
+}
+
+/// The label that a service has from its latest container.
+pub(crate) fn label_of(service: &Service) -> String {
+    (0..MAX_PARTS).map_while(|part| service.labels.get(&part_name(part))).cloned().collect()
+}
+
+/// A container's label as labels of a service.
+pub(crate) fn parts(label: &str) -> Labels {
+    let (mut rest, mut parts) = (label, Labels::new());
+    for part in 0..MAX_PARTS {
+        let (mut start, end) = rest.split_at(rest.floor_char_boundary(MAX_PART));
+        if part + 1 == MAX_PARTS && !end.is_empty() {
+            // The start of a port would be another port.
+            start = start.rsplit_once(',').map_or(start, |(whole, _)| whole);
+        }
+        parts.insert(part_name(part), start.to_owned());
+        rest = end;
+        if rest.is_empty() {
+            break;
+        }
+    }
+    parts
+}
+
+fn part_name(part: usize) -> String {
+    if part == 0 { PUBLISH.to_owned() } else { format!("{PUBLISH}.{part}") }
+}
+
+/// Gives a service another label, and takes back the ports that only the old one names. `None` if it has that label.
+pub(crate) fn relabelled(service: &Service, label: &str) -> Option<UpdateService> {
+    let (before, parts) = (label_of(service), parts(label));
+    let is_there = |part: &String| service.labels.contains_key(part);
+    let unlabel: Vec<_> = (parts.len()..MAX_PARTS).map(part_name).filter(is_there).collect();
+    if unlabel.is_empty() && parts.iter().all(|(part, text)| service.labels.get(part) == Some(text))
+    {
+        return None;
+    }
+    let ((before, _), (now, _)) = (parse(&before), parse(label));
+    let change = without(&service.ports, |port| before.contains(port) && !now.contains(port));
+    Some(UpdateService { label: parts, unlabel, ..change })
+}
+
+/// Takes some of a service's ports back.
+pub(crate) fn without(
+    all: &[PublishedPort],
+    is_gone: impl Fn(&PublishedPort) -> bool,
+) -> UpdateService {
+    let target = |port: &PublishedPort| (port.target, port.protocol.clone());
+    // Ports are taken back by their targets. Others with the same target are published again.
+    let targets: BTreeSet<_> = all.iter().filter(|port| is_gone(port)).map(target).collect();
+    let kept = all.iter().filter(|port| !is_gone(port) && targets.contains(&target(port)));
+    UpdateService {
+        publish: kept.cloned().collect(),
+        unpublish: targets
+            .iter()
+            .map(|(target, protocol)| TargetPort { target: *target, protocol: protocol.clone() })
+            .collect(),
+        ..UpdateService::default()
+    }
+}
+
+/// The ports of a service that keep another service from publishing this one.
+pub(crate) fn in_the_way<'a>(
+    holder: &'a Service,
+    wanted: &'a PublishedPort,
+) -> impl Iterator<Item = &'a PublishedPort> {
+    holder.ports.iter().filter(|port| port.mode == wanted.mode && port.overlaps(wanted))
+}
+
+/// Whether these ports of a service are all from its label, and none was published by hand.
+pub(crate) fn are_of_label<'a>(
+    service: &Service,
+    mut ports: impl Iterator<Item = &'a PublishedPort>,
+) -> bool {
+    let (of_label, _) = parse(&label_of(service));
+    ports.all(|port| of_label.contains(port))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn service(ports: &str, label: &str) -> Service {
+        serde_json::from_value(json!({
+            "id": "ab", "name": "web", "network": "cd", "mode": "vip", "vips": [], "ports": parse(ports).0,
+            "labels": parts(label), "prefer_local": false, "external_traffic": "cluster", "created_us": 1,
+            "conflicts": [], "closed": [], "hindered": [], "state": { "state": "ready" },
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn a_slip_leaves_the_other_ports_of_a_label() {
+        let (ports, wrong) = parse("8080:80, 53:53/UDP,443, 443,30005:3o005,");
+        let shown = ports.iter().map(|port| (port.published, port.target, port.protocol.as_str()));
+        assert!(shown.eq([(8080, 80, "tcp"), (53, 53, "udp"), (443, 443, "tcp")]));
+        assert!(wrong.len() == 1 && wrong[0].contains("30005:3o005"), "{wrong:?}");
+        for slip in ["web", "0:80", "80:80/sctp", "1:2:3", "70000:80"] {
+            assert!(parse(slip).1[0].contains(slip), "{slip}");
+        }
+    }
+
+    #[test]
+    fn a_changed_label_takes_back_its_own_ports_alone() {
+        let change = |all: &str, before: &str, now: &str| {
+            let UpdateService { publish, unpublish, .. } = relabelled(&service(all, before), now)?;
+            Some((publish, unpublish.iter().map(|port| port.target).collect::<Vec<_>>()))
+        };
+        assert_eq!(change("80:80,9:9", "80:80", "81:80"), Some((vec![], vec![80])));
+        let kept = parse("80:80").0;
+        assert_eq!(change("80:80,81:80", "80:80,81:80", "80:80"), Some((kept, vec![80])));
+        assert_eq!(change("80:80", "", "80:80,53:53/udp"), Some((vec![], vec![])));
+        assert_eq!(change("9:9", "80:80", "80:80"), None);
+    }
+
+    #[test]
+    fn a_long_label_is_kept_in_parts_and_never_cut_inside_of_a_port() {
+        let label = |count: u16| -> String {
+            (0..count).map(|n| format!("{0}:{0}/udp", 10_000 + n)).collect::<Vec<_>>().join(", ")
+        };
+        let long = service("", &label(64));
+        assert!(long.labels.values().all(|part| part.len() <= MAX_PART));
+        assert_eq!(label_of(&long), label(64));
+        assert_eq!(relabelled(&long, "80").unwrap().unlabel.len(), long.labels.len() - 1);
+        let (ports, wrong) = parse(&label_of(&service("", &label(1000))));
+        assert!(ports.len() > 64 && ports.iter().all(|port| port.protocol == "udp"));
+        assert_eq!(wrong, [""; 0]);
+    }
+}

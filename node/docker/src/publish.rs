@@ -1,0 +1,114 @@
+//! Publishes the ports of a service's label. A port that can't be had must never keep the others closed.
+
+use std::collections::BTreeSet;
+
+use netnode_api::{
+    client::ClientError,
+    services::{PublishedPort, Service, UpdateService},
+};
+
+use crate::{CallError, Plugin, ports, services::is_idle, with_hint};
+
+/// Which services without backends lose a port that another one wants.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Evict<'a> {
+    /// All of them: a container that starts gets the ports of stopped ones, as in Docker itself.
+    Idle,
+    /// Those without any container, and these, which have been idle for long. One that restarts keeps its ports.
+    Abandoned(&'a BTreeSet<String>),
+}
+
+impl Plugin {
+    /// Gives a service of the engines the label of its latest container. Ports that were published by hand stay.
+    pub(crate) async fn relabel(
+        &self,
+        service: Service,
+        label: &str,
+    ) -> Result<Service, CallError> {
+        match ports::relabelled(&service, label) {
+            Some(change) => Ok(self.node.update_service(&service.id, &change).await?),
+            None => Ok(service),
+        }
+    }
+
+    /// Publishes the ports that a service lacks of its label. Returns what is left out, and why.
+    pub(crate) async fn publish(
+        &self,
+        service: &Service,
+        evict: Evict<'_>,
+    ) -> Result<Vec<String>, CallError> {
+        let (mut missing, mut notes) = ports::parse(&ports::label_of(service));
+        missing.retain(|port| !service.ports.contains(port));
+        if missing.is_empty() {
+            return Ok(notes);
+        }
+        let (all, mut free) = (self.node.services().await?, Vec::new());
+        for port in missing {
+            match self.free(&port, all.iter().filter(|other| other.id != service.id), evict).await?
+            {
+                Some(holder) => {
+                    notes.push(format!("port {port} is not open: service {holder} has it"))
+                }
+                None => free.push(port),
+            }
+        }
+        if free.is_empty() || self.add(service, &free).await?.is_none() {
+            return Ok(notes);
+        }
+        // Another host may have been faster with some, and the others are refused for different reasons.
+        let there = self.node.service(&service.id).await?.service.ports;
+        for port in free.into_iter().filter(|port| !there.contains(port)) {
+            let refused = self.add(service, std::slice::from_ref(&port)).await?;
+            notes.extend(refused.map(|why| format!("port {port} is not open: {why}")));
+        }
+        Ok(notes)
+    }
+
+    /// Publishes further ports; returns the reason if that is refused.
+    async fn add(
+        &self,
+        service: &Service,
+        ports: &[PublishedPort],
+    ) -> Result<Option<String>, CallError> {
+        let change = UpdateService { publish: ports.to_vec(), ..UpdateService::default() };
+        match self.node.update_service(&service.id, &change).await {
+            Ok(_) => Ok(None),
+            Err(refused @ ClientError::Refused(_)) => Ok(Some(with_hint(&refused))),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Takes a port from the services that have it, or returns the name of one that keeps it.
+    async fn free(
+        &self,
+        port: &PublishedPort,
+        others: impl Iterator<Item = &Service>,
+        evict: Evict<'_>,
+    ) -> Result<Option<String>, CallError> {
+        let mut holders = Vec::new();
+        for holder in others.filter(|other| ports::in_the_way(other, port).next().is_some()) {
+            let yields = is_idle(holder)
+                && ports::are_of_label(holder, ports::in_the_way(holder, port))
+                && match evict {
+                    Evict::Idle => true,
+                    Evict::Abandoned(idle) => {
+                        idle.contains(&holder.id) || self.users_of(holder).await?.is_empty()
+                    }
+                };
+            if !yields {
+                return Ok(Some(holder.name.clone()));
+            }
+            holders.push(&holder.id);
+        }
+        for id in holders {
+            // It may have lost other ports since it was listed.
+            let holder = self.node.service(id).await?.service;
+            let gone: Vec<_> = ports::in_the_way(&holder, port).collect();
+            if !gone.is_empty() {
+                let change = ports::without(&holder.ports, |own| gone.contains(&own));
+                self.node.update_service(id, &change).await?;
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,247 @@
+//! Which engine has containers of which service, running or not: the table [`USAGE`]. Decides only.
+//!
+//! A service keeps its virtual addresses while a row names it. Rows come from other hosts, so what is shown of them is
+//! bounded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    engine::Listed,
+    names::{self, Labels, SERVICE, hash},
+    networks::LABEL,
+    notes::Note,
+};
+
+/// The table in the cluster's own scope. The key is `SERVICE/NODE`; hosts of earlier releases pass it on unread.
+pub const USAGE: &str = "docker-services";
+/// The most images, hosts or notes of one service that are kept or shown.
+const MAX_LISTED: usize = 8;
+/// The most characters of one of them.
+const MAX_TEXT: usize = 300;
+
+/// One engine's containers of one service, by the cluster's id of their networks.
+pub(crate) type Usage = BTreeMap<String, OnNetwork>;
+
+/// Its containers on one network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OnNetwork {
+    /// Images of those that run.
+    pub(crate) images: BTreeSet<String>,
+    /// Hashes of their commands, too short to give away a secret in one.
+    commands: BTreeSet<u16>,
+    /// Ports that the service does not get, and why.
+    closed: Vec<String>,
+}
+
+impl OnNetwork {
+    pub(crate) fn set_closed(&mut self, notes: &[String]) {
+        self.closed = notes.iter().take(MAX_LISTED - 1).map(|note| cut(note)).collect();
+        if let Some(more @ 1..) = notes.len().checked_sub(self.closed.len()) {
+            self.closed.push(format!("further ports that are not open: {more}"));
+        }
+    }
+}
+
+/// The cluster's ids of an engine's networks, by the engine's ids and names.
+pub(crate) type ClusterIds = BTreeMap<String, String>;
+
+/// The networks of the cluster that a container is on, or is to be on when it runs.
+fn networks_of<'a>(container: &'a Listed, ids: &'a ClusterIds) -> impl Iterator<Item = &'a String> {
+    // A container that never ran has the names of its networks, and no ids.
+    let all = container.network_settings.networks.iter();
+    all.filter_map(|(name, on)| ids.get(&on.network_id).or_else(|| ids.get(name)))
+}
+
+/// The rows of an engine with these containers, by the name of the service.
+pub(crate) fn rows(containers: &[Listed], ids: &ClusterIds) -> BTreeMap<String, Usage> {
+    let mut rows = BTreeMap::<String, Usage>::new();
+    for container in containers {
+        let Some(serves) = names::serves(container.name(), &container.labels) else { continue };
+        for network in networks_of(container, ids) {
+            let row = rows.entry(serves.service.clone()).or_default();
+            let on = row.entry(network.clone()).or_default();
+            if container.runs() && on.images.len().max(on.commands.len()) < MAX_LISTED {
+                on.images.insert(cut(short_image(&container.image)));
+                let [low, high, ..] = hash(&container.command).to_le_bytes();
+                on.commands.insert(u16::from_le_bytes([low, high]));
+            }
+        }
+    }
+    rows
+}
+
+/// Notes about running containers that have labels for netnode, and none of its networks.
+pub(crate) fn unused_labels(containers: &[Listed], ours: impl Fn(&str) -> bool) -> Vec<Note> {
+    let note = |container: &Listed| {
+        let (label, value) = names::ours(&container.labels).next()?;
+        let mut networks = container.network_settings.networks.values();
+        if !container.runs() || names::is_one_off(&container.labels) {
+            return None;
+        }
+        if networks.any(|on| ours(&on.network_id)) {
+            return None;
+        }
+        let why = match container.host_config.network_mode.strip_prefix("container:") {
+            Some(owner) => {
+                let known = containers.iter().find(|other| other.id == owner);
+                let owner = known.map_or(owner, Listed::name);
+                format!("it uses the network of container {owner}. Put the label there")
+            }
+            None => "it is on no network of netnode. Connect it to one".to_owned(),
+        };
+        let what = format!("the label {label}={} has no effect: {why}", cut(value));
+        Some(Note::fault(what).about(&format!("container {}", container.name())))
+    };
+    containers.iter().filter_map(note).collect()
+}
+
+/// The name under which rows list a service: on a further network of its containers it has another one.
+pub fn listed_as<'a>(name: &'a str, labels: &'a Labels) -> &'a str {
+    labels.get(SERVICE).filter(|_| labels.contains_key(LABEL)).map_or(name, String::as_str)
+}
+
+/// Rows of the table, decoded.
+#[derive(Clone, Debug, Default)]
+pub struct Usages(BTreeMap<String, BTreeMap<String, Usage>>);
+
+impl Usages {
+    /// Adds a row. One that can't be read is a newer netnode's.
+    pub fn add(&mut self, key: &[u8], value: &[u8]) {
+        let key = std::str::from_utf8(key).ok().and_then(|key| key.split_once('/'));
+        if let (Some((service, node)), Ok(usage)) = (key, serde_json::from_slice(value)) {
+            self.0.entry(service.to_owned()).or_default().insert(node.to_owned(), usage);
+        }
+    }
+
+    /// All rows: service, node, value.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &String, &Usage)> {
+        let all = self.0.iter();
+        all.flat_map(|(service, rows)| rows.iter().map(move |(node, row)| (service, node, row)))
+    }
+
+    /// The nodes whose engines have containers of a service.
+    pub fn nodes(&self, service: &str, network: &str) -> Vec<String> {
+        self.on(service, network).map(|(node, _)| node.clone()).collect()
+    }
+
+    /// What the engines say of a service. `host` gives the name of a node that is up; rows of others may be stale.
+    pub fn notes(
+        &self,
+        service: &str,
+        network: &str,
+        host: impl Fn(&str) -> Option<String>,
+    ) -> Vec<Note> {
+        let running = self.on(service, network).filter(|(_, on)| !on.images.is_empty());
+        let running: BTreeMap<_, _> =
+            running.filter_map(|(node, on)| Some((host(node)?, on))).collect();
+        let closed: BTreeSet<_> = running.values().flat_map(|on| &on.closed).collect();
+        let closed = closed.into_iter().take(MAX_LISTED).map(|what| Note::fault(cut(what)));
+        closed.chain(strangers(&running)).collect()
+    }
+
+    fn on(&self, service: &str, network: &str) -> impl Iterator<Item = (&String, &OnNetwork)> {
+        let rows = self.0.get(service).into_iter().flatten();
+        rows.filter_map(move |(node, usage)| Some((node, usage.get(network)?)))
+    }
+}
+
+/// A note if hosts run different programs under one name, as unrelated Compose projects in folders of one name do.
+fn strangers(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
+    let (first, own) = hosts.first_key_value()?;
+    let images = |on: &OnNetwork| {
+        on.images.iter().take(MAX_LISTED).map(|image| cut(image)).collect::<Vec<_>>().join(", ")
+    };
+    let what = if let Some((other, on)) = hosts.iter().find(|(_, on)| on.images != own.images) {
+        format!(
+            "it has other images on other hosts: {} on {first}, {} on {other}",
+            images(own),
+            images(on)
+        )
+    } else {
+        let (other, _) = hosts.iter().find(|(_, on)| on.commands != own.commands)?;
+        format!("its containers run other commands on {first} than on {other}")
+    };
+    Some(Note::warning(format!(
+        "{what}. They share its requests. If these are unrelated stacks, give each Compose project a `name:` of its own"
+    )))
+}
+
+/// An image without the parts that Docker adds by itself.
+fn short_image(image: &str) -> &str {
+    let image = image.trim_start_matches("docker.io/").trim_start_matches("library/");
+    image.trim_end_matches(":latest")
+}
+
+fn cut(text: &str) -> String {
+    text.chars().take(MAX_TEXT).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn container(state: &str, (image, command): (&str, &str), networks: &Value) -> Listed {
+        serde_json::from_value(json!({
+            "Id": "c1", "Names": ["/other/link", "/db"], "Image": image, "Command": command, "State": state,
+            "Labels": { "netnode.service": "db" }, "NetworkSettings": { "Networks": networks },
+        }))
+        .unwrap()
+    }
+
+    fn table(hosts: &[(&str, &str, (&str, &str))]) -> Usages {
+        let ids = [("app".to_owned(), "n1".to_owned())].into();
+        let mut table = Usages::default();
+        for (node, state, program) in hosts {
+            let containers = [container(state, *program, &json!({ "app": { "NetworkID": "" } }))];
+            for (service, row) in rows(&containers, &ids) {
+                let value = serde_json::to_vec(&row).unwrap();
+                table.add(format!("{service}/{node}").as_bytes(), &value);
+            }
+        }
+        table
+    }
+
+    #[test]
+    fn containers_that_are_stopped_or_never_ran_count_as_users() {
+        let table = table(&[("a", "exited", ("pg", "")), ("b", "created", ("pg", ""))]);
+        assert_eq!(table.nodes("db", "n1"), ["a", "b"]);
+        assert_eq!(table.nodes("db", "n2"), [""; 0]);
+    }
+
+    #[test]
+    fn other_programs_under_one_name_are_noted_while_they_run() {
+        let told = |(node, state), program| {
+            let table = table(&[("a", "running", ("pg", "serve")), (node, state, program)]);
+            let host = |node: &str| (node != "down").then(|| node.to_owned());
+            table.notes("db", "n1", host).pop().map(|note| note.what)
+        };
+        let running = ("b", "running");
+        assert_eq!(told(running, ("docker.io/library/pg:latest", "serve")), None);
+        assert!(told(running, ("mysql", "serve")).unwrap().contains("pg on a, mysql on b"));
+        assert!(told(running, ("pg", "other")).unwrap().contains("other commands on a than on b"));
+        assert_eq!(told(("b", "exited"), ("mysql", "")), None);
+        assert_eq!(told(("down", "running"), ("mysql", "")), None);
+    }
+
+    #[test]
+    fn a_label_without_our_network_is_noted() {
+        let on =
+            |id: &str| container("running", ("pg", ""), &json!({ "net": { "NetworkID": id } }));
+        let told = |container: Listed| unused_labels(&[container], |id| id == "ours").pop();
+        assert_eq!(told(on("ours")), None);
+        assert!(
+            told(on("bridge"))
+                .unwrap()
+                .what
+                .starts_with("container db: the label netnode.service=db")
+        );
+        let mut guest = container("running", ("pg", ""), &json!({}));
+        guest.host_config.network_mode = "container:vpn".into();
+        assert!(told(guest).unwrap().what.contains("network of container vpn"));
+    }
+}

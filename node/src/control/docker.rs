@@ -1,0 +1,95 @@
+//! What Docker's engines don't get as they ask for it, for `service ls`, `endpoint ls` and `doctor`.
+
+use netdb::{CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, Stopped};
+use netnode_api::doctor::{Cause, Finding};
+use netnode_docker::{Difference, Note, USAGE, Usages, listed_as};
+use netnode_plan::records::ServiceRecord;
+
+use super::{Control, names::Names, networks};
+use crate::doctor::fault;
+
+/// The most findings about containers in one diagnosis.
+const MAX_FINDINGS: usize = 20;
+
+/// What the engines of all hosts say of one service, or of all.
+pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
+    let filter = Filter {
+        network: Name::new(CLUSTER_NETWORK).ok(),
+        table: Name::new(USAGE).ok(),
+        lifetime: Some(Lifetime::Cluster),
+        prefix: only.map(|record| format!("{}/", name_of(record))).unwrap_or_default().into(),
+        ..Filter::default()
+    };
+    let mut usages = Usages::default();
+    for (_, row) in db.rows(filter).await? {
+        usages.add(row.key(), row.value());
+    }
+    Ok(usages)
+}
+
+pub(super) fn service_notes(usages: &Usages, record: &ServiceRecord, names: &Names) -> Vec<Note> {
+    let host = |node: &str| names.of_up(node.parse().ok()?).map(str::to_owned);
+    usages.notes(name_of(record), &record.network.to_string(), host)
+}
+
+pub(super) fn endpoint_notes(control: &Control, key: Option<&str>) -> Vec<Note> {
+    let docker = control.docker.as_ref().zip(key);
+    docker.map(|(docker, key)| docker.notes.of_endpoint(key)).unwrap_or_default()
+}
+
+pub(super) fn texts(notes: Vec<Note>) -> Vec<String> {
+    notes.into_iter().map(|note| note.what).collect()
+}
+
+/// Findings about the networks and containers of this host's engine.
+pub(super) async fn findings(control: &Control) -> Vec<Finding> {
+    let Some(docker) = &control.docker else { return Vec::new() };
+    let catalog = control.networks.catalog();
+    let all: Vec<_> = catalog.iter().map(|(id, listed)| networks::network(id, listed)).collect();
+    let differences = netnode_docker::differences(docker, &all).await;
+    // An error means that the node is stopping, and the examination ends by that.
+    let mut notes = notes_of_own_services(control).await.unwrap_or_default();
+    notes.extend(docker.notes.all());
+    notes.sort_by_key(|note| !note.is_fault);
+    if let Some(more @ 1..) = notes.len().checked_sub(MAX_FINDINGS) {
+        notes.truncate(MAX_FINDINGS);
+        let what =
+            format!("{more} more: `netdbctl service ls` and `netdbctl endpoint ls` list them");
+        notes.push(Note { what, is_fault: false });
+    }
+    let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
+    differences.into_iter().map(of_difference).chain(notes.into_iter().map(of_note)).collect()
+}
+
+async fn notes_of_own_services(control: &Control) -> Result<Vec<Note>, Stopped> {
+    let (usages, names) = (usages(&control.db, None).await?, Names::ask(&control.db).await?);
+    let (own, mut notes) = (control.db.id().to_string(), Vec::new());
+    for (_, listed) in control.services.all().iter() {
+        let record = &listed.record;
+        if usages.nodes(name_of(record), &record.network.to_string()).contains(&own) {
+            let (subject, all) =
+                (format!("service {}", record.name), service_notes(&usages, record, &names));
+            notes.extend(all.iter().map(|note| note.about(&subject)));
+        }
+    }
+    Ok(notes)
+}
+
+/// A network that is not what Docker's engine says of it.
+fn of_difference(Difference { name, network, what, is_used }: Difference) -> Finding {
+    let effect = if is_used {
+        "its containers are on it all the same"
+    } else {
+        "containers on it don't start"
+    };
+    let what = what.join("; ");
+    let told = format!(
+        "network {network} is not what Docker says of {name}: {what}. Here {effect}. Remove it on all hosts and create \
+         it anew, or create it here as it is in the cluster"
+    );
+    fault(Cause::Network, told)
+}
+
+fn name_of(record: &ServiceRecord) -> &str {
+    listed_as(record.name.as_str(), &record.labels)
+}

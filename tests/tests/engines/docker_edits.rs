@@ -1,0 +1,93 @@
+//! Small edits of a Compose file, host by host, and unrelated files in folders of one name.
+
+use std::collections::BTreeSet;
+
+use anyhow::ensure;
+use netdb_tests::{
+    engines::{Engines, Machine},
+    wait::until,
+};
+use netnode_api::{doctor::Cause, services::CreateService};
+
+use crate::{
+    docker::findings,
+    docker_labels::{wait_note, wait_port},
+};
+
+const FILE: &str = r#"
+services:
+  web:
+    image: ${IMAGE:-bb}
+    command: sh -c 'echo $$MARK > /www/index.html; exec httpd -f -h /www -p 80'
+    environment: { MARK: "$MARK" }
+    labels: { netnode.publish: "${PORTS:-8080:80}", netnode.service: "${SERVICE:-shop_web}" }
+    networks: ["${NETWORK:-front}"]
+    stop_signal: SIGKILL
+  client: { container_name: client, image: bb, networks: [front, back], stop_signal: SIGKILL }
+networks:
+  front: { driver: netnode, ipam: { driver: "null" } }
+  back: { driver: netnode, ipam: { driver: "null" } }
+"#;
+
+async fn up(machine: &Machine, mark: &str, edits: &[(&str, &str)]) {
+    let variables = [edits, &[("MARK", mark)]].concat();
+    machine.compose(&[FILE], &variables, &["up", "--detach"]).await.unwrap();
+}
+
+/// Waits until these answer the container `client` at a name, and no request fails.
+pub(crate) async fn wait_served(from: &Machine, name: &str, by: &[&str]) {
+    let ask =
+        format!("for n in $(seq 12); do timeout 1 wget -qO- http://{name}/ || echo none; done");
+    let wanted: BTreeSet<&str> = by.iter().copied().collect();
+    until(&format!("{wanted:?} serve {name}"), async || {
+        let told = from.docker(&["exec", "client", "sh", "-c", &ask]).await?;
+        let told: BTreeSet<&str> = told.lines().collect();
+        ensure!(told == wanted, "{told:?} answer");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+on_old_and_new_docker!(every_edit_takes_effect_at_once_or_says_why_not, 2);
+async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
+    let ([a, b], [n1, n2]) = (&engines.machines[..], &engines.cluster.nodes[..]) else { panic!() };
+    let client = n1.client();
+    up(a, "1", &[]).await;
+    wait_port(b, 8080, "1").await;
+    // A port of another service, beside a new name.
+    let (name, network, ports) =
+        ("mail".into(), "shop_back".into(), vec!["25:25".parse().unwrap()]);
+    client
+        .create_service(&CreateService { name, network, ports, ..Default::default() })
+        .await
+        .unwrap();
+    let mut edits = vec![("PORTS", "25:80, 8080:80"), ("SERVICE", "site")];
+    up(a, "2", &edits).await;
+    wait_served(a, "web", &["2"]).await;
+    wait_port(b, 8080, "2").await;
+    wait_note(n2, "service", "site: port 25:80/tcp is not open: service mail has it", true).await;
+    client.remove_service("mail").await.unwrap();
+    wait_port(b, 25, "2").await;
+    wait_note(n2, "service", "is not open", false).await;
+    // Another network, on the only host.
+    edits.push(("NETWORK", "back"));
+    up(a, "3", &edits).await;
+    wait_port(b, 8080, "3").await;
+    let moved = client.service("site").await.unwrap().service;
+    assert_eq!(moved.network_name.as_deref(), Some("shop_back"));
+    // A stranger's stack.
+    b.docker(&["tag", "bb", "other"]).await.unwrap();
+    up(b, "3", &[&edits[..], &[("IMAGE", "other")]].concat()).await;
+    wait_note(n1, "service", "other images on other hosts: bb on n1, other on n2", true).await;
+    assert!(findings(n2, Cause::Container).await.concat().contains("`name:`"));
+    // Back to the first network, host by host.
+    edits.pop();
+    up(a, "4", &edits).await;
+    wait_served(b, "web.shop_front", &["4"]).await;
+    wait_port(a, 8080, "3").await;
+    up(b, "4", &edits).await;
+    wait_port(b, 8080, "4").await;
+    wait_served(a, "web.shop_front", &["4"]).await;
+    wait_note(n1, "service", "note:", false).await;
+}

@@ -1,0 +1,91 @@
+//! Containers that are sick, stopping or stopped: no requests on any network, and their address waits for them.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use netdb_tests::{
+    engines::{Engines, Machine},
+    node::Node,
+    wait::{until, until_in},
+};
+
+use crate::{docker::CREATE, docker_edits::wait_served};
+
+/// The names of the backends: that of their service, and an alias.
+const NAMES: [&str; 3] = ["web.front", "web.back", "api.back"];
+
+/// Starts a backend on both networks. As the first process of its container, it ignores signals.
+async fn start(machine: &Machine, name: &str, stop_signal: &str) {
+    let health = ["--health-cmd=test -e /well", "--health-interval=500ms", "--health-retries=1"];
+    let serve = format!("touch /well; echo {name} > /www/index.html; exec httpd -f -h /www");
+    let own = ["create", "--name", name, "--network=front", "--label=netnode.service=web"];
+    let last = ["--stop-signal", stop_signal, "bb", "sh", "-c", &serve];
+    machine.docker(&[&own[..], &health, &last].concat()).await.unwrap();
+    machine.docker(&["network", "connect", "--alias=api", "back", name]).await.unwrap();
+    machine.docker(&["start", name]).await.unwrap();
+}
+
+async fn wait_all_served(machine: &Machine, by: &[&str]) {
+    for name in NAMES {
+        wait_served(machine, name, by).await;
+    }
+}
+
+on_old_and_new_docker!(sick_and_stopping_containers_get_no_requests_on_any_network, 1);
+async fn sick_and_stopping_containers_get_no_requests_on_any_network(mut engines: Engines) {
+    let (machine, node) = (&mut engines.machines[0], &mut engines.cluster.nodes[0]);
+    for network in ["front", "back"] {
+        machine.docker(&[&CREATE[..], &["null", network]].concat()).await.unwrap();
+    }
+    machine.container("client", &["--network", "front"], &[]).await.unwrap();
+    machine.docker(&["network", "connect", "back", "client"]).await.unwrap();
+    for (name, signal) in [("one", "TERM"), ("two", "SIGRTMIN+3"), ("three", "sigquit")] {
+        start(machine, name, signal).await;
+    }
+    wait_all_served(machine, &["one", "two", "three"]).await;
+    machine.docker(&["exec", "one", "rm", "/well"]).await.unwrap();
+    machine.docker(&["kill", "--signal=RTMIN+3", "two"]).await.unwrap();
+    wait_all_served(machine, &["three"]).await;
+    // The engine forgets the signal over later events.
+    let noise = "for n in $(seq 1100); do echo url=http://docker/images/bb/tag?repo=t$n; done | \
+                 curl --silent --request POST --unix-socket /run/docker.sock --config -";
+    machine.run(&["sh", "-c", noise]).await.unwrap();
+    node.terminate().await.unwrap();
+    machine.docker(&["exec", "one", "touch", "/well"]).await.unwrap();
+    machine.docker(&["kill", "--signal=QUIT", "three"]).await.unwrap();
+    node.start().await.unwrap();
+    wait_all_served(machine, &["one"]).await;
+    machine.docker(&["restart", "-t", "0", "two"]).await.unwrap();
+    wait_all_served(machine, &["one", "two"]).await;
+}
+
+async fn vips(node: &Node, service: &str) -> anyhow::Result<Vec<String>> {
+    until(service, async || Ok(node.client().service(service).await?.service.vips)).await
+}
+
+on_old_and_new_docker!(a_service_keeps_its_address_while_any_engine_has_its_containers, 2);
+async fn a_service_keeps_its_address_while_any_engine_has_its_containers(mut engines: Engines) {
+    let (machine, node) = (&engines.machines[0], &mut engines.cluster.nodes[1]);
+    machine.docker(&[&CREATE[..], &["null", "net"]].concat()).await.unwrap();
+    let mut addresses = Vec::new();
+    for name in ["api", "gone"] {
+        let label = format!("--label=netnode.service={name}");
+        machine.container(name, &["--network=net", &label], &[]).await.unwrap();
+        addresses.push(vips(node, name).await.unwrap());
+        machine.docker(&["stop", "-t", "0", name]).await.unwrap();
+    }
+    machine.docker(&["rm", "gone"]).await.unwrap();
+    // The other host looks for unused services at its start, and removes them a minute later.
+    node.terminate().await.unwrap();
+    node.start().await.unwrap();
+    until_in(Duration::from_mins(3), "the service without containers is removed", async || {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let all = node.client().services().await?;
+        ensure!(all.iter().all(|service| service.name != "gone"));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    machine.docker(&["start", "api"]).await.unwrap();
+    assert_eq!(vips(node, "api").await.unwrap(), addresses[0]);
+}
