@@ -23,7 +23,7 @@ use crate::{
     Failure,
     control::{self, Control, ControlSocket, ORDERS, Order, Parts, Server},
     dns::Dns,
-    doctor::{back, examine_once, refused},
+    doctor::{back, examine_once, refused, remote},
     duplicates,
     endpoints::Endpoints,
     ipam::{Handover, Ipam, replace},
@@ -74,8 +74,7 @@ pub(crate) async fn run(
     for warning in &resolved.warnings {
         tracing::warn!("{warning}");
     }
-    let mut signals = Signals::listen()?;
-    let settings = &resolved.settings;
+    let (mut signals, settings) = (Signals::listen()?, &resolved.settings);
     let socket = ControlSocket::bind(&settings.socket, settings.socket_group.as_deref());
     let socket = socket.await.map_err(Failure::new)?;
     let metrics = bind_metrics(settings.metrics_listen).await?;
@@ -142,6 +141,7 @@ fn start_monitors(db: &NetDb, parts: &Parts) {
     tokio::spawn(control::health::keep(parts.services.clone(), parts.endpoints.clone()));
     tokio::spawn(duplicates::watch(db.clone()));
     tokio::spawn(back::serve(db.clone()));
+    tokio::spawn(remote::serve(db.clone(), parts.endpoints.clone()));
     tokio::spawn(refused::watch(db.clone()));
     tokio::spawn(examine_once(db.clone(), parts.networks.clone(), parts.endpoints.clone()));
     tokio::spawn(control::upgrade::watch(db.clone()));

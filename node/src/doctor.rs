@@ -1,64 +1,62 @@
 //! Examines this host for causes of lost connections, with the commands that help.
 
 pub(crate) mod back;
+pub(crate) mod endpoints;
+mod firewall;
+mod host;
+mod identity;
 pub(crate) mod networks;
 mod ports;
 mod reach;
 pub(crate) mod refused;
+pub(crate) mod remote;
 pub(crate) mod roster;
 mod routing;
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-    path::Path,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use ipnet::IpNet;
 use netdb::{Info, MemberInfo, MemberState, NetDb, NodeId, Stopped, StorageState};
 use netnode_api::doctor::{Cause, Diagnosis, Finding, Place};
 use netnode_plan::{
-    firewall::{Barrier, Family, Opening},
+    firewall::Opening,
     paths::{self, Advice, Remedy, Side},
-    records::LinkName,
 };
 use tokio::{
     net::TcpStream,
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
 
-use crate::{
-    duplicates,
-    endpoints::Endpoints,
-    kernel::{host_nets, input_filters, missing_features, uplinks},
-    networks::Networks,
-};
+use crate::{duplicates, endpoints::Endpoints, networks::Networks};
 
-/// With less free space in the state directory there is a warning: a network may take that much.
-const LEAST_SPACE: u64 = 256 << 20;
-/// A clock that is further off is a fault: stamps settle concurrent writes, and tokens expire by it.
-const CLOCK_OFF_US: u64 = 60_000_000;
 /// After a start, the other hosts have their tunnels by then.
 const AFTER_START: Duration = Duration::from_secs(15);
 
-/// Examines this host, in some seconds. `of_engines` is what was found out about networks of container engines.
+/// Examines this host, in some seconds. `of_containers` is what was found out about endpoints and their engines.
 pub(crate) async fn examine(
     db: &NetDb,
     networks: &Networks,
     endpoints: &Endpoints,
-    of_engines: impl Future<Output = Vec<Finding>>,
+    of_containers: impl Future<Output = Vec<Finding>>,
 ) -> Result<Diagnosis, Stopped> {
     let members = db.members().await?;
-    let (tested, others, of_engines) = tokio::join!(
+    let (tested, others, of_containers) = tokio::join!(
         endpoints.test_paths(),
         look_around(db, networks, endpoints, &members),
-        of_engines
+        of_containers
     );
     let ((paths, advice), (others, down)) = (tested?, others?);
-    let advice = advice.iter().map(of_advice);
-    let mut findings: Vec<Finding> = advice.chain(others).chain(of_engines).collect();
+    let mut findings: Vec<Finding> = advice.iter().map(of_advice).collect();
+    let here = findings.iter().filter(|finding| finding.is_safe);
+    let named: String = here.filter_map(|finding| finding.command.clone()).collect();
+    // A test of the tunnels has named that rule already.
+    let is_new = |finding: &Finding| {
+        !finding.is_safe || finding.command.as_ref().is_none_or(|it| !named.contains(it))
+    };
+    findings.extend(others.into_iter().filter(is_new).chain(of_containers));
+    if findings.iter().any(|finding| finding.is_fault && finding.cause == Cause::Conntrack) {
+        // A host with a full table drops packets of every kind.
+        findings.retain(|finding| finding.cause != Cause::Blocked);
+    }
     findings.sort_by_key(|finding| (!finding.is_fault, finding.cause));
     // A firewall that drops all ports shows more than once.
     let mut seen = BTreeSet::new();
@@ -79,30 +77,41 @@ async fn look_around(
     endpoints: &Endpoints,
     members: &[MemberInfo],
 ) -> Result<(Vec<Finding>, BTreeSet<NodeId>), Stopped> {
-    let (mut reach, mut back, closed, of_host) = tokio::join!(
-        reach::reach(db, members),
+    let (mut reach, mut back, of_host) = tokio::join!(
+        reach::reach(db, members, endpoints),
         back::reached(db, members),
-        closed_ports(db, members),
-        look_at_host(db, networks, endpoints),
+        host::examine(db, networks, endpoints),
     );
-    let closed = closed?;
-    let mut findings = look_at_node(db, members, reach.refused_by.as_deref()).await?;
+    let info = db.info().await?;
+    let mut findings = of_node(db, &info, members, reach.refused_by.as_deref()).await?;
+    let copies = duplicates::warnings(db, members).await?;
+    findings.extend(copies.into_iter().map(|copy| fault(Cause::Copy, copy)));
+    let port = info.node.member.addr.port();
+    let (udp, tcp) = (Opening::Udp(port), Opening::Tcp(port));
+    let mut needs = firewall::needs(port, endpoints, &networks.catalog());
+    needs.retain(|_| members.len() > 1);
+    let missing = reach.no_udp.as_ref().map(|_| udp).into_iter().chain(back.as_ref().map(|_| tcp));
+    let closed =
+        firewall::closed(db, needs.iter().map(|need| need.0).collect(), missing.collect()).await?;
     // What follows from this host's own firewall would only send people to other hosts.
-    let drops = |is_it: fn(&Opening) -> bool| closed.iter().any(|(opening, _)| is_it(opening));
-    let drops_udp = drops(|opening| matches!(opening, Opening::Udp(_)));
-    let drops_tcp = drops(|opening| matches!(opening, Opening::Tcp(_)));
-    if drops_udp && reach.refused_by.is_none() {
+    let drops =
+        |opening| closed.iter().any(|closed| closed.is_certain && closed.opening == opening);
+    if drops(udp) && reach.refused_by.is_none() {
         reach.no_udp = None;
         findings.retain(|finding| finding.cause != Cause::CutOff);
     }
-    if drops_tcp {
+    if drops(tcp) {
         (reach.no_tcp, back) = (None, None);
     }
-    if drops_udp && drops_tcp {
-        (reach.unreached, reach.down) = (None, BTreeSet::new());
+    if drops(udp) && drops(tcp) {
+        (reach.unreached, reach.down) = (Vec::new(), BTreeSet::new());
     }
-    findings.extend([reach.no_tcp, reach.no_udp, reach.unreached, back].into_iter().flatten());
-    findings.extend(closed.into_iter().map(|(_, finding)| finding));
+    for (opening, needed, is_used) in needs {
+        let closed = closed.iter().filter(|closed| closed.opening == opening);
+        findings.extend(closed.map(|closed| closed.finding(needed, is_used)));
+    }
+    findings.extend([reach.no_tcp, reach.no_udp, back].into_iter().flatten());
+    findings.extend(reach.unreached.into_iter().chain(reach.told_by_others));
     findings.extend(of_host?);
     findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
@@ -140,6 +149,7 @@ fn of_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
         paths::Cause::Between => Cause::Blocked,
         paths::Cause::Mtu => Cause::Mtu,
         paths::Cause::Checksums => Cause::Checksums,
+        paths::Cause::Setting => Cause::Setting,
     };
     let Some(Remedy { at, command }) = remedy else { return fault(cause, what) };
     let place = match at {
@@ -157,11 +167,12 @@ async fn is_open(at: SocketAddr, limit: Duration) -> bool {
 }
 
 /// Faults in the state of the node, which these members may refuse. Its status shows them as well.
-pub(crate) fn of_node(
+pub(crate) async fn of_node(
+    db: &NetDb,
     info: &Info,
     members: &[MemberInfo],
     refused_by: Option<&str>,
-) -> Vec<Finding> {
+) -> Result<Vec<Finding>, Stopped> {
     let mut findings = Vec::new();
     if let Some(hosts) = refused_by {
         findings.push(fault(Cause::CutOff, refused::told(hosts)));
@@ -171,120 +182,10 @@ pub(crate) fn of_node(
     if let StorageState::Failing { error, unsaved, .. } = &info.storage {
         findings.push(fault(Cause::Disk, format!("{unsaved} changes are not on disk: {error}")));
     }
-    if info.node.clock_offset.unsigned_abs() > CLOCK_OFF_US {
-        let what = "this host's clock is more than a minute off from the others': set the one that is wrong";
-        findings.push(fault(Cause::Clock, what));
-    }
-    for member in members.iter().filter(|member| member.conflict) {
-        let name = member.name.as_ref().map_or("-", |name| name.as_str());
-        let (id, addr) = (member.member.id, member.member.addr);
-        let what = format!("{name} ({id}, {addr}) shares its name or address with another node");
-        findings.push(fault(Cause::Copy, what));
-    }
-    findings
-}
-
-async fn look_at_node(
-    db: &NetDb,
-    members: &[MemberInfo],
-    refused_by: Option<&str>,
-) -> Result<Vec<Finding>, Stopped> {
-    let mut findings = of_node(&db.info().await?, members, refused_by);
-    let copies = duplicates::warnings(db, members).await?;
-    findings.extend(copies.into_iter().map(|copy| fault(Cause::Copy, copy)));
+    let alive = members.iter().filter(|member| member.state == MemberState::Alive).count();
+    findings.extend(identity::clock(info.node.clock_offset, alive.saturating_sub(1)));
+    findings.extend(identity::namesakes(db, members).await?);
     Ok(findings)
-}
-
-/// Faults of the host: addresses, disk, kernel.
-async fn look_at_host(
-    db: &NetDb,
-    networks: &Networks,
-    endpoints: &Endpoints,
-) -> Result<Vec<Finding>, Stopped> {
-    let Info { node, state_dir, .. } = db.info().await?;
-    let (own, further) = (node.member.addr, endpoints.further_addresses().to_vec());
-    let catalog = networks.catalog();
-    let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
-    let used: Vec<_> = used.map(|(_, listed)| listed.record.clone()).collect();
-    let look = move || {
-        let mut findings = Vec::new();
-        findings.extend(little_space(&state_dir));
-        if let Ok(nets) = host_nets() {
-            let has = |ip: IpAddr| nets.addresses.iter().any(|(_, net)| net.addr() == ip);
-            for own in further.into_iter().filter(|own| !has(*own)) {
-                let what = format!(
-                    "advertise_further has {own}, which none of this host's links has: other nodes try it in vain"
-                );
-                findings.push(warning(Cause::Address, what));
-            }
-            if !has(own.ip()) && !own.ip().is_loopback() {
-                let what = format!(
-                    "this host advertises {}, which none of its links has: tunnels of other hosts end there; set \
-                     `advertise` to an address of this host",
-                    own.ip()
-                );
-                findings.push(fault(Cause::Address, what));
-            }
-            for record in &used {
-                for subnet in record.subnets.iter().map(|subnet| subnet.prefix) {
-                    // The host's link to a bridge has the network's own route.
-                    let is_inside = |route: &&IpNet| subnet.contains(*route) && **route != subnet;
-                    let inside = nets.routes.iter().find(is_inside);
-                    findings.extend(inside.map(|route| {
-                        let name = &record.name;
-                        let what = format!(
-                            "network {name} ({subnet}) has addresses that this host reaches by a route of its own \
-                             ({route}): its containers don't reach those"
-                        );
-                        warning(Cause::Routes, what)
-                    }));
-                }
-            }
-        }
-        findings.extend(
-            missing_features()
-                .into_iter()
-                .flatten()
-                .map(|lack| warning(Cause::Kernel, lack.to_string())),
-        );
-        findings
-    };
-    Ok(spawn_blocking(look).await.unwrap_or_default())
-}
-
-/// A disk that is nearly full: changes of tables would soon be refused.
-fn little_space(state_dir: &Path) -> Option<Finding> {
-    let disk = rustix::fs::statvfs(state_dir).ok()?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let what = || format!("only {} MB are free in {}", free >> 20, state_dir.display());
-    (free < LEAST_SPACE).then(|| warning(Cause::Disk, what()))
-}
-
-/// Ports of gossip that this host's packet filter certainly drops.
-async fn closed_ports(
-    db: &NetDb,
-    members: &[MemberInfo],
-) -> Result<Vec<(Opening, Finding)>, Stopped> {
-    let own = db.info().await?.node.member.addr;
-    let has_others = members.iter().any(|info| info.member.id != db.id());
-    if !has_others || own.ip().is_loopback() {
-        return Ok(Vec::new());
-    }
-    let look = move || {
-        let (Ok(others), Ok(uplinks)) = (input_filters(), uplinks(&[])) else { return Vec::new() };
-        let links: Vec<LinkName> = uplinks.foreign.into_keys().collect();
-        let openings = [Opening::Udp(own.port()), Opening::Tcp(own.port())];
-        let closed = openings.into_iter().filter_map(|opening| {
-            let barrier = Barrier::certain(&others, &links, Family::of(own.ip()), opening)?;
-            let name = barrier.name();
-            let what = format!("{name} drops what comes by {opening}, which gossip needs");
-            let (command, place) = (Some(barrier.command(opening)), Some(Place::Here));
-            let fault = fault(Cause::Firewall, what);
-            Some((opening, Finding { command, place, is_safe: true, ..fault }))
-        });
-        closed.collect()
-    };
-    Ok(spawn_blocking(look).await.unwrap_or_default())
 }
 
 #[cfg(test)]

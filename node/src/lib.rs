@@ -59,10 +59,13 @@ mod state_file;
 use std::{
     ffi::OsString,
     io::{self, Write},
+    os::unix::net::UnixStream,
+    path::Path,
     process::ExitCode,
 };
 
 use args::{Action, CommandLine};
+use netnode_api::{DEFAULT_SOCKET, start_failure::StartFailure};
 
 /// The exit code of a wrong command line or wrong settings.
 pub const EXIT_USAGE: u8 = 2;
@@ -103,6 +106,9 @@ impl From<netdb::JoinError> for Failure {
         let hint = match attempt {
             Some(TokenUnknown) => Some("`netdbctl token show` on a member prints the present one"),
             Some(TokenExpired) => Some("`netdbctl token rotate` on a member makes a new one"),
+            _ if matches!(error, netdb::JoinError::Replaces(_)) => Some(
+                "a host that has just died counts as up for some seconds; its id tells it from others of its name",
+            ),
             _ => None,
         };
         Self { hint: hint.map(str::to_owned), ..Self::new(&error) }
@@ -139,9 +145,13 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn run(command_line: CommandLine) -> Result<(), Failure> {
     let CommandLine { action, sources } = command_line;
     let resolved = match sources.resolve() {
-        Err(error) if action == Action::Run && service::is_managed() => {
+        Err(error) if action == Action::Run => {
+            let socket = sources.said_of("socket").unwrap_or_else(|| DEFAULT_SOCKET.to_owned());
+            leave_reason(socket.as_ref(), &Failure::new(&error));
             let plugin = sources.said_of("docker_plugin").filter(|path| !path.is_empty());
-            let Some(plugin) = plugin else { return Err(error.into()) };
+            let Some(plugin) = plugin.filter(|_| service::is_managed()) else {
+                return Err(error.into());
+            };
             logging::start(&settings::Settings::of_profile(settings::Profile::default()));
             return block_on(daemon::refuse_docker(plugin.as_ref(), &error));
         }
@@ -173,7 +183,9 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
             block_on(async {
                 // From the first moment to the last: an engine that finds no plugin waits for it, and starts nothing.
                 let plugin = docker.clone().map(|config| tokio::spawn(netnode_docker::run(config)));
+                let socket = resolved.settings.socket.clone();
                 let ran = daemon::run(sources, resolved, logging, docker).await;
+                let ran = ran.inspect_err(|failure| leave_reason(&socket, failure));
                 if let Some(plugin) = plugin {
                     plugin.abort();
                     // Its socket is gone then.
@@ -183,6 +195,22 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
             })
         }
     }
+}
+
+/// Leaves the reason why netnode does not run where its clients look, unless another netnode answers there.
+fn leave_reason(socket: &Path, failure: &Failure) {
+    if UnixStream::connect(socket).is_ok() {
+        return;
+    }
+    // With wrong settings the unit stays active for Docker's sake, so `systemctl start` would do nothing.
+    let again = if service::is_managed() {
+        format!("`systemctl restart {}`", service::UNIT)
+    } else {
+        "start netnode again".to_owned()
+    };
+    let hint = format!("{} (then {again})", failure.hint.as_deref().unwrap_or("mend that"));
+    // The reason is on standard error as well.
+    let _ = StartFailure { message: failure.message.clone(), hint }.write(socket);
 }
 
 /// Where Docker's plugin finds everything, if there is to be one.

@@ -6,11 +6,12 @@ use std::{
     io::{self, Read, Write},
     net::{SocketAddr, ToSocketAddrs},
     path::Path,
+    pin::pin,
     time::Duration,
 };
 
 use netdb::{DEFAULT_PORT, NetDb, NodeId, TOKEN_PREFIX};
-use netnode_api::{client::Client, settings::Setting};
+use netnode_api::{client::Client, settings::Setting, start_failure::StartFailure};
 use netnode_plan::spaces::{ParsePoolError, Pool};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -26,6 +27,8 @@ use crate::{
 
 /// How long a new member waits for the examination of its host.
 const EXAMINATION: Duration = Duration::from_secs(10);
+/// After so long people are told what they wait for.
+const SILENCE: Duration = Duration::from_secs(3);
 /// The most bytes read as a token from standard input.
 const MAX_TOKEN: u64 = 4096;
 
@@ -111,11 +114,29 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
         ));
         return Ok(false);
     }
-    service::start_unit().await.map_err(|why| {
+    let socket = &resolved.settings.socket;
+    StartFailure::remove(socket);
+    let mut starting = pin!(service::start_unit());
+    let started = if let Ok(started) = timeout(SILENCE, &mut starting).await {
+        started
+    } else {
+        note(&format!(
+            "Waiting for {UNIT}, which systemd starts once the network is online: `systemctl list-jobs` shows what it waits \
+             for. After Ctrl-C it starts all the same."
+        ));
+        starting.await
+    };
+    // With wrong settings the unit starts, and netnode does nothing.
+    if let Some(why) = StartFailure::read(socket)
+        .map(|why| format!("{}: {}", why.message, why.hint))
+        .or(started.err())
+    {
         // A second attempt would only say that this host is a member already.
-        Failure::new(format!("this host is in the cluster, but {UNIT} does not start"))
-            .with_hint(why)
-    })?;
+        return Err(Failure::new(format!(
+            "this host is in the cluster, but {UNIT} does not start"
+        ))
+        .with_hint(why));
+    }
     note(&format!("Started {UNIT}."));
     Ok(true)
 }
@@ -198,10 +219,14 @@ pub(crate) async fn join(
     out.flush()?;
     if let Some(off_us) = joined.clock_off {
         let (seconds, way) = (off_us.unsigned_abs() / 1_000_000, direction(off_us));
-        note(&format!("warning: this host's clock is {seconds} s {way} the cluster's: set it."));
+        note(&format!(
+            "warning: this host's clock is {seconds} s {way} the cluster's: run `timedatectl set-ntp true`."
+        ));
     }
     if joined.name_taken {
-        note("warning: another live node has this node's name: give one of them another (--name).");
+        note(&format!(
+            "warning: another live host has this one's name: write `name = \"NEW-NAME\"` into {DEFAULT_CONFIG} here."
+        ));
     }
     if let Some(old) = replaces {
         note(&format!(
@@ -221,11 +246,15 @@ async fn tell_faults(socket: &Path) {
     let Ok(Ok(found)) = timeout(EXAMINATION, Client::new(socket).doctor()).await else {
         return note("`netdbctl doctor` says whether this host reaches the others.");
     };
-    let faults: Vec<_> = found.findings.iter().filter(|finding| finding.is_fault).collect();
-    for finding in &faults {
-        note(&format!("fault {}: {}", finding.cause.name(), finding.told()));
+    // A rule that overlays will need is worth adding now.
+    for finding in found.findings.iter().filter(|finding| finding.is_fault || finding.is_safe) {
+        let kind = if finding.is_fault { "fault" } else { "note" };
+        note(&settings::harmless(&format!("{kind} {}: {}", finding.cause.name(), finding.told())));
     }
-    if faults.is_empty() {
+    if found.findings.iter().any(|finding| finding.is_safe) {
+        note("`netdbctl doctor --fix` adds these rules to this host's firewall.");
+    }
+    if !found.findings.iter().any(|finding| finding.is_fault) {
         let others = if found.members == 1 { "other" } else { "others" };
         note(&format!("No faults were found between this host and {} {others}.", found.members));
     }

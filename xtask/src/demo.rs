@@ -40,6 +40,12 @@ use stage::Stage;
 const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// By default a retired key is kept for a minute, for packets under way: too long for a demo.
 const FLAGS: &[&str] = &["--key-retire-after", "1s"];
+/// The last words of a demo in which everything held.
+const NEXT: &str = "\
+Nothing of this is left on the machine. Next, on real hosts:
+   cargo xtask dist           builds the package
+   README.md, \"On hosts\"      connects two of them with Compose
+   docs/getting-started.md    goes on from there";
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -61,7 +67,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         ready_for_containers(&shell)?;
     }
     let services = services::read()?;
-    println!("Building netnode and netdbctl.");
+    println!("Building netnode and netdbctl: the first time, that takes some minutes.");
     let binaries = shell.build_nodes()?;
     unless_interrupted(show(binaries, services, &shell, options), || {
         println!("\nInterrupted: every process was ended.");
@@ -77,7 +83,7 @@ fn ready_for_containers(shell: &Shell) -> Result<()> {
     Ok(())
 }
 
-/// Runs every stage, then prints the table.
+/// Runs every stage, then says what to do next.
 async fn show(
     binaries: Binaries,
     services: services::Services,
@@ -98,9 +104,13 @@ async fn show(
     } else {
         result.and_then(|()| block_in_place(|| hosts::show(shell, &mut report)))
     };
-    report.table(started.elapsed());
+    report.summary(started.elapsed());
     result?;
-    Ok(if report.all_held() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if !report.all_held() {
+        return Ok(ExitCode::FAILURE);
+    }
+    println!("\n{NEXT}");
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn stages(stage: &mut Stage) -> Result<()> {

@@ -30,8 +30,9 @@ const ZIGBUILD: [&str; 2] = ["ziglang==0.15.2", "cargo-zigbuild==0.24.0"];
 /// A program or the path of another file, and its Debian package.
 type Tool = (&'static str, &'static str);
 /// The tools of the data plane's tests.
-const CLIENTS: [Tool; 13] = [
+const CLIENTS: [Tool; 14] = [
     ("ip", "iproute2"),
+    ("conntrack", "conntrack"),
     ("nft", "nftables"),
     ("iptables-legacy", "iptables"),
     ("dig", "bind9-dnsutils"),

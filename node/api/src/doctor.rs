@@ -26,7 +26,7 @@ pub struct Finding {
     pub is_fault: bool,
     /// The finding in words.
     pub what: String,
-    /// A command that helps. `LINK` in it stands for a host's link to the others.
+    /// A command that helps. `LINK` in it stands for the link of a host that has not told it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
     /// Where to run it.
@@ -56,10 +56,14 @@ pub enum Place {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
+    /// The kernel's table of connections is full.
+    Conntrack,
     /// This host advertises an address that is not its own.
     Address,
     /// Two hosts are the same node, or have the same name or address.
     Copy,
+    /// Two hosts differ in a setting that has to be the same.
+    Setting,
     /// The packet filter of a host drops packets of other hosts.
     Firewall,
     /// Something between two hosts drops them.
@@ -74,6 +78,8 @@ pub enum Cause {
     Routes,
     /// Containers are on a network that is gone, or not what their engine says.
     Network,
+    /// An endpoint does not work.
+    Endpoint,
     /// A service publishes a port that a program of this host uses.
     Port,
     /// A container does not get a name or a port that it asks for.
@@ -90,9 +96,11 @@ pub enum Cause {
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 18] = [
+        Self::Conntrack,
         Self::Address,
         Self::Copy,
+        Self::Setting,
         Self::Firewall,
         Self::Blocked,
         Self::CutOff,
@@ -100,6 +108,7 @@ impl Cause {
         Self::Checksums,
         Self::Routes,
         Self::Network,
+        Self::Endpoint,
         Self::Port,
         Self::Container,
         Self::Disk,
@@ -111,6 +120,9 @@ impl Cause {
     /// Its name.
     pub fn name(self) -> &'static str {
         match self {
+            Self::Conntrack => "conntrack",
+            Self::Setting => "setting",
+            Self::Endpoint => "endpoint",
             Self::CutOff => "cut-off",
             Self::Firewall => "firewall",
             Self::Blocked => "blocked",

@@ -41,6 +41,7 @@ mod ports;
 pub mod rows;
 pub mod services;
 pub mod settings;
+pub mod start_failure;
 pub mod traffic;
 pub mod upgrade;
 

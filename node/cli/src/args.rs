@@ -10,6 +10,7 @@ pub(crate) mod network;
 pub(crate) mod service;
 pub(crate) mod table;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand};
@@ -205,15 +206,18 @@ pub(crate) enum Command {
     /// Changes on all hosts as they happen, and who made them
     #[command(after_help = help::EVENTS)]
     Events {
-        /// Begin with changes of this long ago: 90s, 30m, 24h, 7d
-        #[arg(long, value_name = "TIME", default_value = "0s", value_parser = keys::parse_span)]
-        since: u64,
+        /// Begin with changes of this long ago: 90s, 30m, 24h, 7d. As text in a pipe, it ends after them
+        #[arg(long, value_name = "TIME", value_parser = parse_since)]
+        since: Option<u64>,
         /// End after this many
         #[arg(long, value_name = "N")]
         count: Option<u64>,
         /// End after what `--since` shows
         #[arg(long)]
         no_follow: bool,
+        /// Go on after what `--since` shows, also in a pipe
+        #[arg(long, short, conflicts_with = "no_follow")]
+        follow: bool,
         #[command(flatten)]
         json: Lines,
     },
@@ -379,6 +383,24 @@ pub(crate) enum Upgrade {
         #[command(flatten)]
         json: Json,
     },
+}
+
+fn parse_since(text: &str) -> Result<u64, String> {
+    if text == "0s" { Ok(0) } else { keys::parse_span(text) }
+}
+
+/// Joins `--prefer-local` with a `true` or `false` behind it. Any other word there is the service.
+pub(crate) fn joined(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut all: Vec<OsString> = Vec::new();
+    for word in words {
+        let is_value =
+            (word == "true" || word == "false") && all.iter().any(|earlier| earlier == "update");
+        match all.last_mut().filter(|last| is_value && **last == "--prefer-local") {
+            Some(flag) => flag.extend(["=".into(), word]),
+            None => all.push(word),
+        }
+    }
+    all
 }
 
 #[cfg(test)]

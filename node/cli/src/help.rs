@@ -51,8 +51,8 @@ Every host is asked for its endpoints. Exit code 3 means that nothing was found.
 pub(crate) const EVENTS: &str = "\
 Examples:
   netdbctl events
-  netdbctl events --since 1h --no-follow
-  netdbctl events --since 1h --json | jq -r 'select(.kind == \"endpoint\").what'
+  netdbctl events --since 1h | tail
+  netdbctl events --since 1h --json --no-follow | jq -r 'select(.kind == \"endpoint\").what'
 
 Each host remembers its latest 1,024 changes since it started. Members that fail
 are reported as this host sees them.";

@@ -43,7 +43,7 @@ pub struct Io<'a> {
 
 /// Runs one command line and returns its exit code.
 pub async fn run(args: impl IntoIterator<Item = OsString>, io: &mut Io<'_>) -> u8 {
-    let args = match Args::try_parse_from(args) {
+    let args = match Args::try_parse_from(args::joined(args)) {
         Ok(args) => args,
         Err(error) => return refuse(&error, io),
     };

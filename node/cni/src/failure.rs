@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use netnode_api::{client::ClientError, error::Code};
+use netnode_api::{client::ClientError, error::Code, start_failure::StartFailure};
 
 /// Error codes of the CNI specification, section 5, and one of our own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +76,7 @@ impl From<ClientError> for Failure {
         };
         let hint = match &error {
             ClientError::Refused(problem) => problem.hint.clone(),
+            ClientError::Unreachable { socket, .. } if StartFailure::read(socket).is_some() => error.hint(),
             ClientError::Unreachable { .. } => Some(
                 "is netnode running? `netnode init` or `netnode join` starts it; another socket is named by \"socket\" in \
                  the network configuration"

@@ -61,41 +61,54 @@ impl Plugin {
         let networks: Vec<&str> = networks.iter().map(String::as_str).collect();
         let (mut shared, local): (Vec<_>, Vec<_>) =
             plugs.iter_mut().partition(|plug| !plug.is_local);
-        let publishes = !serves.publish.is_empty();
-        if let Some(plug) = local.into_iter().next().filter(|_| shared.is_empty() && publishes) {
+        let has_ports = !serves.publish.is_empty();
+        if let Some(plug) = local.into_iter().next().filter(|_| shared.is_empty() && has_ports) {
             plug.notes.push(Note::fault(format!(
                 "the label {PUBLISH} opens no port: its network is on this host alone. Use Docker's own `ports:`"
             )));
         }
         let is_new = |plug: &Plug| plug.backend_of(serves).is_none() && health != Health::Unwell;
-        if !publishes && !shared.iter().any(|plug| is_new(plug)) {
+        if !has_ports && !shared.iter().any(|plug| is_new(plug)) {
             return Ok(());
         }
-        let (mut services, mut served) = (Vec::new(), Ok(()));
+        let (mut services, mut outcome) = (Vec::new(), Ok(()));
+        let unserved = format!("it does not serve {}", serves.service);
         for plug in &mut shared {
             let (is_new, service) =
-                (is_new(plug), self.enlist(serves, plug, &networks, health).await);
-            match plug.noting(&format!("it does not serve {}", serves.service), service) {
+                (is_new(plug), self.service_of(serves, plug, &networks, health).await);
+            match plug.noting(&unserved, service) {
                 Ok(service) => services.extend(service.map(|service| (service, is_new, plug))),
-                Err(error) => served = Err(error),
+                Err(error) => outcome = Err(error),
             }
         }
-        // Ports can lead to one service only.
+        // Ports can lead to one service only. They come first, so that the backend is set up for them at once.
         services
             .sort_by_key(|(service, _, plug)| (plug.is_internal, service.name != serves.service));
-        let mut services = services.into_iter();
-        let Some((first, is_new, plug)) = services.next() else { return served };
-        let others = services.filter(|(_, other_is_new, _)| is_new || *other_is_new);
-        let others = others.map(|(service, ..)| service).filter(is_of_engines).collect();
-        plug.notes.extend(made_by_hand(&first, serves));
-        let first = Some(first).filter(|first| is_new && is_of_engines(first));
-        let published = self.take_label(first, others, serves).await;
+        if let Some(((first, is_new, plug), others)) = services.split_first_mut() {
+            let others = others.iter().filter(|(_, other_is_new, _)| *is_new || *other_is_new);
+            let others =
+                others.map(|(service, ..)| service.clone()).filter(is_of_engines).collect();
+            plug.notes.extend(made_by_hand(first, serves));
+            let first = Some(first.clone()).filter(|first| *is_new && is_of_engines(first));
+            let published = self.take_label(first, others, serves).await;
+            outcome =
+                plug.noting(&format!("the label {PUBLISH} is not applied"), published).and(outcome);
+        }
+        for (service, _, plug) in services.into_iter().filter(|(_, is_new, _)| *is_new) {
+            let has_others = service.backends.is_none_or(|backends| backends.ready > 0);
+            if health == Health::Well || !has_others {
+                let change =
+                    ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() };
+                let changed = self.node.change_endpoint(&plug.key, &change).await.map(|_| ());
+                outcome = plug.noting(&unserved, ignore_unknown(changed)).and(outcome);
+            }
+        }
         self.containers_changed.notify_one();
-        plug.noting(&format!("the label {PUBLISH} is not applied"), published).and(served)
+        outcome
     }
 
-    /// Makes an endpoint a backend, if it is to be one. Returns its service.
-    async fn enlist(
+    /// The service that an endpoint serves, or is to serve now.
+    async fn service_of(
         &self,
         serves: &Serves,
         plug: &mut Plug,
@@ -108,21 +121,15 @@ impl Plugin {
         if health == Health::Unwell {
             return Ok(None);
         }
-        let Some(service) = self.service(serves, &plug.endpoint, networks).await? else {
+        let service = self.service(serves, &plug.endpoint, networks).await?;
+        if service.is_none() {
             plug.notes.push(Note::warning(format!(
                 "service {} is on another network, so here it gets requests whatever its health, until all hosts are \
                  upgraded",
                 serves.service
             )));
-            return Ok(None);
-        };
-        let has_others = service.backends.is_none_or(|backends| backends.ready > 0);
-        if health == Health::Well || !has_others {
-            let name = Some(service.name.clone());
-            let change = ChangeEndpoint { service: name, ..ChangeEndpoint::default() };
-            ignore_unknown(self.node.change_endpoint(&plug.key, &change).await.map(|_| ()))?;
         }
-        Ok(Some(service))
+        Ok(service)
     }
 
     /// Gives one service the ports of a container's label, and its other services none.

@@ -217,6 +217,8 @@ struct Plugin {
     joining: Mutex<BTreeMap<String, AbortHandle>>,
     /// Held while a network of the engine gets its subnet, or its network of the cluster.
     settling: tokio::sync::Mutex<()>,
+    /// Held while ports of a service are published.
+    publishing: tokio::sync::Mutex<()>,
     /// The engine is being asked for a network that the cluster has already.
     is_following: AtomicBool,
     /// Networks of the engine or of the cluster may have changed.
@@ -237,6 +239,7 @@ impl Plugin {
             pools: Mutex::default(),
             joining: Mutex::default(),
             settling: tokio::sync::Mutex::default(),
+            publishing: tokio::sync::Mutex::default(),
             is_following: AtomicBool::new(false),
             changed: Notify::new(),
             containers_changed: Notify::new(),

@@ -42,12 +42,17 @@ impl Plugin {
         if missing.is_empty() {
             return Ok(notes);
         }
+        // Replicas start together, and each would publish the same.
+        let _publishing = self.publishing.lock().await;
         let (all, mut free) = (self.node.services().await?, Vec::new());
+        let Some(service) = all.iter().find(|now| now.id == service.id) else { return Ok(notes) };
+        let (wanted, _) = ports::parse(&ports::label_of(service));
+        missing.retain(|port| wanted.contains(port) && !service.ports.contains(port));
         for port in missing {
             match self.free(&port, all.iter().filter(|other| other.id != service.id), evict).await?
             {
                 Some(holder) => {
-                    notes.push(format!("port {port} is not open: service {holder} has it"))
+                    notes.push(format!("port {port} is not open: service {holder} has it"));
                 }
                 None => free.push(port),
             }

@@ -63,7 +63,9 @@ impl Plugin {
         for on in containers.iter().flat_map(|one| one.network_settings.networks.values()) {
             stale.remove(&key_of(&on.endpoint_id));
         }
-        stale.iter().for_each(|key| self.notes.forget(key));
+        for key in stale {
+            self.notes.forget(&key);
+        }
         let ours = self.state.now().networks;
         self.notes.set_others(usage::unused_labels(&containers, |id| ours.contains_key(id)));
         Ok(containers)

@@ -39,8 +39,9 @@ impl Plugin {
         let mut tries = 0;
         loop {
             let (plain, other) = (self.find(&serves.service).await?, self.find(&further).await?);
-            let mut found = [&other, &plain].into_iter().flatten();
-            if let Some(found) = found.find(|found| found.network == endpoint.network) {
+            if let Some(found) =
+                other.iter().chain(&plain).find(|found| found.network == endpoint.network)
+            {
                 return Ok(Some(found.clone()));
             }
             let mut create = new(serves, &serves.service);

@@ -25,7 +25,7 @@ use super::{
     upgrade,
 };
 use crate::{
-    doctor::{examine, networks::set_aside, of_node, refused::refused_by, roster::minority},
+    doctor::{self, examine, networks::set_aside, of_node, refused::refused_by, roster::minority},
     duplicates,
     endpoints::Endpoint,
     kernel::unprivileged_ports,
@@ -41,8 +41,8 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         *members.entry(convert::member_state(info.state)).or_default() += 1;
     }
     let refused_by = refused_by(&control.db, &info, &infos).await?;
-    let findings = of_node(&info, &infos, refused_by.as_deref()).into_iter();
-    let mut warnings: Vec<String> = findings.map(|finding| finding.what).collect();
+    let findings = of_node(&control.db, &info, &infos, refused_by.as_deref()).await?.into_iter();
+    let mut warnings: Vec<String> = findings.map(|finding| finding.told()).collect();
     warnings.extend(set_aside(&networks).map(|finding| finding.what));
     warnings.extend(last_epoch(&keys));
     warnings.extend(endpoints::conflicts(&control));
@@ -97,8 +97,12 @@ fn last_epoch(keys: &KeysInfo) -> Option<String> {
 pub(super) async fn doctor(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Diagnosis>, Refused> {
-    let of_docker = docker::findings(&control);
-    Ok(Json(examine(&control.db, &control.networks, &control.endpoints, of_docker).await?))
+    let of_containers = async {
+        let of_endpoints = doctor::endpoints::examine(|| endpoints::all(&control));
+        let (of_endpoints, of_docker) = tokio::join!(of_endpoints, docker::findings(&control));
+        [of_endpoints, of_docker].concat()
+    };
+    Ok(Json(examine(&control.db, &control.networks, &control.endpoints, of_containers).await?))
 }
 
 pub(super) async fn members(

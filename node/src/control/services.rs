@@ -52,7 +52,7 @@ pub(super) async fn list(
 ) -> Result<Json<Vec<Service>>, Refused> {
     let standing = control.services.standing(None).await?;
     let (all, names) = (control.services.all(), Names::ask(&control.db).await?);
-    let lost = shadowed(all.iter());
+    let lost = shadowed(all.iter(), |record| standing.is_empty(record));
     let usages = docker::usages(&control.db, None).await?;
     let shown = all.iter().map(|one| service(&control, one, &standing, &names, &usages));
     let shown = shown.map(|service| with_lost_names(&control, service, &lost));
@@ -138,7 +138,9 @@ async fn completed(
 ) -> Result<Service, Refused> {
     let usages = docker::usages(&control.db, Some(&listed.record)).await?;
     let service = service(control, (id, listed), standing, names, &usages);
-    let lost = shadowed(control.services.all().on(listed.record.network));
+    let lost = shadowed(control.services.all().on(listed.record.network), |record| {
+        standing.is_empty(record)
+    });
     let earlier = control.services.hosts_without_ranges().await?;
     Ok(with_earlier(with_lost_names(control, service, &lost), earlier.as_deref()))
 }

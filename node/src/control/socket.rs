@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use netnode_api::start_failure::StartFailure;
 use nix::unistd::{Gid, Group, chown};
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -70,6 +71,7 @@ impl ControlSocket {
     pub(crate) async fn bind(path: &Path, group: Option<&str>) -> Result<Self, SocketError> {
         let gid = group.map(find_group).transpose()?;
         make_way(path).await?;
+        StartFailure::remove(path);
         // Created under a temporary name: it has its mode and group when clients find it.
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".{}", std::process::id()));

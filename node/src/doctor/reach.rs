@@ -6,8 +6,15 @@ use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{fault, is_open, refused, warning};
-use crate::members::{called, in_short};
+use super::{
+    fault, is_open, refused,
+    remote::{self, Facts, Missing},
+    warning,
+};
+use crate::{
+    endpoints::Endpoints,
+    members::{called, in_short},
+};
 
 /// Longest wait for a connection.
 const CONNECTING: Duration = Duration::from_secs(2);
@@ -19,6 +26,8 @@ pub(super) const NO_TOPIC: &str = "nothing";
 const AT_ONCE: usize = 32;
 /// The most members that connections to are tried, those that don't answer first.
 const MAX_MEMBERS: usize = 256;
+/// The most members that are asked about themselves, those with a fault first.
+const MAX_ASKED: usize = 48;
 
 /// What was found out about the ways to other members.
 #[derive(Default)]
@@ -28,15 +37,17 @@ pub(super) struct Reach {
     /// Members that answer by TCP alone.
     pub(super) no_udp: Option<Finding>,
     /// Members that don't answer at all.
-    pub(super) unreached: Option<Finding>,
+    pub(super) unreached: Vec<Finding>,
     /// The same.
     pub(super) down: BTreeSet<NodeId>,
+    /// Causes that other members have found on their own hosts.
+    pub(super) told_by_others: Vec<Finding>,
     /// Members that refuse this host, if no other one answers.
     pub(super) refused_by: Option<String>,
 }
 
 /// Connects to the other members by TCP, and compares that with what gossip says of them.
-pub(super) async fn reach(db: &NetDb, members: &[MemberInfo]) -> Reach {
+pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoints) -> Reach {
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut others: Vec<&MemberInfo> =
         others.filter(|info| info.state != MemberState::Left).collect();
@@ -62,31 +73,62 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo]) -> Reach {
         };
         others.iter().filter(is_so).copied().collect::<Vec<_>>()
     };
-    let (no_tcp, mut no_udp, down) = (those(true, false), those(false, true), those(false, false));
+    let (mut no_tcp, mut no_udp, down) =
+        (those(true, false), those(false, true), those(false, false));
     // A node that restarts listens before it takes part, and may be back with a release that is left out.
     no_udp.retain(|info| info.state != MemberState::Restarting);
-    let is_alone = no_tcp.is_empty() && those(true, true).is_empty();
-    let refused_by = if is_alone { refusing(db, &no_udp).await } else { None };
-    let port = |found: &[&MemberInfo]| Some(found.first()?.member.addr.port());
+    let well = those(true, true);
+    let is_alone = no_tcp.is_empty() && well.is_empty();
+    let kinds = [(&no_udp, Missing::Udp), (&no_tcp, Missing::Tcp), (&well, Missing::Nothing)];
+    let asked = kinds
+        .into_iter()
+        .flat_map(|(those, missing)| those.iter().map(move |info| (*info, missing)));
+    let asked: Vec<(&MemberInfo, Missing)> = asked.take(MAX_ASKED).collect();
+    let answers =
+        remote::ask(db, asked.iter().map(|(info, missing)| (info.member.id, *missing))).await;
+    let refused_by =
+        refused::among(db, no_udp.iter().copied()).await.ok().flatten().filter(|_| is_alone);
+    // An open TCP port may be another node's, or that of one that hangs.
+    no_udp.truncate(MAX_ASKED);
+    let mute: Vec<_> =
+        no_udp.extract_if(.., |info| !answers.contains_key(&info.member.id)).collect();
+    for those in [&mut no_tcp, &mut no_udp] {
+        those.retain(|info| !answers.get(&info.member.id).is_some_and(Facts::explain_loss));
+    }
+    let unreached = [of_mute(&mute).filter(|_| refused_by.is_none()), of_down(&down)];
     Reach {
-        no_tcp: port(&no_tcp).map(|port| {
-            let (hosts, what) = (named(&no_tcp), "joining and long answers need it");
-            let what = format!("{hosts} can't be reached by TCP port {port}; {what}");
-            fault(Cause::Blocked, format!("{what}: let it in there, and pass between the hosts"))
+        no_tcp: blocked(&no_tcp, |port| {
+            format!("can't be reached by TCP port {port}; joining and long answers need it")
         }),
-        no_udp: port(&no_udp).filter(|_| refused_by.is_none()).map(|port| {
-            let what = format!("{} can be reached by TCP port {port}", named(&no_udp));
-            let help = "but not by UDP: let it in there, and pass between the hosts";
-            fault(Cause::Blocked, format!("{what}, {help}"))
+        no_udp: blocked(&no_udp, |port| {
+            format!("can be reached by TCP port {port}, but not by UDP")
         }),
-        unreached: (!down.is_empty()).then(|| {
-            let hosts = named(&down);
-            let what = format!("{hosts} can't be reached at all: down, or cut off from here");
-            warning(Cause::Down, what)
-        }),
-        down: down.iter().map(|info| info.member.id).collect(),
+        unreached: unreached.into_iter().flatten().collect(),
+        down: down.iter().chain(&mute).map(|info| info.member.id).collect(),
+        told_by_others: remote::findings(&asked, &answers, endpoints),
         refused_by,
     }
+}
+
+fn blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {
+    let (what, help) =
+        (what(hosts.first()?.member.addr.port()), "let it in there, and pass between the hosts");
+    Some(fault(Cause::Blocked, format!("{} {what}: {help}", named(hosts))))
+}
+
+fn of_down(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let what = || format!("{} can't be reached at all: down, or cut off from here", named(hosts));
+    (!hosts.is_empty()).then(|| warning(Cause::Down, what()))
+}
+
+fn of_mute(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let id = hosts.first()?.member.id;
+    let what = format!(
+        "{} does not answer, though its TCP port is open: netnode hangs there, or the host was installed anew. In that case \
+         `netdbctl ipam reclaim {id}` gives the old node up",
+        named(hosts)
+    );
+    Some(warning(Cause::Down, what))
 }
 
 fn named(found: &[&MemberInfo]) -> String {
@@ -140,16 +182,4 @@ async fn silent(db: &NetDb) -> BTreeSet<NodeId> {
     // A single packet may be lost by chance.
     sleep(SILENCE).await;
     before.intersection(&look().await).copied().collect()
-}
-
-/// The names of those among these members that refuse a stream of this host.
-async fn refusing(db: &NetDb, members: &[&MemberInfo]) -> Option<String> {
-    let mut asking = JoinSet::new();
-    for node in members.iter().take(AT_ONCE).map(|info| info.member.id) {
-        let db = db.clone();
-        // The answer doesn't matter, only whether there is a stream for the request.
-        asking.spawn(async move { db.ask_privately(node, NO_TOPIC, Vec::new()).await.is_ok() });
-    }
-    asking.join_all().await;
-    refused::among(db, members.iter().copied()).await.ok()?
 }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -9,7 +10,7 @@ use std::{
 use netdb::{AskError, NetDb, NodeId, Request, Requests, ServeError};
 use netnode_plan::{
     firewall::{Barrier, Family, Opening},
-    paths::{self, Output, Packet, Path, Paths, Trouble, Way},
+    paths::{self, End, Output, Packet, Path, Paths, Trouble, Way},
     records::{LinkName, NetworkId},
     ring::Time,
 };
@@ -19,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use crate::kernel::{PathSocket, PathSockets, input_filters};
+use crate::kernel::{PathSocket, PathSockets, host_nets, input_filters};
 
 /// The topic of requests between nodes.
 const TOPIC: &str = "paths";
@@ -43,6 +44,8 @@ pub(crate) struct Wants {
     pub(crate) openings: [Vec<Opening>; 2],
     /// The links of this host that lead to others.
     pub(crate) links: Vec<LinkName>,
+    /// The address that its tunnels start from.
+    pub(crate) source: Option<IpAddr>,
     /// Grows when all paths are to be tested again.
     pub(crate) tests: u64,
 }
@@ -52,8 +55,8 @@ pub(crate) struct Wants {
 pub(crate) struct Fault {
     /// What the tests found.
     pub(crate) found: paths::Fault,
-    /// What keeps packets out of this host.
-    pub(crate) here: Option<Barrier>,
+    /// This host's end.
+    pub(crate) here: End,
 }
 
 /// The paths that don't work.
@@ -106,7 +109,7 @@ struct Tests {
     repeated: u64,
     packets: mpsc::Sender<Received>,
     asking: JoinSet<(Path, Result<Vec<u8>, AskError>)>,
-    answering: JoinSet<(Request, Option<Barrier>)>,
+    answering: JoinSet<(Request, End)>,
     started: Instant,
 }
 
@@ -147,8 +150,8 @@ impl Tests {
                     Some(request) => self.handle_question(request),
                     None => return,
                 },
-                Some(Ok((request, barrier))) = self.answering.join_next() => {
-                    let answer = self.paths.answer(request.from(), request.body(), barrier);
+                Some(Ok((request, end))) = self.answering.join_next() => {
+                    let answer = self.paths.answer(request.from(), request.body(), &end);
                     // It fails only if the node is stopping.
                     let _ = request.answer(answer).await;
                 }
@@ -244,14 +247,10 @@ impl Tests {
         // Without an answer nothing is concluded.
         let Some((encrypted, is_missing)) = question else { return };
         if self.answering.len() < MAX_QUESTIONS {
-            let wants = is_missing.then(|| self.wants.borrow().clone());
+            let wants = self.wants.borrow().clone();
             self.answering.spawn(async move {
                 sleep(GRACE).await;
-                let barrier = match wants {
-                    Some(wants) => barrier(wants, encrypted).await,
-                    None => None,
-                };
-                (request, barrier)
+                (request, own_end(wants, encrypted, is_missing).await)
             });
         }
     }
@@ -300,15 +299,18 @@ impl Tests {
     async fn tell(&self) {
         let found: Vec<_> =
             self.paths.faults().map(|(path, found)| (path, found.clone())).collect();
-        let mut here = BTreeMap::new();
-        for (Path { encrypted, .. }, found) in &found {
-            if found.troubles.from == Some(Trouble::Silent) && !here.contains_key(encrypted) {
-                let wants = self.wants.borrow().clone();
-                here.insert(*encrypted, barrier(wants, *encrypted).await);
-            }
+        let kind = |path: Path, found: &paths::Fault| {
+            (path.encrypted, found.troubles.from == Some(Trouble::Silent))
+        };
+        let mut ends = BTreeMap::new();
+        for (encrypted, is_missing) in
+            found.iter().map(|(path, found)| kind(*path, found)).collect::<BTreeSet<_>>()
+        {
+            let wants = self.wants.borrow().clone();
+            ends.insert((encrypted, is_missing), own_end(wants, encrypted, is_missing).await);
         }
         let faults = found.into_iter().map(|(path, found)| {
-            let here = here.get(&path.encrypted).cloned().flatten();
+            let here = ends.get(&kind(path, &found)).cloned().unwrap_or_default();
             (path, Fault { found, here })
         });
         self.faults.send_replace(Arc::new(faults.collect()));
@@ -321,16 +323,27 @@ fn stop_offload(sockets: &PathSockets, network: NetworkId) {
     }
 }
 
-/// What keeps the packets of tunnels out of this host, as far as its packet filter can be read.
-async fn barrier(wants: Wants, encrypted: bool) -> Option<Barrier> {
-    let [plain, sealed] = wants.openings;
+/// This host's end of its tunnels. If packets are missing here, with the filters that drop them, as far as they can be read.
+async fn own_end(wants: Wants, encrypted: bool, is_missing: bool) -> End {
+    let Wants { openings: [plain, sealed], ways, links, source, .. } = wants;
     let openings = if encrypted { sealed } else { plain };
-    let family = Family::of(wants.ways.values().next()?.tunnel);
+    let family = ways.values().next().map(|way| Family::of(way.tunnel)).filter(|_| is_missing);
     let look = move || {
-        let others = input_filters().ok()?;
-        openings.iter().find_map(|opening| Barrier::find(&others, &wants.links, family, *opening))
+        let barriers = family.and_then(|family| {
+            let others = input_filters().ok()?;
+            let mut all =
+                openings.iter().map(|opening| Barrier::find(&others, &links, family, *opening));
+            all.find(|found| !found.is_empty())
+        });
+        let port = openings.iter().find_map(|opening| match opening {
+            Opening::Udp(port) => Some(*port),
+            Opening::Tcp(_) | Opening::Esp => None,
+        });
+        let mut addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default().into_iter();
+        let link = addresses.find(|(_, net)| Some(net.addr()) == source).map(|(link, _)| link);
+        End { barriers: barriers.unwrap_or_default(), port, link }
     };
-    spawn_blocking(look).await.ok()?
+    spawn_blocking(look).await.unwrap_or_default()
 }
 
 /// Zero if the kernel has no random numbers, with which nothing else here works either.

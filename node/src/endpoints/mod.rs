@@ -347,7 +347,7 @@ impl Endpoints {
     }
 
     /// How many other hosts packets get lost on the way to or from, by cause.
-    pub(crate) fn path_faults(&self) -> [(Cause, usize); 4] {
+    pub(crate) fn path_faults(&self) -> [(Cause, usize); Cause::ALL.len()] {
         let shown = self.shown.borrow();
         Cause::ALL.map(|cause| (cause, shown.paths.counts.get(&cause).copied().unwrap_or_default()))
     }
@@ -367,6 +367,11 @@ impl Endpoints {
             sleep((TEST + more).min(MAX_TEST)).await;
         }
         Ok((count, self.shown.borrow().paths.advice.clone()))
+    }
+
+    /// What this host has to let in for plain overlays, and for encrypted ones.
+    pub(crate) fn tunnel_openings(&self) -> [Vec<netnode_plan::firewall::Opening>; 2] {
+        self.shown.borrow().paths.openings.clone()
     }
 
     /// Addresses of this host beside the one that all others can reach.

@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, io};
 use netnode_plan::{
     bridge,
     desired::Desired,
+    firewall::Blocked,
     host::{Action, Change, HOST, Kind, Link, Obstacle, Place, port_name},
     planner::{Local, State},
     records::{EndpointId, LinkName, NetworkId},
@@ -45,8 +46,10 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     let is_ours = |link: &LinkName| {
         ours.contains(link) || (local.sandbox == HOST && local.interface == *link)
     };
-    if let Some(blocked) = report.blocked.iter().find(|blocked| is_ours(&blocked.link)) {
-        return State::Error(blocked.to_string());
+    if let Some(told) =
+        Blocked::told(report.blocked.iter().filter(|blocked| is_ours(&blocked.link)))
+    {
+        return State::Error(told);
     }
     let is_for = |action: &Action| is_for(action, wanted, id, local);
     if !report.pending.iter().any(is_for) {

@@ -33,6 +33,8 @@ pub(crate) struct PathFaults {
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// The faults with what to do.
     pub(super) advice: Vec<Advice>,
+    /// What this host has to let in for plain overlays, and for encrypted ones.
+    pub(super) openings: [Vec<Opening>; 2],
     /// How many hosts each cause concerns.
     pub(super) counts: BTreeMap<Cause, usize>,
 }
@@ -69,6 +71,7 @@ impl PathTests {
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
             links: host.links.keys().cloned().collect(),
+            source: Some(host.tunnels.local),
             tests: self.wants.borrow().tests,
         };
         wants.ways.retain(|path, way| !path.encrypted || !apart.contains(&way.tunnel));
@@ -95,6 +98,7 @@ impl PathTests {
             degraded: self.degraded(planner),
             cut_off: self.cut_off(),
             advice: self.advice(planner),
+            openings: [false, true].map(|encrypted| openings(planner.host(), encrypted)),
             counts: self.counts(),
         }
     }
@@ -108,7 +112,7 @@ impl PathTests {
     fn counts(&self) -> BTreeMap<Cause, usize> {
         let mut counts = BTreeMap::new();
         for Fault { found, here } in self.faults.borrow().values() {
-            let advice = found.troubles.advice("", &[], here.as_ref(), found.there.as_ref());
+            let advice = found.troubles.advice("", &[], here, &found.there);
             for cause in advice.iter().map(|advice| advice.cause).collect::<BTreeSet<_>>() {
                 *counts.entry(cause).or_default() += 1;
             }
@@ -152,15 +156,19 @@ fn of_network(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<Str
 /// What people can do about these paths. Hosts with the same trouble are named together.
 fn advice<'a>(host: &Host, faults: impl Iterator<Item = (Path, &'a Fault)>) -> Vec<Advice> {
     let mut alike: Vec<(bool, &Fault, Vec<NodeId>)> = Vec::new();
+    let said = |encrypted, Fault { found, here }: &Fault| {
+        found.troubles.advice("", &openings(host, encrypted), here, &found.there)
+    };
     for (Path { node, encrypted }, fault) in faults {
-        match alike.iter_mut().find(|(e, f, _)| (*e, *f) == (encrypted, fault)) {
+        let own = said(encrypted, fault);
+        match alike.iter_mut().find(|(e, f, _)| *e == encrypted && said(*e, f) == own) {
             Some((_, _, nodes)) => nodes.push(node),
             None => alike.push((encrypted, fault, vec![node])),
         }
     }
     let told = alike.into_iter().flat_map(|(encrypted, Fault { found, here }, nodes)| {
         let (hosts, by) = (named(host, &nodes), openings(host, encrypted));
-        found.troubles.advice(&hosts, &by, here.as_ref(), found.there.as_ref())
+        found.troubles.advice(&hosts, &by, here, &found.there)
     });
     told.collect()
 }

@@ -19,8 +19,9 @@ use netnode_plan::{
     host::Place,
     planner::{Busy, Hindrance},
     publish::{MAX_PUBLISHED, Published},
-    records::{Driver, NetworkRecord, PortRange, RangeError},
+    records::{Driver, LinkName, NetworkRecord, PortRange, RangeError},
 };
+use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Socket, Type};
 
 use super::planning::Planning;
@@ -55,6 +56,8 @@ pub(crate) enum PortError {
          give it no higher priority"
     )]
     WayOutInUse(Name),
+    #[error("{0} can't be published: this host has no interface {1}")]
+    NoLink(Published, LinkName),
     #[error("{0} leads nowhere: the endpoint has no address of that family")]
     Family(Published),
     #[error("{port} can't be published on this host: {error}")]
@@ -83,6 +86,13 @@ pub(super) fn check(
     for (place, port) in ports.iter().enumerate() {
         if let Some(other) = ports.iter().take(place).find(|other| other.clashes(port)) {
             return Err(PortError::Twice(other.clone(), port.clone()));
+        }
+    }
+    for port in ports {
+        if let Bind::Link(link) = &port.front.bind
+            && if_nametoindex(link.as_str()).is_err()
+        {
+            return Err(PortError::NoLink(port.clone(), link.clone()));
         }
     }
     if held { Ok(()) } else { ports.iter().try_for_each(is_free) }

@@ -42,7 +42,7 @@ pub(crate) struct Snapshot {
 pub(crate) struct Plane {
     pub(crate) dns: netnode_dns::Stats,
     /// Hosts that packets of containers get lost on the way to or from, by cause.
-    pub(crate) path_faults: [(Cause, usize); 4],
+    pub(crate) path_faults: [(Cause, usize); Cause::ALL.len()],
     /// Endpoints of this host, by state.
     pub(crate) endpoints: [(&'static str, usize); 5],
     /// Services on networks of this host no backend of which takes new connections.

@@ -51,6 +51,11 @@ impl Standing {
         Some(self.0.get(&network)?.services.get(service).map_or(&[], Vec::as_slice))
     }
 
+    /// Whether a service is known to have none.
+    pub(crate) fn is_empty(&self, service: &ServiceRecord) -> bool {
+        self.tally(service.network, &service.name).is_some_and(|tally| tally.all == 0)
+    }
+
     /// Their number.
     pub(crate) fn tally(&self, network: NetworkId, service: &Name) -> Option<Tally> {
         let whole = self.0.get(&network).is_some_and(|known| known.whole);

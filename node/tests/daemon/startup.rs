@@ -114,3 +114,24 @@ fn skipped(what: &str) {
         writeln!(file, "{what}").unwrap();
     }
 }
+
+#[test]
+fn clients_repeat_why_netnode_did_not_start_until_it_has() {
+    let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    let mut host = Host::bare("a");
+    host.init();
+    for (words, code, why) in
+        [(["--listen", &address], 1, &*address), (["--mtu", "1"], 2, "mtu = 1")]
+    {
+        refused(&host, &words, code);
+        let told = host.ctl("doctor").err;
+        assert!(
+            told.lines().next().unwrap().contains(why) && !told.contains("is netnode running?"),
+            "{told}"
+        );
+    }
+    host.start(&[]);
+    host.stop();
+    assert!(host.ctl("doctor").err.contains("is netnode running?"));
+}

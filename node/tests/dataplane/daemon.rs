@@ -35,7 +35,7 @@ pub(crate) struct Daemon {
     namespace: PathBuf,
     address: String,
     folder: tempfile::TempDir,
-    name: String,
+    pub(crate) name: String,
     settings: Vec<(&'static str, &'static str)>,
     /// The command that starts it.
     by: Vec<String>,

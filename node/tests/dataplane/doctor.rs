@@ -36,12 +36,12 @@ use crate::{
 /// How long healthy hosts are watched: each path has its turn.
 const LOAD: Duration = Duration::from_secs(25);
 
-fn doctor(daemon: &Daemon) -> Diagnosis {
+pub(crate) fn doctor(daemon: &Daemon) -> Diagnosis {
     daemon.ask(daemon.client.doctor()).unwrap()
 }
 
 /// The first finding, which has to have this cause.
-fn first(daemon: &Daemon, cause: Cause) -> Finding {
+pub(crate) fn first(daemon: &Daemon, cause: Cause) -> Finding {
     let found = doctor(daemon);
     let first = found.findings.first().filter(|first| first.is_fault && first.cause == cause);
     first.unwrap_or_else(|| panic!("no {cause:?} comes first: {found:?}")).clone()
@@ -59,7 +59,7 @@ pub(crate) fn faults(daemon: &Daemon) -> Vec<Finding> {
 }
 
 /// Runs `netdbctl doctor` on a host: its exit code, and what it printed.
-fn typed(lab: &Lab, host: usize, daemon: &Daemon, options: &[&str]) -> (u8, String) {
+pub(crate) fn typed(lab: &Lab, host: usize, daemon: &Daemon, options: &[&str]) -> (u8, String) {
     let mut words = vec![OsString::from("netdbctl"), "--socket".into(), daemon.socket().into()];
     words.extend(["doctor"].iter().chain(options).map(OsString::from));
     inside(&lab.hosts[host].namespace, || {
@@ -166,7 +166,7 @@ fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
     on_switch("ip link set dev host2 mtu 1400");
     assert!(reaches(56) && !reaches(1450 - HEADERS_V4));
     let found = first(&daemons[0], Cause::Mtu);
-    assert_eq!(found.command.as_deref(), Some("ip link set dev LINK mtu 1400"));
+    assert_eq!(found.command.as_deref(), Some("ip link set dev eth0 mtu 1400"));
     for host in &lab.hosts {
         by_hand(&host.namespace, "ip link set dev eth0 mtu 1400");
     }

@@ -13,7 +13,7 @@ use netdb_tests::skips;
 use netnode::{drivers::reconciler, kernel::Kernel};
 use netnode_plan::{
     desired::Desired,
-    firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Protocol},
+    firewall::{Backs, Bind, Blocked, Bridge, Egress, Firewall, Front, Protocol},
     host::{Kind, Link, Mark, Place, Port, Route, Setting},
     records::{EndpointId, NetworkId},
 };
@@ -331,7 +331,7 @@ fn rules_that_block_endpoints_are_reported() {
     site.publish(&Bind::Any, 8080, 1);
     let told = |site: &mut Site| -> Vec<String> {
         let report = settle_one(&mut site.lab.hosts[0].kernel, &site.wanted);
-        report.blocked.iter().map(ToString::to_string).collect()
+        report.blocked.chunks(1).filter_map(|one| Blocked::told(one.iter())).collect()
     };
     assert_eq!(told(&mut site), [""; 0]);
     site.nft("add table inet theirs");

@@ -315,13 +315,15 @@ fn a_firewall_that_was_there_before_is_told_and_with_its_rules_all_is_well() {
     daemon.ask(daemon.client.attach_endpoint(&serving("web", "api-2", &sandbox))).unwrap();
     let mut told = BTreeSet::new();
     until("each host leads to it", || {
-        // Each endpoint shows the missing rule, until everything is open.
+        // Each endpoint shows the missing rules, until everything is open.
         for (host, daemon) in site.daemons.iter().enumerate() {
             for endpoint in daemon.ask(daemon.client.endpoints()).unwrap() {
                 let EndpointState::Error(why) = endpoint.state else { continue };
-                let (blocked, rule) = why.split_once("; to let it pass: ").unwrap();
+                let (blocked, rules) = why.split_once("; to let it pass: ").unwrap();
                 assert_eq!(blocked, "blocked by inet wall/forward");
-                if told.insert((host, rule.to_owned())) {
+                for rule in
+                    rules.split(" && ").filter(|rule| told.insert((host, (*rule).to_owned())))
+                {
                     by_hand(site.host(host), rule);
                 }
             }

@@ -19,6 +19,7 @@ mod daemon;
 mod daemon_set;
 mod dashboard;
 mod doctor;
+mod doctor_causes;
 mod egress;
 mod elsewhere;
 mod ended;

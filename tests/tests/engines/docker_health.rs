@@ -47,8 +47,8 @@ async fn sick_and_stopping_containers_get_no_requests_on_any_network(mut engines
     machine.docker(&["kill", "--signal=RTMIN+3", "two"]).await.unwrap();
     wait_all_served(machine, &["three"]).await;
     // The engine forgets the signal over later events.
-    let noise = "for n in $(seq 1100); do echo url=http://docker/images/bb/tag?repo=t$n; done | \
-                 curl --silent --request POST --unix-socket /run/docker.sock --config -";
+    let noise = r#"yes url=http://docker/containers/client/exec | head -n 300 | curl --silent --config - \
+                   --unix-socket /run/docker.sock --header content-type:application/json --data '{"Cmd": ["true"]}'"#;
     machine.run(&["sh", "-c", noise]).await.unwrap();
     node.terminate().await.unwrap();
     machine.docker(&["exec", "one", "touch", "/well"]).await.unwrap();

@@ -42,9 +42,4 @@ async fn restarts_are_folded(engines: Engines) {
     assert!(all.iter().filter(|it| it.kind == Kind::Endpoint).count() <= 8, "{all:#?}");
 }
 
-#[tokio::test]
-async fn restarts_of_a_container_are_a_few_events() {
-    let test = "restarts_of_a_container_are_a_few_events";
-    let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
-    restarts_are_folded(engines).await;
-}
+on_old_and_new_docker!(restarts_are_folded, 1);

@@ -44,9 +44,4 @@ async fn own_hostname(engines: Engines) {
     until("it finds its new name", follows).await.unwrap();
 }
 
-#[tokio::test]
-async fn a_container_finds_its_own_host_name() {
-    let test = "a_container_finds_its_own_host_name";
-    let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
-    own_hostname(engines).await;
-}
+on_old_and_new_docker!(own_hostname, 1);

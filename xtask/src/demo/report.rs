@@ -1,6 +1,6 @@
-//! The demo's output: lines while it runs, and a table at the end.
+//! The demo's output: lines while it runs, and their count at the end.
 
-use std::{fmt::Write as _, fs, path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
@@ -65,16 +65,18 @@ impl Report {
         self.lines.iter().all(|line| line.held)
     }
 
-    /// Prints all results in one table.
-    pub(crate) fn table(&self, took: Duration) {
-        let mut table = format!("\n{:<WIDTH$} {:<32} held\n", "measured", "found");
-        for Line { what, found, held } in &self.lines {
-            let held = if *held { "yes" } else { "NO" };
-            // Writing to a String can't fail.
-            let _ = writeln!(table, "{what:<WIDTH$} {found:<32} {held}");
+    /// Prints the count of the results, and repeats those that did not hold.
+    pub(crate) fn summary(&self, took: Duration) {
+        let broken: Vec<&Line> = self.lines.iter().filter(|line| !line.held).collect();
+        println!(
+            "\n{} checks in {}, {} did not hold.",
+            self.lines.len(),
+            shown(took),
+            broken.len()
+        );
+        for Line { what, found, .. } in broken {
+            println!("   {what:<WIDTH$} {found}");
         }
-        let broken = self.lines.iter().filter(|line| !line.held).count();
-        println!("{table}\n{} lines, {broken} did not hold; {}", self.lines.len(), shown(took));
     }
 }
 

@@ -128,7 +128,9 @@ fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
     let down = || all.iter().filter(|one| !one.is_up);
     let id: Option<NodeId> = old.parse().ok();
     let named = |one: &&Candidate| one.names.iter().any(|name| name.as_str() == old);
-    let last = down().filter(named).max_by_key(|one| one.generation);
+    // Its failure may not have been noticed yet, and then an older node of the name is not meant either.
+    let is_up = all.iter().any(|one| one.is_up && named(&one));
+    let last = down().filter(named).filter(|_| !is_up).max_by_key(|one| one.generation);
     if let Some(found) = down().find(|one| Some(one.node) == id).or(last) {
         return Ok(found.node);
     }
@@ -149,13 +151,12 @@ fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
 }
 
 fn listed(all: &[Candidate]) -> String {
-    let told = |one: &Candidate| {
-        let state = if one.is_up { " (up)" } else { "" };
-        one.names.iter().map(move |name| alloc::format!("{name}{state}")).collect::<Vec<_>>()
-    };
-    let mut names: Vec<String> = all.iter().flat_map(told).collect();
-    names.sort_unstable();
-    names.dedup();
+    let mut is_up = BTreeMap::<&Name, bool>::new();
+    for one in all {
+        one.names.iter().for_each(|name| *is_up.entry(name).or_default() |= one.is_up);
+    }
+    let told = |(name, is_up)| alloc::format!("{name}{}", if is_up { " (up)" } else { "" });
+    let mut names: Vec<String> = is_up.into_iter().map(told).collect();
     let more = names.len().saturating_sub(MAX_LISTED);
     names.truncate(MAX_LISTED);
     let names = names.join(", ");
@@ -179,13 +180,13 @@ mod tests {
             candidate(0x13, "b", false, 2),
             candidate(0x14, "b", true, 3),
         ];
-        assert_eq!(find(&all, "b"), Ok(NodeId([0x13; 16])));
+        assert_eq!(find(&all[..3], "b"), Ok(NodeId([0x13; 16])));
         assert_eq!(find(&all, "12"), Ok(NodeId([0x12; 16])));
         let ambiguous = NoPredecessor::Ambiguous { old: "1".into(), count: 4 };
         assert_eq!(find(&all, "1"), Err(ambiguous));
-        for unknown in ["nosuch", "", &"15".repeat(16), "a", "11", &"14".repeat(16)] {
+        for unknown in ["nosuch", "", &"15".repeat(16), "a", "b", "11", &"14".repeat(16)] {
             let error = find(&all, unknown).unwrap_err().to_string();
-            assert!(error.ends_with("there are a (up), b, b (up)"), "{error}");
+            assert!(error.ends_with("there are a (up), b (up)"), "{error}");
         }
     }
 

@@ -41,6 +41,7 @@ use crate::{
     rows::{Receipt, RowQuery, Table, Write},
     services::{CreateService, Service, ServiceDetail, UpdateService},
     settings::Setting,
+    start_failure::StartFailure,
     traffic::{AllFlows, AllLinks, AllSpread},
     upgrade::Upgrade,
 };
@@ -91,10 +92,16 @@ impl ClientError {
                     "become root or a member of the socket's group (netnode setting socket_group)"
                         .to_owned()
                 }
-                _ => format!(
-                    "is netnode running? Another socket is named by --socket or {}",
-                    crate::SOCKET_VARIABLE
-                ),
+                _ => {
+                    match source.get_ref().and_then(|inner| inner.downcast_ref::<StartFailure>()) {
+                        Some(failure) => failure.hint.clone(),
+                        None => format!(
+                            "is netnode running? `systemctl restart netnode` starts it. Another socket is named by --socket \
+                         or {}",
+                            crate::SOCKET_VARIABLE
+                        ),
+                    }
+                }
             }),
             Self::Refused(problem) => problem.hint.clone(),
             Self::NotUnderstood(_) => {
@@ -524,7 +531,13 @@ impl Client {
         path: &str,
         body: RequestBody,
     ) -> Result<Response<Incoming>, ClientError> {
-        let unreachable = |source| ClientError::Unreachable { socket: self.socket.clone(), source };
+        let unreachable = |source: io::Error| {
+            let kind = source.kind();
+            let failure = StartFailure::read(&self.socket)
+                .filter(|_| kind != io::ErrorKind::PermissionDenied);
+            let source = failure.map_or(source, |failure| io::Error::new(kind, failure));
+            ClientError::Unreachable { socket: self.socket.clone(), source }
+        };
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await

@@ -103,7 +103,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "NAME")]
     pub(crate) label_rm: Vec<String>,
     /// Whether clients use backends on their own host while there are any
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) prefer_local: Option<bool>,
     /// Change the backends of published ports: cluster or local
     #[arg(long, value_name = "WHICH")]

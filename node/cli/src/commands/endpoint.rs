@@ -95,6 +95,7 @@ fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
         ("address", &endpoint.addresses),
         ("port", &endpoint.published),
         ("degraded", &endpoint.degraded),
+        ("note", &endpoint.notes),
         ("alias", &endpoint.aliases),
     ] {
         facts.extend(all.iter().map(|one| (what, one.clone())));

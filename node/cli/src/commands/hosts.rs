@@ -123,6 +123,12 @@ pub(super) async fn events(
 ) -> Result<(), Failure> {
     let mut events =
         if no_follow { client.past_events(since_s).await? } else { client.events(since_s).await? };
+    if !no_follow && count.is_none() {
+        writeln!(
+            io.err,
+            "Following events until Ctrl-C. `--since 1h --no-follow` ends after those of the past."
+        )?;
+    }
     let mut left = count;
     while left != Some(0) {
         let Some(event) = events.next().await? else {

@@ -60,8 +60,12 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
             diff::diff(client, io, &query, wide, json.json).await
         }
         Command::Find { what, format } => hosts::find(client, io, &what, format).await,
-        Command::Events { since, count, no_follow, json } => {
-            let view = hosts::Events { since_s: since, count, no_follow, json: json.json };
+        Command::Events { since, count, no_follow, follow, json } => {
+            // `tail` and `sort` wait for the end. Programs, which read JSON or count, go on as they asked.
+            let is_piped = since.is_some() && io.terminal.width.is_none();
+            let no_follow = no_follow || (is_piped && !follow && !json.json && count.is_none());
+            let view =
+                hosts::Events { since_s: since.unwrap_or(0), count, no_follow, json: json.json };
             hosts::events(client, io, view).await
         }
         Command::Dashboard { port, json } => hosts::dashboard(client, io, port, json.json).await,

@@ -95,7 +95,13 @@ pub(super) async fn members(
     io: &mut Io<'_>,
     format: Format,
 ) -> Result<(), Failure> {
-    let members = client.members().await?;
+    let mut members = client.members().await?;
+    let rank = |member: &Member| match member.state {
+        MemberState::Alive | MemberState::Suspect | MemberState::Restarting => 0,
+        MemberState::Failed | MemberState::Unknown => 1,
+        MemberState::Left => 2,
+    };
+    members.sort_by(|one, other| (rank(one), &one.name).cmp(&(rank(other), &other.name)));
     print_members(io, format, &members)
 }
 

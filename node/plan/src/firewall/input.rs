@@ -18,6 +18,8 @@ use crate::{host::LOOPBACK, records::LinkName};
 
 /// The most bytes of a name in a [`Barrier`] from another host.
 const MAX_NAME: usize = 64;
+/// The most filters of one host that are named.
+pub const MAX_BARRIERS: usize = 8;
 /// Number of the protocol that IPsec sends by.
 const ESP: u8 = 50;
 const UDP: u8 = 17;
@@ -66,45 +68,52 @@ impl fmt::Display for Opening {
 }
 
 impl Barrier {
-    /// Finds what keeps packets out that come over these links. `others` are the tables with chains at the hook "input".
+    /// Finds what keeps packets out that come over these links: all filters that certainly do, or else the first that may.
+    /// `others` are the tables with chains at the hook "input".
     pub fn find(
         others: &[Other],
         links: &[LinkName],
         family: Family,
         opening: Opening,
-    ) -> Option<Self> {
+    ) -> Vec<Self> {
         let certain = Self::certain(others, links, family, opening);
-        certain.or_else(|| {
-            let packets = packets(links, family, opening);
-            Self::of_first(others, family, |table, chain| {
-                packets.iter().any(|packet| may_drop(table, chain, packet))
-            })
-        })
+        if !certain.is_empty() {
+            return certain;
+        }
+        let packets = packets(links, family, opening);
+        let mut likely = Self::of_chains(others, family, |table, chain| {
+            packets.iter().any(|packet| may_drop(table, chain, packet))
+        });
+        likely.truncate(1);
+        likely
     }
 
-    /// The same, if they are certainly dropped.
+    /// The filters that certainly drop them. A packet has to pass each.
     pub fn certain(
         others: &[Other],
         links: &[LinkName],
         family: Family,
         opening: Opening,
-    ) -> Option<Self> {
+    ) -> Vec<Self> {
         let packets = packets(links, family, opening);
-        Self::of_first(others, family, |table, chain| {
+        Self::of_chains(others, family, |table, chain| {
             !packets.is_empty() && packets.iter().all(|packet| drops(table, chain, packet))
         })
     }
 
-    fn of_first(
+    fn of_chains(
         others: &[Other],
         family: Family,
         is_one: impl Fn(&Table, &str) -> bool,
-    ) -> Option<Self> {
+    ) -> Vec<Self> {
         let of_family = others.iter().filter(|other| other.scope.has(family));
-        let mut chains =
+        let chains =
             of_family.flat_map(|other| other.at(&Hook::Input).map(move |chain| (other, chain)));
-        let (other, chain) = chains.find(|(other, chain)| is_one(&other.table, chain))?;
-        Some(Self::of(other, chain))
+        let chains = chains.filter(|(other, chain)| is_one(&other.table, chain));
+        let mut all: Vec<Self> = chains.map(|(other, chain)| Self::of(other, chain)).collect();
+        all.dedup();
+        all.truncate(MAX_BARRIERS);
+        all
     }
 
     fn of(other: &Other, chain: &str) -> Self {
@@ -221,7 +230,7 @@ mod tests {
 
     fn find(other: &Other, opening: Opening) -> Option<String> {
         let (links, others) = ([LinkName::new("eth0").unwrap()], [other.clone()]);
-        let found = Barrier::find(&others, &links, Family::V4, opening)?;
+        let found = Barrier::find(&others, &links, Family::V4, opening).pop()?;
         assert!(found.is_sound());
         Some(found.command(opening))
     }
@@ -253,8 +262,8 @@ mod tests {
         let other = [table(Scope::Inet, "fw", "input", vec![unknown])];
         let links = [LinkName::new("eth0").unwrap()];
         let opening = Opening::Tcp(7940);
-        assert_eq!(Barrier::certain(&other, &links, Family::V4, opening), None);
-        assert!(Barrier::find(&other, &links, Family::V4, opening).is_some());
+        assert_eq!(Barrier::certain(&other, &links, Family::V4, opening), []);
+        assert_eq!(Barrier::find(&other, &links, Family::V4, opening).len(), 1);
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub use expr::{
 pub use flow::Flow;
 pub use flush::{ConntrackFlush, PortBackend, RemoteBackends};
 pub use frames::{SOURCE_MASK, SOURCE_PORTS};
-pub use input::{Barrier, Opening};
+pub use input::{Barrier, MAX_BARRIERS, Opening};
 pub use mesh::{Mesh, has_entrances, mark};
 pub use names::{ROUTED_QUERIES, routers};
 pub use others::{Blocked, Other, Scope, blocked};

@@ -79,8 +79,7 @@ impl Other {
 }
 
 /// A foreign chain drops traffic that a network needs.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-#[error("blocked by {table}/{chain}; to let it pass: nft insert rule {table} {chain} {rule}")]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Blocked {
     /// The namespace.
     pub at: Place,
@@ -92,6 +91,26 @@ pub struct Blocked {
     pub chain: String,
     /// The rule that would let the traffic pass.
     pub rule: String,
+}
+
+impl Blocked {
+    /// The chains, and one command line with all rules that are missing; `None` if nothing is blocked.
+    pub fn told<'a>(all: impl Iterator<Item = &'a Self>) -> Option<String> {
+        let (mut chains, mut commands) = (BTreeSet::new(), BTreeSet::new());
+        for Self { table, chain, rule, .. } in all {
+            chains.insert(format!("{table}/{chain}"));
+            commands.insert(format!("nft insert rule {table} {chain} {rule}"));
+        }
+        let [chains, commands] = [chains, commands].map(Vec::from_iter);
+        let told = || {
+            format!(
+                "blocked by {}; to let it pass: {}",
+                chains.join(" and "),
+                commands.join(" && ")
+            )
+        };
+        (!chains.is_empty()).then(told)
+    }
 }
 
 /// Finds wanted traffic that foreign chains certainly drop. A chain that lets it pass for some of the present links
@@ -111,12 +130,7 @@ pub fn blocked(wanted: &Wanted, seen: &Seen, links: &host::Seen) -> Vec<Blocked>
         let of_mesh =
             of_mesh.map(|mesh| (&mesh.link, needs_of_mesh(firewall, &mesh.link, &elsewhere)));
         for (link, needs) in of_bridges.chain(of_mesh) {
-            let before = found.len();
-            for Need { family, packets, rule, is_answer } in needs {
-                // Nobody answers what does not get there.
-                if is_answer && found.len() > before {
-                    continue;
-                }
+            for Need { family, packets, rule } in needs {
                 for other in others.iter().filter(|other| other.scope.has(family)) {
                     let drops = |chain: &&str| {
                         packets.iter().all(|packet| drops(&other.table, chain, packet))
@@ -155,7 +169,6 @@ struct Need<'a> {
     family: Family,
     packets: Vec<Packet<'a>>,
     rule: String,
-    is_answer: bool,
 }
 
 /// The first packets of connections, and the answers to those that leave.
@@ -180,7 +193,7 @@ fn needs<'a>(
             |to: &_| Packet { family, from: bridge, to: *to, state, status: 0, carries: None };
         let rule = format!("iifname \"{name}\" accept");
         let packets = elsewhere.iter().map(packet).collect();
-        Need { family, packets, rule, is_answer: false }
+        Need { family, packets, rule }
     };
     let answers = |family| {
         let state = state::ESTABLISHED;
@@ -188,7 +201,7 @@ fn needs<'a>(
             |from: &_| Packet { family, from: *from, to: bridge, state, status: 0, carries: None };
         let rule = format!("oifname \"{name}\" ct state established,related accept");
         let packets = elsewhere.iter().map(packet).collect();
-        Need { family, packets, rule, is_answer: true }
+        Need { family, packets, rule }
     };
     let into = |family| {
         let status = status::DNAT;
@@ -196,7 +209,7 @@ fn needs<'a>(
             |from: &_| Packet { family, from: *from, to: bridge, state, status, carries: None };
         let rule = format!("oifname \"{name}\" ct status dnat accept");
         let packets = elsewhere.iter().map(packet).collect();
-        Need { family, packets, rule, is_answer: false }
+        Need { family, packets, rule }
     };
     let ways_out = families.iter().map(|family| out(*family));
     let back = families.iter().map(|family| answers(*family));
@@ -216,7 +229,7 @@ fn needs_of_mesh<'a>(
         let packet = |(from, to)| Packet { family, from, to, state, status, carries: None };
         let rule = format!("{side} \"{link}\" ct status dnat accept");
         let packets = ways.into_iter().map(packet).collect();
-        Need { family, packets, rule, is_answer: false }
+        Need { family, packets, rule }
     };
     let of_family = |family| {
         let out = elsewhere.iter().map(|from| (*from, Some(link))).collect();

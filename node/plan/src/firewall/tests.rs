@@ -277,7 +277,7 @@ fn keys_fit_what_their_sets_are_made_of() {
 mod others {
     use super::*;
     use crate::host::SeenLink;
-    use alloc::string::{String, ToString};
+    use alloc::string::String;
 
     const ONE: Register = Register(0);
 
@@ -317,7 +317,7 @@ mod others {
         let mut firewall = firewall();
         firewall.published.clear();
         let (wanted, seen) = ([(Place::Host, firewall)].into(), [(Place::Host, there)].into());
-        blocked(&wanted, &seen, &links()).iter().map(ToString::to_string).collect()
+        Blocked::told(blocked(&wanted, &seen, &links()).iter()).into_iter().collect()
     }
 
     /// The links of a host with one uplink.
@@ -328,24 +328,26 @@ mod others {
 
     const BLOCKED: &str = "blocked by inet filter/fwd; to let it pass: nft insert rule inet filter \
                            fwd iifname \"br1\" accept";
+    const BOTH: &str = "blocked by inet filter/fwd; to let it pass: nft insert rule inet filter fwd iifname \"br1\" accept && \
+                        nft insert rule inet filter fwd oifname \"br1\" ct state established,related accept";
     const MUTE: &str = "blocked by inet filter/fwd; to let it pass: nft insert rule inet filter \
                         fwd oifname \"br1\" ct state established,related accept";
 
     #[test]
     fn a_default_drop_blocks_unless_something_may_accept() {
-        assert_eq!(judged(true, vec![], vec![]), [BLOCKED]);
+        assert_eq!(judged(true, vec![], vec![]), [BOTH]);
         assert_eq!(judged(false, vec![], vec![]), [""; 0]);
         let accept = |matches| vec![then(matches, Verdict::Accept)];
         assert_eq!(judged(true, accept(from("br1\0", true)), vec![]), [MUTE]);
         assert_eq!(judged(true, accept(from("br", true)), vec![]), [MUTE], "a beginning of it");
-        assert_eq!(judged(true, accept(from("eth0\0", true)), vec![]), [BLOCKED]);
+        assert_eq!(judged(true, accept(from("eth0\0", true)), vec![]), [BOTH]);
         let only = |link: &str| {
             let mut to = from(link, true);
             to[0] = Expr::Meta(Meta::OutLink, ONE);
             accept(to)
         };
         assert_eq!(judged(true, only("wan0\0"), vec![]), [MUTE]);
-        assert_eq!(judged(true, only("wan1\0"), vec![]), [BLOCKED], "there is no such link");
+        assert_eq!(judged(true, only("wan1\0"), vec![]), [BOTH], "there is no such link");
         assert_eq!(judged(true, accept(from("eth0\0", false)), vec![]), [""; 0]);
         let answers = states(state::ESTABLISHED | state::RELATED);
         assert_eq!(judged(true, accept(answers), vec![]), [BLOCKED]);
@@ -361,7 +363,7 @@ mod others {
     #[test]
     fn a_drop_that_is_certain_blocks_whatever_the_policy() {
         let drop = |matches| vec![then(matches, Verdict::Drop)];
-        assert_eq!(judged(false, drop(vec![]), vec![]), [BLOCKED]);
+        assert_eq!(judged(false, drop(vec![]), vec![]), [BOTH]);
         assert_eq!(judged(false, drop(from("br1\0", true)), vec![]), [BLOCKED]);
         assert_eq!(judged(false, drop(from("eth0\0", true)), vec![]), [""; 0]);
         assert_eq!(judged(false, drop(states(1)), vec![]), [""; 0], "invalid ones only");
@@ -371,19 +373,19 @@ mod others {
         ];
         assert_eq!(judged(false, drop(marked), vec![]), [""; 0], "marked ones only");
         let written = vec![Expr::Immediate(vec![1; 4], ONE), Expr::Put(Target::Mark, ONE)];
-        assert_eq!(judged(false, drop(written), vec![]), [BLOCKED], "whatever is marked");
-        assert_eq!(judged(false, vec![vec![Expr::Reject(Refusal::Other)]], vec![]), [BLOCKED]);
+        assert_eq!(judged(false, drop(written), vec![]), [BOTH], "whatever is marked");
+        assert_eq!(judged(false, vec![vec![Expr::Reject(Refusal::Other)]], vec![]), [BOTH]);
     }
 
     #[test]
     fn jumps_are_followed_and_end() {
         let jump = |to: &str| vec![vec![verdict(Verdict::Jump(to.into()))]];
-        assert_eq!(judged(true, jump("user"), vec![("user", vec![])]), [BLOCKED]);
+        assert_eq!(judged(true, jump("user"), vec![("user", vec![])]), [BOTH]);
         let accepts = vec![then(vec![], Verdict::Accept)];
         assert_eq!(judged(true, jump("user"), vec![("user", accepts)]), [""; 0]);
         assert_eq!(judged(true, jump("user"), vec![("user", jump("user"))]), [""; 0]);
         let returns = vec![then(vec![], Verdict::Return), then(vec![], Verdict::Accept)];
-        assert_eq!(judged(true, jump("user"), vec![("user", returns)]), [BLOCKED]);
+        assert_eq!(judged(true, jump("user"), vec![("user", returns)]), [BOTH]);
     }
 
     #[test]
@@ -400,7 +402,8 @@ mod others {
             let rule = |blocked: &Blocked| blocked.rule.clone();
             blocked(&wanted, &seen, &links()).iter().map(rule).collect::<Vec<_>>()
         };
-        assert_eq!(told(Scope::Ip), ["oifname \"br1\" ct status dnat accept"]);
+        let answers = "oifname \"br1\" ct state established,related accept";
+        assert_eq!(told(Scope::Ip), [answers, "oifname \"br1\" ct status dnat accept"]);
         assert_eq!(told(Scope::Ip6), [""; 0]);
     }
 }

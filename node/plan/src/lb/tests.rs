@@ -302,7 +302,7 @@ fn weights_are_exact_until_there_are_too_many_slots() {
         let weights = weights.enumerate().map(|(n, weight)| (at(n), weight)).collect();
         slots::counts(&weights).into_values().collect()
     };
-    assert_eq!(counts(&[]), []);
+    assert_eq!(counts(&[]), [0; 0]);
     assert_eq!(counts(&[7]), [1]);
     assert_eq!(counts(&[0, 5]), [1]);
     assert_eq!(counts(&[10, 20, 30]), [1, 2, 3]);

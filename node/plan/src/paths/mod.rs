@@ -24,7 +24,7 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 use serde::{Deserialize, Serialize};
 
 pub use packet::{Frame, Packet, SUM_AT, SUM_FROM, mac_of};
-pub use trouble::{Advice, Arrived, Cause, Remedy, Side, Trouble, Troubles};
+pub use trouble::{Advice, Arrived, Cause, End, Remedy, Side, Trouble, Troubles};
 
 use crate::{firewall::Barrier, records::NetworkId};
 
@@ -89,8 +89,8 @@ pub enum Output {
 pub struct Fault {
     /// The faults of both directions.
     pub troubles: Troubles,
-    /// The packet filter that drops them on the other host, as that host says.
-    pub there: Option<Barrier>,
+    /// The other host's end, as that host says.
+    pub there: End,
 }
 
 /// A question about a test: which network, which test, which sizes.
@@ -102,7 +102,7 @@ struct Question {
     sizes: Vec<u16>,
 }
 
-/// The answer: what arrived, and what keeps the rest out.
+/// The answer: what arrived, and what keeps the rest out. An [`End`] follows it, which earlier releases pass over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Answer {
     arrived: Arrived,
@@ -128,7 +128,7 @@ struct Running {
     rounds: u32,
     back: Arrived,
     asked: bool,
-    answer: Option<Answer>,
+    answer: Option<(Arrived, End)>,
 }
 
 /// The tests of one host.
@@ -291,10 +291,10 @@ impl Paths {
             self.outputs.push_back(Output::Ask(path, records::encode(&question)));
             self.set_due(path, now + ANSWER);
         } else {
-            let found = running.answer.take().map(|answer| {
+            let found = running.answer.take().map(|(arrived, there)| {
                 let judge = |arrived| Trouble::of(&running.sizes, arrived, way.overhead);
-                let troubles = Troubles { from: judge(&running.back), to: judge(&answer.arrived) };
-                Fault { troubles, there: answer.barrier }
+                let troubles = Troubles { from: judge(&running.back), to: judge(&arrived) };
+                Fault { troubles, there }
             });
             self.conclude(now, path, found);
         }
@@ -422,7 +422,7 @@ impl Paths {
             // After a question the other host sends them without having got any.
             let is_whole = running.sizes.iter().all(|size| running.back.intact.contains(size));
             if is_whole && !running.asked {
-                let fault = Fault { troubles: Troubles::default(), there: None };
+                let fault = Fault { troubles: Troubles::default(), there: End::default() };
                 self.conclude(now, path, Some(fault));
             }
         }
@@ -476,22 +476,28 @@ impl Paths {
     }
 
     /// The answer to such a question, a moment later: packets may be on their way.
-    pub fn answer(&mut self, from: NodeId, question: &[u8], barrier: Option<Barrier>) -> Vec<u8> {
+    pub fn answer(&mut self, from: NodeId, question: &[u8], end: &End) -> Vec<u8> {
         let Ok(question) = records::decode::<Question>(question) else { return Vec::new() };
         let arrived = self.heard_of(from, question.nonce).clone();
-        records::encode(&Answer { arrived, barrier })
+        records::encode_with(&Answer { arrived, barrier: end.barriers.first().cloned() }, end)
     }
 
     /// Handles the answer of a node; `None` if it gave none.
     pub fn handle_answer(&mut self, now: Time, path: Path, answer: Option<&[u8]>) {
-        let answer = answer.and_then(|bytes| records::decode::<Answer>(bytes).ok());
+        let answer = answer.and_then(|bytes| records::decode_with::<Answer, End>(bytes).ok());
+        let answer = answer.map(|(Answer { arrived, barrier }, end)| {
+            (
+                arrived,
+                end.unwrap_or_else(|| End {
+                    barriers: barrier.into_iter().collect(),
+                    ..End::default()
+                }),
+            )
+        });
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let Some(running) = tested.running.as_mut().filter(|running| running.asked) else { return };
-        let is_read = |answer: &Answer| {
-            answer.arrived.intact.len() <= MAX_SIZES
-                && answer.barrier.as_ref().is_none_or(Barrier::is_sound)
-        };
-        running.answer = answer.filter(is_read);
+        running.answer =
+            answer.filter(|(arrived, end)| arrived.intact.len() <= MAX_SIZES && end.is_sound());
         if running.answer.is_some() {
             self.set_due(path, now + WAIT);
         } else {

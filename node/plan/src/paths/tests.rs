@@ -1,6 +1,9 @@
 //! Hosts that test each other over an underlay that loses, cuts and damages packets.
 
-use alloc::{string::ToString, vec};
+use alloc::{
+    string::{String, ToString},
+    vec,
+};
 
 use super::*;
 use crate::firewall::Opening;
@@ -105,8 +108,8 @@ impl Net {
                     let other = &mut self.hosts[to];
                     let asked = other.handle_question(self.now, id(host), &question);
                     let (_, is_missing) = asked.unwrap();
-                    let why = is_missing.then_some(Barrier::Ufw);
-                    let answer = other.answer(id(host), &question, why);
+                    let end = behind(is_missing.then_some(Barrier::Ufw).as_slice());
+                    let answer = other.answer(id(host), &question, &end);
                     self.drain(to);
                     self.hosts[host].handle_answer(self.now, path, Some(&answer));
                 }
@@ -152,7 +155,7 @@ fn each_direction_shows_at_both_ends() {
         assert_eq!(net.found(1), [(0, Troubles { from: Some(trouble), to: None })]);
         assert_eq!(net.found(2), []);
         let (_, fault) = net.hosts[0].faults().next().unwrap();
-        assert_eq!(fault.there, Some(Barrier::Ufw));
+        assert_eq!(fault.there.barriers, [Barrier::Ufw]);
         net.underlay = |_, _, _| Fate::Arrives;
         net.run(Duration::from_secs(30));
         assert!(net.found(0).is_empty() && net.found(1).is_empty());
@@ -229,30 +232,56 @@ fn what_others_send_is_bounded() {
     assert!(paths.poll_output().is_none());
 }
 
+fn behind(barriers: &[Barrier]) -> End {
+    End { barriers: barriers.to_vec(), ..End::default() }
+}
+
+fn told(troubles: [Option<Trouble>; 2], by: &[Opening], here: &End, there: &End) -> String {
+    let [from, to] = troubles;
+    let advice = Troubles { from, to }.advice("host b", by, here, there);
+    advice.iter().map(Advice::to_string).collect::<Vec<_>>().join(" | ")
+}
+
 #[test]
 fn a_trouble_is_told_with_what_to_do() {
     let (plain, sealed) = ([Opening::Udp(4789)], [Opening::Esp, Opening::Udp(4790)]);
-    let told = |from, to, by: &[Opening], here, there| {
-        let advice = Troubles { from, to }.advice("host b", by, here, there);
-        advice.iter().map(Advice::to_string).collect::<Vec<_>>().join(" | ")
-    };
-    let silent = Some(Trouble::Silent);
+    let (silent, open) = (Some(Trouble::Silent), End::default());
     let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
     assert_eq!(
-        told(silent, None, &plain, Some(&nft), None),
-        "nothing comes from host b by UDP port 4789: inet fw/input drops it; run `nft insert rule inet fw input udp dport \
-         4789 accept`"
+        told([silent, None], &plain, &behind(&[nft, Barrier::Ufw]), &open),
+        "nothing comes from host b by UDP port 4789: inet fw/input and ufw drop it; run `nft insert rule inet fw input udp \
+         dport 4789 accept && ufw allow 4789/udp`"
     );
     assert_eq!(
-        told(None, silent, &sealed, None, Some(&Barrier::Ufw)),
+        told([None, silent], &sealed, &open, &behind(&[Barrier::Ufw])),
         "nothing gets to host b by IPsec (IP protocol 50): ufw drops it there; there, run `ufw allow proto esp from any \
          && ufw allow 4790/udp`"
     );
-    assert!(told(silent, None, &plain, None, None).contains("between the hosts"));
+    assert!(told([silent, None], &plain, &open, &open).contains("between the hosts"));
+    assert_eq!(told([None, None], &plain, &open, &open), "");
+    let [here, there] = [4789, 4799].map(|port| End { port: Some(port), ..End::default() });
+    assert!(
+        told([silent, silent], &plain, &here, &there)
+            .starts_with("vxlan_port is 4799 on host b, and 4789 here")
+    );
+}
+
+#[test]
+fn commands_name_the_link_of_each_host() {
+    let on = |link: &str| End { link: link.parse().ok(), ..End::default() };
+    let narrow =
+        |here, there| told([Some(Trouble::Narrow(1400)), None], &[], &on(here), &on(there));
     assert_eq!(
-        told(Some(Trouble::Narrow(1400)), None, &plain, None, None),
-        "packets of more than 1400 bytes get lost on the way from host b; on both hosts, run `ip link set dev LINK mtu \
+        narrow("eth0", "eth0"),
+        "packets of more than 1400 bytes get lost on the way from host b; on both hosts, run `ip link set dev eth0 mtu \
          1400`"
     );
-    assert_eq!(told(None, None, &plain, None, None), "");
+    let both = narrow("eth0", "ens3");
+    assert!(
+        both.contains("; run `ip link set dev eth0 ")
+            && both.contains("there, run `ip link set dev ens3 ")
+    );
+    assert!(narrow("eth0", "$(reboot)").contains("there, run `ip link set dev LINK "));
+    let damaged = told([Some(Trouble::Damaged), None], &[], &on("eth0"), &on("ens3"));
+    assert!(damaged.ends_with("there, run `ethtool --offload ens3 tx off`"), "{damaged}");
 }

@@ -11,7 +11,10 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::packet::SMALLEST;
-use crate::firewall::{Barrier, Opening};
+use crate::{
+    firewall::{Barrier, MAX_BARRIERS, Opening},
+    records::LinkName,
+};
 
 /// The packets of a test that arrived at one end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +23,33 @@ pub struct Arrived {
     pub intact: BTreeSet<u16>,
     /// Whether some arrived with a wrong checksum.
     pub damaged: bool,
+}
+
+/// What a host knows of its own end of a path. One of an earlier release tells its first barrier alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    /// The packet filters that keep the packets out.
+    pub barriers: Vec<Barrier>,
+    /// The UDP port of its tunnels.
+    pub port: Option<u16>,
+    /// Its link to other hosts.
+    pub link: Option<LinkName>,
+}
+
+impl End {
+    /// Whether it may be shown as part of a command, though another host said it.
+    pub(super) fn is_sound(&self) -> bool {
+        self.barriers.len() <= MAX_BARRIERS && self.barriers.iter().all(Barrier::is_sound)
+    }
+
+    /// The link as a word of a command line; `LINK` if it is not known, or a shell would take it for something else.
+    fn link(&self) -> &str {
+        let is_plain = |name: &&str| {
+            let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
+            !name.starts_with('-') && name.chars().all(fits)
+        };
+        self.link.as_ref().map(LinkName::as_str).filter(is_plain).unwrap_or("LINK")
+    }
 }
 
 /// What is wrong with one direction of a path.
@@ -91,62 +121,80 @@ impl Troubles {
     }
 
     /// What people can do. `host` names the other host or several, `by` are the packets that the path consists of, `here`
-    /// and `there` the packet filters that keep them out of the two hosts.
-    pub fn advice(
-        self,
-        host: &str,
-        by: &[Opening],
-        here: Option<&Barrier>,
-        there: Option<&Barrier>,
-    ) -> Vec<Advice> {
+    /// and `there` its two ends.
+    pub fn advice(self, host: &str, by: &[Opening], here: &End, there: &End) -> Vec<Advice> {
+        if let Some((own, other)) = here.port.zip(there.port).filter(|(own, other)| own != other) {
+            let setting =
+                if by.contains(&Opening::Esp) { "vxlan_ipsec_port" } else { "vxlan_port" };
+            let what = format!(
+                "{setting} is {other} on {host}, and {own} here: set the same on all hosts, and restart netnode there"
+            );
+            return Vec::from([Advice { cause: Cause::Setting, what, remedy: None }]);
+        }
         let named = by.first().map(Opening::to_string).unwrap_or_default();
-        let silent = |what: String, barrier: Option<&Barrier>, at| match barrier {
-            Some(barrier) => Advice {
-                cause: Cause::Firewall,
-                what: format!(
-                    "{what}: {} drops it{}",
-                    barrier.name(),
-                    if at == Side::There { " there" } else { "" }
-                ),
-                remedy: Some(Remedy { at, command: commands(barrier, by) }),
-            },
-            None => Advice {
-                cause: Cause::Between,
-                what: format!("{what}: let it pass between the hosts, as in the cloud's firewall"),
-                remedy: None,
-            },
-        };
-        let damaged = |what: String, at| {
-            let command = "ethtool --offload LINK tx off".into();
-            Advice { cause: Cause::Checksums, what, remedy: Some(Remedy { at, command }) }
-        };
-        let narrow = |way: &str, most: u16| Advice {
-            cause: Cause::Mtu,
-            what: format!("packets of more than {most} bytes get lost on the way {way} {host}"),
-            remedy: Some(Remedy {
-                at: Side::Both,
-                command: format!("ip link set dev LINK mtu {most}"),
-            }),
-        };
-        let from = self.from.map(|trouble| match trouble {
-            Trouble::Silent => {
-                silent(format!("nothing comes from {host} by {named}"), here, Side::Here)
+        let mut all = Vec::new();
+        let directions = [(self.from, "from", Side::Here), (self.to, "to", Side::There)];
+        for (trouble, way, receiver) in directions {
+            let is_inbound = receiver == Side::Here;
+            match trouble {
+                None => {}
+                Some(Trouble::Silent) => {
+                    let (verb, end) = if is_inbound { ("comes", here) } else { ("gets", there) };
+                    all.push(silent(
+                        &format!("nothing {verb} {way} {host} by {named}"),
+                        by,
+                        end,
+                        receiver,
+                    ));
+                }
+                Some(Trouble::Damaged) => {
+                    let (at, sender) =
+                        if is_inbound { (Side::There, there) } else { (Side::Here, here) };
+                    let what = format!("packets {way} {host} arrive with wrong checksums");
+                    let command = format!("ethtool --offload {} tx off", sender.link());
+                    all.push(Advice {
+                        cause: Cause::Checksums,
+                        what,
+                        remedy: Some(Remedy { at, command }),
+                    });
+                }
+                Some(Trouble::Narrow(most)) => {
+                    let what = format!(
+                        "packets of more than {most} bytes get lost on the way {way} {host}"
+                    );
+                    let ends = [(Side::Here, here), (Side::There, there)];
+                    let alike = [(Side::Both, here)];
+                    let ends: &[_] = if here.link() == there.link() { &alike } else { &ends };
+                    all.extend(ends.iter().map(|(at, end)| {
+                        let command = format!("ip link set dev {} mtu {most}", end.link());
+                        Advice {
+                            cause: Cause::Mtu,
+                            what: what.clone(),
+                            remedy: Some(Remedy { at: *at, command }),
+                        }
+                    }));
+                }
             }
-            Trouble::Damaged => {
-                damaged(format!("packets from {host} arrive with wrong checksums"), Side::There)
-            }
-            Trouble::Narrow(most) => narrow("from", most),
-        });
-        let to = self.to.map(|trouble| match trouble {
-            Trouble::Silent => {
-                silent(format!("nothing gets to {host} by {named}"), there, Side::There)
-            }
-            Trouble::Damaged => {
-                damaged(format!("packets to {host} arrive with wrong checksums"), Side::Here)
-            }
-            Trouble::Narrow(most) => narrow("to", most),
-        });
-        from.into_iter().chain(to).collect()
+        }
+        all
+    }
+}
+
+/// The advice for packets that don't arrive at this end: the rules for all of its filters at once.
+fn silent(what: &str, by: &[Opening], end: &End, at: Side) -> Advice {
+    if end.barriers.is_empty() {
+        let what = format!("{what}: let it pass between the hosts, as in the cloud's firewall");
+        return Advice { cause: Cause::Between, what, remedy: None };
+    }
+    let names: Vec<String> = end.barriers.iter().map(Barrier::name).collect();
+    let drops = if names.len() == 1 { "drops" } else { "drop" };
+    let there = if at == Side::There { " there" } else { "" };
+    let commands =
+        end.barriers.iter().flat_map(|barrier| by.iter().map(|opening| barrier.command(*opening)));
+    Advice {
+        cause: Cause::Firewall,
+        what: format!("{what}: {} {drops} it{there}", names.join(" and ")),
+        remedy: Some(Remedy { at, command: commands.collect::<Vec<_>>().join(" && ") }),
     }
 }
 
@@ -161,11 +209,14 @@ pub enum Cause {
     Mtu,
     /// They arrive with wrong checksums.
     Checksums,
+    /// The hosts use different ports.
+    Setting,
 }
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Self; 4] = [Self::Firewall, Self::Between, Self::Mtu, Self::Checksums];
+    pub const ALL: [Self; 5] =
+        [Self::Firewall, Self::Between, Self::Mtu, Self::Checksums, Self::Setting];
 
     /// Its name.
     pub fn name(self) -> &'static str {
@@ -174,6 +225,7 @@ impl Cause {
             Self::Between => "blocked",
             Self::Mtu => "mtu",
             Self::Checksums => "checksums",
+            Self::Setting => "setting",
         }
     }
 }
@@ -189,7 +241,7 @@ pub enum Side {
     Both,
 }
 
-/// A command that helps. `LINK` in it stands for the host's link to the other one.
+/// A command that helps. `LINK` in it stands for the link of a host that has not told it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
     /// Where to run it.
@@ -220,9 +272,4 @@ impl fmt::Display for Advice {
         };
         write!(f, "; {place}run `{command}`")
     }
-}
-
-fn commands(barrier: &Barrier, by: &[Opening]) -> String {
-    let all: Vec<String> = by.iter().map(|opening| barrier.command(*opening)).collect();
-    all.join(" && ")
 }

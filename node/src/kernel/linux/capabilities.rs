@@ -33,6 +33,12 @@ pub fn unprivileged_ports() -> Option<u32> {
     read_number("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 }
 
+/// The connections that the kernel tracks for this host, and the most that it can.
+pub fn conntrack_fill() -> Option<(u32, u32)> {
+    let read = |what| read_number(&format!("/proc/sys/net/netfilter/nf_conntrack_{what}"));
+    read("count").zip(read("max"))
+}
+
 /// A feature that this kernel does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this kernel has no {what} ({option}): {without}")]

@@ -58,8 +58,8 @@ use netnode_plan::{
 };
 
 pub use capabilities::{
-    EGRESS, MissingFeature, has_v6, missing_feature, missing_features, missing_sctp,
-    unprivileged_ports,
+    EGRESS, MissingFeature, conntrack_fill, has_v6, missing_feature, missing_features,
+    missing_sctp, unprivileged_ports,
 };
 pub use dns_sockets::DnsSockets;
 pub use filter::{FlowCount, FlowCounter, FlowCounters, input_filters};

@@ -1,0 +1,135 @@
+//! Faults of the host itself: connection tracking, disk, addresses, routes that a network hides, kernel.
+
+use std::{net::IpAddr, path::Path};
+
+use ipnet::IpNet;
+use netdb::{Info, NetDb, Stopped};
+use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_plan::{
+    host_nets::{HostNets, overlap},
+    records::{Driver, NetworkRecord},
+};
+use tokio::task::spawn_blocking;
+
+use super::{fault, warning};
+use crate::{
+    endpoints::Endpoints,
+    kernel::{conntrack_fill, host_nets, missing_features},
+    networks::Networks,
+};
+
+/// With less free space in the state directory there is a warning: a network may take that much.
+const LEAST_SPACE: u64 = 256 << 20;
+/// From this share of the conntrack table on, in percent, there is a warning, and from the second a fault: entries come and
+/// go all the time, so a full table is seldom seen full to the last one.
+const CONNTRACK_LEVELS: (u64, u64) = (90, 99);
+/// A route with a shorter prefix is a default route in disguise, as VPNs make them.
+const WIDEST_ROUTE: u8 = 7;
+
+pub(super) async fn examine(
+    db: &NetDb,
+    networks: &Networks,
+    endpoints: &Endpoints,
+) -> Result<Vec<Finding>, Stopped> {
+    let Info { node, state_dir, .. } = db.info().await?;
+    let (own, further) = (node.member.addr.ip(), endpoints.further_addresses().to_vec());
+    let catalog = networks.catalog();
+    let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
+    let used: Vec<_> = used.map(|(_, listed)| listed.record.clone()).collect();
+    let look = move || {
+        let mut findings: Vec<_> =
+            conntrack().into_iter().chain(little_space(&state_dir)).collect();
+        if let Ok(nets) = host_nets() {
+            findings.extend(addresses(&nets, own, &further));
+            findings.extend(used.iter().flat_map(|record| hidden(&nets, record)));
+        }
+        let lacking = missing_features().into_iter().flatten();
+        findings.extend(lacking.map(|lack| warning(Cause::Kernel, lack.to_string())));
+        findings
+    };
+    Ok(spawn_blocking(look).await.unwrap_or_default())
+}
+
+/// A finding if the kernel's table of connections is full, or nearly.
+pub(super) fn conntrack() -> Option<Finding> {
+    let (count, max) = conntrack_fill()?;
+    of_conntrack(count.into(), max.into())
+}
+
+fn of_conntrack(count: u64, max: u64) -> Option<Finding> {
+    let (percent, (nearly, full)) = ((count * 100).checked_div(max)?, CONNTRACK_LEVELS);
+    let is_fault = percent >= full;
+    let (state, effect) = if is_fault { ("full", "drops") } else { ("nearly full", "will drop") };
+    let what = format!(
+        "the conntrack table is {state}, {count} of {max} connections: this host {effect} new ones, of containers and of \
+         other hosts"
+    );
+    let command = Some(format!("sysctl -w net.netfilter.nf_conntrack_max={}", max * 2));
+    let finding =
+        Finding { is_fault, command, place: Some(Place::Here), ..fault(Cause::Conntrack, what) };
+    (percent >= nearly).then_some(finding)
+}
+
+/// A disk that is nearly full: changes of tables would soon be refused.
+fn little_space(state_dir: &Path) -> Option<Finding> {
+    let disk = rustix::fs::statvfs(state_dir).ok()?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let what = || format!("only {} MB are free in {}", free >> 20, state_dir.display());
+    (free < LEAST_SPACE).then(|| warning(Cause::Disk, what()))
+}
+
+/// Addresses that this host tells the others, and does not have.
+fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
+    let has = |ip: IpAddr| nets.addresses.iter().any(|(_, net)| net.addr() == ip);
+    let further = further.iter().filter(|ip| !has(**ip)).map(|ip| {
+        let what = format!("advertise_further has {ip}, which none of this host's links has: other nodes try it in vain");
+        warning(Cause::Address, what)
+    });
+    let what = format!(
+        "this host advertises {own}, which none of its links has: tunnels of other hosts end there; set `advertise` to an \
+         address of this host"
+    );
+    further.chain((!has(own) && !own.is_loopback()).then(|| fault(Cause::Address, what))).collect()
+}
+
+/// Subnets of a network that overlap what this host reaches elsewhere. Its containers look for that in their own network.
+fn hidden(nets: &HostNets, record: &NetworkRecord) -> Vec<Finding> {
+    // A macvlan is meant to be a part of the LAN.
+    let is_on_wire = record.driver == Driver::Macvlan;
+    let hides = |subnet: IpNet| {
+        let mut lans = nets.addresses.iter().filter(|_| !is_on_wire);
+        let lan = lans.find(|(_, address)| overlap(&subnet, address));
+        let lan = lan.map(|(link, address)| {
+            format!("the network on this host's link {link} ({})", address.trunc())
+        });
+        // A route to the subnet itself may be the kernel's, for the host's own link to the network.
+        let routes = nets
+            .routes
+            .iter()
+            .filter(|route| **route != subnet && route.prefix_len() >= WIDEST_ROUTE);
+        let routes = routes
+            .filter(|route| subnet.contains(*route) || (route.contains(&subnet) && !is_on_wire));
+        let route = routes.max_by_key(|route| route.prefix_len());
+        let with = lan.or_else(|| route.map(|route| format!("a route of this host ({route})")))?;
+        let what = format!(
+            "network {} ({subnet}) overlaps {with}: its containers don't reach addresses that both have. If they need to, \
+             create it with another `--subnet`",
+            record.name
+        );
+        Some(warning(Cause::Routes, what))
+    };
+    record.subnets.iter().filter_map(|subnet| hides(subnet.prefix)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_conntrack_table_is_a_note_before_it_is_a_fault() {
+        let level = |count| of_conntrack(count, 1000).map(|finding| finding.is_fault);
+        assert_eq!([899, 900, 989, 990].map(level), [None, Some(false), Some(false), Some(true)]);
+        assert!(of_conntrack(1000, 1000).unwrap().told().ends_with("nf_conntrack_max=2000`"));
+        assert_eq!(of_conntrack(5, 0), None, "no limit");
+    }
+}

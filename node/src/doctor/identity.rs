@@ -1,0 +1,84 @@
+//! This host's clock, and live members with one name or one address.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use netdb::{MemberInfo, NetDb, Stopped};
+use netnode_api::doctor::{Cause, Finding, Place};
+
+use super::fault;
+use crate::{members::called, service::UNIT, settings::DEFAULT_CONFIG};
+
+/// A clock that is further off is a fault: stamps settle concurrent writes, and tokens expire by it.
+const CLOCK_OFF_US: u64 = 60_000_000;
+
+/// A fault if cluster time is far from this host's clock: `offset_us` ahead of it.
+pub(super) fn clock(offset_us: i64, others: usize) -> Option<Finding> {
+    let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
+    let (off, way) =
+        (humantime::format_duration(off), if offset_us > 0 { "behind" } else { "ahead of" });
+    let (what, place) = match others {
+        1 => (
+            format!(
+                "this host's clock is {off} {way} the cluster's; of two hosts either may be wrong"
+            ),
+            Place::Both,
+        ),
+        _ => (format!("this host's clock is {off} {way} those of the others"), Place::Here),
+    };
+    let command = Some("timedatectl set-ntp true".to_owned());
+    let finding = Finding { command, place: Some(place), ..fault(Cause::Clock, what) };
+    (offset_us.unsigned_abs() > CLOCK_OFF_US).then_some(finding)
+}
+
+/// A fault for each member that has the name or the address of one that joined before it.
+pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Finding>, Stopped> {
+    let mut all: Vec<&MemberInfo> = members.iter().filter(|info| info.conflict).collect();
+    if all.is_empty() {
+        return Ok(Vec::new());
+    }
+    let roster = db.roster().await?;
+    all.sort_by_key(|info| {
+        (roster.nodes.get(&info.member.id).map(|of| of.admitted_at), info.member.id)
+    });
+    let (mut names, mut addresses, mut findings) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    for info in all {
+        let (id, at) = (info.member.id, info.member.addr);
+        let first: &MemberInfo = addresses.entry(at).or_insert(info);
+        if first.member.id != id {
+            let (one, other) = (called(first), called(info));
+            let what = format!(
+                "{one} and {other} both advertise {at}: give each its own, by the setting `advertise`"
+            );
+            findings.push(fault(Cause::Copy, what));
+        }
+        let Some(name) = &info.name else { continue };
+        let first: &MemberInfo = names.entry(name).or_insert(info);
+        if first.member.id != id {
+            let (before, at) = (first.member.addr.ip(), at.ip());
+            let which = if id == db.id() { "this one".to_owned() } else { format!("that at {at}") };
+            let what = format!(
+                "the hosts at {before} and {at} are both called {name}. Rename {which}, which joined later: write `name = \
+                 \"NEW-NAME\"` into {DEFAULT_CONFIG}"
+            );
+            let place = Some(if id == db.id() { Place::Here } else { Place::There });
+            let command = Some(format!("systemctl restart {UNIT}"));
+            findings.push(Finding { command, place, ..fault(Cause::Copy, what) });
+        }
+    }
+    Ok(findings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_clock_is_told_with_its_offset_and_a_command() {
+        assert_eq!(clock(59_000_000, 2), None);
+        assert_eq!(
+            clock(-3_899_900_000, 2).unwrap().told(),
+            "this host's clock is 1h 5m ahead of those of the others; run `timedatectl set-ntp true`"
+        );
+        assert!(clock(i64::MAX, 1).unwrap().told().contains("behind the cluster's"));
+    }
+}

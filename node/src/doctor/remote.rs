@@ -1,0 +1,178 @@
+//! Causes on other hosts: each is asked what it knows of itself.
+//!
+//! Commands are built here from typed answers, never taken from another host's text.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use netdb::{AskError, MemberInfo, NetDb, NodeId, RequestFailure, Stopped};
+use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_plan::{
+    firewall::{Barrier, MAX_BARRIERS, Opening},
+    planner::State,
+    records::NetworkId,
+};
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Semaphore, task::JoinSet};
+
+use super::{fault, firewall, host, warning};
+use crate::{
+    endpoints::Endpoints,
+    members::{called, in_short},
+};
+
+const TOPIC: &str = "doctor";
+/// Questions that are answered at a time; further ones are refused.
+const AT_ONCE: usize = 4;
+/// The most networks in an answer, and notes about endpoints of other hosts.
+const MAX_LISTED: usize = 8;
+/// The most characters of another host's text.
+const MAX_TEXT: usize = 300;
+
+/// Which packets of gossip don't get to the host that is asked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Missing {
+    #[default]
+    Nothing,
+    Tcp,
+    Udp,
+}
+
+/// What a host knows of itself.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Facts {
+    /// Its packet filters that drop what is missing.
+    barriers: Vec<Barrier>,
+    conntrack_is_full: bool,
+    /// Networks on which one of its endpoints does not work, and why.
+    broken: Vec<(NetworkId, String)>,
+}
+
+/// The answers of hosts that have proven who they are. Those of earlier releases have no facts.
+pub(super) type Answers = BTreeMap<NodeId, Facts>;
+
+impl Missing {
+    fn opening(self, port: u16) -> Option<Opening> {
+        match self {
+            Self::Nothing => None,
+            Self::Tcp => Some(Opening::Tcp(port)),
+            Self::Udp => Some(Opening::Udp(port)),
+        }
+    }
+}
+
+impl Facts {
+    /// Whether the host knows why packets don't get to it.
+    pub(super) fn explain_loss(&self) -> bool {
+        self.conntrack_is_full || !self.barriers.is_empty()
+    }
+}
+
+/// Answers other hosts until the node stops.
+pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
+    let mut requests = match db.serve(TOPIC).await {
+        Ok(requests) => requests,
+        Err(error) => return tracing::error!("doctors of other hosts get no answers: {error}"),
+    };
+    let places = Arc::new(Semaphore::new(AT_ONCE));
+    while let Some(request) = requests.next().await {
+        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
+        let missing = serde_json::from_slice(request.body()).unwrap_or_default();
+        let (db, endpoints) = (db.clone(), endpoints.clone());
+        tokio::spawn(async move {
+            let Ok(facts) = own_facts(&db, &endpoints, missing).await else { return };
+            // It fails only if the node is stopping.
+            let _ = request.answer(serde_json::to_vec(&facts).unwrap_or_default()).await;
+            drop(place);
+        });
+    }
+}
+
+async fn own_facts(db: &NetDb, endpoints: &Endpoints, missing: Missing) -> Result<Facts, Stopped> {
+    let mut barriers = Vec::new();
+    if let Some(opening) = missing.opening(db.local_addr().port()) {
+        let closed = firewall::closed(db, vec![opening], vec![opening]).await?;
+        barriers.extend(closed.into_iter().map(|closed| closed.barrier));
+    }
+    let broken = endpoints.list().into_iter().filter_map(|endpoint| match endpoint.state {
+        State::Pending(why) | State::Error(why) => Some((endpoint.local.network, cut(&why))),
+        State::Ready | State::Conflict(_) => None,
+    });
+    let broken = broken.collect::<BTreeMap<_, _>>().into_iter().take(MAX_LISTED).collect();
+    let conntrack_is_full = host::conntrack().is_some_and(|finding| finding.is_fault);
+    Ok(Facts { barriers, conntrack_is_full, broken })
+}
+
+/// Asks these members. Where UDP is missing the question takes a stream, whose handshake shows who listens there.
+pub(super) async fn ask(db: &NetDb, members: impl Iterator<Item = (NodeId, Missing)>) -> Answers {
+    let mut asking = JoinSet::new();
+    for (node, missing) in members {
+        let (db, question) = (db.clone(), serde_json::to_vec(&missing).unwrap_or_default());
+        asking.spawn(async move {
+            let answer = match missing {
+                Missing::Udp => db.ask_privately(node, TOPIC, question).await,
+                Missing::Tcp | Missing::Nothing => db.ask(node, TOPIC, question).await,
+            };
+            let mut facts: Facts = match answer {
+                Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_default(),
+                Err(AskError::Unanswered(RequestFailure::Refused)) => Facts::default(),
+                Err(_) => return None,
+            };
+            facts.barriers.retain(Barrier::is_sound);
+            facts.barriers.truncate(MAX_BARRIERS);
+            Some((node, facts))
+        });
+    }
+    asking.join_all().await.into_iter().flatten().collect()
+}
+
+/// Findings from the answers. Hosts with the same trouble are named together.
+pub(super) fn findings(
+    asked: &[(&MemberInfo, Missing)],
+    answers: &Answers,
+    endpoints: &Endpoints,
+) -> Vec<Finding> {
+    let mut filters = BTreeMap::<(String, String), Vec<String>>::new();
+    let (mut full, mut broken) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+    for (info, missing) in asked {
+        let Some(facts) = answers.get(&info.member.id) else { continue };
+        if let Some(opening) = missing.opening(info.member.addr.port()) {
+            for barrier in &facts.barriers {
+                let what = format!("by {opening}: {} drops it there", barrier.name());
+                filters.entry((what, barrier.command(opening))).or_default().push(called(info));
+            }
+        }
+        full.extend(facts.conntrack_is_full.then(|| called(info)));
+        let shared = facts.broken.iter().find(|(network, _)| endpoints.is_used(*network));
+        if let Some((_, why)) = shared {
+            broken.entry(cut(why)).or_default().push(called(info));
+        }
+    }
+    let full = (!full.is_empty()).then(|| {
+        let hosts = in_short(full.into_iter());
+        let what = format!("the conntrack table of {hosts} is full, so it drops new connections");
+        let (command, place) = (Some("netdbctl doctor".to_owned()), Some(Place::There));
+        Finding { command, place, ..fault(Cause::Conntrack, what) }
+    });
+    let filters = filters.into_iter().map(|((what, command), hosts)| {
+        let what = format!("nothing gets to {} {what}", in_short(hosts.into_iter()));
+        Finding {
+            command: Some(command),
+            place: Some(Place::There),
+            ..fault(Cause::Firewall, what)
+        }
+    });
+    let broken = broken.into_iter().take(MAX_LISTED).map(|(why, hosts)| {
+        let hosts = in_short(hosts.into_iter());
+        warning(
+            Cause::Endpoint,
+            format!("endpoints on {hosts} don't work; it says of itself: {why}"),
+        )
+    });
+    full.into_iter().chain(filters).chain(broken).collect()
+}
+
+fn cut(text: &str) -> String {
+    text.chars().take(MAX_TEXT).collect()
+}

@@ -1,0 +1,52 @@
+//! Command lines as people type them.
+
+use std::io;
+
+use netnode_cli::{Io, terminal::Terminal};
+
+use crate::harness::{Host, run_ctl, until};
+
+#[test]
+fn events_end_in_a_pipe_and_say_how_to_end_them_otherwise() {
+    let mut host = Host::running("a");
+    host.ok("network create shop");
+    assert!(host.ok("events --since 1h").contains("network shop"));
+    for line in ["events", "events --since 1h --follow", "events --since 0s --json"] {
+        let (socket, (mut out, mut err)) = (host.socket(), io::pipe().unwrap());
+        let following = std::thread::spawn(move || {
+            let terminal = Terminal::default();
+            let mut io =
+                Io { out: &mut io::sink(), err: &mut err, input: &mut io::empty(), terminal };
+            run_ctl(&socket, line, &mut io)
+        });
+        let first = io::BufRead::lines(io::BufReader::new(&mut out)).next().unwrap().unwrap();
+        assert!(first.contains("until Ctrl-C"), "{line}: {first}");
+        host.stop();
+        following.join().unwrap();
+        host.start(&[]);
+    }
+}
+
+#[test]
+fn the_word_behind_prefer_local_is_the_service_unless_it_is_a_value() {
+    let host = Host::running("a");
+    host.ok("network create shop");
+    host.ok("service create --network shop web");
+    for (words, prefers) in [("web", true), ("false web", false), ("true web", true)] {
+        let updated = host.ok(&format!("service update --json --prefer-local {words}"));
+        let updated: serde_json::Value = serde_json::from_str(&updated).unwrap();
+        assert_eq!(updated["prefer_local"], prefers, "{words}");
+    }
+}
+
+#[test]
+fn members_that_are_up_come_first_by_name() {
+    let first = Host::running("d");
+    let others = ["a", "c", "b"].map(|name| Host::joined(name, &first));
+    others[0].ok("leave --yes");
+    until("the list is in order", || {
+        let listed = first.ok("members");
+        let names = listed.lines().skip(1).filter_map(|line| line.get(..1));
+        names.eq(["b", "c", "d", "a"])
+    });
+}

@@ -1,0 +1,182 @@
+//! Faults that look like a blocked tunnel, or like none: `netdbctl doctor` names the true cause first.
+
+use std::{fmt::Write as _, fs};
+
+use netnode_api::{
+    doctor::{Cause, Place},
+    endpoints::AttachEndpoint,
+    networks::CreateNetwork,
+};
+
+use crate::{
+    daemon::{Daemon, cluster, members, until, until_known},
+    doctor::{doctor, faults, first, typed},
+    lab::{Lab, by_hand, inside},
+};
+
+/// The texts of all findings with a cause.
+fn told(daemon: &Daemon, cause: Cause) -> String {
+    let found = doctor(daemon).findings.into_iter().filter(|finding| finding.cause == cause);
+    found.map(|finding| finding.told() + "\n").collect()
+}
+
+#[test]
+fn a_port_of_tunnels_that_is_taken_or_differs_is_named_on_both_hosts() {
+    let Some(lab) =
+        Lab::new("a_port_of_tunnels_that_is_taken_or_differs_is_named_on_both_hosts", 2)
+    else {
+        return;
+    };
+    let mut daemons = cluster(&lab, 2);
+    let host = &lab.hosts[0].namespace;
+    by_hand(host, "ip link add vx0 up type vxlan external dstport 4789");
+    daemons[0].publish("web", "a", &lab.namespace("a"), &[]).unwrap();
+    daemons[1].attach("web", "b", &lab.namespace("b"));
+    assert!(
+        first(&daemons[0], Cause::Endpoint).what.starts_with("endpoint a: UDP port 4789 is in use")
+    );
+    assert!(told(&daemons[1], Cause::Endpoint).contains("endpoints on host n0 don't work"));
+    daemons[0].stop();
+    daemons[0].set("NETNODE_VXLAN_PORT", "4799");
+    daemons[0].start();
+    for (daemon, what) in
+        daemons.iter().zip(["4789 on host n1, and 4799 here", "4799 on host n0, and 4789 here"])
+    {
+        until(
+            "the setting is named, and nothing else",
+            || matches!(&faults(daemon)[..], [only] if only.cause == Cause::Setting && only.what.contains(what)),
+        );
+    }
+}
+
+#[test]
+fn all_missing_rules_of_a_new_host_are_named_at_once() {
+    let Some(lab) = Lab::new("all_missing_rules_of_a_new_host_are_named_at_once", 2) else {
+        return;
+    };
+    let daemons = members(&lab, 2);
+    let host = &lab.hosts[1].namespace;
+    // What the second table does with a packet can't be told from its rules.
+    for (table, rule) in [
+        ("one", "udp dport 4789 drop"),
+        ("two", "tcp dport 7117 limit rate 1000/second drop"),
+        ("three", "udp dport 4789 drop"),
+    ] {
+        by_hand(host, &format!("nft add table inet {table}"));
+        by_hand(
+            host,
+            &format!("nft add chain inet {table} input {{ type filter hook input priority 0 ; }}"),
+        );
+        by_hand(host, &format!("nft add rule inet {table} input {rule}"));
+    }
+    let other = first(&daemons[0], Cause::Firewall);
+    assert_eq!(other.place, Some(Place::There));
+    assert_eq!(
+        other.command.as_deref(),
+        Some("nft insert rule inet two input tcp dport 7117 accept")
+    );
+    assert_eq!(first(&daemons[1], Cause::Firewall).command, other.command);
+    assert_eq!(told(&daemons[1], Cause::Firewall).matches("udp dport 4789 accept").count(), 2);
+    let (code, out) = typed(&lab, 1, &daemons[1], &["--fix"]);
+    assert!(code == 0 && !out.contains("firewall"), "{out}");
+}
+
+#[test]
+fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
+    let Some(lab) = Lab::new("a_host_that_was_installed_anew_is_no_fault_of_udp", 3) else {
+        return;
+    };
+    let mut daemons = members(&lab, 3);
+    daemons[2].kill();
+    let stranger = inside(&lab.hosts[2].namespace, || std::net::TcpListener::bind("0.0.0.0:7117"));
+    until("it is down", || told(&daemons[0], Cause::Down).contains("installed anew"));
+    assert_eq!(faults(&daemons[0]), []);
+    drop(stranger.unwrap());
+    // With the node itself behind the port, UDP is to blame.
+    let host = &lab.hosts[1].namespace;
+    by_hand(host, "nft add table inet fw");
+    by_hand(host, "nft add chain inet fw input { type filter hook input priority 0 ; }");
+    by_hand(host, "nft add rule inet fw input udp dport 7117 drop");
+    until("its rule is named", || {
+        told(&daemons[0], Cause::Firewall).contains("n1 by UDP port 7117: inet fw/input")
+    });
+}
+
+#[test]
+fn of_two_hosts_with_one_name_the_later_is_to_be_renamed() {
+    let Some(lab) = Lab::new("of_two_hosts_with_one_name_the_later_is_to_be_renamed", 2) else {
+        return;
+    };
+    let mut daemons = members(&lab, 2);
+    daemons[1].stop();
+    daemons[1].name = "n0".into();
+    daemons[1].start();
+    until("both hosts know", || daemons.iter().all(|daemon| !told(daemon, Cause::Copy).is_empty()));
+    assert!(first(&daemons[1], Cause::Copy).what.contains("Rename this one"));
+    assert_eq!(first(&daemons[0], Cause::Copy).place, Some(Place::There));
+}
+
+#[test]
+fn networks_that_hide_a_lan_or_a_vpn_are_named() {
+    let Some(lab) = Lab::new("networks_that_hide_a_lan_or_a_vpn_are_named", 1) else { return };
+    let daemons = members(&lab, 1);
+    let (daemon, host) = (&daemons[0], &lab.hosts[0].namespace);
+    for command in [
+        "link add lan up type veth peer name far",
+        "link set far up",
+        "address add 10.79.0.1/24 dev lan",
+        "route add 10.90.0.0/16 dev lan",
+        "route add 0.0.0.0/1 dev lan",
+    ] {
+        by_hand(host, &format!("ip {command}"));
+    }
+    for (name, subnet) in
+        [("lan", "10.79.0.0/24"), ("vpn", "10.90.1.0/24"), ("free", "10.91.0.0/24")]
+    {
+        let (driver, subnets) = ("overlay".into(), vec![subnet.into()]);
+        let wish = CreateNetwork { name: name.into(), driver, subnets, ..CreateNetwork::default() };
+        daemon.ask(daemon.client.create_network(&wish)).unwrap();
+        until_known(&daemons, name);
+        daemon.attach(name, name, &lab.namespace(name));
+    }
+    let told = told(daemon, Cause::Routes);
+    assert!(told.contains("link lan (10.79.0.0/24)") && told.contains("(10.90.0.0/16)"), "{told}");
+    assert_eq!(told.lines().count(), 2, "{told}");
+    let netns = lab.namespace("c").display().to_string();
+    let (network, name, published) = ("free".into(), "c".into(), vec!["nosuch0:8080:80".into()]);
+    let wish = AttachEndpoint { network, name, netns, published, ..AttachEndpoint::default() };
+    let refused = daemon.ask(daemon.client.attach_endpoint(&wish)).unwrap_err().to_string();
+    assert!(refused.contains("no interface nosuch0"), "{refused}");
+}
+
+#[test]
+fn a_full_conntrack_table_comes_first() {
+    let test = "a_full_conntrack_table_comes_first";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = cluster(&lab, 2);
+    daemons[0].attach("web", "a", &lab.namespace("a"));
+    // The limit is the whole machine's, and the count a namespace's own.
+    let max: usize = fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
+    if max > 1 << 20 {
+        return netdb_tests::skips::left_out(
+            test,
+            "this machine's conntrack table is too large to fill",
+        );
+    }
+    let mut entries = String::new();
+    for n in 0..max - max / 200 {
+        let (to, port) = (n / 60_000, 1024 + n % 60_000);
+        let flow = format!("-s 198.18.255.1 -d 198.18.{to}.1 -p udp --sport {port} --dport 9");
+        writeln!(entries, "-I {flow} --timeout 600 -u SEEN_REPLY,ASSURED").unwrap();
+    }
+    let file = daemons[0].state("entries");
+    fs::write(&file, entries).unwrap();
+    by_hand(&lab.hosts[0].namespace, &format!("conntrack --load-file {}", file.display()));
+    assert!(first(&daemons[0], Cause::Conntrack).told().contains("nf_conntrack_max="));
+    assert!(first(&daemons[1], Cause::Conntrack).what.contains("of host n0 is full"));
+    by_hand(&lab.hosts[0].namespace, "conntrack --flush");
+}
