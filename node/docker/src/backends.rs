@@ -49,16 +49,15 @@ impl Plug {
 }
 
 impl Plugin {
-    /// Makes a container a backend where it is none yet. Its label replaces that of earlier containers then.
+    /// Makes a container a backend where it is none yet. Its label replaces that of earlier containers then, and
+    /// in a look that `is_repeated` after a failure.
     pub(crate) async fn serve(
         &self,
         serves: &Serves,
         plugs: &mut [Plug],
-        health: Health,
+        (health, is_repeated): (Health, bool),
     ) -> Result<(), CallError> {
-        let networks: Vec<String> =
-            plugs.iter().map(|plug| plug.endpoint.network.clone()).collect();
-        let networks: Vec<&str> = networks.iter().map(String::as_str).collect();
+        let networks: Vec<_> = plugs.iter().map(|plug| plug.endpoint.network.clone()).collect();
         let (mut shared, local): (Vec<_>, Vec<_>) =
             plugs.iter_mut().partition(|plug| !plug.is_local);
         let has_ports = !serves.publish.is_empty();
@@ -68,7 +67,7 @@ impl Plugin {
             )));
         }
         let is_new = |plug: &Plug| plug.backend_of(serves).is_none() && health != Health::Unwell;
-        if !has_ports && !shared.iter().any(|plug| is_new(plug)) {
+        if !has_ports && !is_repeated && !shared.iter().any(|plug| is_new(plug)) {
             return Ok(());
         }
         let (mut services, mut outcome) = (Vec::new(), Ok(()));
@@ -76,7 +75,17 @@ impl Plugin {
         for plug in &mut shared {
             let (is_new, service) =
                 (is_new(plug), self.service_of(serves, plug, &networks, health).await);
-            match plug.noting(&unserved, service) {
+            let service = match service {
+                Err(CallError::EarlierHosts) => {
+                    let note = format!(
+                        "{unserved} on this network, and gets requests whatever its health, until all hosts are upgraded"
+                    );
+                    plug.notes.push(Note::warning(note));
+                    Err(CallError::EarlierHosts)
+                }
+                service => plug.noting(&unserved, service),
+            };
+            match service {
                 Ok(service) => services.extend(service.map(|service| (service, is_new, plug))),
                 Err(error) => outcome = Err(error),
             }
@@ -84,35 +93,43 @@ impl Plugin {
         // Ports can lead to one service only. They come first, so that the backend is set up for them at once.
         services
             .sort_by_key(|(service, _, plug)| (plug.is_internal, service.name != serves.service));
+        // The service with its ports may be on a network that the container has left.
+        let lacks_label =
+            has_ports && services.iter().all(|(service, ..)| ports::label_of(service).is_empty());
         if let Some(((first, is_new, plug), others)) = services.split_first_mut() {
-            let others = others.iter().filter(|(_, other_is_new, _)| *is_new || *other_is_new);
+            let applies = *is_new || ((is_repeated || lacks_label) && health != Health::Unwell);
+            let others = others.iter().filter(|(_, other_is_new, _)| applies || *other_is_new);
             let others =
                 others.map(|(service, ..)| service.clone()).filter(is_of_engines).collect();
             plug.notes.extend(made_by_hand(first, serves));
-            let first = Some(first.clone()).filter(|first| *is_new && is_of_engines(first));
+            let first = Some(first.clone()).filter(|first| applies && is_of_engines(first));
             let published = self.take_label(first, others, serves).await;
             outcome =
                 plug.noting(&format!("the label {PUBLISH} is not applied"), published).and(outcome);
         }
         for (service, _, plug) in services.into_iter().filter(|(_, is_new, _)| *is_new) {
-            let has_others = service.backends.is_none_or(|backends| backends.ready > 0);
-            if health == Health::Well || !has_others {
-                let change =
-                    ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() };
-                let changed = self.node.change_endpoint(&plug.key, &change).await.map(|_| ());
-                outcome = plug.noting(&unserved, ignore_unknown(changed)).and(outcome);
-            }
+            let enlisted = self.enlist(&plug.key, service, health).await;
+            outcome = plug.noting(&unserved, enlisted).and(outcome);
         }
         self.containers_changed.notify_one();
         outcome
+    }
+
+    /// Makes an endpoint a backend, unless it is still starting and others are ready.
+    async fn enlist(&self, key: &str, service: Service, health: Health) -> Result<(), CallError> {
+        if health != Health::Well && service.backends.is_none_or(|backends| backends.ready > 0) {
+            return Ok(());
+        }
+        let change = ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() };
+        ignore_unknown(self.node.change_endpoint(key, &change).await.map(|_| ()))
     }
 
     /// The service that an endpoint serves, or is to serve now.
     async fn service_of(
         &self,
         serves: &Serves,
-        plug: &mut Plug,
-        networks: &[&str],
+        plug: &Plug,
+        networks: &[String],
         health: Health,
     ) -> Result<Option<Service>, CallError> {
         if let Some(service) = plug.backend_of(serves) {
@@ -121,15 +138,7 @@ impl Plugin {
         if health == Health::Unwell {
             return Ok(None);
         }
-        let service = self.service(serves, &plug.endpoint, networks).await?;
-        if service.is_none() {
-            plug.notes.push(Note::warning(format!(
-                "service {} is on another network, so here it gets requests whatever its health, until all hosts are \
-                 upgraded",
-                serves.service
-            )));
-        }
-        Ok(service)
+        self.service(serves, &plug.endpoint, networks).await.map(Some)
     }
 
     /// Gives one service the ports of a container's label, and its other services none.

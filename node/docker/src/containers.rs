@@ -44,7 +44,7 @@ impl Plugin {
         }
         let name = container.name.trim_start_matches('/');
         if let Some(serves) = serves(name, &container.config.labels) {
-            looked = self.serve(&serves, &mut plugs, health).await.and(looked);
+            looked = self.serve(&serves, &mut plugs, (health, news.has_failed)).await.and(looked);
         }
         if let Some(first) = plugs.first_mut() {
             first.notes.extend(label_notes(name, &container.config.labels));

@@ -9,7 +9,7 @@ use std::{
 use tokio::{
     sync::Notify,
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout_at},
+    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at},
 };
 
 use crate::{
@@ -35,9 +35,6 @@ const CLEAN_PERIOD: Duration = Duration::from_mins(1);
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 /// Pause after a review: events come in bursts.
 const REVIEW_PAUSE: Duration = Duration::from_secs(1);
-/// Pauses after looks that failed: a name may still be an earlier container's, or netnode busy.
-const AGAIN: [Duration; 3] =
-    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(5)];
 
 /// The result of a task.
 enum Done {
@@ -103,17 +100,14 @@ impl Plugin {
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            while let Some((id, news)) = looks.begin() {
+            while let Some((id, news)) = looks.begin(Instant::now().into_std()) {
                 work.spawn(self.clone().look_once(id, news));
             }
+            let due = looks.next_due().map(Instant::from_std);
             tokio::select! {
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 Some(done) = work.join_next() => match done {
-                    Ok(Done::Looked(id, failed)) => {
-                        looks.done(&id);
-                        if let Some(news) = failed {
-                            work.spawn(again(id, news));
-                        }
-                    }
+                    Ok(Done::Looked(id, again)) => looks.done(id, again, Instant::now().into_std()),
                     Ok(Done::Wanted(all)) => all.into_iter().for_each(|(id, news)| looks.want(id, news)),
                     Ok(Done::Cleaned) => {}
                     Err(_) => looks.lost(),
@@ -136,7 +130,8 @@ impl Plugin {
         if let Err(error) = &looked {
             tracing::debug!(container = id, %error, "a container lacks its name or its service");
         }
-        Done::Looked(id, looked.is_err().then_some(news))
+        let has_failed = |error| !matches!(error, CallError::EarlierHosts);
+        Done::Looked(id, looked.err().map(|error| News { has_failed: has_failed(error), ..news }))
     }
 
     fn handle(&self, event: Event, looks: &mut Looks) {
@@ -145,16 +140,11 @@ impl Plugin {
         let has_labels = names::serves("", &actor.attributes).is_some()
             || names::ours(&actor.attributes).next().is_some();
         match (kind.as_str(), action.as_str()) {
-            ("network", "connect") => {
-                let known = self.state.network(&actor.id);
-                if let Some(container) =
-                    actor.attributes.get("container").filter(|_| known.is_some())
-                {
-                    let news = News { connects_to: Some(actor.id.clone()), ..News::default() };
-                    looks.want(container.clone(), news);
+            ("network", "connect" | "disconnect") if self.state.network(&actor.id).is_some() => {
+                if let Some(container) = actor.attributes.get("container") {
+                    let connects_to = Some(actor.id.clone()).filter(|_| action == "connect");
+                    looks.want(container.clone(), News { connects_to, ..News::default() });
                 }
-            }
-            ("network", "disconnect") if self.state.network(&actor.id).is_some() => {
                 self.containers_changed.notify_one();
             }
             ("network", "create" | "destroy") => self.changed.notify_one(),
@@ -243,13 +233,6 @@ impl Plugin {
         }
         Ok((containers, endpoints))
     }
-}
-
-/// Asks for another look after one that failed, unless that was the last try.
-async fn again(id: String, news: News) -> Done {
-    let Some(pause) = AGAIN.get(news.failures) else { return Done::Wanted(Vec::new()) };
-    sleep(*pause).await;
-    Done::Wanted(vec![(id, News { connects_to: None, failures: news.failures + 1, ..news })])
 }
 
 fn signalled(kill: &Event) -> News {

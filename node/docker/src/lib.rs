@@ -185,6 +185,9 @@ enum CallError {
     Engine(#[from] EngineError),
     #[error("netnode can't store what Docker tells it: {0}")]
     State(#[from] io::Error),
+    /// A service on a further network would take all requests from their containers.
+    #[error("hosts of an earlier release run")]
+    EarlierHosts,
     #[error("{0}")]
     Told(String),
 }

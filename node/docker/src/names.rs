@@ -8,7 +8,8 @@ use crate::notes::Note;
 
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
-/// `docker compose run`: a container beside the service.
+/// True for `docker compose run`: a container beside the service. Images that Compose builds have the two labels above, but
+/// only its containers have this one.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that names the cluster's service of a container.
 pub(crate) const SERVICE: &str = "netnode.service";
@@ -46,9 +47,12 @@ pub(crate) fn called(
     host: &str,
 ) -> Called {
     let own = name.trim_start_matches('/');
-    let of_service = labels.get(COMPOSE_SERVICE).filter(|_| !is_one_off(labels));
-    let full =
-        if labels.contains_key(COMPOSE_PROJECT) { format!("{own}.{host}") } else { own.to_owned() };
+    let of_service = of_compose(labels, COMPOSE_SERVICE).filter(|_| !is_one_off(labels));
+    let full = if of_compose(labels, COMPOSE_PROJECT).is_some() {
+        format!("{own}.{host}")
+    } else {
+        own.to_owned()
+    };
     let name = fitted(&full);
     // If there are too many, those that the engine gives every container stay.
     let all = [own].into_iter().chain(of_service.map(String::as_str)).chain(id.get(..SHORT_ID));
@@ -89,6 +93,8 @@ pub(crate) struct Serves {
     pub(crate) alias: Option<String>,
     /// The ports that every host opens for it, as its label has them.
     pub(crate) publish: String,
+    /// Compose has made it, perhaps in the place of another one.
+    pub(crate) by_compose: bool,
 }
 
 impl Serves {
@@ -105,7 +111,7 @@ pub(crate) fn serves(name: &str, labels: &Labels) -> Option<Serves> {
     if is_one_off(labels) {
         return None;
     }
-    let of_compose = labels.get(COMPOSE_SERVICE);
+    let of_compose = of_compose(labels, COMPOSE_SERVICE);
     let with_project = || Some(format!("{}_{}", labels.get(COMPOSE_PROJECT)?, of_compose?));
     let publish = labels.get(PUBLISH).cloned().unwrap_or_default();
     let own = || Some(name.trim_start_matches('/').to_owned());
@@ -114,7 +120,7 @@ pub(crate) fn serves(name: &str, labels: &Labels) -> Option<Serves> {
     let wanted = wanted.filter(|name| !name.is_empty())?;
     let service = fitted(&wanted);
     let alias = of_compose.filter(|alias| is_name(alias) && **alias != service).cloned();
-    Some(Serves { service, wanted, alias, publish })
+    Some(Serves { service, wanted, alias, publish, by_compose: of_compose.is_some() })
 }
 
 /// Labels of a container on our networks that have no effect, or another one than they say.
@@ -140,6 +146,11 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
 /// The labels for netnode that ask for something.
 pub(crate) fn ours(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
     labels.iter().filter(|(label, value)| label.starts_with("netnode.") && !value.is_empty())
+}
+
+/// A label of Compose, if Compose has made the container.
+fn of_compose<'a>(labels: &'a Labels, label: &str) -> Option<&'a String> {
+    labels.get(label).filter(|_| labels.contains_key(COMPOSE_ONE_OFF))
 }
 
 pub(crate) fn is_one_off(labels: &Labels) -> bool {
@@ -178,7 +189,8 @@ mod tests {
     use super::*;
 
     const ID: &str = "94770be761733eb0a05224cc9c85e1712ad8a9a8";
-    const WEB: [(&str, &str); 2] = [(COMPOSE_PROJECT, "shop"), (COMPOSE_SERVICE, "web")];
+    const WEB: [(&str, &str); 3] =
+        [(COMPOSE_PROJECT, "shop"), (COMPOSE_SERVICE, "web"), (COMPOSE_ONE_OFF, "False")];
 
     fn labels(all: &[(&str, &str)]) -> Labels {
         all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
@@ -210,7 +222,7 @@ mod tests {
         assert!(names.iter().all(|name| is_name(name)) && names[0] != names[1], "{names:?}");
         let found = called((&one, ID), &Labels::new(), &[], "h1");
         assert!(found.name == names[0] && found.notes[0].what.ends_with(&names[0]));
-        let long = labels(&[(COMPOSE_PROJECT, &one), (COMPOSE_SERVICE, "web")]);
+        let long = labels(&[(COMPOSE_PROJECT, &one), WEB[1], WEB[2]]);
         let service = serves("/c1", &long).unwrap();
         assert!(is_name(&service.service) && is_name(&service.name_on("back")));
         assert!(label_notes("/c1", &long)[0].what.ends_with(&service.service));
@@ -231,6 +243,9 @@ mod tests {
         assert_eq!(serves_as(&labels(&[&WEB[..], &[(SERVICE, "")]].concat())), None);
         assert_eq!(serves_as(&labels(&[(PUBLISH, "80:80")])), Some(("c1".into(), None)));
         assert_eq!(serves_as(&labels(&[])), None);
+        let of_image = labels(&WEB[..2]);
+        assert_eq!(serves_as(&of_image), None, "`docker run` of an image that Compose built");
+        assert!(called(("/a", "b"), &of_image, &[], "h1").aliases.is_empty());
         assert!(called(("/a", "b"), &beside, &[], "h1").aliases.iter().eq(["a"]));
     }
 

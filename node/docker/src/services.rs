@@ -28,13 +28,13 @@ const ALL_NETWORKS_SINCE: u8 = 4;
 
 impl Plugin {
     /// The service that an endpoint is about to serve, created on first use, without ports. `networks` are all of its
-    /// container. `None` on a further network while hosts of earlier releases run: their containers would get no requests.
+    /// container.
     pub(crate) async fn service(
         &self,
         serves: &Serves,
         endpoint: &Endpoint,
-        networks: &[&str],
-    ) -> Result<Option<Service>, CallError> {
+        networks: &[String],
+    ) -> Result<Service, CallError> {
         let further = serves.name_on(network_name(endpoint));
         let mut tries = 0;
         loop {
@@ -42,18 +42,18 @@ impl Plugin {
             if let Some(found) =
                 other.iter().chain(&plain).find(|found| found.network == endpoint.network)
             {
-                return Ok(Some(found.clone()));
+                return Ok(found.clone());
             }
             let mut create = new(serves, &serves.service);
             if let Some(plain) = plain {
-                if self.vacate(&plain, networks).await? {
+                if self.vacate(serves, &plain, networks).await? {
                     create = moved(plain);
                 } else if self.has_earlier_hosts().await? {
-                    return Ok(None);
+                    return Err(CallError::EarlierHosts);
                 } else {
                     // Its network was removed, and another one has that name.
                     if let Some(other) = other {
-                        self.vacate(&other, networks).await?;
+                        self.vacate(serves, &other, networks).await?;
                     }
                     create = new(serves, &further);
                 }
@@ -64,7 +64,7 @@ impl Plugin {
                 Err(ClientError::Refused(why)) if why.code == Code::Exists && tries < TRIES => {
                     sleep(RETRY).await;
                 }
-                created => return Ok(Some(created?)),
+                created => return Ok(created?),
             }
             tries += 1;
         }
@@ -79,13 +79,19 @@ impl Plugin {
     }
 
     /// Removes a service whose containers have moved to other `networks`. False if it is still needed where it is.
-    async fn vacate(&self, service: &Service, networks: &[&str]) -> Result<bool, CallError> {
-        if !is_idle(service) || networks.contains(&service.network.as_str()) {
+    async fn vacate(
+        &self,
+        serves: &Serves,
+        service: &Service,
+        networks: &[String],
+    ) -> Result<bool, CallError> {
+        if !is_idle(service) || networks.contains(&service.network) {
             return Ok(false);
         }
         // Compose may remove this host's old container after it has started the new one.
         let own = &self.own().await?.id;
-        let is_used = self.users_of(service).await?.iter().any(|node| node != own);
+        let is_used =
+            self.users_of(service).await?.iter().any(|node| node != own || !serves.by_compose);
         if is_used && service.network_name.is_some() {
             return Ok(false);
         }

@@ -9,7 +9,7 @@ use netdb_tests::{
     wait::{until, until_in},
 };
 
-use crate::{docker::CREATE, docker_edits::wait_served};
+use crate::{docker::CREATE, docker_edits::wait_served, docker_labels::wait_port};
 
 /// The names of the backends: that of their service, and an alias.
 const NAMES: [&str; 3] = ["web.front", "web.back", "api.back"];
@@ -57,6 +57,17 @@ async fn sick_and_stopping_containers_get_no_requests_on_any_network(mut engines
     wait_all_served(machine, &["one"]).await;
     machine.docker(&["restart", "-t", "0", "two"]).await.unwrap();
     wait_all_served(machine, &["one", "two"]).await;
+    // Ports follow a container that leaves the network of its service.
+    let serve = ["sh", "-c", "echo solo > /www/index.html; exec httpd -f -h /www"];
+    machine
+        .container("solo", &["--network=front", "--label=netnode.publish=8081:80"], &serve)
+        .await
+        .unwrap();
+    wait_port(machine, 8081, "solo").await;
+    machine.docker(&["network", "connect", "back", "solo"]).await.unwrap();
+    wait_served(machine, "solo.back", &["solo"]).await;
+    machine.docker(&["network", "disconnect", "front", "solo"]).await.unwrap();
+    wait_port(machine, 8081, "solo").await;
 }
 
 async fn vips(node: &Node, service: &str) -> anyhow::Result<Vec<String>> {

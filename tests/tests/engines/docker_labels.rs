@@ -57,6 +57,7 @@ async fn nothing_is_dropped_without_a_word(engines: Engines) {
         project,
         "-l",
         "com.docker.compose.service=recommendations",
+        "--label=com.docker.compose.oneoff=False",
         "-l",
         publish,
     ];

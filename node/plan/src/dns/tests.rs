@@ -485,3 +485,40 @@ fn an_alias_of_several_backends_leads_to_those_that_are_ready() {
     put(&mut site.zone, A, 1, &one, Standing::Failed);
     assert_eq!(site.v4("api"), ["10.0.0.2"]);
 }
+
+#[test]
+fn a_service_of_stopped_containers_leaves_its_names_to_running_ones() {
+    let mut site = Site::new();
+    let labels = [(ALIASES.into(), "db".into()), ("netnode.docker".into(), "yes".into())].into();
+    let stopped = ServiceRecord { labels, ..service(ServiceMode::Vip, &["10.0.0.9"], 1) };
+    site.zone.put_service(ServiceId([1; 16]), Some(&stopped));
+    assert_eq!([site.v4("db"), site.v4("web")], [["10.0.0.9"]; 2]);
+    let other = EndpointRecord { aliases: vec![name("web")], ..endpoint("db", &["10.0.0.1/24"]) };
+    put(&mut site.zone, A, 1, &other, Standing::Up);
+    assert_eq!([site.v4("db"), site.v4("web")], [["10.0.0.1"]; 2]);
+    put(&mut site.zone, A, 2, &backend("one", "10.0.0.2/24"), Standing::Up);
+    assert_eq!([site.v4("db"), site.v4("web")], [["10.0.0.9"]; 2]);
+}
+
+#[test]
+fn an_alias_of_two_projects_on_a_shared_network_is_answered_by_the_own_one() {
+    let [mut shared, mut own] = [Zone::default(), Zone::default()];
+    let with_alias = |called: &str, vip, created_us| {
+        let labels = [(ALIASES.into(), "db".into())].into();
+        ServiceRecord {
+            name: name(called),
+            labels,
+            ..service(ServiceMode::Vip, &[vip], created_us)
+        }
+    };
+    shared.put_service(ServiceId([1; 16]), Some(&with_alias("alpha_db", "10.0.0.1", 1)));
+    shared.put_service(ServiceId([2; 16]), Some(&with_alias("zeta_db", "10.0.0.2", 2)));
+    own.put_service(ServiceId([3; 16]), Some(&with_alias("zeta_db.zeta", "10.1.0.2", 2)));
+    let seats = [("ext", &shared), ("zeta", &own)];
+    let seats = seats.map(|(network, zone)| Seat { network, subnets: &[], zone, synced: true });
+    for (asked, is) in [("db", "10.1.0.2"), ("db.ext", "10.0.0.1")] {
+        let mut out = Vec::new();
+        View { seats: &seats, domain: DEFAULT_DOMAIN }.addresses(asked, Family::V4, 7, &mut out);
+        assert_eq!(out.iter().map(ToString::to_string).collect::<Vec<_>>(), [is], "{asked}");
+    }
+}

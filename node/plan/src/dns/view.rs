@@ -59,7 +59,7 @@ impl View<'_> {
     ) -> Verdict {
         let short = self.within_domain(name);
         let (mut late, mut known) = (Vec::new(), false);
-        for seat in self.seats {
+        for seat in self.asked_for(short.unwrap_or(name)) {
             known |= seat.zone.addresses(short.unwrap_or(name), family, out, &mut late);
             if let Some(own) = before(short.unwrap_or(name), seat.network) {
                 known |= seat.zone.addresses(own, family, out, &mut late);
@@ -99,7 +99,7 @@ impl View<'_> {
     pub fn parts(&self, name: &str) -> Vec<(String, Part)> {
         let short = self.within_domain(name).unwrap_or(name);
         let mut parts = Vec::new();
-        for seat in self.seats {
+        for seat in self.asked_for(short) {
             let names = [Some(short), before(short, seat.network)];
             let found = names.into_iter().flatten().flat_map(|name| seat.zone.parts(name));
             parts.extend(found.map(|part| (String::from(seat.network), part)));
@@ -131,6 +131,17 @@ impl View<'_> {
             (true, true) => Verdict::NoName,
             (true, false) => Verdict::Unsure,
         }
+    }
+
+    /// The networks that may answer for a name. One where several services have it as an alias leaves it to a network
+    /// where it means one thing: that of the sandbox's own project.
+    fn asked_for(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
+        let is_plain =
+            move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_contested(name);
+        let is_only = self.seats.len() == 1;
+        self.seats.iter().filter(move |seat| {
+            is_only || !seat.zone.is_contested(name) || !self.seats.iter().any(is_plain)
+        })
     }
 
     /// The part of a name before our domain.

@@ -23,6 +23,8 @@ use crate::{
 
 /// Prefix of the name that resolves to the backends of a service, as in Docker's swarm mode.
 pub(super) const BACKENDS: &str = "tasks.";
+/// The label of services that Docker's plugin keeps while their containers are stopped.
+const OF_ENGINES: &str = "netnode.docker";
 
 /// The state of an endpoint's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -295,7 +297,17 @@ impl Zone {
         let mut services = claimants.iter().filter_map(|(_, id)| self.services.get(id));
         let oldest = services.clone().next()?;
         let service = services.find(|service| claimants.len() > 1 && self.has_backends(service));
-        Some(format!("{backends}{}", lower(&service.unwrap_or(oldest).name)))
+        let service = service.unwrap_or(oldest);
+        let yields = self.names.get(alias).is_some_and(Meant::has_endpoints)
+            && outlasts_backends(service)
+            && !self.has_backends(service);
+        (!yields).then(|| format!("{backends}{}", lower(&service.name)))
+    }
+
+    /// Whether several services have this alias, as Compose projects on a shared network do.
+    pub(super) fn is_contested(&self, name: &str) -> bool {
+        let alias = name.strip_prefix(BACKENDS).unwrap_or(name);
+        self.aliases.get(alias).is_some_and(|claimants| claimants.len() > 1)
     }
 
     /// Whether a service has backends, whatever their state.
@@ -375,6 +387,10 @@ impl Zone {
 }
 
 impl Meant {
+    fn has_endpoints(&self) -> bool {
+        !self.endpoints.is_empty()
+    }
+
     fn has_backends(&self) -> bool {
         self.endpoints.keys().any(|(_, role)| *role == Role::Serves)
     }
@@ -388,8 +404,17 @@ impl Meant {
     /// does.
     fn by_address(&self, name: &str) -> Option<&ServiceRecord> {
         let holder = self.services.values().find(|service| is_called(service, name));
-        holder.filter(|service| service.mode == ServiceMode::Vip).map(|service| &**service)
+        let yields =
+            |service| outlasts_backends(service) && self.has_endpoints() && !self.has_backends();
+        holder
+            .filter(|service| service.mode == ServiceMode::Vip && !yields(service))
+            .map(|service| &**service)
     }
+}
+
+/// Whether a service may outlast its backends for long. Without any, it leaves its names to containers that run.
+fn outlasts_backends(service: &ServiceRecord) -> bool {
+    service.labels.contains_key(OF_ENGINES)
 }
 
 fn is_called(service: &ServiceRecord, name: &str) -> bool {
