@@ -225,7 +225,8 @@ pub(crate) async fn join(
     }
     if joined.name_taken {
         note(&format!(
-            "warning: another live host has this one's name: write `name = \"NEW-NAME\"` into {DEFAULT_CONFIG} here."
+            "warning: another live host has this one's name: write `name = \"NEW-NAME\"` into {DEFAULT_CONFIG} here. If \
+             that is this host's old node, give it up instead once it shows as failed: `netdbctl doctor` says how."
         ));
     }
     if let Some(old) = replaces {

@@ -59,6 +59,12 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         return unless_interrupted(tried, || println!("Interrupted: nothing is left of it."));
     }
     let shell = Shell::new("dist", Instant::now() + BUILD_LIMIT, false);
+    if !options.dev {
+        println!(
+            "Building the release programs: about eight minutes on two cores the first time. \
+             `--dev` packs the development build instead."
+        );
+    }
     let programs = if options.dev { shell.build_nodes()? } else { build(&shell)? };
     lay_out(&shell, &programs)?;
     if !options.dev {

@@ -386,7 +386,7 @@ pub(crate) enum Upgrade {
 }
 
 fn parse_since(text: &str) -> Result<u64, String> {
-    if text == "0s" { Ok(0) } else { keys::parse_span(text) }
+    if matches!(text, "0s" | "0m" | "0h" | "0d") { Ok(0) } else { keys::parse_span(text) }
 }
 
 /// Joins `--prefer-local` with a `true` or `false` behind it. Any other word there is the service.

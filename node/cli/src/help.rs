@@ -52,7 +52,7 @@ pub(crate) const EVENTS: &str = "\
 Examples:
   netdbctl events
   netdbctl events --since 1h | tail
-  netdbctl events --since 1h --json --no-follow | jq -r 'select(.kind == \"endpoint\").what'
+  netdbctl events --since 1h --json --no-follow | jq -r .what
 
 Each host remembers its latest 1,024 changes since it started. Members that fail
 are reported as this host sees them.";

@@ -70,12 +70,14 @@ pub(super) fn needs(
 impl Closed {
     /// The finding on this host. `needed`: by what, such as "gossip needs".
     pub(super) fn finding(&self, needed: &str, is_fault: bool) -> Finding {
-        let drops = if self.is_certain { "drops" } else { "seems to drop" };
-        let what = format!(
-            "{} {drops} what comes by {}, which {needed}",
-            self.barrier.name(),
-            self.opening
-        );
+        let (name, opening) = (self.barrier.name(), self.opening);
+        let what = if self.is_certain {
+            format!("{name} drops what comes by {opening}, which {needed}")
+        } else {
+            format!(
+                "{name} may drop what comes by {opening}, which {needed}, or else something between the hosts does"
+            )
+        };
         let (command, place) = (Some(self.barrier.command(self.opening)), Some(Place::Here));
         Finding { command, place, is_safe: true, is_fault, ..fault(Cause::Firewall, what) }
     }

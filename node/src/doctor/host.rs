@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use netdb::{Info, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
+    host::HOST,
     host_nets::{HostNets, overlap},
     records::{Driver, NetworkRecord},
 };
@@ -35,13 +36,17 @@ pub(super) async fn examine(
     let (own, further) = (node.member.addr.ip(), endpoints.further_addresses().to_vec());
     let catalog = networks.catalog();
     let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
-    let used: Vec<_> = used.map(|(_, listed)| listed.record.clone()).collect();
+    let of_host = endpoints.list().into_iter().filter(|endpoint| endpoint.local.sandbox == HOST);
+    let of_host: Vec<_> = of_host.map(|endpoint| endpoint.local.network).collect();
+    let used: Vec<_> = used.map(|(id, it)| (it.record.clone(), of_host.contains(&id))).collect();
     let look = move || {
         let mut findings: Vec<_> =
             conntrack().into_iter().chain(little_space(&state_dir)).collect();
         if let Ok(nets) = host_nets() {
             findings.extend(addresses(&nets, own, &further));
-            findings.extend(used.iter().flat_map(|record| hidden(&nets, record)));
+            findings.extend(
+                used.iter().flat_map(|(record, has_host)| hidden(&nets, record, *has_host)),
+            );
         }
         let lacking = missing_features().into_iter().flatten();
         findings.extend(lacking.map(|lack| warning(Cause::Kernel, lack.to_string())));
@@ -93,7 +98,8 @@ fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
 }
 
 /// Subnets of a network that overlap what this host reaches elsewhere. Its containers look for that in their own network.
-fn hidden(nets: &HostNets, record: &NetworkRecord) -> Vec<Finding> {
+/// `has_host`: the host itself is attached to it.
+fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Finding> {
     // A macvlan is meant to be a part of the LAN.
     let is_on_wire = record.driver == Driver::Macvlan;
     let hides = |subnet: IpNet| {
@@ -103,10 +109,11 @@ fn hidden(nets: &HostNets, record: &NetworkRecord) -> Vec<Finding> {
             format!("the network on this host's link {link} ({})", address.trunc())
         });
         // A route to the subnet itself may be the kernel's, for the host's own link to the network.
+        let is_own = |route| route == subnet && (has_host || record.driver != Driver::Overlay);
         let routes = nets
             .routes
             .iter()
-            .filter(|route| **route != subnet && route.prefix_len() >= WIDEST_ROUTE);
+            .filter(|route| !is_own(**route) && route.prefix_len() >= WIDEST_ROUTE);
         let routes = routes
             .filter(|route| subnet.contains(*route) || (route.contains(&subnet) && !is_on_wire));
         let route = routes.max_by_key(|route| route.prefix_len());

@@ -13,14 +13,14 @@ const CLOCK_OFF_US: u64 = 60_000_000;
 
 /// A fault if cluster time is far from this host's clock: `offset_us` ahead of it.
 pub(super) fn clock(offset_us: i64, others: usize) -> Option<Finding> {
+    // Of two hosts, cluster time lies halfway between their clocks.
+    let offset_us = if others == 1 { offset_us.saturating_mul(2) } else { offset_us };
     let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
     let (off, way) =
         (humantime::format_duration(off), if offset_us > 0 { "behind" } else { "ahead of" });
     let (what, place) = match others {
         1 => (
-            format!(
-                "this host's clock is {off} {way} the cluster's; of two hosts either may be wrong"
-            ),
+            format!("this host's clock is {off} {way} the other host's; either may be wrong"),
             Place::Both,
         ),
         _ => (format!("this host's clock is {off} {way} those of the others"), Place::Here),
@@ -79,6 +79,7 @@ mod tests {
             clock(-3_899_900_000, 2).unwrap().told(),
             "this host's clock is 1h 5m ahead of those of the others; run `timedatectl set-ntp true`"
         );
-        assert!(clock(i64::MAX, 1).unwrap().told().contains("behind the cluster's"));
+        assert!(clock(i64::MAX, 1).unwrap().told().contains("behind the other host's"));
+        assert!(clock(55_000_000, 1).unwrap().told().contains("is 1m 50s behind"));
     }
 }

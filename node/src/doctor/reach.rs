@@ -53,15 +53,14 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
         others.filter(|info| info.state != MemberState::Left).collect();
     others.sort_by_key(|info| info.state == MemberState::Alive);
     others.truncate(MAX_MEMBERS);
-    let mut connected = connected(db, &others).await;
     // A connection says nothing of a dead member whose address another one has.
     let alive = members.iter().filter(|info| info.state == MemberState::Alive);
     let in_use: BTreeSet<_> = alive.map(|info| info.member.addr).collect();
-    for info in others.iter().filter(|info| info.state == MemberState::Failed) {
-        if in_use.contains(&info.member.addr) {
-            connected.remove(&info.member.id);
-        }
-    }
+    let is_replaced = |info: &&MemberInfo| {
+        info.state == MemberState::Failed && in_use.contains(&info.member.addr)
+    };
+    let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
+    let connected = connected(db, &others).await;
     let mut silent = silent(db).await;
     let closed = others.iter().filter(|info| !connected.contains(&info.member.id));
     silent.extend(unheard(db, closed.map(|info| info.member.id)).await);
@@ -95,7 +94,8 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     for those in [&mut no_tcp, &mut no_udp] {
         those.retain(|info| !answers.get(&info.member.id).is_some_and(Facts::explain_loss));
     }
-    let unreached = [of_mute(&mute).filter(|_| refused_by.is_none()), of_down(&down)];
+    let hanging = of_mute(&mute).filter(|_| refused_by.is_none());
+    let unreached = [of_replaced(&replaced), hanging, of_down(&down)];
     Reach {
         no_tcp: blocked(&no_tcp, |port| {
             format!("can't be reached by TCP port {port}; joining and long answers need it")
@@ -104,7 +104,7 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
             format!("can be reached by TCP port {port}, but not by UDP")
         }),
         unreached: unreached.into_iter().flatten().collect(),
-        down: down.iter().chain(&mute).map(|info| info.member.id).collect(),
+        down: down.iter().chain(&mute).chain(&replaced).map(|info| info.member.id).collect(),
         told_by_others: remote::findings(&asked, &answers, endpoints),
         refused_by,
     }
@@ -122,13 +122,30 @@ fn of_down(hosts: &[&MemberInfo]) -> Option<Finding> {
 }
 
 fn of_mute(hosts: &[&MemberInfo]) -> Option<Finding> {
-    let id = hosts.first()?.member.id;
     let what = format!(
         "{} does not answer, though its TCP port is open: netnode hangs there, or the host was installed anew. In that case \
-         `netdbctl ipam reclaim {id}` gives the old node up",
-        named(hosts)
+         {}",
+        named(hosts),
+        how_to_give_up(hosts)?
     );
     Some(warning(Cause::Down, what))
+}
+
+fn of_replaced(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let what = format!(
+        "{} is down, and another member has its address. If the host was installed anew, {}",
+        named(hosts),
+        how_to_give_up(hosts)?
+    );
+    Some(warning(Cause::Down, what))
+}
+
+fn how_to_give_up(hosts: &[&MemberInfo]) -> Option<String> {
+    match hosts {
+        [] => None,
+        [one] => Some(format!("`netdbctl ipam reclaim {}` gives the old node up", one.member.id)),
+        _ => Some("`netdbctl ipam reclaim ID` gives an old node up".to_owned()),
+    }
 }
 
 fn named(found: &[&MemberInfo]) -> String {

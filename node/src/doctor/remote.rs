@@ -44,6 +44,8 @@ pub(super) enum Missing {
 pub(super) struct Facts {
     /// Its packet filters that drop what is missing.
     barriers: Vec<Barrier>,
+    /// Their rules don't say so for certain.
+    is_guess: bool,
     conntrack_is_full: bool,
     /// Networks on which one of its endpoints does not work, and why.
     broken: Vec<(NetworkId, String)>,
@@ -90,9 +92,10 @@ pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
 }
 
 async fn own_facts(db: &NetDb, endpoints: &Endpoints, missing: Missing) -> Result<Facts, Stopped> {
-    let mut barriers = Vec::new();
+    let (mut barriers, mut is_guess) = (Vec::new(), false);
     if let Some(opening) = missing.opening(db.local_addr().port()) {
         let closed = firewall::closed(db, vec![opening], vec![opening]).await?;
+        is_guess = closed.iter().any(|closed| !closed.is_certain);
         barriers.extend(closed.into_iter().map(|closed| closed.barrier));
     }
     let broken = endpoints.list().into_iter().filter_map(|endpoint| match endpoint.state {
@@ -101,7 +104,7 @@ async fn own_facts(db: &NetDb, endpoints: &Endpoints, missing: Missing) -> Resul
     });
     let broken = broken.collect::<BTreeMap<_, _>>().into_iter().take(MAX_LISTED).collect();
     let conntrack_is_full = host::conntrack().is_some_and(|finding| finding.is_fault);
-    Ok(Facts { barriers, conntrack_is_full, broken })
+    Ok(Facts { barriers, is_guess, conntrack_is_full, broken })
 }
 
 /// Asks these members. Where UDP is missing the question takes a stream, whose handshake shows who listens there.
@@ -139,7 +142,12 @@ pub(super) fn findings(
         let Some(facts) = answers.get(&info.member.id) else { continue };
         if let Some(opening) = missing.opening(info.member.addr.port()) {
             for barrier in &facts.barriers {
-                let what = format!("by {opening}: {} drops it there", barrier.name());
+                let drops = if facts.is_guess {
+                    "may drop it there, or else something between the hosts does"
+                } else {
+                    "drops it there"
+                };
+                let what = format!("by {opening}: {} {drops}", barrier.name());
                 filters.entry((what, barrier.command(opening))).or_default().push(called(info));
             }
         }

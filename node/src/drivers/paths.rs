@@ -331,17 +331,21 @@ async fn own_end(wants: Wants, encrypted: bool, is_missing: bool) -> End {
     let look = move || {
         let barriers = family.and_then(|family| {
             let others = input_filters().ok()?;
-            let mut all =
-                openings.iter().map(|opening| Barrier::find(&others, &links, family, *opening));
-            all.find(|found| !found.is_empty())
+            let by = |find: fn(&_, &_, _, _) -> Vec<Barrier>| {
+                let mut all = openings.iter().map(|it| find(&others[..], &links[..], family, *it));
+                all.find(|found| !found.is_empty())
+            };
+            let certain = by(Barrier::certain).map(|found| (found, false));
+            certain.or_else(|| Some((by(Barrier::find)?, true)))
         });
+        let (barriers, is_guess) = barriers.unwrap_or_default();
         let port = openings.iter().find_map(|opening| match opening {
             Opening::Udp(port) => Some(*port),
             Opening::Tcp(_) | Opening::Esp => None,
         });
         let mut addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default().into_iter();
         let link = addresses.find(|(_, net)| Some(net.addr()) == source).map(|(link, _)| link);
-        End { barriers: barriers.unwrap_or_default(), port, link }
+        End { barriers, is_guess, port, link }
     };
     spawn_blocking(look).await.unwrap_or_default()
 }

@@ -262,7 +262,7 @@ fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
         ["two", "three"].map(|name| state(&hosts[0], name)) == ["failed", "alive"]
     });
     let told = hosts[0].ctl("doctor").out;
-    assert!(told.contains("host two can't be reached at all"), "{told}");
+    assert!(told.contains("note down: host two is down, and another member has its"), "{told}");
 }
 
 #[test]

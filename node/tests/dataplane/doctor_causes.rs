@@ -142,6 +142,8 @@ fn networks_that_hide_a_lan_or_a_vpn_are_named() {
     let told = told(daemon, Cause::Routes);
     assert!(told.contains("link lan (10.79.0.0/24)") && told.contains("(10.90.0.0/16)"), "{told}");
     assert_eq!(told.lines().count(), 2, "{told}");
+    by_hand(host, "ip route add 10.91.0.0/24 dev lan");
+    assert!(self::told(daemon, Cause::Routes).contains("a route of this host (10.91.0.0/24)"));
     let netns = lab.namespace("c").display().to_string();
     let (network, name, published) = ("free".into(), "c".into(), vec!["nosuch0:8080:80".into()]);
     let wish = AttachEndpoint { network, name, netns, published, ..AttachEndpoint::default() };

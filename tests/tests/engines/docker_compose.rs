@@ -34,6 +34,8 @@ services:
 async fn compose(machine: &Machine, mark: &str, words: &[&str]) -> Result<()> {
     let (_, page) = README.split_once("```yaml\n").context("a file in the README")?;
     let (file, _) = page.split_once("```").context("its end")?;
+    // Compose 1 refuses this line; the machine gives the project the same name.
+    let file = file.strip_prefix("name: shop\n").context("the project's name")?;
     let variables = [("HOST", &*machine.run(&["hostname"]).await?), ("MARK", mark)];
     machine.compose(&[file, MORE], &variables, words).await
 }

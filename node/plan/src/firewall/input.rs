@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Family, Hook, Other, Scope, Table,
-    judge::{Packet, drops, may_drop},
+    judge::{Packet, TCP, UDP, drops, may_drop},
     state,
 };
 use crate::{host::LOOPBACK, records::LinkName};
@@ -22,8 +22,6 @@ const MAX_NAME: usize = 64;
 pub const MAX_BARRIERS: usize = 8;
 /// Number of the protocol that IPsec sends by.
 const ESP: u8 = 50;
-const UDP: u8 = 17;
-const TCP: u8 = 6;
 
 /// Packets that a host has to let in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,7 +163,8 @@ impl Barrier {
                     "firewall-cmd --add-port={port}/{protocol} && firewall-cmd --runtime-to-permanent"
                 )
             }
-            Self::Ufw => format!("ufw allow {port}/{protocol}"),
+            // In front of rules that deny.
+            Self::Ufw => format!("ufw prepend allow {port}/{protocol}"),
             Self::Iptables { .. } => {
                 format!("{} -I INPUT -p {protocol} --dport {port} -j ACCEPT", self.name())
             }
@@ -180,7 +179,7 @@ impl Barrier {
             Self::Firewalld => {
                 "firewall-cmd --add-protocol=esp && firewall-cmd --runtime-to-permanent".into()
             }
-            Self::Ufw => "ufw allow proto esp from any".into(),
+            Self::Ufw => "ufw prepend allow proto esp from any".into(),
             Self::Iptables { .. } => format!("{} -I INPUT -p esp -j ACCEPT", self.name()),
             Self::Nft { table, chain } => {
                 format!("nft insert rule {table} {chain} meta l4proto esp accept")
@@ -253,7 +252,7 @@ mod tests {
         );
         let mut ufw = table(Scope::Ip, "filter", "INPUT", vec![]);
         ufw.table.chains.insert("ufw-user-input".into(), Chain::default());
-        assert_eq!(find(&ufw, vxlan).unwrap(), "ufw allow 4789/udp");
+        assert_eq!(find(&ufw, vxlan).unwrap(), "ufw prepend allow 4789/udp");
     }
 
     #[test]

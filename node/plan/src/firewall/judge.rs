@@ -15,6 +15,9 @@ use crate::records::LinkName;
 const DEPTH: usize = 16;
 /// Bytes of all registers.
 const ROOM: usize = 64;
+/// Numbers of protocols.
+pub(super) const TCP: u8 = 6;
+pub(super) const UDP: u8 = 17;
 
 /// The known properties of a packet. The others may have any value.
 #[derive(Clone, Debug)]

@@ -11,7 +11,7 @@ use core::{fmt, net::IpAddr};
 
 use super::{
     Backs, Bridge, Egress, Family, Firewall, Hook, Seen, Table, UserChain, Wanted, engine,
-    judge::{Packet, drops, reached},
+    judge::{Packet, TCP, UDP, drops, reached},
     state, status,
 };
 use crate::{
@@ -89,17 +89,56 @@ pub struct Blocked {
     pub table: String,
     /// The chain.
     pub chain: String,
-    /// The rule that would let the traffic pass.
-    pub rule: String,
+    /// The command that would let the traffic pass.
+    pub command: String,
+}
+
+/// A rule that lets forwarded packets of a link pass.
+#[derive(Clone, Copy)]
+enum Pass {
+    /// All that come from it.
+    From,
+    /// Answers that go to it.
+    Answers,
+    /// Connections through published ports that come from it.
+    PublishedFrom,
+    /// The same, going to it.
+    PublishedTo,
+}
+
+impl Pass {
+    /// The command that adds it to a chain. After a rule of `nft` in its own table, `iptables` refuses to list that table.
+    fn command(self, link: &LinkName, other: &Other, chain: &str) -> String {
+        let (way, flag) = match self {
+            Self::From | Self::PublishedFrom => ("iifname", "-i"),
+            Self::Answers | Self::PublishedTo => ("oifname", "-o"),
+        };
+        let (matches, options) = match self {
+            Self::From => ("", ""),
+            Self::Answers => {
+                (" ct state established,related", " -m conntrack --ctstate ESTABLISHED,RELATED")
+            }
+            Self::PublishedFrom | Self::PublishedTo => {
+                (" ct status dnat", " -m conntrack --ctstate DNAT")
+            }
+        };
+        let Other { scope, name, .. } = other;
+        match (scope, name.as_str(), chain) {
+            (Scope::Ip | Scope::Ip6, "filter", "FORWARD") => {
+                format!("{scope}tables -I FORWARD {flag} {link}{options} -j ACCEPT")
+            }
+            _ => format!("nft insert rule {scope} {name} {chain} {way} \"{link}\"{matches} accept"),
+        }
+    }
 }
 
 impl Blocked {
     /// The chains, and one command line with all rules that are missing; `None` if nothing is blocked.
     pub fn told<'a>(all: impl Iterator<Item = &'a Self>) -> Option<String> {
         let (mut chains, mut commands) = (BTreeSet::new(), BTreeSet::new());
-        for Self { table, chain, rule, .. } in all {
+        for Self { table, chain, command, .. } in all {
             chains.insert(format!("{table}/{chain}"));
-            commands.insert(format!("nft insert rule {table} {chain} {rule}"));
+            commands.insert(command.clone());
         }
         let [chains, commands] = [chains, commands].map(Vec::from_iter);
         let told = || {
@@ -133,14 +172,14 @@ pub fn blocked(wanted: &Wanted, seen: &Seen, links: &host::Seen) -> Vec<Blocked>
             for Need { family, packets, rule } in needs {
                 for other in others.iter().filter(|other| other.scope.has(family)) {
                     let drops = |chain: &&str| {
-                        packets.iter().all(|packet| drops(&other.table, chain, packet))
+                        packets.iter().all(|packet| drops_traffic(&other.table, chain, packet))
                     };
                     found.extend(other.at(&Hook::Forward).filter(drops).map(|chain| Blocked {
                         at: at.clone(),
                         link: link.clone(),
                         table: format!("{} {}", other.scope, other.name),
                         chain: chain.into(),
-                        rule: rule.clone(),
+                        command: rule.command(link, other, chain),
                     }));
                 }
             }
@@ -148,6 +187,12 @@ pub fn blocked(wanted: &Wanted, seen: &Seen, links: &host::Seen) -> Vec<Blocked>
     }
     // A chain that blocks both IP versions is reported once.
     found.into_iter().collect()
+}
+
+/// Whether a chain drops such a packet of both TCP and UDP. It may let pings pass, as ufw does.
+fn drops_traffic(table: &Table, chain: &str, packet: &Packet<'_>) -> bool {
+    let of = |protocol| Packet { carries: Some((protocol, None)), ..packet.clone() };
+    [TCP, UDP].into_iter().all(|protocol| drops(table, chain, &of(protocol)))
 }
 
 /// Links that lead out of the host, and not to containers of an engine; an unknown one if there is none yet.
@@ -168,7 +213,7 @@ fn elsewhere<'a>(
 struct Need<'a> {
     family: Family,
     packets: Vec<Packet<'a>>,
-    rule: String,
+    rule: Pass,
 }
 
 /// The first packets of connections, and the answers to those that leave.
@@ -191,7 +236,7 @@ fn needs<'a>(
     let out = |family| {
         let packet =
             |to: &_| Packet { family, from: bridge, to: *to, state, status: 0, carries: None };
-        let rule = format!("iifname \"{name}\" accept");
+        let rule = Pass::From;
         let packets = elsewhere.iter().map(packet).collect();
         Need { family, packets, rule }
     };
@@ -199,7 +244,7 @@ fn needs<'a>(
         let state = state::ESTABLISHED;
         let packet =
             |from: &_| Packet { family, from: *from, to: bridge, state, status: 0, carries: None };
-        let rule = format!("oifname \"{name}\" ct state established,related accept");
+        let rule = Pass::Answers;
         let packets = elsewhere.iter().map(packet).collect();
         Need { family, packets, rule }
     };
@@ -207,7 +252,7 @@ fn needs<'a>(
         let status = status::DNAT;
         let packet =
             |from: &_| Packet { family, from: *from, to: bridge, state, status, carries: None };
-        let rule = format!("oifname \"{name}\" ct status dnat accept");
+        let rule = Pass::PublishedTo;
         let packets = elsewhere.iter().map(packet).collect();
         Need { family, packets, rule }
     };
@@ -225,9 +270,8 @@ fn needs_of_mesh<'a>(
 ) -> Vec<Need<'a>> {
     let families = firewall.backend_families();
     let (state, status) = (state::NEW, status::DNAT);
-    let need = |family, ways: Vec<(Option<&'a LinkName>, Option<&'a LinkName>)>, side| {
+    let need = |family, ways: Vec<(Option<&'a LinkName>, Option<&'a LinkName>)>, rule| {
         let packet = |(from, to)| Packet { family, from, to, state, status, carries: None };
-        let rule = format!("{side} \"{link}\" ct status dnat accept");
         let packets = ways.into_iter().map(packet).collect();
         Need { family, packets, rule }
     };
@@ -235,8 +279,8 @@ fn needs_of_mesh<'a>(
         let out = elsewhere.iter().map(|from| (*from, Some(link))).collect();
         let behind = firewall.bridges.iter().filter(|(_, b)| b.egress == Egress::Masqueraded);
         let into: Vec<_> = behind.map(|(bridge, _)| (Some(link), Some(bridge))).collect();
-        let into = (!into.is_empty()).then(|| need(family, into, "iifname"));
-        into.into_iter().chain([need(family, out, "oifname")])
+        let into = (!into.is_empty()).then(|| need(family, into, Pass::PublishedFrom));
+        into.into_iter().chain([need(family, out, Pass::PublishedTo)])
     };
     families.into_iter().flat_map(of_family).collect()
 }

@@ -277,7 +277,7 @@ fn keys_fit_what_their_sets_are_made_of() {
 mod others {
     use super::*;
     use crate::host::SeenLink;
-    use alloc::string::String;
+    use alloc::{format, string::String};
 
     const ONE: Register = Register(0);
 
@@ -361,6 +361,16 @@ mod others {
     }
 
     #[test]
+    fn a_chain_that_lets_only_pings_pass_blocks() {
+        let only = |protocol| {
+            let is = Expr::Compare { from: ONE, equal: true, value: vec![protocol] };
+            vec![then(vec![Expr::Meta(Meta::Protocol, ONE), is], Verdict::Accept)]
+        };
+        assert_eq!(judged(true, only(1), vec![]), [BOTH]);
+        assert_eq!(judged(true, only(17), vec![]), [""; 0]);
+    }
+
+    #[test]
     fn a_drop_that_is_certain_blocks_whatever_the_policy() {
         let drop = |matches| vec![then(matches, Verdict::Drop)];
         assert_eq!(judged(false, drop(vec![]), vec![]), [BOTH]);
@@ -389,7 +399,7 @@ mod others {
     }
 
     #[test]
-    fn a_published_port_needs_its_way_in() {
+    fn a_published_port_needs_its_way_in_by_the_tool_of_the_table() {
         let base = Base { kind: Kind::Filter, hook: Hook::Forward, priority: 0, drops: true };
         let rules = vec![then(from("br1\0", true), Verdict::Accept)];
         let chains = [("FORWARD".into(), Chain { base: Some(base), rules })].into();
@@ -399,11 +409,13 @@ mod others {
             let there = SeenFirewall { others: vec![other], ..SeenFirewall::default() };
             let (wanted, seen) =
                 ([(Place::Host, firewall())].into(), [(Place::Host, there)].into());
-            let rule = |blocked: &Blocked| blocked.rule.clone();
+            let rule = |blocked: &Blocked| blocked.command.clone();
             blocked(&wanted, &seen, &links()).iter().map(rule).collect::<Vec<_>>()
         };
-        let answers = "oifname \"br1\" ct state established,related accept";
-        assert_eq!(told(Scope::Ip), [answers, "oifname \"br1\" ct status dnat accept"]);
+        let by =
+            |state| format!("iptables -I FORWARD -o br1 -m conntrack --ctstate {state} -j ACCEPT");
+        assert_eq!(told(Scope::Ip), [by("DNAT"), by("ESTABLISHED,RELATED")]);
+        assert!(told(Scope::Inet)[1].ends_with("oifname \"br1\" ct status dnat accept"));
         assert_eq!(told(Scope::Ip6), [""; 0]);
     }
 }

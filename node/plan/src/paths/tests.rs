@@ -250,13 +250,15 @@ fn a_trouble_is_told_with_what_to_do() {
     assert_eq!(
         told([silent, None], &plain, &behind(&[nft, Barrier::Ufw]), &open),
         "nothing comes from host b by UDP port 4789: inet fw/input and ufw drop it; run `nft insert rule inet fw input udp \
-         dport 4789 accept && ufw allow 4789/udp`"
+         dport 4789 accept && ufw prepend allow 4789/udp`"
     );
     assert_eq!(
         told([None, silent], &sealed, &open, &behind(&[Barrier::Ufw])),
-        "nothing gets to host b by IPsec (IP protocol 50): ufw drops it there; there, run `ufw allow proto esp from any \
-         && ufw allow 4790/udp`"
+        "nothing gets to host b by IPsec (IP protocol 50): ufw drops it there; there, run `ufw prepend allow proto esp from any \
+         && ufw prepend allow 4790/udp`"
     );
+    let unsure = End { is_guess: true, ..behind(&[Barrier::Ufw]) };
+    assert!(told([silent, None], &plain, &unsure, &open).contains("ufw may drop it, or else"));
     assert!(told([silent, None], &plain, &open, &open).contains("between the hosts"));
     assert_eq!(told([None, None], &plain, &open, &open), "");
     let [here, there] = [4789, 4799].map(|port| End { port: Some(port), ..End::default() });

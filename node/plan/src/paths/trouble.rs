@@ -30,6 +30,8 @@ pub struct Arrived {
 pub struct End {
     /// The packet filters that keep the packets out.
     pub barriers: Vec<Barrier>,
+    /// Their rules don't say so for certain, as when they let some addresses in.
+    pub is_guess: bool,
     /// The UDP port of its tunnels.
     pub port: Option<u16>,
     /// Its link to other hosts.
@@ -187,13 +189,17 @@ fn silent(what: &str, by: &[Opening], end: &End, at: Side) -> Advice {
         return Advice { cause: Cause::Between, what, remedy: None };
     }
     let names: Vec<String> = end.barriers.iter().map(Barrier::name).collect();
-    let drops = if names.len() == 1 { "drops" } else { "drop" };
     let there = if at == Side::There { " there" } else { "" };
+    let drops = match (end.is_guess, names.len()) {
+        (true, _) => format!("may drop it{there}, or else something between the hosts does"),
+        (false, 1) => format!("drops it{there}"),
+        (false, _) => format!("drop it{there}"),
+    };
     let commands =
         end.barriers.iter().flat_map(|barrier| by.iter().map(|opening| barrier.command(*opening)));
     Advice {
         cause: Cause::Firewall,
-        what: format!("{what}: {} {drops} it{there}", names.join(" and ")),
+        what: format!("{what}: {} {drops}", names.join(" and ")),
         remedy: Some(Remedy { at, command: commands.collect::<Vec<_>>().join(" && ") }),
     }
 }
