@@ -66,6 +66,8 @@ impl Follower {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (tell, mut synced) = mpsc::channel(MAX_SYNCED);
+        // Networks that are known at the start never show as a change.
+        self.networks();
         loop {
             let went = tokio::select! {
                 event = self.endpoints.next() => self.handle_event(event),
