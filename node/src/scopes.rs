@@ -82,18 +82,18 @@ pub(crate) fn change(event: &Event) -> Option<Change> {
 
 /// The endpoints on one network, those of failed nodes among them, as far as its rows are here.
 pub(crate) async fn rows_on(db: &NetDb, network: NetworkId) -> Result<Tables, Stopped> {
-    let (Ok(all), Ok(scope)) = (in_all(ENDPOINTS), name_of(network)) else {
-        return Ok(Tables::default());
-    };
-    read(db, Filter { network: Some(scope), ..all }).await
+    let Some(endpoints) = endpoints_on(network) else { return Ok(Tables::default()) };
+    read(db, endpoints).await
 }
 
 /// The same with their aliases and all else that nodes own there, as of one moment.
 pub(crate) async fn all_rows_on(db: &NetDb, network: NetworkId) -> Result<Tables, Stopped> {
-    let (Ok(all), Ok(scope)) = (in_all(ENDPOINTS), name_of(network)) else {
-        return Ok(Tables::default());
-    };
-    read(db, Filter { network: Some(scope), table: None, ..all }).await
+    let Some(endpoints) = endpoints_on(network) else { return Ok(Tables::default()) };
+    read(db, Filter { table: None, ..endpoints }).await
+}
+
+fn endpoints_on(network: NetworkId) -> Option<Filter> {
+    Some(Filter { network: Some(name_of(network).ok()?), ..in_all(ENDPOINTS).ok()? })
 }
 
 /// Decodes the rows that match a filter.
