@@ -165,7 +165,7 @@ pub struct Service {
     /// Hosts that its backends on the answering node can't talk to, or not well, and what to do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub degraded: Vec<String>,
-    /// What Docker's containers of it ask for and don't get, and whether hosts run different programs under its name.
+    /// Warnings about its Docker containers: ports that are not open, and different images or commands on different hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// Its state.

@@ -17,7 +17,7 @@ const MAX_FILE: u64 = 16 << 10;
 pub struct StartFailure {
     /// The error.
     pub message: String,
-    /// What to do.
+    /// The remedy.
     pub hint: String,
 }
 

@@ -1,4 +1,4 @@
-//! What a container is called on its networks, and what it serves. Decides only.
+//! A container's DNS names and its service, from its name and labels. Decides only.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What containers of this host asked for and don't have, kept for `endpoint ls` and `doctor`.
+//! Warnings and faults of this host's containers, kept for `endpoint ls` and `doctor`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

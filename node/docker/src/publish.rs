@@ -14,7 +14,7 @@ use crate::{CallError, Plugin, ports, services::is_idle, with_hint};
 pub(crate) enum Evict<'a> {
     /// All of them: a container that starts gets the ports of stopped ones, as in Docker itself.
     Idle,
-    /// Those without any container, and these, which have been idle for long. One that restarts keeps its ports.
+    /// Services without any container, and these long-idle ones. A service that restarts keeps its ports.
     Abandoned(&'a BTreeSet<String>),
 }
 

@@ -16,14 +16,14 @@ use crate::{
     usage::{self, ClusterIds, USAGE, Usage, Usages, listed_as},
 };
 
-/// What one review leaves to the next.
+/// State that is kept between reviews.
 #[derive(Debug, Default)]
 pub(crate) struct Review {
     /// This engine's rows, by service.
     written: BTreeMap<String, Usage>,
     /// Services without backends at the last full review.
     idle: BTreeSet<String>,
-    /// Those of them that no engine had a container of.
+    /// The idle services without a container on any engine.
     unused: BTreeSet<String>,
     /// A service lacks a port, which may become free with any change of the cluster's services.
     pub(crate) lacks_ports: bool,

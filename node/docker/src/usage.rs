@@ -127,7 +127,7 @@ impl Usages {
         self.on(service, network).map(|(node, _)| node.clone()).collect()
     }
 
-    /// What the engines say of a service. `host` gives the name of a node that is up; rows of others may be stale.
+    /// The engines' notes about a service. `host` gives the name of a node that is up; rows of others may be stale.
     pub fn notes(
         &self,
         service: &str,

@@ -1,4 +1,4 @@
-//! What Docker's engines don't get as they ask for it, for `service ls`, `endpoint ls` and `doctor`.
+//! Warnings and faults of Docker's networks and containers, for `service ls`, `endpoint ls` and `doctor`.
 
 use netdb::{CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};
@@ -11,7 +11,7 @@ use crate::doctor::fault;
 /// The most findings about containers in one diagnosis.
 const MAX_FINDINGS: usize = 20;
 
-/// What the engines of all hosts say of one service, or of all.
+/// The usage rows of all engines, for one service or for all.
 pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
     let filter = Filter {
         network: Name::new(CLUSTER_NETWORK).ok(),

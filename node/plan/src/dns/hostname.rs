@@ -10,7 +10,7 @@ use super::{Family, Verdict, View, view::before};
 pub struct Hostname {
     /// In lower case.
     pub name: String,
-    /// What it resolves to.
+    /// The addresses that it resolves to.
     pub addresses: Vec<IpAddr>,
 }
 

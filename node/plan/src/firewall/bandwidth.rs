@@ -6,7 +6,7 @@
 //! | `leaves-LINK` | `netdev` | the same for what leaves by one |
 //! | `limit-LINK` | both | the token bucket of an endpoint, which its link on the gateway shares |
 //!
-//! What leaves is dropped at the link: in the `inet` table its sender would get `EPERM`.
+//! Egress packets are dropped at the link: in the `inet` table their sender would get `EPERM`.
 
 use alloc::{collections::BTreeMap, format, string::String, vec, vec::Vec};
 
