@@ -260,8 +260,8 @@ impl Gossip {
         let (me, version) = (*self.membership.me(), self.version.0);
         let proves = version >= PROVEN_SINCE;
         let view = self.membership.view();
-        let addr = |id| view.get(id).map(|known| known.member.addr);
-        let (id, to, draft) = match self.links.pack(now, &me, proves, addr)? {
+        let member = |id| view.get(id).map(|known| (known.member.addr, known.state));
+        let (id, to, draft) = match self.links.pack(now, &me, proves, member)? {
             Packed::Draft(id, to, draft) => (id, to, draft.of_version(version)),
             Packed::Unmet(of, addr) => return Some(Output::KeysWanted { of, addr }),
         };

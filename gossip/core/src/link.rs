@@ -40,7 +40,7 @@ use crate::{
     config::Config,
     identity::NodeId,
     keyring::Key,
-    membership::{Member, Outgoing},
+    membership::{Member, MemberState, Outgoing},
     nodes::{NodeMap, Seed},
     packet::{Agreed, Draft, DropReason, Opened, Pair, SharedKey},
     stats::LinkStats,
@@ -423,6 +423,9 @@ impl Links {
 
     /// Handles that `id` went down: its frames are lost, and its clock no longer counts.
     pub(crate) fn fail(&mut self, id: NodeId) {
+        if self.routes.fail(id) {
+            self.rerouted.push_back((id, true));
+        }
         if let Some(peer) = self.peers.get_mut(&id) {
             let items = peer.fail();
             peer.clock.reset();
@@ -470,23 +473,24 @@ impl Links {
         now: Now,
         me: &Member,
         proves: bool,
-        addr: impl Fn(NodeId) -> Option<SocketAddr>,
+        member: impl Fn(NodeId) -> Option<(SocketAddr, MemberState)>,
     ) -> Option<Packed> {
         while let Some(id) = self.ready.first().copied() {
             let Some(peer) = self.peers.get_mut(&id) else {
                 self.ready.remove(&id);
                 continue;
             };
+            let member = member(id);
+            let told = member.map(|(addr, _)| addr);
             if proves && peer.pair.is_none() {
-                let addr = peer.source.or_else(|| addr(id));
+                let addr = peer.source.or(told);
                 self.ready.remove(&id);
                 return Some(Packed::Unmet(id, addr));
             }
-            let told = addr(id);
-            if let Some(told) = told
+            if let Some((told, state)) = member
                 && let Some((to, draft)) = self
                     .answer_probe(now, me, id, told)
-                    .or_else(|| self.probe_route(now, me, id, told))
+                    .or_else(|| self.probe_route(now, me, id, (told, state)))
             {
                 return Some(Packed::Draft(id, to, draft));
             }

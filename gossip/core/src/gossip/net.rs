@@ -281,7 +281,7 @@ impl Net {
         self.nodes[at].gossip.member(id(of)).map(|(_, state)| state)
     }
 
-    fn all_alive(&self) -> bool {
+    pub(crate) fn all_alive(&self) -> bool {
         let up: Vec<usize> = (0..self.nodes.len()).filter(|index| self.nodes[*index].up).collect();
         self.agree(&up, &up, MemberState::Alive)
     }

@@ -6,7 +6,7 @@ use core::net::SocketAddr;
 use super::{Links, routes};
 use crate::{
     identity::NodeId,
-    membership::Member,
+    membership::{Member, MemberState},
     packet::Draft,
     time::{Now, Time},
 };
@@ -78,11 +78,12 @@ impl Links {
         now: Now,
         me: &Member,
         id: NodeId,
-        told: SocketAddr,
+        (told, state): (SocketAddr, MemberState),
     ) -> Option<(SocketAddr, Draft)> {
         self.settle_route(now.mono, id);
         let peer = self.peers.get_mut(&id)?;
-        let is_silent = peer.is_silent(now.mono);
+        // Its packets may arrive while ours don't: only the membership notices that without confirmed frames.
+        let is_silent = state != MemberState::Alive || peer.is_silent(now.mono);
         let known = routes::Peer { id, told, source: peer.source, is_silent };
         let (to, time) = self.routes.probe(now, known)?;
         Some((to, peer.probe(me, &self.config, time)))

@@ -2,7 +2,7 @@
 //!
 //! A node may have further addresses beside the one that the membership tells, as in a private network. They come
 //! first, in their order, and the first that answers is taken. Each is sent a time probe: the answer shows that packets
-//! get there. All are tried again when packets are no longer confirmed, and now and then while a later one is in use.
+//! get there. All are tried again when packets are no longer confirmed or the node is suspected, and now and then while a later one is in use.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -51,7 +51,7 @@ pub(crate) struct Peer {
     pub(crate) told: SocketAddr,
     /// Source address of its last packet.
     pub(crate) source: Option<SocketAddr>,
-    /// Packets to it are not confirmed.
+    /// Packets to it are not confirmed, or it is suspected or down.
     pub(crate) is_silent: bool,
 }
 
@@ -78,6 +78,17 @@ impl Routes {
         if let Some(route) = self.0.get_mut(&id) {
             *route = Route { further: core::mem::take(&mut route.further), ..Route::default() };
         }
+    }
+
+    /// Stops using a further address of a node that is down: that address may be the cause. Returns whether one was in
+    /// use.
+    pub(crate) fn fail(&mut self, id: NodeId) -> bool {
+        let is_further = |route: &Route| route.taken.is_some_and(|at| route.further.contains(&at));
+        let was_used = self.0.get(&id).is_some_and(is_further);
+        if was_used {
+            self.moved(id);
+        }
+        was_used
     }
 
     pub(crate) fn forget(&mut self, id: NodeId) {

@@ -316,3 +316,24 @@ fn packets_take_a_nearer_address_while_it_answers() {
     }
     assert_eq!(routes(&net), [near[1][0], near[0][0]]);
 }
+
+/// One node has noticed that the private network is gone, and the other keeps hearing from it.
+#[test]
+fn nodes_that_are_down_for_each_other_meet_again_without_the_nearer_address() {
+    let mut net = Net::joined(Config::lan(), 2, 1);
+    let near = vec![SocketAddr::from(([172, 16, 0, 1], 7946))];
+    net.nodes[0].further = near.clone();
+    net.with(1, |gossip, _| gossip.set_further(id(0), near.clone()));
+    net.run(10 * MS);
+    assert_eq!(net.nodes[1].gossip.route(id(0)), Some(near[0]));
+    net.cuts.extend([(0, 1), (1, 0)]);
+    net.run(20_000 * MS);
+    assert!((0..2).all(|at| net.count(at, |event| matches!(event, MemberEvent::Down(_))) == 1));
+    net.nodes[0].further.clear();
+    // The second one hears the first before it has anything to say itself.
+    net.cuts.remove(&(0, 1));
+    net.run(20_000 * MS);
+    assert_eq!(net.nodes[1].gossip.route(id(0)), Some(addr(0)));
+    net.cuts.clear();
+    net.until(20_000 * MS, "both are up again", Net::all_alive);
+}
