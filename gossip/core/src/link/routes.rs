@@ -2,7 +2,8 @@
 //!
 //! A node may have further addresses beside the one that the membership tells, as in a private network. They come
 //! first, in their order, and the first that answers is taken. Each is sent a time probe: the answer shows that packets
-//! get there. All are tried again when packets are no longer confirmed or the node is suspected, and now and then while a later one is in use.
+//! get there. All are tried again when packets are no longer confirmed or the node is suspected, and now and then while a
+//! later one is in use.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
