@@ -9,7 +9,7 @@ mod swarm;
 pub(super) mod wire;
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
     time::{Duration, Instant},
 };
@@ -39,7 +39,7 @@ pub(super) const ABOUT: &str =
 /// The time limit of the build: longer than any first build.
 const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// The time limit without the build.
-const LIMIT: Duration = Duration::from_mins(10);
+const LIMIT: Duration = Duration::from_mins(20);
 const HOSTS: u8 = 3;
 pub(super) const NETWORK: &str = "web";
 
@@ -54,6 +54,15 @@ pub(crate) struct Options {
     /// Measure Docker swarm's overlay beside it, now and here (needs root and dockerd)
     #[arg(long)]
     swarm: bool,
+    /// Endpoints on the full host; a bridge has at most 1,023 ports
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(100..=1_000))]
+    crowd: u16,
+    /// Only compare a full host with an empty one
+    #[arg(long, conflicts_with = "swarm")]
+    only_crowd: bool,
+    /// Measure netnode and netdbctl of this directory (absolute, or from the root of the tree), and build nothing
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
@@ -74,10 +83,12 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         eprintln!("SKIPPED: {why}");
         return Ok(ExitCode::FAILURE);
     }
-    eprintln!("Building netnode and netdbctl (release).");
-    let shell = Shell::new("bench", Instant::now() + BUILD_LIMIT, false).aside();
-    let packages = ["--package=netnode", "--package=netnode-cli"];
-    shell.run(cargo(["build", "--release"]).args(packages))?;
+    if options.programs.is_none() {
+        eprintln!("Building netnode and netdbctl (release).");
+        let shell = Shell::new("bench", Instant::now() + BUILD_LIMIT, false).aside();
+        let packages = ["--package=netnode", "--package=netnode-cli"];
+        shell.run(cargo(["build", "--release"]).args(packages))?;
+    }
     netns::again(LIMIT)
 }
 
@@ -92,7 +103,10 @@ pub(super) struct Testbed {
 fn apart(options: &Options) -> Result<ExitCode> {
     let runtime = Runtime::new().context("starting a runtime")?;
     runtime.block_on(async {
-        let mut testbed = Testbed::make().await?;
+        let mut testbed = match &options.programs {
+            Some(programs) => Testbed::with_programs(programs).await?,
+            None => Testbed::make().await?,
+        };
         let measured = testbed.measure(options).await;
         if measured.is_err() {
             eprintln!("{}", testbed.cluster.tails());
@@ -105,8 +119,12 @@ fn apart(options: &Options) -> Result<ExitCode> {
 
 impl Testbed {
     pub(super) async fn make() -> Result<Self> {
+        Self::with_programs(&target_dir().join("release")).await
+    }
+
+    async fn with_programs(directory: &Path) -> Result<Self> {
         let hosts = Hosts::new(HOSTS)?;
-        let binaries = Binaries::within(&target_dir().join("release"))?;
+        let binaries = Binaries::within(directory)?;
         let cluster = Cluster::on_hosts(binaries, &hosts.hosts, &[]).await?;
         let mut testbed = Self { hosts, cluster, sandboxes: Vec::new() };
         create_overlay(&testbed.cluster.nodes, NETWORK).await?;
@@ -128,6 +146,14 @@ impl Testbed {
     }
 
     async fn measure(&mut self, options: &Options) -> Result<Vec<Line>> {
+        let mut lines =
+            if options.only_crowd { Vec::new() } else { self.between_hosts(options).await? };
+        lines.extend(crowd::measure(self, options.crowd.into(), options.rounds).await?);
+        Ok(lines)
+    }
+
+    /// Delays, round trips and throughput from one host to another.
+    async fn between_hosts(&mut self, options: &Options) -> Result<Vec<Line>> {
         eprintln!("{} endpoints come and go", options.rounds);
         let mut lines = delays::measure(self, options.rounds).await?;
         let swarm = if options.swarm {
@@ -143,9 +169,6 @@ impl Testbed {
         eprintln!("round trips and TCP streams, beside those of the plain underlay");
         let time = Duration::from_secs(options.seconds);
         lines.extend(wire::measure(&self.layers()?, theirs.as_ref(), time)?);
-        eprintln!("hundreds of endpoints come to one host");
-        // After the line with the cost of the first endpoints.
-        lines.insert(1, crowd::measure(self).await?);
         Ok(lines)
     }
 

@@ -1,30 +1,186 @@
-//! The time to attach an endpoint on a host that already has hundreds.
+//! What endpoints cost on a full host, beside an empty one: one more, a hundred at once, a restart, and memory.
+//!
+//! All of it happens on the first host. It counts as empty with the one endpoint that keeps the network there.
 
-use std::time::Instant;
-
-use anyhow::Result;
-use netdb_tests::endpoints::plug;
-
-use super::{
-    super::lines::{Line, Unit},
-    NETWORK, Testbed,
+use std::{
+    ops::Range,
+    path::PathBuf,
+    time::{Duration, Instant},
 };
 
-const OTHERS: usize = 500;
-/// The number of endpoints that are measured after the others.
-const MORE: usize = 50;
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use netdb_tests::{dns::Asker, endpoints::plug, wait::PATIENCE};
+use netnode_api::endpoints::{AttachEndpoint, EndpointState};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::time::sleep;
 
-/// Attaches all endpoints on the first host.
-pub(super) async fn measure(testbed: &Testbed) -> Result<Line> {
-    let mut attached = Vec::new();
-    for place in 0..OTHERS + MORE {
-        let name = format!("crowd{place}");
-        let sandbox = testbed.hosts.namespaces.make(&name)?;
-        let began = Instant::now();
-        plug(testbed.node(0)?, NETWORK, &name, &sandbox).await?;
-        if place >= OTHERS {
-            attached.push(began.elapsed());
-        }
+use super::{
+    super::{
+        lines::{Line, Unit},
+        samples::Summary,
+    },
+    NETWORK, Testbed,
+};
+use crate::process;
+
+/// Endpoints that are attached or detached at once.
+const BURST: usize = 100;
+/// Samples of that.
+const BURSTS: usize = 3;
+/// The pause in which netnode and the kernel finish what a burst has left to do.
+const SETTLE: Duration = Duration::from_secs(1);
+/// The pause between two requests for the state of an endpoint that is not ready.
+const POLL: Duration = Duration::from_millis(250);
+
+/// Measures with `count` endpoints on the full host, and `rounds` single attaches on each.
+pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) -> Result<Vec<Line>> {
+    let make = |nth| testbed.hosts.namespaces.make(&name(nth));
+    let sandboxes = (0..count).map(make).collect::<Result<_>>()?;
+    let mut crowd = Crowd { testbed, sandboxes };
+    eprintln!("endpoints come and go on an empty host");
+    let empty = crowd.single_attaches(rounds).await?;
+    let (attached_empty, detached_empty) = crowd.bursts(0..BURST).await?;
+    eprintln!("{count} endpoints come to it");
+    for nth in 0..count - BURST {
+        crowd.attach(nth..nth + 1).await?;
     }
-    Ok(Line::of("the same, where there are 500 on the host", Unit::Microseconds, &attached))
+    let (attached_full, detached_full) = crowd.bursts(count - BURST..count).await?;
+    crowd.attach(count - BURST..count).await?;
+    let full = crowd.single_attaches(rounds).await?;
+    let memory_full = crowd.resident().await?;
+    eprintln!("all of them go");
+    let all = || (0..count).step_by(BURST).map(|first| first..count.min(first + BURST));
+    for burst in all() {
+        crowd.detach(burst).await?;
+    }
+    let memory_after = crowd.resident().await?;
+    eprintln!("they come back, and netnode restarts");
+    for burst in all() {
+        crowd.attach(burst).await?;
+    }
+    let (stopped, answered) = crowd.restart().await?;
+    let memory_fresh = crowd.resident().await?;
+    let time = |what, samples: &[Duration]| Line::of(what, Unit::Microseconds, samples);
+    let (median, tail) = ratios(&full, &empty).context("there are samples")?;
+    Ok(vec![
+        time("attach on an empty host", &empty),
+        time("attach on a full host", &full),
+        Line::new("attach, full / empty: medians", Unit::Share, &[median]).aim(1.5),
+        Line::new("attach, full / empty: 99th percentiles", Unit::Share, &[tail]).aim(2.0),
+        time("100 attached at once, empty host", &attached_empty).aim(500_000.0),
+        time("100 detached at once, empty host", &detached_empty).aim(500_000.0),
+        time("100 attached at once, full host", &attached_full).aim(500_000.0),
+        time("100 detached at once, full host", &detached_full).aim(500_000.0),
+        time("restart: SIGTERM → netnode has ended", &[stopped]),
+        time("restart: start → DNS answers in all containers", &[answered]).aim(2_500_000.0),
+        Line::new("resident memory, full host", Unit::Bytes, &[memory_full]),
+        Line::new("resident memory, after all are gone", Unit::Bytes, &[memory_after]),
+        Line::new("resident memory, full host after a restart", Unit::Bytes, &[memory_fresh]),
+    ])
+}
+
+/// The sandboxes of the first host; each has the endpoint of its number, or none.
+struct Crowd<'a> {
+    testbed: &'a mut Testbed,
+    sandboxes: Vec<PathBuf>,
+}
+
+impl Crowd<'_> {
+    /// Times attaches of one more endpoint, which is detached each time: a bridge has at most 1,023 ports.
+    async fn single_attaches(&self, rounds: u16) -> Result<Vec<Duration>> {
+        let (node, namespaces) = (self.testbed.node(0)?, &self.testbed.hosts.namespaces);
+        let mut samples = Vec::new();
+        for round in 0..rounds {
+            let name = format!("single{round}");
+            let sandbox = namespaces.make(&name)?;
+            let began = Instant::now();
+            plug(node, NETWORK, &name, &sandbox).await?;
+            samples.push(began.elapsed());
+            node.client().detach_endpoint(NETWORK, &name).await?;
+            namespaces.remove(&sandbox)?;
+        }
+        Ok(samples)
+    }
+
+    /// Times attaching these at once, and detaching them at once.
+    async fn bursts(&self, burst: Range<usize>) -> Result<(Vec<Duration>, Vec<Duration>)> {
+        let (mut attached, mut detached) = (Vec::new(), Vec::new());
+        for _ in 0..BURSTS {
+            sleep(SETTLE).await;
+            attached.push(self.attach(burst.clone()).await?);
+            sleep(SETTLE).await;
+            detached.push(self.detach(burst.clone()).await?);
+        }
+        Ok((attached, detached))
+    }
+
+    async fn attach(&self, burst: Range<usize>) -> Result<Duration> {
+        let began = Instant::now();
+        try_join_all(burst.map(|nth| self.attach_one(nth))).await?;
+        Ok(began.elapsed())
+    }
+
+    /// Returns when the endpoint is ready: on a slow machine the attach itself stops waiting for that.
+    async fn attach_one(&self, nth: usize) -> Result<()> {
+        let client = self.testbed.node(0)?.client();
+        let netns = self.sandboxes.get(nth).context("there is this sandbox")?.display().to_string();
+        let (network, name) = (NETWORK.to_owned(), name(nth));
+        let wanted = AttachEndpoint { network, name, netns, ..AttachEndpoint::default() };
+        let (mut endpoint, began) = (client.attach_endpoint(&wanted).await?, Instant::now());
+        while endpoint.state != EndpointState::Ready {
+            ensure!(began.elapsed() < PATIENCE, "{} is {:?}", wanted.name, endpoint.state);
+            sleep(POLL).await;
+            endpoint = client.endpoint(&endpoint.id).await?;
+        }
+        Ok(())
+    }
+
+    async fn detach(&self, burst: Range<usize>) -> Result<Duration> {
+        let (client, began) = (self.testbed.node(0)?.client(), Instant::now());
+        let one = |nth| async move { client.detach_endpoint(NETWORK, &name(nth)).await };
+        try_join_all(burst.map(one)).await?;
+        Ok(began.elapsed())
+    }
+
+    /// The time that netnode takes to stop, and from its start until each sandbox has resolved a name.
+    async fn restart(&mut self) -> Result<(Duration, Duration)> {
+        // A socket in each sandbox is more than the usual limit of 1,024 files leaves room for.
+        let limit = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
+        let askers = self.sandboxes.iter().map(|sandbox| Asker::within(sandbox));
+        let askers: Vec<Asker> = askers.collect::<Result<_>>()?;
+        let node = self.testbed.cluster.nodes.first_mut().context("there is a node")?;
+        sleep(SETTLE).await;
+        let stopping = Instant::now();
+        node.terminate().await?;
+        let started = Instant::now();
+        node.spawn()?;
+        for (nth, mut asker) in askers.into_iter().enumerate() {
+            asker.wait(&name(nth), |addresses| !addresses.is_empty())?;
+        }
+        Ok((started - stopping, started.elapsed()))
+    }
+
+    /// The resident memory of netnode, in bytes.
+    #[allow(clippy::cast_precision_loss, reason = "far less than 2^52 bytes")]
+    async fn resident(&self) -> Result<f64> {
+        sleep(SETTLE * 3).await;
+        Ok(process::resident(self.testbed.node(0)?.pid().context("netnode runs")?)? as f64)
+    }
+}
+
+fn name(nth: usize) -> String {
+    format!("crowd{nth}")
+}
+
+/// The ratios of the medians, and of the 99th percentiles.
+fn ratios(full: &[Duration], empty: &[Duration]) -> Option<(f64, f64)> {
+    let summary = |samples: &[Duration]| {
+        let micros = samples.iter().filter_map(|time| time.as_micros().try_into().ok());
+        Summary::of(&micros.collect::<Vec<u64>>())
+    };
+    let ratio = |a, b| Duration::from_micros(a).div_duration_f64(Duration::from_micros(b));
+    let (full, empty) = (summary(full)?, summary(empty)?);
+    Some((ratio(full.median, empty.median), ratio(full.tail(), empty.tail())))
 }
