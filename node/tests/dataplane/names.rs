@@ -258,6 +258,29 @@ fn a_service_manager_keeps_sockets_over_a_crash() {
     }
 }
 
+#[test]
+fn kept_sockets_of_another_namespace_are_not_reused() {
+    let test = "kept_sockets_of_another_namespace_are_not_reused";
+    let Some((lab, mut daemons)) = site(test, 1) else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("notify");
+    let manager = UnixDatagram::bind(&path).unwrap();
+    manager.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    daemons[0].kill();
+    daemons[0].set("NOTIFY_SOCKET", path.to_str().unwrap().to_owned().leak());
+    daemons[0].start();
+    let (one, two) = (lab.namespace("one"), lab.namespace("two"));
+    let own = addresses(&daemons[0].attach("web", "one", &one))[0].to_string();
+    let (name_of_one, _) = kept_by(&manager, "FDSTORE=1");
+    daemons[0].attach("web", "two", &two);
+    let (_, sockets_of_two) = kept_by(&manager, "FDSTORE=1");
+    daemons[0].ask(daemons[0].client.detach_endpoint("web", "two")).unwrap();
+    daemons[0].kill();
+    daemons[0].start_with(&name_of_one, sockets_of_two.try_into().unwrap());
+    assert_eq!(kept_by(&manager, "FDSTORE=1").0, name_of_one);
+    assert_eq!(short(&one, "one A"), [own]);
+}
+
 /// The next request to a service manager to keep or close sockets: their name, and the sockets.
 fn kept_by(manager: &UnixDatagram, order: &str) -> (String, Vec<OwnedFd>) {
     loop {

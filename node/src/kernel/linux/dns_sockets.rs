@@ -1,16 +1,18 @@
 //! The sockets of a sandbox's DNS server.
 
 use std::{
-    fs::File,
-    io::{self, BufRead, BufReader, ErrorKind},
+    io::{self, ErrorKind},
     net::{SocketAddr, TcpListener, UdpSocket},
     os::{
         fd::{AsFd, BorrowedFd, OwnedFd},
-        unix::fs::MetadataExt,
+        unix::net::UnixDatagram,
     },
 };
 
-use super::{filter, socket::Socket};
+use nix::libc::{AF_NETLINK, NETLINK_NETFILTER};
+use socket2::{Domain, Protocol, SockRef};
+
+use super::{filter, identity::namespace_cookie, socket::Socket};
 
 /// The port of DNS (RFC 1035, 4.2).
 const PORT: u16 = 53;
@@ -62,28 +64,30 @@ impl DnsSockets {
     /// queries to `at`.
     pub(super) fn reuse(at: SocketAddr, left: Vec<OwnedFd>) -> io::Result<Option<Self>> {
         let (mut udp, mut tcp, mut redirect) = (None, None, None);
-        let [datagrams, streams] = if at.is_ipv4() { ["udp", "tcp"] } else { ["udp6", "tcp6"] };
-        for socket in left {
-            let socket = File::from(socket);
-            let inode = socket.metadata()?.ino();
-            if has_socket(datagrams, inode)? {
-                udp = Some(UdpSocket::from(OwnedFd::from(socket)));
-            } else if has_socket(streams, inode)? {
-                tcp = Some(TcpListener::from(OwnedFd::from(socket)));
-            } else if has_socket("netlink", inode)? {
-                redirect = Some(OwnedFd::from(socket));
+        // Before Linux 5.14 all cookies are `None`. The name that the sockets were kept by has to do then: it has the inode
+        // of their namespace, which no other gets while they are open.
+        let here = namespace_cookie(&UnixDatagram::unbound()?);
+        let netfilter = (Domain::from(AF_NETLINK), Some(Protocol::from(NETLINK_NETFILTER)));
+        for socket in left.into_iter().filter(|socket| namespace_cookie(socket) == here) {
+            let asked = SockRef::from(&socket);
+            let kind = (asked.domain()?, asked.protocol()?);
+            if kind == (Domain::for_address(at), Some(Protocol::UDP)) {
+                udp = Some(UdpSocket::from(socket));
+            } else if kind == (Domain::for_address(at), Some(Protocol::TCP)) {
+                tcp = Some(TcpListener::from(socket));
+            } else if kind == netfilter {
+                redirect = Some(Socket::from(socket));
             }
         }
         let (Some(udp), Some(tcp)) = (udp, tcp) else { return Ok(None) };
         let (own, of_tcp) = (udp.local_addr()?, tcp.local_addr()?);
-        let is_redirected = redirect.is_some()
-            && at.port() == PORT
+        let is_redirected = at.port() == PORT
             && own.ip() == at.ip()
-            && filter::is_redirected(&mut Socket::netfilter()?, at);
-        if is_redirected {
-            // Tables of earlier releases lack these rules.
-            redirect = redirect.map(|owner| with_moved_resolver(owner.into(), at, own.port()));
-        }
+            && redirect.as_mut().is_some_and(|owner| filter::is_redirected(owner, at));
+        // Tables of earlier releases lack these rules.
+        let redirect = redirect.map(|owner| {
+            if is_redirected { with_moved_resolver(owner, at, own.port()) } else { owner.into() }
+        });
         Ok((own == of_tcp && (is_redirected || own == at)).then_some(Self { udp, tcp, redirect }))
     }
 
@@ -105,19 +109,6 @@ fn with_moved_resolver(mut owner: Socket, at: SocketAddr, port: u16) -> OwnedFd 
         tracing::warn!(%error, "containers inside of a container will not find our names");
     }
     owner.into()
-}
-
-/// Whether the namespace of this thread has a socket with this inode (`proc_pid_net(5)`).
-fn has_socket(kind: &str, inode: u64) -> io::Result<bool> {
-    /// Column of the inode, the same for all kinds of sockets.
-    const PLACE: usize = 9;
-    let inode = inode.to_string();
-    for line in BufReader::new(File::open(format!("/proc/thread-self/net/{kind}"))?).lines() {
-        if line?.split_ascii_whitespace().nth(PLACE) == Some(&*inode) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Opens a UDP and a TCP socket on one port, which the kernel chooses.

@@ -7,7 +7,7 @@ use std::{
     fs::{self, File},
     io,
     os::{
-        fd::OwnedFd,
+        fd::AsFd,
         unix::{fs::MetadataExt, net::UnixDatagram},
     },
 };
@@ -40,6 +40,11 @@ sockopt_impl!(
     COOKIE,
     u64
 );
+
+/// The cookie of a socket's network namespace; `None` where the kernel is too old to have cookies.
+pub(super) fn namespace_cookie(socket: &impl AsFd) -> Option<u64> {
+    getsockopt(socket, NamespaceCookie).ok()
+}
 
 /// Device and inode of a namespace. Equal ids mean the same namespace as long as one of the two is held open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +105,7 @@ impl Namespace {
     pub fn identity(&self) -> Option<Identity> {
         let boot = fs::read_to_string(BOOT).ok()?.trim().to_owned();
         let there = inside(&self.file, UnixDatagram::unbound).ok()?.ok()?;
-        let cookie = getsockopt(&OwnedFd::from(there), NamespaceCookie).ok()?;
+        let cookie = namespace_cookie(&there)?;
         Some(Identity { boot, cookie })
     }
 
