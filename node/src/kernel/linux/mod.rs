@@ -15,6 +15,7 @@ mod forwarding;
 mod hostnames;
 mod identity;
 mod index;
+mod links;
 mod listen;
 mod listeners;
 mod mounts;
@@ -76,7 +77,7 @@ pub use setup::{host_setup, rejects_marked};
 pub use udp_ports::is_roots_port;
 pub use xfrm::{Xfrm, has_ipsec};
 
-use self::{namespace::Namespaces, notices::Watches, read::Below, socket::Socket};
+use self::{links::RawLink, namespace::Namespaces, notices::Watches, read::Below, socket::Socket};
 use super::{Failure, Kernel, KernelError, Underlay};
 
 /// Marks our routes and addresses (`RTPROT_*`, `IFA_PROTO`): a number that neither Linux's `rtnetlink.h` nor
@@ -151,14 +152,15 @@ pub struct Uplinks {
 pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
     // `self`, not `thread-self`: the process's main thread never leaves its namespace.
     let host = File::open("/proc/self/ns/net").and_then(|host| {
-        let links = read::look(&host, None)?;
-        Ok((namespace::inside(&host, Socket::route)??, links))
+        let mut socket = namespace::inside(&host, Socket::route)??;
+        let links = links::dump(&mut socket)?;
+        Ok((socket, links))
     });
     let (mut socket, links) =
         host.map_err(|error| KernelError::new("reading the host's links", error))?;
     let found = |to: &IpAddr| Some((*to, underlay(&mut socket, &links, *to).ok()?));
     let underlays = to.iter().filter_map(found).collect();
-    Ok(Uplinks { foreign: foreign(links), underlays, legacy: legacy_tables() })
+    Ok(Uplinks { foreign: foreign(&links), underlays, legacy: legacy_tables() })
 }
 
 /// The links in a sandbox that are not ours.
@@ -166,13 +168,12 @@ pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
 /// # Errors
 /// The namespace can't be entered or read.
 pub fn foreign_links(sandbox: &Namespace) -> io::Result<BTreeSet<LinkName>> {
-    let links = read::look(&sandbox.file, None)?;
-    Ok(foreign(links).into_keys().collect())
+    Ok(foreign(&read::raw_links(&sandbox.file)?).into_keys().collect())
 }
 
-fn foreign(links: BTreeMap<LinkName, SeenLink>) -> BTreeMap<LinkName, u32> {
-    let foreign = links.into_iter().filter(|(_, link)| link.mark.is_none());
-    foreign.map(|(name, link)| (name, link.mtu)).collect()
+fn foreign(links: &[RawLink]) -> BTreeMap<LinkName, u32> {
+    let foreign = links.iter().filter(|link| link.mark().is_none());
+    foreign.filter_map(|link| Some((link.name()?, link.mtu()))).collect()
 }
 
 /// `self`, as above. The files exist once a module for such tables is loaded.
@@ -185,11 +186,7 @@ fn legacy_tables() -> BTreeSet<String> {
     ["ip", "ip6"].into_iter().flat_map(read).collect()
 }
 
-fn underlay(
-    socket: &mut Socket,
-    links: &BTreeMap<LinkName, SeenLink>,
-    to: IpAddr,
-) -> io::Result<Underlay> {
+fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Underlay> {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
     (header.address_family, header.destination_prefix_length) = write::family_of(to);
@@ -215,7 +212,7 @@ fn underlay(
             _ => {}
         }
     }
-    let of_link = || links.values().find(|link| Some(link.index) == index).map(|link| link.mtu);
+    let of_link = || links.iter().find(|link| Some(link.index()) == index).map(RawLink::mtu);
     let (Some(from), Some(mtu)) = (from, mtu.or_else(of_link)) else {
         return Err(io::ErrorKind::NetworkUnreachable.into());
     };

@@ -13,7 +13,7 @@ use netlink_packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope},
     link::{
         InfoBridgePort, InfoData, InfoKind, InfoMacVlan, InfoPortData, InfoVlan, InfoVxlan,
-        LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode, State,
+        LinkAttribute, LinkInfo, LinkMessage, MacVlanMode, State,
     },
     neighbour::{
         NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -26,7 +26,13 @@ use netnode_plan::{
     records::{LinkName, Mac, MacvlanMode},
 };
 
-use super::{GROUP, PROTOCOL, Parents, namespace::inside, settings, socket::Socket};
+use super::{
+    PROTOCOL, Parents,
+    links::{self, RawLink},
+    namespace::inside,
+    settings,
+    socket::Socket,
+};
 
 type Links = BTreeMap<LinkName, SeenLink>;
 
@@ -37,14 +43,14 @@ pub(super) type Below<'a> = &'a (dyn Fn(u32) -> Option<LinkName> + Sync);
 pub(super) fn look(namespace: &File, below: Option<Below<'_>>) -> io::Result<Links> {
     inside(namespace, || {
         let mut socket = Socket::route()?;
-        let found = all(&mut socket)?;
+        let found = links::dump(&mut socket)?;
         let names = numbered(&found);
         // A link's parent is in the host's namespace, wherever the link itself is.
         let here = |index| names.get(&index).cloned();
         let below = below.unwrap_or(&here);
         let mut links: Links = found
-            .iter()
-            .filter_map(|found| Some((name(found)?, link(found, &names, below))))
+            .into_iter()
+            .filter_map(|found| Some((found.name()?, link(&found, &names, below)?)))
             .collect();
         addresses(&mut socket, &names, &mut links)?;
         if links.values().any(|link| link.mark.is_some()) {
@@ -72,7 +78,12 @@ pub(super) fn look(namespace: &File, below: Option<Below<'_>>) -> io::Result<Lin
 
 /// Names of a namespace's links by index.
 pub(super) fn parents(namespace: &File) -> io::Result<Parents> {
-    inside(namespace, || Ok(numbered(&all(&mut Socket::route()?)?)))?
+    Ok(numbered(&raw_links(namespace)?))
+}
+
+/// The links of a namespace, without their addresses, routes and entries.
+pub(super) fn raw_links(namespace: &File) -> io::Result<Vec<RawLink>> {
+    links::dump(&mut inside(namespace, Socket::route)??)
 }
 
 /// A link of ours.
@@ -88,32 +99,14 @@ pub struct MarkedLink {
 
 /// Our links in a namespace.
 pub(super) fn marked_links(namespace: &File) -> io::Result<Vec<MarkedLink>> {
-    let found = inside(namespace, || all(&mut Socket::route()?))??;
-    let marked = found.iter().filter_map(|link| {
-        let mark = link.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::IfAlias(alias) => alias.parse().ok(),
-            _ => None,
-        });
-        Some(MarkedLink {
-            mark: mark?,
-            name: name(link)?,
-            up: link.header.flags.contains(LinkFlags::Up),
-        })
+    let marked = raw_links(namespace)?.into_iter().filter_map(|link| {
+        Some(MarkedLink { mark: link.alias_mark()?, name: link.name()?, up: link.is_up() })
     });
     Ok(marked.collect())
 }
 
-pub(super) fn all(socket: &mut Socket) -> io::Result<Vec<LinkMessage>> {
-    let found = socket.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
-    let links = found.into_iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewLink(link) => Some(link),
-        _ => None,
-    });
-    Ok(links.collect())
-}
-
-fn numbered(found: &[LinkMessage]) -> Parents {
-    found.iter().filter_map(|link| Some((link.header.index, name(link)?))).collect()
+fn numbered(found: &[RawLink]) -> Parents {
+    found.iter().filter_map(|link| Some((link.index(), link.name()?))).collect()
 }
 
 /// Names of links by index.
@@ -128,28 +121,19 @@ pub(super) fn name(link: &LinkMessage) -> Option<LinkName> {
     })
 }
 
-fn link(found: &LinkMessage, names: &Parents, below: Below<'_>) -> SeenLink {
-    let mut link = SeenLink {
-        index: found.header.index,
-        up: found.header.flags.contains(LinkFlags::Up),
-        ..SeenLink::default()
-    };
-    let (mut bridge, mut port, mut parent, mut group) = (None, Port::LEARNING, None, 0);
+fn link(raw: &RawLink, names: &Parents, below: Below<'_>) -> Option<SeenLink> {
+    let found = raw.decode()?;
+    let (index, up, mark, mtu) = (raw.index(), raw.is_up(), raw.mark(), raw.mtu());
+    let mut link = SeenLink { index, up, mark, mtu, ..SeenLink::default() };
+    let (mut bridge, mut port, mut parent) = (None, Port::LEARNING, None);
     for attribute in &found.attributes {
         match attribute {
-            LinkAttribute::IfAlias(alias) => link.mark = alias.parse().ok(),
-            LinkAttribute::Group(number) => group = *number,
-            LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::Address(bytes) => link.mac = mac(bytes),
             LinkAttribute::Controller(index) => bridge = names.get(index).cloned(),
             LinkAttribute::Link(index) => parent = Some(*index),
             LinkAttribute::LinkInfo(infos) => port = self::port(infos),
             _ => {}
         }
-    }
-    // Its creator was killed before it could set the mark.
-    if group == GROUP && link.mark.is_none() {
-        link.mark = Some(Mark::UNFINISHED);
     }
     if link.mark.is_some() {
         link.settings = settings::of_link(&found.attributes);
@@ -161,8 +145,8 @@ fn link(found: &LinkMessage, names: &Parents, below: Below<'_>) -> SeenLink {
         }
     }
     link.port_of = bridge.map(|bridge| (bridge, port));
-    link.kind = kind(found, || below(parent?));
-    link
+    link.kind = kind(&found, || below(parent?));
+    Some(link)
 }
 
 fn mac(bytes: &[u8]) -> Option<Mac> {

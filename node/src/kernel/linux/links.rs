@@ -1,0 +1,91 @@
+//! Dumps the links of a namespace, and decodes only what is asked for.
+//!
+//! Must never keep a whole dump decoded: a decoded link takes many times the kernel's bytes, a host has thousands, and
+//! glibc's allocator keeps that much for each thread that has read them.
+
+use std::io;
+
+use netlink_packet_core::{NLM_F_REQUEST, Parseable};
+use netlink_packet_route::link::LinkMessage;
+use netnode_plan::{host::Mark, records::LinkName};
+use nix::libc::{
+    IFF_UP, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_EXT_MASK, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
+    IFLA_LINK, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_OPERSTATE, RTM_GETLINK,
+};
+
+use super::{
+    GROUP,
+    attributes::{Attributes, Read},
+    socket::{Raw, Socket},
+};
+
+/// Bytes of `struct ifinfomsg`.
+const HEADER: usize = 16;
+/// Offsets of the link's index and flags in it.
+const INDEX: usize = 4;
+const FLAGS: usize = 8;
+/// `RTEXT_FILTER_SKIP_STATS`: the kernel need not sum up the counters of all CPUs.
+const SKIP_STATS: u32 = 1 << 3;
+/// The attributes that [`RawLink::decode`] decodes.
+const DECODED: [u16; 6] =
+    [IFLA_ADDRESS, IFLA_MASTER, IFLA_LINK, IFLA_LINKINFO, IFLA_OPERSTATE, IFLA_AF_SPEC];
+
+/// A link as the kernel encodes it: `struct ifinfomsg` and attributes.
+pub(super) struct RawLink(Vec<u8>);
+
+/// All links in the namespace of a socket.
+pub(super) fn dump(socket: &mut Socket) -> io::Result<Vec<RawLink>> {
+    let filter = Attributes::default().bytes(IFLA_EXT_MASK, &SKIP_STATS.to_ne_bytes());
+    let body = [vec![0; HEADER], filter.end()].concat();
+    let found = socket.dump_raw(&Raw { kind: RTM_GETLINK, flags: NLM_F_REQUEST, body })?;
+    Ok(found.into_iter().map(RawLink).collect())
+}
+
+impl RawLink {
+    pub(super) fn index(&self) -> u32 {
+        number(self.0.get(INDEX..))
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        number(self.0.get(FLAGS..)) & IFF_UP.cast_unsigned() != 0
+    }
+
+    pub(super) fn name(&self) -> Option<LinkName> {
+        LinkName::new(self.attributes().text(IFLA_IFNAME)?).ok()
+    }
+
+    pub(super) fn mtu(&self) -> u32 {
+        number(self.attributes().get(IFLA_MTU))
+    }
+
+    pub(super) fn group(&self) -> u32 {
+        number(self.attributes().get(IFLA_GROUP))
+    }
+
+    /// The mark in its alias.
+    pub(super) fn alias_mark(&self) -> Option<Mark> {
+        self.attributes().text(IFLA_IFALIAS)?.parse().ok()
+    }
+
+    /// Its mark, if it is ours. It has only our group if its creator was killed before it could set the alias.
+    pub(super) fn mark(&self) -> Option<Mark> {
+        self.alias_mark().or_else(|| (self.group() == GROUP).then_some(Mark::UNFINISHED))
+    }
+
+    /// Decodes the attributes in [`DECODED`].
+    pub(super) fn decode(&self) -> Option<LinkMessage> {
+        let wanted = self.attributes().all().filter(|(kind, _)| DECODED.contains(kind));
+        let wanted =
+            wanted.fold(Attributes::default(), |all, (kind, value)| all.bytes(kind, value));
+        LinkMessage::parse([self.0.get(..HEADER)?, &wanted.end()].concat().as_slice()).ok()
+    }
+
+    fn attributes(&self) -> Read<'_> {
+        Read(self.0.get(HEADER..).unwrap_or_default())
+    }
+}
+
+/// The number at the start of these bytes, in the host's byte order; 0 if there is none.
+fn number(bytes: Option<&[u8]>) -> u32 {
+    bytes.and_then(<[u8]>::first_chunk).copied().map_or(0, u32::from_ne_bytes)
+}
