@@ -37,6 +37,7 @@ mod inner_containers;
 mod ipsec;
 mod lab;
 mod legacy;
+mod link_groups;
 mod macvlan;
 mod many;
 mod mesh;

@@ -1,6 +1,11 @@
 //! Applies actions in order, with as many netlink requests in one send as the order allows.
 
-use std::{collections::BTreeMap, fs::File, io, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io,
+    net::IpAddr,
+};
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::{
@@ -16,6 +21,7 @@ use super::{
     announce::{Announcements, announce},
     conntrack, filter,
     index::Indexes,
+    link_group,
     namespace::{Namespaces, inside},
     notices::Watches,
     policy as rules, settings,
@@ -25,6 +31,9 @@ use super::{
 
 /// Temporary name of a link on its way to another namespace.
 const INTERIM: &str = "nn-interim";
+
+/// The fewest links that are deleted as a group, which takes a dump of all links first.
+const MIN_GROUP: usize = 3;
 
 /// A namespace with its netlink socket, kept open while actions are applied.
 struct Entered {
@@ -48,22 +57,41 @@ impl<'a> Session<'a> {
 
     /// Applies all actions and returns the failures.
     pub(super) fn act(mut self, actions: &[Action]) -> Vec<Failure> {
-        let mut rest = actions;
-        while let Some(action) = rest.first() {
-            let run = changes_at(rest);
-            if let (false, Action::Change { at, .. }) = (run.is_empty(), action) {
-                self.change(at, run);
-                rest = rest.get(run.len()..).unwrap_or_default();
-                continue;
+        for run in actions.chunk_by(is_same_run) {
+            match run.first() {
+                Some(Action::Change { at, .. }) => self.change(at, run),
+                Some(Action::RemoveLink { at, .. }) if run.len() >= MIN_GROUP => {
+                    self.remove_links(at, run);
+                }
+                _ => run.iter().for_each(|action| self.apply(action)),
             }
-            if let Err(error) = self.step(action)
-                && !is_done(action, &error)
-            {
-                self.failures.push(Failure { action: action.clone(), error });
-            }
-            rest = rest.get(1..).unwrap_or_default();
         }
         self.failures
+    }
+
+    fn apply(&mut self, action: &Action) {
+        if let Err(error) = self.step(action)
+            && !is_done(action, &error)
+        {
+            self.failures.push(Failure { action: action.clone(), error });
+        }
+    }
+
+    /// Removes links of one namespace as a group. What that leaves is removed one by one, each with its own error.
+    fn remove_links(&mut self, at: &Place, run: &[Action]) {
+        let names = run.iter().filter_map(removed_link).collect();
+        let removed =
+            self.enter(at).and_then(|there| link_group::remove(&mut there.socket, &names));
+        let removed = removed.unwrap_or_else(|error| {
+            tracing::debug!(%error, "links in {at} can't be removed as a group");
+            BTreeSet::new()
+        });
+        self.forget();
+        for action in run {
+            if !removed_link(action).is_some_and(|name| removed.contains(name)) {
+                self.apply(action);
+            }
+        }
     }
 
     fn remove_link(&mut self, at: &Place, name: &LinkName) -> io::Result<()> {
@@ -292,13 +320,20 @@ impl Entered {
     }
 }
 
-/// The changes at the front that are in one namespace.
-fn changes_at(actions: &[Action]) -> &[Action] {
-    let Some(Action::Change { at, .. }) = actions.first() else { return &[] };
-    let there =
-        |action: &&Action| matches!(action, Action::Change { at: place, .. } if place == at);
-    let count = actions.iter().take_while(there).count();
-    actions.get(..count).unwrap_or_default()
+/// Whether two actions in a row are applied together: changes in one namespace, or removals of links in one.
+fn is_same_run(one: &Action, next: &Action) -> bool {
+    match (one, next) {
+        (Action::Change { at, .. }, Action::Change { at: next_at, .. })
+        | (Action::RemoveLink { at, .. }, Action::RemoveLink { at: next_at, .. }) => at == next_at,
+        _ => false,
+    }
+}
+
+fn removed_link(action: &Action) -> Option<&LinkName> {
+    match action {
+        Action::RemoveLink { name, .. } => Some(name),
+        _ => None,
+    }
 }
 
 /// Whether the action failed because its result is there already: links, entries and namespaces also disappear by

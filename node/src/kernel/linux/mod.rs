@@ -15,6 +15,7 @@ mod forwarding;
 mod hostnames;
 mod identity;
 mod index;
+mod link_group;
 mod links;
 mod listen;
 mod listeners;

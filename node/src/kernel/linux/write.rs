@@ -127,6 +127,18 @@ pub(super) fn remove(index: u32) -> Request {
     (RouteNetlinkMessage::DelLink(message), 0)
 }
 
+/// Moves a link to a group.
+pub(super) fn set_group(index: u32, group: u32) -> Request {
+    set(index, [LinkAttribute::Group(group)])
+}
+
+/// Removes all links of a group.
+pub(super) fn remove_group(group: u32) -> Request {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::Group(group));
+    (RouteNetlinkMessage::DelLink(message), 0)
+}
+
 /// The request for a change; `None` for settings and announcements, which rtnetlink doesn't make. `bridge` is the
 /// index of the bridge that the link becomes a port of.
 pub(super) fn change(index: u32, change: &Change, bridge: Option<u32>) -> Option<Request> {

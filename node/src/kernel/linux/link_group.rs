@@ -1,0 +1,75 @@
+//! Deletes several links of a namespace with one request: the kernel then waits for its RCU grace periods once, not
+//! some 35 ms for each link.
+//!
+//! `RTM_DELLINK` takes one link or a whole group (`IFLA_GROUP`), so the links first move to a group of their own. Must
+//! never delete another link: the group is one that no link has, and random, so that nobody else chooses it meanwhile.
+//! Links that a killed netnode leaves in such a group are still ours by their alias, and keep that group from being
+//! chosen again.
+
+use std::{collections::BTreeSet, io};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
+use netnode_plan::records::LinkName;
+
+use super::{
+    links::{self, RawLink},
+    socket::{BATCH, Socket},
+    write,
+};
+
+/// The groups to choose from: far above those that administrators number by hand, and positive for iproute2.
+const FIRST_GROUP: u32 = 1 << 30;
+const LAST_GROUP: u32 = (1 << 31) - 1;
+
+/// Deletes those of these links that have our alias, and returns their names.
+///
+/// # Errors
+/// The kernel refused; any of the links may still be there.
+pub(super) fn remove(
+    socket: &mut Socket,
+    names: &BTreeSet<&LinkName>,
+) -> io::Result<BTreeSet<LinkName>> {
+    let all = links::dump(socket)?;
+    let random = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?;
+    let group = unused_group(random, &all.iter().map(RawLink::group).collect());
+    let group = group.ok_or(io::ErrorKind::AddrNotAvailable)?;
+    // A link without the alias is ours by its group alone, and has to keep that.
+    let members: Vec<(u32, LinkName)> = all
+        .iter()
+        .filter_map(|link| {
+            let name = link.name().filter(|name| names.contains(name))?;
+            link.alias_mark().map(|_| (link.index(), name))
+        })
+        .collect();
+    let mut moved = BTreeSet::new();
+    for batch in members.chunks(BATCH) {
+        let requests = batch.iter().map(|(index, _)| write::set_group(*index, group));
+        let failed = socket.batch(requests.collect())?;
+        let done = batch.iter().enumerate().filter(|(nth, _)| failed.iter().all(|f| f.0 != *nth));
+        moved.extend(done.map(|(_, (_, name))| name.clone()));
+    }
+    if !moved.is_empty() {
+        let (message, flags) = write::remove_group(group);
+        socket.ask(message, flags | NLM_F_REQUEST | NLM_F_ACK)?;
+    }
+    Ok(moved)
+}
+
+/// The first group from a random one on that is not in use.
+fn unused_group(random: u32, used: &BTreeSet<u32>) -> Option<u32> {
+    let start = FIRST_GROUP | (random & LAST_GROUP);
+    (start..=LAST_GROUP).chain(FIRST_GROUP..start).find(|group| !used.contains(group))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_in_use_is_never_chosen() {
+        let used = [0, FIRST_GROUP, FIRST_GROUP + 1, LAST_GROUP].into();
+        assert_eq!(unused_group(0, &used), Some(FIRST_GROUP + 2));
+        assert_eq!(unused_group(7, &used), Some(FIRST_GROUP + 7));
+        assert_eq!(unused_group(u32::MAX, &used), Some(FIRST_GROUP + 2));
+    }
+}

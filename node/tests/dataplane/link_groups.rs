@@ -1,0 +1,62 @@
+//! Many links that are removed at once go as a group, and no other link goes with them.
+
+use std::path::Path;
+
+use netnode::kernel::Kernel;
+use netnode_plan::{
+    host::{Action, Mark, Place},
+    records::NetworkId,
+};
+
+use crate::lab::{Lab, by_hand, link, links};
+
+/// Adds a veth pair with our mark on its first end.
+fn add_marked(host: &Path, name: &str, group: u32) {
+    let mark = Mark::network(NetworkId([1; 16]));
+    by_hand(
+        host,
+        &format!("ip link add name {name} group {group} type veth peer name {name}-peer"),
+    );
+    by_hand(host, &format!("ip link set dev {name} alias {mark}"));
+}
+
+fn removals(names: &[&str]) -> Vec<Action> {
+    names.iter().map(|name| Action::RemoveLink { at: Place::Host, name: link(name) }).collect()
+}
+
+#[test]
+fn only_the_named_links_are_removed() {
+    let Some(mut lab) = Lab::new("only_the_named_links_are_removed", 1) else { return };
+    let host = lab.hosts[0].namespace.clone();
+    add_marked(&host, "stays", 0x6e6e);
+    // As a netnode leaves it that is killed before it deletes the group.
+    add_marked(&host, "left", 1 << 30);
+    by_hand(&host, "ip link add name foreign group 1073741825 type bridge");
+    let before = links(&host);
+    for name in ["a", "b", "c"] {
+        add_marked(&host, name, 0x6e6e);
+    }
+    add_marked(&host, "left-too", 1 << 30);
+    by_hand(&host, "ip link add name unfinished group 28270 type bridge");
+    let names = ["a", "a-peer", "b", "c", "gone", "left-too", "unfinished"];
+    let failures = lab.hosts[0].kernel.act(&removals(&names));
+    assert!(failures.is_empty(), "{failures:?}");
+    assert_eq!(links(&host), before);
+}
+
+#[test]
+fn a_link_that_cannot_be_removed_fails_alone() {
+    let Some(mut lab) = Lab::new("a_link_that_cannot_be_removed_fails_alone", 1) else { return };
+    let host = lab.hosts[0].namespace.clone();
+    let before = links(&host);
+    for name in ["a", "b"] {
+        add_marked(&host, name, 0x6e6e);
+    }
+    // The kernel refuses to delete a group that has the loopback in it.
+    by_hand(&host, &format!("ip link set dev lo alias {}", Mark::network(NetworkId([1; 16]))));
+    let actions = removals(&["a", "lo", "b"]);
+    let failures = lab.hosts[0].kernel.act(&actions);
+    let failed: Vec<&Action> = failures.iter().map(|failure| &failure.action).collect();
+    assert_eq!(failed, [&actions[1]]);
+    assert_eq!(links(&host), before);
+}
