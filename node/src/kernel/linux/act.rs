@@ -120,11 +120,7 @@ impl<'a> Session<'a> {
             Action::RemoveLink { at, name } => self.remove_link(at, name),
             Action::Change { .. } => Ok(()),
             Action::Filter { at, generation, edits } => {
-                let there = self.namespaces.open(at)?;
-                if let Some(socket) = self.watches.socket(at, &there) {
-                    return filter::edit(socket, *generation, edits);
-                }
-                filter::edit(&mut inside(&there, Socket::netfilter)??, *generation, edits)
+                self.with_netfilter(at, |socket| filter::edit(socket, *generation, edits))
             }
             Action::Policy(change) => {
                 let entered = self.enter(&Place::Host)?;
@@ -136,15 +132,31 @@ impl<'a> Session<'a> {
                 };
                 entered.one(rules::request(change, index))
             }
-            Action::EndFlows { at, balances, gone } => {
-                conntrack::end(&self.namespaces.open(at)?, |flow| !flow.is_kept_by(balances, gone))
-            }
+            Action::EndFlows { at, balances, gone } => self.with_netfilter(at, |socket| {
+                conntrack::end(socket, |flow| !flow.is_kept_by(balances, gone))
+            }),
             Action::FlushConntrack { at, flush } => {
                 let there = self.namespaces.open(at)?;
                 let own = conntrack::own_addresses(&there)?;
                 let is_own = |address: IpAddr| address.is_loopback() || own.contains(&address);
-                conntrack::end(&there, |flow| !flush.keeps(flow, is_own))
+                self.with_netfilter(at, |socket| {
+                    conntrack::end(socket, |flow| !flush.keeps(flow, is_own))
+                })
             }
+        }
+    }
+
+    /// Uses the netfilter socket that stays open in a sandbox, if there is one: closing any such socket after an edit
+    /// blocks until the kernel has freed the old rules.
+    fn with_netfilter(
+        &mut self,
+        at: &Place,
+        work: impl FnOnce(&mut Socket) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let there = self.namespaces.open(at)?;
+        match self.watches.socket(at, &there) {
+            Some(socket) => work(socket),
+            None => work(&mut inside(&there, Socket::netfilter)??),
         }
     }
 

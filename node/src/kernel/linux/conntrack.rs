@@ -48,8 +48,7 @@ const SEEN_REPLY: u32 = 1 << 1;
 const AT_ONCE: usize = 100_000;
 
 /// Ends the connections that `ends` selects, [`AT_ONCE`] of them after each dump.
-pub(super) fn end(namespace: &File, ends: impl Fn(&Flow) -> bool) -> io::Result<()> {
-    let mut socket = inside(namespace, Socket::netfilter)??;
+pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Result<()> {
     loop {
         let mut all: Vec<Raw> = Vec::new();
         socket.stream_raw(message(GET, &[0, 0, 0, 0]), |bytes| {
