@@ -25,6 +25,9 @@ use super::{
 const CTNETLINK: u16 = 1;
 const GET: u16 = 1;
 const DELETE: u16 = 2;
+const GET_STATS: u16 = 5;
+/// The number of connections in its answer (`CTA_STATS_GLOBAL_ENTRIES`).
+const ENTRIES: u16 = 1;
 /// Bytes of `struct nfgenmsg`.
 const HEADER: usize = 4;
 
@@ -49,6 +52,10 @@ const AT_ONCE: usize = 100_000;
 
 /// Ends the connections that `ends` selects, [`AT_ONCE`] of them after each dump.
 pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Result<()> {
+    // A dump walks the hash table that all namespaces share, which takes milliseconds even if this one has nothing in it.
+    if count(socket) == Some(0) {
+        return Ok(());
+    }
     loop {
         let mut all: Vec<Raw> = Vec::new();
         socket.stream_raw(message(GET, &[0, 0, 0, 0]), |bytes| {
@@ -71,6 +78,12 @@ pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Resu
             return Ok(());
         }
     }
+}
+
+/// The number of connections in the socket's namespace.
+fn count(socket: &mut Socket) -> Option<u32> {
+    let answer = socket.ask_raw(message(GET_STATS, &[0, 0, 0, 0])).ok()?;
+    Read(answer.get(HEADER..)?).number(ENTRIES)
 }
 
 /// The addresses of a namespace's links.
