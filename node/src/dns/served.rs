@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{StreamExt, stream};
 use netnode_dns::{Client, Forwarder, wire::Via};
 use netnode_plan::records::NetworkId;
 use tokio::{
@@ -40,6 +41,9 @@ const REST: Duration = Duration::from_millis(20);
 /// How long sockets of an earlier process stay open for sandboxes that are not known yet.
 const LEFT: Duration = Duration::from_mins(1);
 
+/// Sandboxes whose sockets are opened at the same time, each on a thread: the kernel makes each of them wait.
+const AT_ONCE: usize = 4;
+
 /// Which networks each sandbox is on, by the path to its namespace.
 pub(super) type Sandboxes = BTreeMap<String, Vec<NetworkId>>;
 
@@ -58,11 +62,21 @@ impl Drop for Server {
         self.task.abort();
         // The kernel takes some milliseconds to remove the rules that go with them.
         let files = mem::take(&mut self.files);
-        if let Ok(runtime) = Handle::try_current() {
+        if let (false, Ok(runtime)) = (files.is_empty(), Handle::try_current()) {
             runtime.spawn_blocking(move || drop(files));
         }
     }
 }
+
+/// A sandbox that has no server yet.
+struct Unserved {
+    path: String,
+    networks: Vec<NetworkId>,
+    namespace: Arc<Namespace>,
+}
+
+/// The sockets of a server, and copies of all their descriptors.
+type Opened = (DnsSockets, Vec<OwnedFd>);
 
 /// All of them.
 #[derive(Debug)]
@@ -118,10 +132,21 @@ impl Served {
         for (_, server) in self.servers.extract_if(.., is_gone) {
             service::let_go(&name_of(server.namespace));
         }
-        let mut standings = Standings::new();
+        let (mut standings, mut openings) = (Standings::new(), Vec::new());
         for (path, networks) in sandboxes {
-            let stands = self.settle_one(path, networks, at).await;
-            standings.insert(path.clone(), stands.map_err(|error| fault(at, &error)));
+            let updated = self.update(path, networks).map(|unserved| {
+                let Some(unserved) = unserved else { return };
+                let left = self.left.remove(&name_of(unserved.namespace.id()));
+                openings.push(unserved.open(at, left));
+            });
+            standings.insert(path.clone(), updated.map_err(|error| fault(at, &error)));
+        }
+        let mut openings = stream::iter(openings).buffer_unordered(AT_ONCE);
+        while let Some((unserved, opened)) = openings.next().await {
+            match opened {
+                Ok(opened) => self.start(unserved, opened, at),
+                Err(error) => drop(standings.insert(unserved.path, Err(fault(at, &error)))),
+            }
         }
         self.tell.send_if_modified(|told| {
             let news = *told != standings;
@@ -139,37 +164,34 @@ impl Served {
         });
     }
 
-    async fn settle_one(
-        &mut self,
-        path: &str,
-        networks: &[NetworkId],
-        at: SocketAddr,
-    ) -> io::Result<()> {
-        let there = self.held.find(path).inspect_err(|_| self.forget(path))?;
-        let namespace = there.id();
+    /// Tells a sandbox's server its networks. Returns the sandbox if it needs a new server.
+    fn update(&mut self, path: &str, networks: &[NetworkId]) -> io::Result<Option<Unserved>> {
+        let namespace = self.held.find(path).inspect_err(|_| self.forget(path))?;
         if let Some(server) = self.servers.get(path) {
-            if server.namespace == namespace && !server.task.is_finished() {
+            if server.namespace == namespace.id() && !server.task.is_finished() {
                 server.names.move_to(networks.to_vec());
-                return Ok(());
+                return Ok(None);
             }
             self.forget(path);
         }
-        let name = name_of(namespace);
-        let left = self.left.remove(&name);
-        let place = Arc::clone(&there);
-        let opened = task::spawn_blocking(move || open(&there, at, &name, left)).await;
-        let (sockets, files) = opened.map_err(io::Error::other)??;
+        Ok(Some(Unserved { path: path.to_owned(), networks: networks.to_vec(), namespace }))
+    }
+
+    /// Starts the server of a sandbox.
+    fn start(&mut self, unserved: Unserved, (sockets, files): Opened, at: SocketAddr) {
+        let Unserved { path, networks, namespace: there } = unserved;
+        let namespace = there.id();
         // Hosts and sandboxes begin anywhere: they don't all begin with one backend.
         let order = namespace.seed();
         let names =
-            Sandbox::new(&self.listed, &self.settings, (path.to_owned(), networks.to_vec()), order);
+            Sandbox::new(&self.listed, &self.settings, (path.clone(), networks.clone()), order);
         let names = Arc::new(names);
         let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
         if sockets.precede_engine(at) {
-            client = client.with_engine(Arc::new(move |via| ask_engine(&place, via == Via::Tcp)));
+            client = client.with_engine(Arc::new(move |via| ask_engine(&there, via == Via::Tcp)));
         }
         let DnsSockets { udp, tcp, .. } = sockets;
-        let (mut synced, networks) = (self.listed.synced(), networks.to_vec());
+        let mut synced = self.listed.synced();
         let task = self.worker.runtime().spawn(async move {
             // Until then they would be told to ask again, which some take for an answer.
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
@@ -179,8 +201,7 @@ impl Served {
             }
         });
         let server = Server { namespace, names, task: task.abort_handle(), files };
-        self.servers.insert(path.to_owned(), server);
-        Ok(())
+        self.servers.insert(path, server);
     }
 
     /// Ends all of them, and leaves their sockets open for the next netnode.
@@ -207,6 +228,14 @@ impl Served {
     }
 }
 
+impl Unserved {
+    async fn open(self, at: SocketAddr, left: Option<Vec<OwnedFd>>) -> (Self, io::Result<Opened>) {
+        let there = Arc::clone(&self.namespace);
+        let opened = task::spawn_blocking(move || open(&there, at, &name_of(there.id()), left));
+        (self, opened.await.map_err(io::Error::other).flatten())
+    }
+}
+
 /// By what the service manager knows the sockets of a sandbox.
 fn name_of(namespace: NamespaceId) -> String {
     format!("names-{:x}", namespace.seed())
@@ -218,7 +247,7 @@ fn open(
     at: SocketAddr,
     name: &str,
     left: Option<Vec<OwnedFd>>,
-) -> io::Result<(DnsSockets, Vec<OwnedFd>)> {
+) -> io::Result<Opened> {
     let with_copies = |sockets: DnsSockets| {
         let copies = sockets.files().into_iter().map(|file| file.try_clone_to_owned());
         let copies: Vec<OwnedFd> = copies.collect::<io::Result<_>>()?;

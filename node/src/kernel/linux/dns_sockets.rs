@@ -3,10 +3,7 @@
 use std::{
     io::{self, ErrorKind},
     net::{SocketAddr, TcpListener, UdpSocket},
-    os::{
-        fd::{AsFd, BorrowedFd, OwnedFd},
-        unix::net::UnixDatagram,
-    },
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
 use nix::libc::{AF_NETLINK, NETLINK_NETFILTER};
@@ -60,15 +57,18 @@ impl DnsSockets {
         Ok(Self { udp: UdpSocket::bind(at)?, tcp, redirect: None })
     }
 
-    /// Reuses sockets that an earlier process left open, if all of them are in the namespace of this thread and answer
+    /// Reuses sockets that an earlier process left open, if all of them are in the namespace with this cookie and answer
     /// queries to `at`.
-    pub(super) fn reuse(at: SocketAddr, left: Vec<OwnedFd>) -> io::Result<Option<Self>> {
+    pub(super) fn reuse(
+        cookie: Option<u64>,
+        at: SocketAddr,
+        left: Vec<OwnedFd>,
+    ) -> io::Result<Option<Self>> {
         let (mut udp, mut tcp, mut redirect) = (None, None, None);
+        let netfilter = (Domain::from(AF_NETLINK), Some(Protocol::from(NETLINK_NETFILTER)));
         // Before Linux 5.14 all cookies are `None`. The name that the sockets were kept by has to do then: it has the inode
         // of their namespace, which no other gets while they are open.
-        let here = namespace_cookie(&UnixDatagram::unbound()?);
-        let netfilter = (Domain::from(AF_NETLINK), Some(Protocol::from(NETLINK_NETFILTER)));
-        for socket in left.into_iter().filter(|socket| namespace_cookie(socket) == here) {
+        for socket in left.into_iter().filter(|socket| namespace_cookie(socket) == cookie) {
             let asked = SockRef::from(&socket);
             let kind = (asked.domain()?, asked.protocol()?);
             if kind == (Domain::for_address(at), Some(Protocol::UDP)) {

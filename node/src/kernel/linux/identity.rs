@@ -10,6 +10,7 @@ use std::{
         fd::AsFd,
         unix::{fs::MetadataExt, net::UnixDatagram},
     },
+    sync::OnceLock,
 };
 
 use netnode_plan::host::{HOST, Identity};
@@ -74,6 +75,8 @@ impl NamespaceId {
 pub struct Namespace {
     pub(super) file: File,
     id: NamespaceId,
+    /// Kept once it was read, which takes a thread.
+    cookie: OnceLock<Option<u64>>,
 }
 
 impl Namespace {
@@ -85,7 +88,7 @@ impl Namespace {
         let file = File::open(if path == HOST { OWN } else { path })?;
         let id = NamespaceId::of(&file.metadata()?);
         if id.device == NamespaceId::at(OWN)?.device {
-            Ok(Self { file, id })
+            Ok(Self { file, id, cookie: OnceLock::new() })
         } else {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "it is no network namespace"))
         }
@@ -104,9 +107,16 @@ impl Namespace {
     /// Recognizes the namespace after a restart of the daemon; `None` where the kernel is too old to have cookies.
     pub fn identity(&self) -> Option<Identity> {
         let boot = fs::read_to_string(BOOT).ok()?.trim().to_owned();
-        let there = inside(&self.file, UnixDatagram::unbound).ok()?.ok()?;
-        let cookie = namespace_cookie(&there)?;
-        Some(Identity { boot, cookie })
+        Some(Identity { boot, cookie: self.cookie().ok()?? })
+    }
+
+    /// Its cookie; `None` where the kernel is too old to have cookies.
+    pub(super) fn cookie(&self) -> io::Result<Option<u64>> {
+        if let Some(cookie) = self.cookie.get() {
+            return Ok(*cookie);
+        }
+        let there = inside(&self.file, UnixDatagram::unbound)??;
+        Ok(*self.cookie.get_or_init(|| namespace_cookie(&there)))
     }
 
     /// Our links in it.

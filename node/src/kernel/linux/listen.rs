@@ -50,7 +50,7 @@ pub fn reuse_dns_sockets(
     at: SocketAddr,
     left: Vec<OwnedFd>,
 ) -> io::Result<Option<DnsSockets>> {
-    inside(&there.file, || DnsSockets::reuse(at, left))?
+    DnsSockets::reuse(there.cookie()?, at, left)
 }
 
 fn loopback_up() -> io::Result<()> {
