@@ -44,6 +44,7 @@ const HOSTS: u8 = 3;
 pub(super) const NETWORK: &str = "web";
 
 #[derive(Args)]
+#[allow(clippy::struct_excessive_bools, reason = "flags of the command line")]
 pub(crate) struct Options {
     /// Endpoints that come and go
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=2_000))]
