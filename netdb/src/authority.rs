@@ -134,7 +134,7 @@ impl NetDb {
             return Err(known.id.map_or(AuthorityError::NotHere, AuthorityError::Exists));
         }
         let authority = Authority::generate(&mut entropy::system());
-        self.obey(&authority).await?;
+        self.install_authority(&authority).await?;
         self.store_authority(authority).await
     }
 
@@ -164,7 +164,7 @@ impl NetDb {
                 return Err(AuthorityError::OtherCluster);
             }
         } else {
-            self.obey(&authority).await?;
+            self.install_authority(&authority).await?;
         }
         self.store_authority(authority).await
     }
@@ -185,7 +185,7 @@ impl NetDb {
     }
 
     /// Has the cluster obey this authority, unless it obeys another one.
-    async fn obey(&self, authority: &Authority) -> Result<(), AuthorityError> {
+    async fn install_authority(&self, authority: &Authority) -> Result<(), AuthorityError> {
         let id = authority.id();
         let obeyed = self.change(move |node, now| node.obey(now, id)).await?;
         if obeyed == id { Ok(()) } else { Err(AuthorityError::Exists(obeyed)) }

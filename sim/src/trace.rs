@@ -99,7 +99,13 @@ impl Trace {
     }
 
     /// Records an event of a watcher; `words` is only called if there is a reader.
-    pub fn told(&mut self, at: Time, host: usize, mark: u64, words: impl FnOnce() -> String) {
+    pub fn watch_event(
+        &mut self,
+        at: Time,
+        host: usize,
+        mark: u64,
+        words: impl FnOnce() -> String,
+    ) {
         self.events += 1;
         self.hash.write_u64(at.0);
         self.hash.write_u64(host as u64);
@@ -175,7 +181,7 @@ mod tests {
         trace.event(Time(1_000_003), "lost", 5, NOBODY, b"");
         trace.note(Time(1_000_004), format_args!("member    n5 sees n3 Failed"));
         trace.note(Time(1_000_005), format_args!("partition [[3], [5]]"));
-        trace.told(Time(1_000_006), 12, 7, || "created net/x".into());
+        trace.watch_event(Time(1_000_006), 12, 7, || "created net/x".into());
     }
 
     fn read(most: usize) -> (Vec<String>, u64) {

@@ -396,7 +396,7 @@ impl World {
             };
             let Some(event) = node.poll_watch(watch) else { return Ok(()) };
             let sabotage = entry.sabotage.clone();
-            for event in sabotage::told(sabotage.as_ref(), event) {
+            for event in sabotage::tamper_with(sabotage.as_ref(), event) {
                 self.view_event(host, &event)?;
                 self.tell_application(host, event)?;
             }
@@ -410,7 +410,7 @@ impl World {
             EventKind::SnapshotEnd => 0,
         };
         let now = self.fabric.now();
-        self.fabric.trace.told(now, host, mark, || check::replay::words(event));
+        self.fabric.trace.watch_event(now, host, mark, || check::replay::words(event));
         let verdict = match self.views.get_mut(host) {
             Some(Some(view)) => view.replay(event),
             _ => return Ok(()),

@@ -23,18 +23,18 @@ pub struct Ended {
 impl Ended {
     /// Returns itself if the program succeeded, else an error with all its output.
     pub fn succeeded(self) -> Result<Self> {
-        ensure!(self.code == Some(0), "{}", self.told());
+        ensure!(self.code == Some(0), "{}", self.describe());
         Ok(self)
     }
 
     /// Returns itself if the program failed with this code.
     pub fn failed_with(self, code: i32) -> Result<Self> {
-        ensure!(self.code == Some(code), "exit code {code} was expected of {}", self.told());
+        ensure!(self.code == Some(code), "exit code {code} was expected of {}", self.describe());
         Ok(self)
     }
 
     /// The command line, the exit code and the output, for messages.
-    pub fn told(&self) -> String {
+    pub fn describe(&self) -> String {
         let Self { line, code, stdout, stderr } = self;
         format!("`{line}` ended with {code:?}\nstdout: {stdout}\nstderr: {stderr}")
     }

@@ -177,7 +177,7 @@ impl EventLog {
     }
 
     /// The events so far; an error if the watch has ended.
-    pub fn told(&self) -> Result<Vec<Timed>> {
+    pub fn events(&self) -> Result<Vec<Timed>> {
         ensure!(!self.gatherer.is_finished(), "the watch broke off");
         Ok(self.events.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
@@ -190,7 +190,7 @@ impl EventLog {
         wanted: impl Fn(&WatchEvent) -> bool,
     ) -> Result<Instant> {
         until(&format!("a watch told {count} times: {what}"), async || {
-            let told = self.told()?;
+            let told = self.events()?;
             let found: Vec<Instant> =
                 told.iter().filter(|(_, e)| wanted(e)).map(|(at, _)| *at).collect();
             ensure!(found.len() >= count, "{} times, of {} events", found.len(), told.len());

@@ -299,7 +299,7 @@ impl Membership {
     /// members for each one.
     fn sync_foca(&mut self) {
         if core::mem::take(&mut self.foca_outdated) {
-            let known: Vec<Update> = self.view.iter().map(view::Known::update).collect();
+            let known: Vec<Update> = self.view.iter().map(view::MemberEntry::update).collect();
             // foca refuses none of them, and its messages were sent long ago.
             let _all = self.foca.apply_many(known.into_iter(), false, Collected::default());
         }
@@ -351,7 +351,7 @@ impl Membership {
     }
 
     /// Starts and ends whatever depends on a member's state.
-    fn handle_change(&mut self, now: Time, change: view::Change) {
+    fn handle_change(&mut self, now: Time, change: view::MemberChange) {
         use MemberState::{Alive, Down, Suspect};
         if change.before == change.after {
             return;

@@ -6,16 +6,16 @@ use super::*;
 
 const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
 
-struct Place {
+struct TempStore {
     _dir: tempfile::TempDir,
     path: PathBuf,
     part: PathBuf,
 }
 
-fn place() -> Place {
+fn temp_store() -> TempStore {
     let dir = tempfile::tempdir().unwrap();
     let (path, part) = (dir.path().join("netdb.redb"), dir.path().join("netdb.redb.new"));
-    Place { _dir: dir, path, part }
+    TempStore { _dir: dir, path, part }
 }
 
 fn op(key: &[u8], value: &[u8]) -> DiskOp {
@@ -23,8 +23,8 @@ fn op(key: &[u8], value: &[u8]) -> DiskOp {
 }
 
 /// A closed store with this many pairs.
-fn store(pairs: u32) -> Place {
-    let place = place();
+fn store(pairs: u32) -> TempStore {
+    let place = temp_store();
     let ops = (0..pairs).map(|n| op(&n.to_be_bytes(), &[7; 100])).collect();
     Storage::create(&place.path, &place.part, CLUSTER_ID, ops).unwrap();
     place
@@ -54,7 +54,7 @@ fn applied_changes_survive_reopening() {
 
 #[test]
 fn a_part_that_a_killed_process_left_is_no_obstacle() {
-    let place = place();
+    let place = temp_store();
     fs::write(&place.part, b"half a store").unwrap();
     Storage::create(&place.path, &place.part, CLUSTER_ID, vec![op(b"a", b"b")]).unwrap();
     assert_eq!(Storage::open(&place.path).unwrap().1.pairs.len(), 1);
@@ -81,7 +81,7 @@ fn a_later_format_is_refused_and_left_alone() {
 #[test]
 fn files_that_are_no_store_are_damaged_ones() {
     for bytes in [Vec::new(), b"hello".to_vec(), vec![0; 5000], vec![0xff; 1 << 20]] {
-        let place = place();
+        let place = temp_store();
         fs::write(&place.path, &bytes).unwrap();
         let error = Storage::open(&place.path).unwrap_err();
         assert!(matches!(error, StorageError::Damaged { .. }), "{error:?}");

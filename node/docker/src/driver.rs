@@ -23,7 +23,7 @@ use crate::{
     engine::is_unknown,
     networks::{MACVLAN, asked_for, bare, cluster_name, wish, with_subnet},
     protocol::{self, Interface},
-    state::Known,
+    state::StoredNetwork,
 };
 
 /// The network namespace of the host itself.
@@ -69,7 +69,7 @@ impl Plugin {
             Some(self.create_shared(&CreateNetwork { name, ..wish.clone() }).await?.id)
         };
         drop(settling);
-        let known = Known { wish, held, chosen, ..Known::default() };
+        let known = StoredNetwork { wish, held, chosen, ..StoredNetwork::default() };
         self.state.change(|all| all.networks.insert(id.clone(), known))?;
         if is_known && let Err(error) = self.settle(&id).await {
             self.state.change(|all| all.networks.remove(&id))?;
@@ -83,12 +83,15 @@ impl Plugin {
     pub(crate) async fn settle(&self, id: &str) -> Result<String, CallError> {
         let _settling = self.settling.lock().await;
         let known = match self.state.network(id) {
-            Some(Known { network: Some(network), .. }) => return Ok(network),
+            Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
             Some(known) => known,
             // The state was lost.
             None => {
                 let spec = self.engine.network(id).await?.spec;
-                Known { wish: wish(&asked_for(id, &spec), &self.driver)?, ..Known::default() }
+                StoredNetwork {
+                    wish: wish(&asked_for(id, &spec), &self.driver)?,
+                    ..StoredNetwork::default()
+                }
             }
         };
         let mut wish = known.wish.clone();
@@ -113,7 +116,8 @@ impl Plugin {
         (wish.name, wish.driver) = (network.name, network.driver);
         self.state.change(|all| {
             all.removed.remove(&network.id);
-            let known = Known { wish, network: Some(network.id.clone()), held: None, ..known };
+            let known =
+                StoredNetwork { wish, network: Some(network.id.clone()), held: None, ..known };
             all.networks.insert(id.to_owned(), known)
         })?;
         Ok(network.id)

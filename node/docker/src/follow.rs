@@ -15,7 +15,7 @@ use crate::{
     engine::{EngineError, Spec},
     networks::LABEL,
     plan::{Claim, Seen, Step, steps},
-    state::Known,
+    state::StoredNetwork,
 };
 
 /// The cluster's networks.
@@ -146,13 +146,13 @@ impl Plugin {
     /// A network was removed from the engine: it doesn't come back by itself, and leaves the cluster if no other engine
     /// has it and it was made for engines.
     pub(crate) async fn delete_network(&self, id: &str) -> Result<(), CallError> {
-        if let Some(Known { held: Some(held), .. }) = self.state.network(id) {
+        if let Some(StoredNetwork { held: Some(held), .. }) = self.state.network(id) {
             ignore_unknown(self.node.remove_network(&held).await)?;
         }
         let gone = self.state.change(|all| {
             let known = all.networks.remove(id)?;
             let network = known.network.clone()?;
-            let is_same = |other: &Known| other.network.as_ref() == Some(&network);
+            let is_same = |other: &StoredNetwork| other.network.as_ref() == Some(&network);
             if all.networks.values().any(is_same) {
                 return None;
             }

@@ -19,7 +19,7 @@ use crate::health::Stop;
 #[serde(default)]
 pub(crate) struct Stored {
     /// By the engine's id.
-    pub(crate) networks: BTreeMap<String, Known>,
+    pub(crate) networks: BTreeMap<String, StoredNetwork>,
     /// Networks of the cluster that were removed from this engine: they don't come back by themselves.
     pub(crate) removed: BTreeSet<String>,
     /// Containers that were asked to stop, by their ids.
@@ -28,7 +28,7 @@ pub(crate) struct Stored {
 
 /// A network of the engine.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Known {
+pub(crate) struct StoredNetwork {
     /// What it is in the cluster. Its name is empty until the engine has told it.
     pub(crate) wish: CreateNetwork,
     /// Its id in the cluster, once it is there.
@@ -46,7 +46,7 @@ pub(crate) struct Known {
     pub(crate) chosen: bool,
 }
 
-impl Known {
+impl StoredNetwork {
     /// Whether it is a network of this host alone.
     pub(crate) fn is_local(&self) -> bool {
         self.wish.driver == "bridge"
@@ -80,7 +80,7 @@ impl State {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn network(&self, id: &str) -> Option<Known> {
+    pub(crate) fn network(&self, id: &str) -> Option<StoredNetwork> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).networks.get(id).cloned()
     }
 
@@ -117,7 +117,7 @@ mod tests {
     fn networks_outlive_a_restart_and_a_broken_file_is_no_end() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("docker.json");
-        let known = Known { network: Some("n1".into()), ..Known::default() };
+        let known = StoredNetwork { network: Some("n1".into()), ..StoredNetwork::default() };
         State::load(&path).change(|all| all.networks.insert("d1".into(), known.clone())).unwrap();
         assert_eq!(State::load(&path).network("d1"), Some(known));
         fs::write(&path, "{").unwrap();

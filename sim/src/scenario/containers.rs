@@ -66,7 +66,7 @@ type Events = Arc<Mutex<Vec<(usize, Event)>>>;
 
 /// A container or a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Place {
+struct Workload {
     host: usize,
     /// Its number among all places.
     number: u8,
@@ -75,7 +75,7 @@ struct Place {
 
 struct Hosts {
     daemons: Vec<Daemon>,
-    places: Vec<Place>,
+    places: Vec<Workload>,
     events: Events,
     cut_off: Option<usize>,
     /// Services that are there.
@@ -125,7 +125,11 @@ impl Hosts {
             if let Some(daemon) = daemons.get_mut(host).filter(|_| number >= count) {
                 daemon.add_sandbox(&sandbox);
             }
-            places.push(Place { host, number: u8::try_from(number).unwrap_or(u8::MAX), sandbox });
+            places.push(Workload {
+                host,
+                number: u8::try_from(number).unwrap_or(u8::MAX),
+                sandbox,
+            });
         }
         Self { daemons, places, events, cut_off: None, services: Vec::new() }
     }
@@ -167,7 +171,7 @@ impl Hosts {
     fn toggle(
         &mut self,
         world: &mut World,
-        Place { host, number, sandbox }: &Place,
+        Workload { host, number, sandbox }: &Workload,
         network: u8,
         how: How,
     ) {
@@ -264,7 +268,7 @@ fn vips(network: u8, service: u8) -> Vec<std::net::IpAddr> {
 }
 
 /// A network for a place, and how it is to join.
-fn wish(world: &mut World, place: &Place) -> (u8, How) {
+fn wish(world: &mut World, place: &Workload) -> (u8, How) {
     // A host is on its own bridges anyway.
     let network =
         u8::try_from(world.draws.below(if place.sandbox == HOST { 3 } else { 4 })).unwrap_or(0);

@@ -26,7 +26,7 @@ pub enum Sabotage {
 }
 
 /// The events that a host's watcher gets instead of `event`.
-pub(super) fn told(sabotage: Option<&Sabotage>, event: Event) -> Vec<Event> {
+pub(super) fn tamper_with(sabotage: Option<&Sabotage>, event: Event) -> Vec<Event> {
     match (sabotage, &event.kind) {
         (Some(Sabotage::RepeatsEvents), EventKind::Created { .. }) => vec![event.clone(), event],
         (Some(Sabotage::Revives), EventKind::Deleted { old, .. }) => {

@@ -27,7 +27,7 @@ const FIRST: usize = 0;
 
 /// The data that every node of a settled cluster has.
 #[derive(Default)]
-struct Known {
+struct SharedState {
     members: Vec<Member>,
     rows: Vec<Arc<Entry>>,
     received: Vec<(Writer, u64)>,
@@ -64,7 +64,7 @@ impl World {
 
     /// Gives one node the data of all others, and lets the others copy its state.
     fn share_knowledge(&mut self) -> Outcome {
-        let known = self.known_of_all()?;
+        let known = self.shared_state()?;
         let name = self.name(CLUSTER_NETWORK)?;
         self.on(FIRST, |node, now| {
             node.learn(now, &known.members, &name, &known.rows, &known.received);
@@ -94,10 +94,10 @@ impl World {
     }
 
     /// Each node's data about itself; the first node also has that of the nodes that it let in.
-    fn known_of_all(&self) -> Outcome<Known> {
+    fn shared_state(&self) -> Outcome<SharedState> {
         let network = self.name(CLUSTER_NETWORK)?;
         let filter = Filter { network: Some(network.clone()), ..Filter::default() };
-        let mut known = Known::default();
+        let mut known = SharedState::default();
         let mut tables = BTreeMap::new();
         for host in &self.hosts {
             let Some(node) = host.node() else {

@@ -54,7 +54,7 @@ async fn child_on_a_full_disk() {
     let row = [("k".to_owned(), "v".to_owned())].into();
     mine.wait_for(cluster.nodes[0].client(), &row).await.unwrap();
     let status = second.netdbctl(&["status"]).await.unwrap().succeeded().unwrap();
-    assert!(status.stdout.contains("not on disk"), "{}", status.told());
+    assert!(status.stdout.contains("not on disk"), "{}", status.describe());
     second.wait_alive(2).await.unwrap();
 
     fs::remove_file(&filler).unwrap();
@@ -79,7 +79,7 @@ async fn child_on_a_read_only_disk() {
     remount(&disk, "ro");
     let run = second.netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
     let path = second.state_dir().display().to_string();
-    assert!(run.stderr.contains(&path) && run.stderr.contains("Read-only"), "{}", run.told());
+    assert!(run.stderr.contains(&path) && run.stderr.contains("Read-only"), "{}", run.describe());
     let mut stranger = Node::new(
         netdb_tests::binaries::Binaries::find().unwrap(),
         cluster.directory(),
@@ -94,7 +94,7 @@ async fn child_on_a_read_only_disk() {
         stranger.netnode(&["init"]).await.unwrap(),
     ] {
         let ended = ended.failed_with(1).unwrap();
-        assert!(ended.stderr.contains("Read-only"), "{}", ended.told());
+        assert!(ended.stderr.contains("Read-only"), "{}", ended.describe());
     }
     remount(&disk, "rw");
     second.start().await.unwrap();

@@ -57,7 +57,7 @@ async fn rows_leave_with_their_owner_and_return_with_it() {
     let nodes: Vec<&Node> = cluster.nodes.iter().collect();
     wait_agreed(&nodes, "web").await.unwrap();
     for log in &logs {
-        assert_eq!(log.told().unwrap().len(), 2 * ROWS);
+        assert_eq!(log.events().unwrap().len(), 2 * ROWS);
     }
 }
 

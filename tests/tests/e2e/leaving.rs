@@ -23,7 +23,7 @@ async fn a_node_leaves_and_may_join_again() {
 
     // Nobody is there to say yes.
     let unasked = cluster.nodes[2].netdbctl(&["leave"]).await.unwrap().failed_with(2).unwrap();
-    assert!(unasked.stderr.contains("--yes"), "{}", unasked.told());
+    assert!(unasked.stderr.contains("--yes"), "{}", unasked.describe());
     cluster.nodes[2].netdbctl(&["leave", "--yes"]).await.unwrap().succeeded().unwrap();
     let status = cluster.nodes[2].wait_end().await.unwrap();
     assert!(status.success(), "{status}");
@@ -47,7 +47,7 @@ async fn a_node_leaves_and_may_join_again() {
 
     // Its state is of no use any more, and says so.
     let run = cluster.nodes[2].netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
-    assert!(run.stderr.contains("belongs to no cluster"), "{}", run.told());
+    assert!(run.stderr.contains("belongs to no cluster"), "{}", run.describe());
     let peers = [cluster.nodes[0].address()];
     cluster.nodes[2].join(cluster.token(), &peers).await.unwrap();
     cluster.nodes[2].start().await.unwrap();

@@ -49,7 +49,8 @@ async fn what_did_not_change_causes_no_event() {
         .unwrap();
         assert_eq!(table.read(node.client()).await.unwrap(), rows);
         log.wait_for("the change", 2, |_| true).await.unwrap();
-        let mut events: Vec<_> = log.told().unwrap().into_iter().map(|(_, event)| event).collect();
+        let mut events: Vec<_> =
+            log.events().unwrap().into_iter().map(|(_, event)| event).collect();
         events.sort_by_key(|event| matches!(event, WatchEvent::Deleted { .. }));
         let [WatchEvent::Created { row: new }, WatchEvent::Deleted { row: old, reason }] =
             &events[..]

@@ -15,9 +15,9 @@ async fn a_token_that_does_not_admit_is_told_and_leaves_nothing() {
     let address = cluster.nodes[0].address();
     let refused = async |token: &str, expected: &str| {
         let ended = stranger.try_join(token, &[address]).await.unwrap().failed_with(1).unwrap();
-        assert!(ended.stderr.contains(expected), "{expected:?} is not in: {}", ended.told());
-        assert!(ended.stdout.is_empty(), "{}", ended.told());
-        assert!(!ended.stderr.contains("panic"), "{}", ended.told());
+        assert!(ended.stderr.contains(expected), "{expected:?} is not in: {}", ended.describe());
+        assert!(ended.stdout.is_empty(), "{}", ended.describe());
+        assert!(!ended.stderr.contains("panic"), "{}", ended.describe());
         left_nothing(&stranger);
     };
     let token = cluster.token().to_owned();
@@ -45,14 +45,14 @@ async fn a_token_that_does_not_admit_is_told_and_leaves_nothing() {
     // Nobody listens there.
     let nowhere = cluster.prepare_as("nowhere").unwrap().address();
     let ended = stranger.try_join(&short.text, &[nowhere]).await.unwrap().failed_with(1).unwrap();
-    assert!(ended.stderr.contains("nothing listens at"), "{}", ended.told());
+    assert!(ended.stderr.contains("nothing listens at"), "{}", ended.describe());
     left_nothing(&stranger);
 
     // After all of that the right one still admits.
     let good = cluster.nodes[0].client().rotate_token(&RotateToken::default()).await.unwrap();
     stranger.join(&good.text, &[address]).await.unwrap();
     let again = stranger.try_join(&good.text, &[address]).await.unwrap().failed_with(1).unwrap();
-    assert!(again.stderr.contains("belongs to a cluster already"), "{}", again.told());
+    assert!(again.stderr.contains("belongs to a cluster already"), "{}", again.describe());
 }
 
 fn left_nothing(node: &Node) {

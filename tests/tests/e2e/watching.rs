@@ -38,7 +38,7 @@ async fn events_come_one_by_one_in_order_and_end_with_the_node() {
     let mut lines = lines(&mut follower.0);
     let mut next = async || {
         let line = in_time("an event was told", lines.recv()).await.unwrap().unwrap();
-        told(&serde_json::from_str(&line).unwrap())
+        describe(&serde_json::from_str(&line).unwrap())
     };
     assert_eq!(next().await, "created before=1");
     assert_eq!(next().await, "snapshot");
@@ -74,7 +74,7 @@ fn lines(child: &mut Child) -> mpsc::Receiver<String> {
     receiver
 }
 
-fn told(event: &WatchEvent) -> String {
+fn describe(event: &WatchEvent) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match event {
         WatchEvent::Created { row } => {

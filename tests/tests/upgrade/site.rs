@@ -215,7 +215,7 @@ impl Site {
             }
         }
         for (name, query, log) in logs {
-            let mut told = log.told().unwrap();
+            let mut told = log.events().unwrap();
             told.retain(|(_, event)| !(changes && is_of_new(event)));
             assert!(told.is_empty(), "{name} saw {told:?} of {query:?}");
         }

@@ -43,7 +43,7 @@ pub(crate) async fn check(site: &Site) {
             // Nobody that is here is left behind.
             node.netdbctl(&["upgrade", "finish"]).await.unwrap().failed_with(IN_THE_WAY).unwrap();
             let status = node.netdbctl(&["status"]).await.unwrap().succeeded().unwrap();
-            assert!(status.stdout.contains(old[0]), "{}", status.told());
+            assert!(status.stdout.contains(old[0]), "{}", status.describe());
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) async fn and_return(stage: &mut Stage) -> Result<()> {
     stage.report.took("they are published again and replaced everywhere", started.elapsed());
     let mut surplus = 0;
     for log in &logs {
-        surplus += log.told()?.len().abs_diff(2 * count);
+        surplus += log.events()?.len().abs_diff(2 * count);
     }
     let what = format!("events beyond one leave and one return a row, on {}", BLUE.name);
     stage.report.check(&what, surplus == 0, &surplus.to_string());

@@ -64,7 +64,7 @@ async fn replaced(node: &Node, owner: &str, generation: u64, count: usize) -> Re
 fn check_silence(stage: &mut Stage, logs: &[EventLog]) -> Result<()> {
     let mut events = 0;
     for log in logs {
-        events += log.told().context("watching a restart")?.len();
+        events += log.events().context("watching a restart")?.len();
     }
     let what = format!("events that {} watchers of its rows were told", logs.len());
     stage.report.check(&what, events == 0, &events.to_string());

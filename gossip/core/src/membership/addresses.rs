@@ -5,12 +5,12 @@ use core::net::SocketAddr;
 
 use crate::identity::NodeId;
 
-type Place = (SocketAddr, NodeId);
+type AddrAndId = (SocketAddr, NodeId);
 
 /// The addresses of the live members.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Addresses {
-    all: BTreeSet<Place>,
+    all: BTreeSet<AddrAndId>,
     /// How many neighbours in that order have the same address.
     shared: usize,
 }
@@ -40,15 +40,15 @@ impl Addresses {
         same.map(|((addr, one), (_, other))| (*addr, *one, *other)).collect()
     }
 
-    /// How many neighbours of a place have its address, and whether they have the same one as each
+    /// How many neighbours of an entry have its address, and whether they have the same one as each
     /// other.
-    fn around(&self, place: Place) -> (usize, usize) {
-        let addr = |place: &Place| place.0;
-        let before = self.all.range(..place).next_back().map(addr);
+    fn around(&self, entry: AddrAndId) -> (usize, usize) {
+        let addr = |entry: &AddrAndId| entry.0;
+        let before = self.all.range(..entry).next_back().map(addr);
         let after =
-            self.all.range((core::ops::Bound::Excluded(place), core::ops::Bound::Unbounded));
+            self.all.range((core::ops::Bound::Excluded(entry), core::ops::Bound::Unbounded));
         let after = after.map(addr).next();
-        let here = Some(place.0);
+        let here = Some(entry.0);
         let beside = usize::from(before == here) + usize::from(after == here);
         (beside, usize::from(before.is_some() && before == after))
     }
@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    fn place((addr, id): (u8, u8)) -> Place {
+    fn entry((addr, id): (u8, u8)) -> AddrAndId {
         (SocketAddr::from(([10, 0, 0, addr], 1)), NodeId([id; 16]))
     }
 
@@ -71,7 +71,7 @@ mod tests {
         ) {
             let (mut addresses, mut model) = (Addresses::default(), BTreeSet::new());
             for (comes, who) in steps {
-                let (addr, id) = place(who);
+                let (addr, id) = entry(who);
                 if comes {
                     addresses.insert(addr, id);
                     model.insert((addr, id));
@@ -79,7 +79,7 @@ mod tests {
                     addresses.remove(addr, id);
                     model.remove(&(addr, id));
                 }
-                let sorted: Vec<Place> = model.iter().copied().collect();
+                let sorted: Vec<AddrAndId> = model.iter().copied().collect();
                 let pairs = sorted.windows(2).filter(|pair| pair[0].0 == pair[1].0);
                 let pairs: Vec<_> = pairs.map(|pair| (pair[0].0, pair[0].1, pair[1].1)).collect();
                 prop_assert_eq!(addresses.shared, pairs.len());

@@ -5,7 +5,7 @@
 //! answer names a random selection that fits a packet. If the peer lacks exactly one member, the two
 //! digests reveal it, and the peer is told at once.
 
-use super::{Member, Membership, codec::Message, view::Known};
+use super::{Member, Membership, codec::Message, view::MemberEntry};
 use crate::time::Time;
 
 /// The pause between two such questions is doubled at most this many times.
@@ -33,7 +33,8 @@ impl Membership {
             self.compare.asked = Some(now);
             self.compare.backoff = (self.compare.backoff + 1).min(MAX_BACKOFF);
             self.stats.differences += 1;
-            if let Some(lacking) = self.view.with_digest(theirs ^ self.digest()).map(Known::update)
+            if let Some(lacking) =
+                self.view.with_digest(theirs ^ self.digest()).map(MemberEntry::update)
             {
                 self.send(peer, Message::Gossip, &[lacking]);
             }
@@ -69,7 +70,7 @@ mod tests {
         let lacking_one = codec::digest(&me) ^ codec::digest(&peer);
         node.compare(Time(0) + Duration::from_secs(5), peer, lacking_one);
         let header = |message| Header { src: me, src_incarnation: 0, dst: peer, message };
-        let told: Vec<_> = node.view.get(other.id).map(Known::update).into_iter().collect();
+        let told: Vec<_> = node.view.get(other.id).map(MemberEntry::update).into_iter().collect();
         let sent = [(Message::Gossip, &told[..]), (Message::Announce, &[])].map(|(what, news)| {
             let frame = codec::encode(&header(what), node.digest(), news);
             Outgoing { to: peer, frame, asks: false, acked: false }

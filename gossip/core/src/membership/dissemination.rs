@@ -19,7 +19,7 @@ use super::{
     Membership, Timer,
     codec::{self, Message, Update},
     renewal::LEAVE_INCARNATION,
-    view::Known,
+    view::MemberEntry,
 };
 use crate::{
     identity::NodeId,
@@ -172,7 +172,7 @@ impl Membership {
             };
             return Some(Update::new(me, incarnation, state));
         }
-        self.view.get(id).map(Known::update)
+        self.view.get(id).map(MemberEntry::update)
     }
 }
 

@@ -153,7 +153,7 @@ impl Membership {
             && let Some(member) = self.random_active(&named)
         {
             named.insert(member.id);
-            updates.extend(self.view.get(member.id).map(super::view::Known::update));
+            updates.extend(self.view.get(member.id).map(super::view::MemberEntry::update));
         }
         updates.truncate(codec::fitting(&updates, self.room));
         self.send(to, Message::Feed, &updates);
@@ -167,7 +167,7 @@ impl Membership {
             return;
         }
         let gone = self.view.iter().filter(|known| !known.is_active() && known.member.id != to.id);
-        let mut gone: Vec<Update> = gone.map(super::view::Known::update).collect();
+        let mut gone: Vec<Update> = gone.map(super::view::MemberEntry::update).collect();
         let room = self.room;
         if codec::fitting(&gone, room) < gone.len() {
             // Not all fit: a random part now, others after the next announcement.
@@ -282,7 +282,7 @@ impl Membership {
         if !self.renewal.may_correct(now, to.id) {
             return;
         }
-        if let Some(update) = self.view.get(to.id).map(super::view::Known::update) {
+        if let Some(update) = self.view.get(to.id).map(super::view::MemberEntry::update) {
             self.send(to, Message::Gossip, &[update]);
         }
     }

@@ -15,7 +15,7 @@ use super::{
     Member, MemberState, Membership,
     codec::{Message, Update},
     health::MAX_SCORE,
-    view::Known,
+    view::MemberEntry,
 };
 use crate::{identity::NodeId, time::Time};
 
@@ -114,13 +114,13 @@ impl Membership {
     /// The suspicion of a member, if there is one.
     pub(super) fn accusation(&self, id: NodeId) -> Vec<Update> {
         let suspect = self.view.get(id).filter(|known| known.state == MemberState::Suspect);
-        suspect.map(Known::update).into_iter().collect()
+        suspect.map(MemberEntry::update).into_iter().collect()
     }
 
     /// The latest refutation of a member, if there is one.
     pub(super) fn refutation(&self, id: NodeId) -> Vec<Update> {
         let has_refuted =
-            |known: &&Known| known.state == MemberState::Alive && known.incarnation > 0;
-        self.view.get(id).filter(has_refuted).map(Known::update).into_iter().collect()
+            |known: &&MemberEntry| known.state == MemberState::Alive && known.incarnation > 0;
+        self.view.get(id).filter(has_refuted).map(MemberEntry::update).into_iter().collect()
     }
 }

@@ -29,7 +29,7 @@ pub(crate) const CONFLICT_PERIOD: Duration = Duration::from_mins(1);
 
 /// The state of one member.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Known {
+pub(crate) struct MemberEntry {
     pub(crate) member: Member,
     pub(crate) incarnation: Incarnation,
     pub(crate) state: MemberState,
@@ -37,7 +37,7 @@ pub(crate) struct Known {
     pub(crate) since: Time,
 }
 
-impl Known {
+impl MemberEntry {
     pub(crate) fn is_active(&self) -> bool {
         self.state != MemberState::Down
     }
@@ -49,7 +49,7 @@ impl Known {
 
 /// A changed member. With equal states, its identity or incarnation changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
+pub(crate) struct MemberChange {
     pub(crate) id: NodeId,
     pub(crate) before: Option<MemberState>,
     pub(crate) after: Option<MemberState>,
@@ -69,7 +69,7 @@ pub(crate) struct View {
 #[derive(Clone, Debug)]
 struct Roster {
     /// Boxed apart from their ids: half of the slots of a hash map are empty.
-    known: NodeMap<Arc<Known>>,
+    known: NodeMap<Arc<MemberEntry>>,
     /// Ids of members that are not down, sorted.
     active: Vec<NodeId>,
     digest: u32,
@@ -98,7 +98,7 @@ impl View {
     /// Takes a new identity for this node.
     pub(crate) fn become_member(&mut self, me: &Member) {
         let (state, since) = (MemberState::Alive, Time::default());
-        self.roster.put(me.id, Some(Known { member: *me, incarnation: 0, state, since }));
+        self.roster.put(me.id, Some(MemberEntry { member: *me, incarnation: 0, state, since }));
     }
 
     /// Adopts `other`'s members if it has this node exactly as it is. Causes no event.
@@ -111,7 +111,7 @@ impl View {
         known
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&Known> {
+    pub(crate) fn get(&self, id: NodeId) -> Option<&MemberEntry> {
         self.roster.known.get(&id).filter(|_| id != self.me).map(|known| &**known)
     }
 
@@ -126,9 +126,9 @@ impl View {
     }
 
     /// All other nodes, by id.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Known> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &MemberEntry> {
         let all = self.roster.known.values().map(|known| &**known);
-        let mut all: Vec<&Known> = all.filter(|known| known.member.id != self.me).collect();
+        let mut all: Vec<&MemberEntry> = all.filter(|known| known.member.id != self.me).collect();
         all.sort_unstable_by_key(|known| known.member.id);
         all.into_iter()
     }
@@ -148,7 +148,7 @@ impl View {
     }
 
     /// The member at this place among the other nodes that are not down, by id.
-    pub(crate) fn nth_active(&self, count: usize) -> Option<&Known> {
+    pub(crate) fn nth_active(&self, count: usize) -> Option<&MemberEntry> {
         let behind_me = count >= self.roster.place(self.me);
         self.get(*self.roster.active.get(count + usize::from(behind_me))?)
     }
@@ -165,7 +165,7 @@ impl View {
     }
 
     /// The live member whose share of the digest is exactly this.
-    pub(crate) fn with_digest(&self, digest: u32) -> Option<&Known> {
+    pub(crate) fn with_digest(&self, digest: u32) -> Option<&MemberEntry> {
         let mut active = self.roster.active.iter().filter_map(|id| self.get(*id));
         active.find(|known| codec::digest(&known.member) == digest)
     }
@@ -176,7 +176,7 @@ impl View {
     }
 
     /// Live members in ring order, starting behind this node.
-    pub(crate) fn ring(&self) -> impl Iterator<Item = &Known> {
+    pub(crate) fn ring(&self) -> impl Iterator<Item = &MemberEntry> {
         let (before, behind) = self.roster.active.split_at(self.roster.place(self.me));
         behind.iter().chain(before).filter_map(|one| self.get(*one))
     }
@@ -195,7 +195,7 @@ impl View {
         now: Time,
         touched: &BTreeSet<NodeId>,
         members: impl Iterator<Item = &'a Update>,
-    ) -> Vec<Change> {
+    ) -> Vec<MemberChange> {
         if touched.is_empty() {
             return Vec::new();
         }
@@ -207,13 +207,18 @@ impl View {
         touched.iter().filter_map(|id| self.handle_change(now, *id, found.remove(id))).collect()
     }
 
-    fn handle_change(&mut self, now: Time, id: NodeId, update: Option<Update>) -> Option<Change> {
+    fn handle_change(
+        &mut self,
+        now: Time,
+        id: NodeId,
+        update: Option<Update>,
+    ) -> Option<MemberChange> {
         let old = self.get(id).copied();
         let before = old.map(|old| old.state);
         let new = update.map(|update| {
             let state = MemberState::from(update.state());
             let since = old.filter(|old| old.state == state).map_or(now, |old| old.since);
-            Known { member: *update.id(), incarnation: update.incarnation(), state, since }
+            MemberEntry { member: *update.id(), incarnation: update.incarnation(), state, since }
         });
         if let Some(new) = &new {
             self.report_change(old, new.member, new.state);
@@ -223,10 +228,10 @@ impl View {
             self.changed = now;
         }
         let changed = old.map(|old| old.update()) != new.map(|new| new.update());
-        changed.then_some(Change { id, before, after })
+        changed.then_some(MemberChange { id, before, after })
     }
 
-    fn report_change(&mut self, old: Option<Known>, new: Member, state: MemberState) {
+    fn report_change(&mut self, old: Option<MemberEntry>, new: Member, state: MemberState) {
         use MemberState::{Alive, Down, Suspect};
         let was = old.map_or(Down, |old| old.state);
         if was == Down {
@@ -284,19 +289,20 @@ impl Roster {
     }
 
     /// Sets or removes the state of `id`. Returns whether that changed the digest.
-    fn put(&mut self, id: NodeId, new: Option<Known>) -> bool {
+    fn put(&mut self, id: NodeId, new: Option<MemberEntry>) -> bool {
         let new = new.map(Arc::new);
         let old = match &new {
             Some(new) => self.known.insert(id, Arc::clone(new)),
             None => self.known.remove(&id),
         };
-        let live = |known: Option<Arc<Known>>| known.filter(|known| known.is_active());
+        let live = |known: Option<Arc<MemberEntry>>| known.filter(|known| known.is_active());
         let (old, new) = (live(old), live(new));
-        let addr = |known: &Option<Arc<Known>>| known.as_ref().map(|known| known.member.addr);
+        let addr = |known: &Option<Arc<MemberEntry>>| known.as_ref().map(|known| known.member.addr);
         if addr(&old) != addr(&new) {
             self.file(id, addr(&old), addr(&new));
         }
-        let digest = |known: Option<Arc<Known>>| known.map(|known| codec::digest(&known.member));
+        let digest =
+            |known: Option<Arc<MemberEntry>>| known.map(|known| codec::digest(&known.member));
         let (was, is) = (digest(old), digest(new));
         self.digest ^= was.unwrap_or(0) ^ is.unwrap_or(0);
         was != is

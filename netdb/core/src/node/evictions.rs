@@ -31,14 +31,14 @@ const TELL_AT_ONCE: usize = 16;
 
 /// The evictions that this node knows, and whom it told lately.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct EvictionState {
     set: Evictions,
     /// When this node learnt of the latest.
     since: Time,
     told: Pauses,
 }
 
-impl Known {
+impl EvictionState {
     pub(super) fn new(set: Evictions) -> Self {
         Self { set, ..Self::default() }
     }
@@ -48,7 +48,7 @@ impl Known {
     }
 }
 
-impl Deref for Known {
+impl Deref for EvictionState {
     type Target = Evictions;
 
     fn deref(&self) -> &Evictions {

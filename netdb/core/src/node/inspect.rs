@@ -154,14 +154,14 @@ fn held(replica: &Replica, range: &Want) -> Rows {
     }
 }
 
-type Held<'a> = &'a alloc::sync::Arc<crate::entry::Entry>;
+type EntryRef<'a> = &'a alloc::sync::Arc<crate::entry::Entry>;
 
-fn live<'a>(entries: impl Iterator<Item = Held<'a>>) -> impl Iterator<Item = Held<'a>> {
+fn live<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> impl Iterator<Item = EntryRef<'a>> {
     entries.filter(|entry| !entry.is_tombstone())
 }
 
 /// The number of live entries, the sum of their marks, and their highest sequence.
-fn marks<'a>(entries: impl Iterator<Item = Held<'a>>) -> (u64, u64, u64) {
+fn marks<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> (u64, u64, u64) {
     live(entries).fold((0, 0u64, 0), |(count, sum, last), entry| {
         (count + 1, sum.wrapping_add(entry.mark()), last.max(entry.dot.sequence))
     })

@@ -115,7 +115,7 @@ pub struct Node {
     roll: Shared<roll::Roll>,
     /// Nodes whose admission was deleted or overwritten by somebody else, and since when.
     erased: BTreeMap<NodeId, Time>,
-    evictions: evictions::Known,
+    evictions: evictions::EvictionState,
     absences: alloc::boxed::Box<absence::Absences>,
     lease: lease::Lease,
     /// Retired writers that are forgotten once no absent node can hold rows of theirs.

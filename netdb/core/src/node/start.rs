@@ -70,7 +70,7 @@ impl Node {
             admitted: Shared::default(),
             roll: Shared::default(),
             erased: BTreeMap::new(),
-            evictions: super::evictions::Known::new(loaded.evictions.clone()),
+            evictions: super::evictions::EvictionState::new(loaded.evictions.clone()),
             absences: alloc::boxed::Box::default(),
             lease: super::lease::Lease::resume(loaded.lease, now.wall),
             marked: loaded.marked.clone(),

@@ -54,7 +54,7 @@ pub(crate) enum Table {
     #[command(after_help = help::GET)]
     Get {
         #[command(flatten)]
-        place: Place,
+        place: RowArgs,
         /// Only tables of this lifetime
         #[arg(long, value_enum)]
         lifetime: Option<LifetimeArg>,
@@ -77,7 +77,7 @@ pub(crate) enum Table {
     #[command(after_help = help::DELETE)]
     Delete {
         #[command(flatten)]
-        place: Place,
+        place: RowArgs,
         /// The table's lifetime
         #[arg(long, value_enum, default_value = "cluster")]
         lifetime: LifetimeArg,
@@ -137,7 +137,7 @@ pub(crate) struct Select {
 }
 
 #[derive(Debug, ClapArgs)]
-pub(crate) struct Place {
+pub(crate) struct RowArgs {
     /// An attached network
     pub(crate) network: String,
     /// The table
@@ -152,7 +152,7 @@ pub(crate) struct Place {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct WriteArgs {
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: RowArgs,
     /// The value, or `-` to read it from standard input
     pub(crate) value: String,
     /// The table's lifetime

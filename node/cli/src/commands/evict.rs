@@ -28,7 +28,7 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
             if json.json {
                 return print_json(io, &evicted);
             }
-            told(io, &evicted)
+            print_evicted(io, &evicted)
         }
         Node::Evicted { json } => {
             let evictions = client.evictions().await?;
@@ -63,7 +63,7 @@ fn ask(io: &mut Io<'_>, plan: &Evicted) -> Result<(), Failure> {
     confirm(io, &format!("Evict {out} for good? {staying} stay, and the join token changes."))
 }
 
-fn told(io: &mut Io<'_>, evicted: &Evicted) -> Result<(), Failure> {
+fn print_evicted(io: &mut Io<'_>, evicted: &Evicted) -> Result<(), Failure> {
     writeln!(io.out, "evicted {}", list(&evicted.evicted))?;
     if !evicted.let_in.is_empty() {
         writeln!(io.err, "still members, and let in by them: {}", list(&evicted.let_in))?;

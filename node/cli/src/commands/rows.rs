@@ -12,7 +12,7 @@ use crate::{
     Io,
     args::{
         Format,
-        table::{LifetimeArg, Place, Select},
+        table::{LifetimeArg, RowArgs, Select},
     },
     failure::Failure,
     layout::{Cell, Column, Layout},
@@ -96,7 +96,7 @@ pub(super) async fn dump_csv(
 pub(super) async fn get(
     client: &Client,
     io: &mut Io<'_>,
-    place: &Place,
+    place: &RowArgs,
     lifetime: Option<LifetimeArg>,
     format: Format,
     value: bool,

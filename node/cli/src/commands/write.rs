@@ -11,7 +11,7 @@ use netnode_api::{
 use super::{print_json, rows::bytes};
 use crate::{
     Io,
-    args::table::{LifetimeArg, Place, WriteArgs},
+    args::table::{LifetimeArg, RowArgs, WriteArgs},
     failure::Failure,
 };
 
@@ -36,7 +36,7 @@ pub(super) async fn write(
 pub(super) async fn delete(
     client: &Client,
     io: &mut Io<'_>,
-    place: &Place,
+    place: &RowArgs,
     lifetime: LifetimeArg,
     json: bool,
 ) -> Result<(), Failure> {
@@ -44,7 +44,7 @@ pub(super) async fn delete(
 }
 
 fn request(
-    place: &Place,
+    place: &RowArgs,
     lifetime: LifetimeArg,
     operation: Operation,
     value: Option<Payload>,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use netnode_api::networks::{CreateNetwork, Subnet};
 
 use super::*;
-use crate::state::Known;
+use crate::state::StoredNetwork;
 
 /// One engine, its netnode's state, and what its plugin does when the engine asks.
 #[derive(Default)]
@@ -62,7 +62,7 @@ impl Cluster {
         self.ids += 1;
         let id = format!("engine{}", self.ids);
         let wish = CreateNetwork::default();
-        let known = Known { wish, followed, listed: true, ..Known::default() };
+        let known = StoredNetwork { wish, followed, listed: true, ..StoredNetwork::default() };
         let host = self.hosts.get_mut(on).unwrap();
         host.stored.networks.insert(id.clone(), known);
         host.engine.push(EngineNetwork { id, spec, ..EngineNetwork::default() });
@@ -200,7 +200,9 @@ fn what_an_engine_says_wrongly_is_not_repeated_and_one_that_is_refused_holds_not
     let refused = EngineNetwork { id: "e".into(), spec, ..EngineNetwork::default() };
     let host = cluster.hosts.get_mut("a").unwrap();
     host.engine.push(refused);
-    host.stored.networks.insert("e".into(), Known { listed: true, ..Known::default() });
+    host.stored
+        .networks
+        .insert("e".into(), StoredNetwork { listed: true, ..StoredNetwork::default() });
     let created = |cluster: &Cluster, on: &str| {
         let host = &cluster.hosts[on];
         let seen = Seen {

@@ -9,7 +9,7 @@ use netnode_plan::{
 };
 
 use super::{
-    Hosts, PUBLISHED, Place, daemon,
+    Hosts, PUBLISHED, Workload, daemon,
     daemon::{Daemon, SIDE},
     leads_out, vips,
 };
@@ -22,7 +22,7 @@ pub(super) const NAME: &str = "packets get where they are to";
 const PORT: u16 = 80;
 
 /// An endpoint, and the place that it is of.
-type Attached<'a> = (&'a Place, u8, &'a Local);
+type Attached<'a> = (&'a Workload, u8, &'a Local);
 
 /// The first law that does not hold.
 pub(super) fn broken(hosts: &Hosts) -> Option<String> {
@@ -79,7 +79,7 @@ fn outside(number: usize, by: usize) -> Model {
     Model::of([(Namespace::Host, links)].into())
 }
 
-impl Place {
+impl Workload {
     fn spot(&self) -> Spot {
         Spot { host: self.host, place: Namespace::of_sandbox(&self.sandbox) }
     }

@@ -52,14 +52,14 @@ async fn one(
     let expected: Expected = (0..testbed.count()).map(|place| (place, name.clone())).collect();
     let began = Instant::now();
     table.put(&client, &name, &format!("{n:0>100}")).await?;
-    let times = watchers.until(expected, PATIENCE, told).await?;
+    let times = watchers.until(expected, PATIENCE, created_keys).await?;
     testbed.time(Figure::Create, last(&times, |_| true)?.saturating_duration_since(began));
     let own = last(&times, |(place, _)| *place == writer)?;
     testbed.time(Figure::CreateOwn, own.saturating_duration_since(began));
     Ok(())
 }
 
-fn told(event: &WatchEvent) -> Vec<String> {
+fn created_keys(event: &WatchEvent) -> Vec<String> {
     match event {
         WatchEvent::Created { row } => vec![key(row)],
         _ => Vec::new(),

@@ -59,7 +59,7 @@ fn shown(net: &Net, index: usize) -> Vec<String> {
 
 /// The pending events of a watch: `+key=value`, `~key=old>new`, `-key=value reason`, and `.` for the
 /// end of the snapshot.
-fn told(net: &mut Net, index: usize, watch: WatchId) -> Vec<String> {
+fn drain_events(net: &mut Net, index: usize, watch: WatchId) -> Vec<String> {
     let event = |kind| match kind {
         EventKind::Created { new } => {
             let (key, value) = texts(&new);

@@ -11,7 +11,7 @@ fn three() -> (Net, WatchId) {
     put(&mut net, 1, "k", "v");
     net.until(secs(1), |net| (0..3).all(|i| shown(net, i) == ["k=v"]));
     let watch = watch(&mut net, 0, visible());
-    assert_eq!(told(&mut net, 0, watch), ["+k=v", "."]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["+k=v", "."]);
     (net, watch)
 }
 
@@ -19,7 +19,7 @@ fn three() -> (Net, WatchId) {
 fn what_is_relayed_of_a_failed_node_is_remembered_and_shown_with_it() {
     let (mut net, watch) = three();
     fail(&mut net, 1);
-    assert_eq!(told(&mut net, 0, watch), ["-k=v OwnerFailed"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["-k=v OwnerFailed"]);
     for value in ["relayed", "fresher"] {
         put(&mut net, 1, "k", value);
         let entry = written(&net, 1, "net", "t", "k");
@@ -27,10 +27,10 @@ fn what_is_relayed_of_a_failed_node_is_remembered_and_shown_with_it() {
         assert!(shown(&net, 0).is_empty());
         assert_eq!(rows(&net, 0, &remembered()), [(format!("k={value}"), OwnerState::Failed)]);
     }
-    assert!(told(&mut net, 0, watch).is_empty(), "nothing of it shows");
+    assert!(drain_events(&mut net, 0, watch).is_empty(), "nothing of it shows");
     heal(&mut net);
     net.run(secs(3));
-    assert_eq!(told(&mut net, 0, watch), ["+k=fresher"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["+k=fresher"]);
     assert!((0..3).all(|i| shown(&net, i) == ["k=fresher"]));
 }
 
@@ -38,14 +38,14 @@ fn what_is_relayed_of_a_failed_node_is_remembered_and_shown_with_it() {
 fn what_was_deleted_while_its_owner_was_failed_stays_deleted() {
     let (mut net, watch) = three();
     fail(&mut net, 1);
-    assert_eq!(told(&mut net, 0, watch), ["-k=v OwnerFailed"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["-k=v OwnerFailed"]);
     delete(&mut net, 1, Lifetime::Owner, "k").unwrap();
     let tombstone = written(&net, 1, "net", "t", "k");
     tell(&mut net, 0, "net", &[tombstone]);
     assert!(rows(&net, 0, &remembered()).is_empty());
     heal(&mut net);
     net.run(secs(3));
-    assert!(told(&mut net, 0, watch).is_empty(), "told once, and it does not come back");
+    assert!(drain_events(&mut net, 0, watch).is_empty(), "told once, and it does not come back");
     assert!((0..3).all(|i| rows(&net, i, &remembered()).is_empty()));
 }
 
@@ -70,7 +70,7 @@ fn what_its_owner_deleted_and_forgot_while_it_was_failed_goes_when_it_returns() 
 fn a_failed_node_that_left_is_forgotten_without_another_event() {
     let (mut net, watch) = three();
     fail(&mut net, 1);
-    assert_eq!(told(&mut net, 0, watch), ["-k=v OwnerFailed"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["-k=v OwnerFailed"]);
     assert_eq!(counts(&net, 0), (1, 0), "remembered for its return");
     net.call(1, |node, now| node.farewell(now, Farewell::Leaving));
     let word = written(&net, 1, CLUSTER_NETWORK, records::NODES, "self");
@@ -79,7 +79,7 @@ fn a_failed_node_that_left_is_forgotten_without_another_event() {
     assert_eq!(counts(&net, 0), (0, 0));
     assert_eq!(net.node(0).known_networks(), [(name("net"), 2)]);
     net.run(secs(3));
-    assert!(told(&mut net, 0, watch).is_empty());
+    assert!(drain_events(&mut net, 0, watch).is_empty());
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn watchers_are_told_whether_an_owner_left_the_cluster_or_only_its_networks() {
         let (mut net, watch) = three();
         net.call(1, |node, now| node.farewell(now, how));
         net.run(secs(3));
-        assert_eq!(told(&mut net, 0, watch), [reason]);
+        assert_eq!(drain_events(&mut net, 0, watch), [reason]);
         assert_eq!([0, 2].map(|i| counts(&net, i)), [(0, 0); 2]);
         assert_eq!(net.node(0).known_networks(), [(name("net"), 2)]);
     }
@@ -103,19 +103,19 @@ fn rows_of_a_failed_node_are_purged_in_time_and_news_again_with_it() {
     put(&mut net, 1, "k", "v");
     net.run(secs(3));
     let watch = watch(&mut net, 0, visible());
-    told(&mut net, 0, watch);
+    drain_events(&mut net, 0, watch);
     fail(&mut net, 1);
-    assert_eq!(told(&mut net, 0, watch), ["-k=v OwnerFailed"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["-k=v OwnerFailed"]);
     net.run(secs(40));
     assert_eq!(counts(&net, 0), (1, 0), "not before its time");
     net.run(secs(60));
     assert_eq!(counts(&net, 0), (0, 0));
     assert_eq!(net.node(0).known_networks(), [(name("net"), 2)]);
     assert!(net.node(0).presences.get(net.id(1)).is_none());
-    assert!(told(&mut net, 0, watch).is_empty(), "told when it failed");
+    assert!(drain_events(&mut net, 0, watch).is_empty(), "told when it failed");
     heal(&mut net);
     net.until(secs(5), |net| (0..3).all(|i| shown(net, i) == ["k=v"]));
-    assert_eq!(told(&mut net, 0, watch), ["+k=v"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["+k=v"]);
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn who_comes_during_a_failure_sees_the_living_and_remembers_the_failed() {
     net.until(secs(3), |net| (0..3).all(|i| shown(net, i).len() == 2));
     fail(&mut net, 1);
     let watch = watch(&mut net, 0, visible());
-    assert_eq!(told(&mut net, 0, watch), ["+living=v", "."]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["+living=v", "."]);
     attach(&mut net, 3, "net");
     net.until(secs(3), |net| net.node(3).is_synced(&name("net")));
     assert_eq!(shown(&net, 3), ["living=v"]);
@@ -158,7 +158,7 @@ fn who_comes_during_a_failure_sees_the_living_and_remembers_the_failed() {
     assert_eq!(all, expected.map(|(row, state)| (row.to_string(), state)));
     heal(&mut net);
     net.until(secs(3), |net| shown(net, 3).len() == 2);
-    assert_eq!(told(&mut net, 0, watch), ["+failed=v"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["+failed=v"]);
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_node_at_the_address_of_a_dead_one_evicts_nobody() {
     }
     net.run(secs(2));
     let watch = watch(&mut net, 0, visible());
-    told(&mut net, 0, watch);
+    drain_events(&mut net, 0, watch);
     // The second dies, and the third restarts at its address before any node has noticed.
     net.hosts[1].node = None;
     net.hosts[2].node = None;
@@ -233,7 +233,7 @@ fn a_node_at_the_address_of_a_dead_one_evicts_nobody() {
         })
     });
     net.run(secs(60));
-    assert_eq!(told(&mut net, 0, watch), ["-1=v OwnerFailed"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["-1=v OwnerFailed"]);
     assert_eq!(net.node(0).peers(&name("net")).len(), 3);
 }
 

@@ -64,18 +64,18 @@ fn a_row_that_comes_before_its_owners_attachment_is_kept_and_shown_with_it() {
     attach(&mut net, 0, "net");
     net.run(secs(1));
     let watch = watch(&mut net, 0, visible());
-    assert_eq!(told(&mut net, 0, watch), ["."]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["."]);
     net.cut.extend([(1, 0), (1, 2)]);
     attach(&mut net, 1, "net");
     put(&mut net, 1, "k", "v");
     let row = written(&net, 1, "net", "t", "k");
     tell(&mut net, 0, "net", &[row]);
     assert_eq!((shown(&net, 0).len(), counts(&net, 0)), (0, (1, 0)), "kept, not shown");
-    assert!(told(&mut net, 0, watch).is_empty());
+    assert!(drain_events(&mut net, 0, watch).is_empty());
     let attachment = written(&net, 1, CLUSTER_NETWORK, records::ATTACHMENTS, "net");
     tell(&mut net, 0, CLUSTER_NETWORK, &[attachment]);
     assert_eq!(shown(&net, 0), ["k=v"]);
-    assert_eq!(told(&mut net, 0, watch), ["+k=v"]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["+k=v"]);
 }
 
 #[test]

@@ -191,7 +191,7 @@ fn events_of_writes_out_of_order_are_those_of_the_newest() {
     let before = [entry(1, "dead", Some("a")), entry(2, "dead", None), entry(3, "key1", Some("a"))];
     tell(&mut net, 0, "net", &before);
     let watch = watch(&mut net, 0, visible());
-    assert_eq!(told(&mut net, 0, watch), ["+key1=a", "."]);
+    assert_eq!(drain_events(&mut net, 0, watch), ["+key1=a", "."]);
     // Each write arrives before a predecessor, or after a successor.
     let steps: [(u64, &str, Option<&str>, &[&str]); 12] = [
         (4, "key2", Some("a"), &["+key2=a"]),
@@ -209,7 +209,7 @@ fn events_of_writes_out_of_order_are_those_of_the_newest() {
     ];
     for (sequence, key, value, expected) in steps {
         tell(&mut net, 0, "net", &[entry(sequence, key, value)]);
-        assert_eq!(told(&mut net, 0, watch), expected, "after {sequence}");
+        assert_eq!(drain_events(&mut net, 0, watch), expected, "after {sequence}");
     }
 }
 
@@ -254,7 +254,7 @@ fn watches_see_what_their_filters_select() {
         let watch = watch(&mut net, 1, filter);
         // Keys in the nodes' own tables contain no dots.
         let news = |net: &mut Net| -> Vec<String> {
-            told(net, 1, watch).into_iter().filter(|row| row.contains('.')).collect()
+            drain_events(net, 1, watch).into_iter().filter(|row| row.contains('.')).collect()
         };
         let row = |change: &str, place: &usize, row: &str| {
             let (network, table) = PLACES[*place];
