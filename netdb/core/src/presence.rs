@@ -19,9 +19,37 @@ use netdb_gossip_core::{
 };
 
 use crate::{
-    node::MemberState,
     records::{NodeRecord, NodeStatus},
+    view::OwnerState,
 };
+
+/// A member's state from the local point of view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MemberState {
+    /// It answers.
+    Alive,
+    /// It did not answer, and may refute the suspicion.
+    Suspect,
+    /// It announced a restart.
+    Restarting,
+    /// It was silent for too long.
+    Failed,
+    /// Left on purpose.
+    Left,
+}
+
+impl MemberState {
+    /// The state shown with the rows of such an owner; `None` for one that left.
+    pub fn as_owner(self) -> Option<OwnerState> {
+        match self {
+            Self::Alive => Some(OwnerState::Alive),
+            Self::Suspect => Some(OwnerState::Suspect),
+            Self::Restarting => Some(OwnerState::Restarting),
+            Self::Failed => Some(OwnerState::Failed),
+            Self::Left => None,
+        }
+    }
+}
 
 /// The state of one node.
 #[derive(Clone, Debug)]

@@ -10,9 +10,12 @@ use netdb_gossip_core::identity::Name;
 
 use crate::{
     entry::{Entry, RowKey},
-    node::WatchId,
     view::{DeleteReason, Event, EventKind, Filter, OwnerState},
 };
+
+/// Identifies a watch of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WatchId(pub u64);
 
 /// A row as a watcher sees it: the write and its owner's state. `None` if it is not in view.
 pub type Seen = Option<(Arc<Entry>, OwnerState)>;

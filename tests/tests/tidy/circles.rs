@@ -1,4 +1,4 @@
-//! The daemon's modules use each other in one direction: who reads one of them need not read those that stand on it.
+//! The modules of a crate use each other in one direction, so each can be read without those that use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,15 +7,28 @@ use crate::{
     tree::{files, none},
 };
 
-const DAEMON: &str = "node/src/";
+/// The source folders of the crates that are checked.
+const FOLDERS: &[&str] = &["netdb/core/src/", "node/src/"];
 
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn modules_of_the_daemon_use_each_other_one_way() {
+fn modules_use_each_other_one_way() {
+    let mut faults = Vec::new();
+    for folder in FOLDERS {
+        let names = Vec::from_iter(circle(uses_in(folder))).join(", ");
+        if !names.is_empty() {
+            faults.push(format!("in {folder} these modules use each other in a circle: {names}"));
+        }
+    }
+    none(&faults);
+}
+
+/// For each module of a crate, the other modules that it uses.
+fn uses_in(folder: &str) -> Uses {
     let mut uses = Uses::new();
     for file in files(&["rs"]) {
-        let Some(module) = file.path.strip_prefix(DAEMON).map(module_of) else { continue };
+        let Some(module) = file.path.strip_prefix(folder).map(module_of) else { continue };
         if !matches!(module, "lib" | "main") {
             uses.entry(module.to_owned())
                 .or_default()
@@ -26,12 +39,8 @@ fn modules_of_the_daemon_use_each_other_one_way() {
     for (module, of) in &mut uses {
         of.retain(|used| used != module && modules.contains(used));
     }
-    assert!(uses.values().any(|of| !of.is_empty()), "nothing was read");
-    let circle = circle(uses);
-    let names: Vec<&str> = circle.iter().map(String::as_str).collect();
-    let told =
-        format!("in {DAEMON} these modules use each other in a circle: {}", names.join(", "));
-    none(&if names.is_empty() { Vec::new() } else { vec![told] });
+    assert!(uses.values().any(|of| !of.is_empty()), "nothing was read in {folder}");
+    uses
 }
 
 /// The module of the crate that a file belongs to.

@@ -17,9 +17,9 @@ use crate::{
     entry::{Dot, Lifetime},
     node::requests::RequestFailure,
     times::Times,
-    view::OwnerState,
     wire::{Tallies, inspect::Answer},
 };
+pub use crate::{presence::MemberState, watch::WatchId};
 
 /// The name of the built-in network that every node is attached to.
 pub const CLUSTER_NETWORK: &str = "_cluster";
@@ -167,38 +167,6 @@ pub enum NodeEvent {
     /// A peer had writes in this node's name that it never made (an older copy of its disk was
     /// restored), so it continues under this new generation.
     Reborn(Generation),
-}
-
-/// Identifies a watch of one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WatchId(pub u64);
-
-/// A member's state from the local point of view.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MemberState {
-    /// It answers.
-    Alive,
-    /// It did not answer, and may refute the suspicion.
-    Suspect,
-    /// It announced a restart.
-    Restarting,
-    /// It was silent for too long.
-    Failed,
-    /// Left on purpose.
-    Left,
-}
-
-impl MemberState {
-    /// The state shown with the rows of such an owner; `None` for one that left.
-    pub fn as_owner(self) -> Option<OwnerState> {
-        match self {
-            Self::Alive => Some(OwnerState::Alive),
-            Self::Suspect => Some(OwnerState::Suspect),
-            Self::Restarting => Some(OwnerState::Restarting),
-            Self::Failed => Some(OwnerState::Failed),
-            Self::Left => None,
-        }
-    }
 }
 
 /// A member as seen from this node.
