@@ -1,15 +1,241 @@
-//! Plots as SVG, for a page that loads nothing from elsewhere.
+//! Plots as SVG: a legend, a frame with a horizontal axis, and shapes in it.
 //!
-//! Colours come from the page's CSS classes, so one plot fits the light and the dark theme. Lines
-//! differ in more than their colour.
+//! Colours come from the page's CSS classes, so one plot fits the light and the dark theme. Lines and
+//! marks differ in more than their colour.
 
-pub mod axis;
-pub mod chart;
-pub mod svg;
-pub mod timeline;
+mod axis;
 
-pub use self::{
-    axis::Axis,
-    chart::{Chart, Series, Style},
-    timeline::{Bar, Condition, Lane, Mark, Timeline},
-};
+use std::fmt::Write as _;
+
+pub use self::axis::Axis;
+use self::axis::short;
+
+/// A position in a picture, or a pair of values.
+pub type Point = (f64, f64);
+
+/// The points of a line from left to right, and its name in the legend.
+pub type Series = (String, Vec<Point>);
+
+/// How the points of a series are joined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Style {
+    /// Level until the next point.
+    Steps,
+    /// Straight, with a dot at each point.
+    Dots,
+}
+
+/// The width of every plot.
+pub(crate) const WIDTH: f64 = 760.0;
+const LEFT: f64 = 62.0;
+const RIGHT: f64 = WIDTH - 16.0;
+/// Room above the legend, for the label of the vertical axis.
+const ABOVE: f64 = 22.0;
+/// Room below the frame, for the horizontal axis.
+const BELOW: f64 = 44.0;
+/// The height of the frame of a chart.
+const CHART: f64 = 274.0;
+/// The height of a row of the legend.
+const LEGEND: f64 = 20.0;
+/// The approximate width of a letter.
+const LETTER: f64 = 7.2;
+/// The width of a sample in the legend.
+pub(crate) const SAMPLE: f64 = 22.0;
+/// The CSS classes of lines.
+const LINES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
+
+/// A plot. Draw its legend first, then its frame, then the shapes.
+#[derive(Clone, Debug)]
+pub struct Plot {
+    /// Its SVG elements.
+    pub(crate) elements: String,
+    /// The upper edge of the frame.
+    pub(crate) top: f64,
+    /// The lower edge of the frame.
+    bottom: f64,
+    /// Where the next entry of the legend begins.
+    legend_left: f64,
+}
+
+impl Plot {
+    /// Lines over two axes.
+    pub fn chart(x: &Axis, y: &Axis, style: Style, series: &[Series]) -> Self {
+        let mut plot = Self::new();
+        let series = series.iter().zip(LINES.into_iter().cycle());
+        for ((name, _), class) in series.clone() {
+            plot.legend(name, |plot, (x, y)| plot.path(class, &[(x, y), (x + SAMPLE, y)]));
+        }
+        let bottom = plot.top + CHART;
+        let y_of = |value| bottom - CHART * y.position(value);
+        for &tick in &y.ticks {
+            plot.line("grid", (LEFT, y_of(tick)), (RIGHT, y_of(tick)));
+            plot.row_label(y_of(tick), &short(tick));
+        }
+        plot.frame(x, CHART);
+        plot.text("label", (LEFT - 8.0, ABOVE - 8.0), "start", y.label);
+        for ((name, values), class) in series.clone() {
+            let points: Vec<Point> = values.iter().map(|at| (x_of(x, at.0), y_of(at.1))).collect();
+            if style == Style::Steps {
+                plot.path(class, &steps(&points));
+                continue;
+            }
+            plot.path(class, &points);
+            for (point, (x, y)) in points.iter().zip(values) {
+                plot.dot(class, *point, 4.0, &format!("{name}: {} at {}", short(*y), short(*x)));
+            }
+        }
+        if series.clone().all(|((_, values), _)| values.is_empty()) {
+            let middle = (WIDTH / 2.0, bottom - CHART / 2.0);
+            plot.text("label", middle, "middle", "nothing was measured");
+        }
+        plot
+    }
+
+    pub(crate) fn new() -> Self {
+        Self { elements: String::new(), top: ABOVE + LEGEND, bottom: 0.0, legend_left: LEFT }
+    }
+
+    pub(crate) fn height(&self) -> f64 {
+        self.bottom + BELOW
+    }
+
+    /// Adds an entry to the legend; `sample` draws its symbol to the right of a point.
+    pub(crate) fn legend(&mut self, name: &str, sample: impl FnOnce(&mut Self, Point)) {
+        let width = SAMPLE + 24.0 + LETTER * float(name.chars().count() as u64);
+        if self.legend_left > LEFT && self.legend_left + width > RIGHT {
+            (self.legend_left, self.top) = (LEFT, self.top + LEGEND);
+        }
+        let (x, y) = (self.legend_left, self.top - LEGEND / 2.0);
+        sample(self, (x, y));
+        self.text("label", (x + SAMPLE + 8.0, y + 4.0), "start", name);
+        self.legend_left += width;
+    }
+
+    /// Draws a frame of this height below the legend, with its horizontal axis.
+    pub(crate) fn frame(&mut self, axis: &Axis, height: f64) {
+        let (top, bottom) = (self.top, self.top + height);
+        self.bottom = bottom;
+        for &tick in &axis.ticks {
+            let x = x_of(axis, tick);
+            self.line("grid", (x, top), (x, bottom));
+            self.text("tick", (x, bottom + 18.0), "middle", &short(tick));
+        }
+        self.line("axis", (LEFT, bottom), (RIGHT, bottom));
+        self.line("axis", (LEFT, top), (LEFT, bottom));
+        self.text("label", (RIGHT, bottom + 36.0), "end", axis.label);
+    }
+
+    /// Writes a label to the left of the frame.
+    pub(crate) fn row_label(&mut self, y: f64, text: &str) {
+        self.text("tick", (LEFT - 8.0, y + 4.0), "end", text);
+    }
+
+    pub(crate) fn rect(&mut self, class: &str, (x, y): Point, size: Point, tooltip: &str) {
+        let numbers = [("x", x), ("y", y), ("width", size.0), ("height", size.1)];
+        self.shape("rect", class, &numbers, tooltip);
+    }
+
+    pub(crate) fn dot(&mut self, class: &str, (x, y): Point, radius: f64, tooltip: &str) {
+        self.shape("circle", class, &[("cx", x), ("cy", y), ("r", radius)], tooltip);
+    }
+
+    fn line(&mut self, class: &str, (x1, y1): Point, (x2, y2): Point) {
+        self.shape("line", class, &[("x1", x1), ("y1", y1), ("x2", x2), ("y2", y2)], "");
+    }
+
+    fn shape(&mut self, tag: &str, class: &str, numbers: &[(&str, f64)], tooltip: &str) {
+        let _ = write!(self.elements, r#"<{tag} class="{class}""#);
+        for (name, number) in numbers {
+            let _ = write!(self.elements, r#" {name}="{}""#, px(*number));
+        }
+        let _ = match tooltip {
+            "" => writeln!(self.elements, "/>"),
+            _ => writeln!(self.elements, "><title>{}</title></{tag}>", escape(tooltip)),
+        };
+    }
+
+    fn path(&mut self, class: &str, points: &[Point]) {
+        let points =
+            points.iter().map(|(x, y)| format!("{} {}", px(*x), px(*y))).collect::<Vec<_>>();
+        if !points.is_empty() {
+            let _ = writeln!(self.elements, r#"<path class="{class}" d="M{}"/>"#, points.join("L"));
+        }
+    }
+
+    fn text(&mut self, class: &str, (x, y): Point, anchor: &str, text: &str) {
+        let (x, y, text) = (px(x), px(y), escape(text));
+        let _ = writeln!(
+            self.elements,
+            r#"<text class="{class}" x="{x}" y="{y}" text-anchor="{anchor}">{text}</text>"#
+        );
+    }
+}
+
+/// The horizontal position of a value.
+pub(crate) fn x_of(axis: &Axis, value: f64) -> f64 {
+    LEFT + (RIGHT - LEFT) * axis.position(value)
+}
+
+/// Adds corners between points, so that a line stays level until the next point.
+fn steps(points: &[Point]) -> Vec<Point> {
+    let corners = points.array_windows().flat_map(|[from, to]| [(to.0, from.1), *to]);
+    points.first().copied().into_iter().chain(corners).collect()
+}
+
+/// A cumulative distribution: for each time, in milliseconds, the percentage of times that are no
+/// longer.
+pub fn distribution(times_us: &[u64]) -> Vec<Point> {
+    let mut sorted = times_us.to_vec();
+    sorted.sort_unstable();
+    let all = float(sorted.len() as u64);
+    let from_zero = sorted.first().into_iter().chain(&sorted).zip(0..);
+    from_zero.map(|(us, count)| (float(*us) / 1_000.0, float(count) / all * 100.0)).collect()
+}
+
+/// A number as a value in a plot.
+#[expect(clippy::cast_precision_loss, reason = "positions in a picture")]
+pub fn float(number: u64) -> f64 {
+    number as f64
+}
+
+/// A coordinate in tenths of a pixel: more digits only make the page larger.
+fn px(value: f64) -> String {
+    format!("{value:.1}").trim_end_matches(".0").to_owned()
+}
+
+/// Escapes text for use between tags and in attributes, in SVG and HTML.
+pub(crate) fn escape(text: &str) -> String {
+    let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&quot;"), ('\'', "&#39;")];
+    // XML can't represent these characters.
+    let text = text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), "\u{fffd}");
+    entities.iter().fold(text, |text, (c, entity)| text.replace(*c, entity))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chart(style: Style, series: &[Series]) -> Plot {
+        Plot::chart(&Axis::from_zero("ms", [3.0]), &Axis::from_zero("%", [100.0]), style, series)
+    }
+
+    #[test]
+    fn a_distribution_climbs_to_the_corner_of_the_frame() {
+        let svg = chart(Style::Steps, &[("a".into(), distribution(&[3_000, 0]))]).elements;
+        assert!(svg.contains(r#"d="M62 316L62 316L62 179L744 179L744 42""#), "{svg}");
+        assert!(!svg.contains("nothing was measured"));
+    }
+
+    #[test]
+    fn an_empty_chart_says_so_and_a_long_legend_takes_more_rows() {
+        let plot = chart(Style::Steps, &vec![("a rather long name of a series".into(), vec![]); 5]);
+        assert!(plot.elements.contains("nothing was measured") && !plot.elements.contains("\"M\""));
+        assert_eq!(px(plot.top), px(ABOVE + 3.0 * LEGEND));
+    }
+
+    #[test]
+    fn names_and_tooltips_are_escaped() {
+        let svg = chart(Style::Dots, &[("<b>'&\"\u{1b}".into(), vec![(1.0, 1.0)])]).elements;
+        assert_eq!(svg.matches("&lt;b&gt;&#39;&amp;&quot;\u{fffd}").count(), 2, "{svg}");
+    }
+}

@@ -11,7 +11,7 @@ use std::{
 use clap::Args;
 use netdb_gossip_core::time::Time;
 use netdb_sim::{
-    page::{one_run, story::Story},
+    page::{self, timeline::Recorder},
     report::{self, Report},
     scenario,
     trace::{Event, Reader},
@@ -138,15 +138,20 @@ fn print(which: &Which, filter: Filter) -> ExitCode {
 }
 
 fn draw(which: &Which, path: &Path) -> ExitCode {
-    let story = Story::default();
+    let recorder = Recorder::default();
     let run = go(which, To::Output, |_| {
         out::can_write(path)?;
-        Ok(Some(Box::new(story.clone())))
+        Ok(Some(Box::new(recorder.clone())))
     });
-    if let Ok(run) = &run
-        && let Err(what) = out::file(path, &one_run::page(&story, run).html())
-    {
-        return wrong(&what);
+    if let Ok(run) = &run {
+        let title = format!("{}, {} nodes, seed {}", run.scenario, run.nodes, run.seed);
+        let about = match &run.broken {
+            None => "Every invariant held.".to_owned(),
+            Some(what) => format!("An invariant broke: {what}"),
+        };
+        if let Err(what) = out::file(path, &page::html(&title, &about, &recorder.sections(run))) {
+            return wrong(&what);
+        }
     }
     ended(run)
 }

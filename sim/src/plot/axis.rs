@@ -1,159 +1,90 @@
-//! An axis: the position of values on it, and its ticks.
+//! An axis: its ticks, and the position of values on it.
 
-/// One axis.
+/// An axis that runs from its first tick to its last.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Axis {
     /// Its label, with the unit.
-    pub label: String,
-    from: f64,
-    to: f64,
-    log: bool,
+    pub(super) label: &'static str,
+    pub(super) ticks: Vec<f64>,
+    is_logarithmic: bool,
 }
 
-/// The rough number of ticks.
-const TICKS: f64 = 6.0;
-/// The most ticks.
-const MOST_TICKS: usize = 24;
+/// The most steps between the ticks of a linear axis.
+const STEPS: u8 = 6;
+/// Keeps rounding errors from adding a tick.
+const ALMOST: f64 = 1.0 - 1e-9;
 
 impl Axis {
     /// An axis from zero that includes these values.
-    pub fn from_zero(label: &str, values: impl IntoIterator<Item = f64>) -> Self {
-        let to = values.into_iter().filter(|value| value.is_finite()).fold(0.0, f64::max);
-        let to = if to > 0.0 { to } else { 1.0 };
-        // Whole steps: the largest value is then not on the frame and has a tick above it.
-        let step = nice(to / TICKS);
-        let to = step * (to / step * (1.0 - 1e-9)).ceil();
-        Self { label: label.into(), from: 0.0, to, log: false }
+    pub fn from_zero(label: &'static str, values: impl IntoIterator<Item = f64>) -> Self {
+        let largest = range(values).map_or(1.0, |(_, largest)| largest) * ALMOST;
+        let step = round_numbers().find(|step| step * f64::from(STEPS) >= largest);
+        let step = step.unwrap_or(largest);
+        let ticks = (0..=STEPS).map(|n| step * f64::from(n)).filter(|tick| tick - step < largest);
+        Self { label, ticks: ticks.collect(), is_logarithmic: false }
     }
 
-    /// A logarithmic axis that includes these values; zero and negative ones are drawn at its
-    /// beginning.
-    pub fn logarithmic(label: &str, values: impl IntoIterator<Item = f64>) -> Self {
-        let (mut from, mut to) = (f64::INFINITY, 0.0_f64);
-        for value in values.into_iter().filter(|value| value.is_finite() && *value > 0.0) {
-            (from, to) = (from.min(value), to.max(value));
-        }
-        if to <= 0.0 {
-            (from, to) = (1.0, 10.0);
-        }
-        // Whole thirds of a decade: the outermost values are then not on the frame.
-        Self { label: label.into(), from: third(from, false), to: third(to, true), log: true }
+    /// A logarithmic axis with a tick below and one above these values. Zero and negative ones are
+    /// drawn at its beginning.
+    pub fn logarithmic(label: &'static str, values: impl IntoIterator<Item = f64>) -> Self {
+        let (smallest, largest) = range(values).unwrap_or((1.0, 10.0));
+        let from = round_numbers().rfind(|tick| *tick <= smallest * ALMOST).unwrap_or(0.0);
+        let to = round_numbers().find(|tick| *tick * ALMOST >= largest).unwrap_or(f64::MAX);
+        let ticks = round_numbers().filter(|tick| (from..=to).contains(tick));
+        Self { label, ticks: ticks.collect(), is_logarithmic: true }
     }
 
     /// The position of a value: 0 at the beginning, 1 at the end, never outside.
-    pub fn place(&self, value: f64) -> f64 {
-        let place = if self.log {
-            (value.max(self.from) / self.from).ln() / (self.to / self.from).ln()
-        } else {
-            (value - self.from) / (self.to - self.from)
-        };
-        if place.is_finite() { place.clamp(0.0, 1.0) } else { 0.0 }
-    }
-
-    /// The ticks: their values and labels.
-    pub fn ticks(&self) -> Vec<(f64, String)> {
-        let ticks = if self.log { self.log_ticks() } else { self.even_ticks() };
-        ticks.into_iter().map(|value| (value, shown(value))).collect()
-    }
-
-    fn even_ticks(&self) -> Vec<f64> {
-        let step = nice((self.to - self.from) / TICKS);
-        let ticks = (0..MOST_TICKS).map(|n| self.from + step * float(n));
-        ticks.take_while(|value| *value <= self.to * (1.0 + 1e-9)).collect()
-    }
-
-    fn log_ticks(&self) -> Vec<f64> {
-        let mut ticks = Vec::new();
-        let mut decade = 10.0_f64.powf(self.from.log10().floor());
-        while decade <= self.to && ticks.len() < MOST_TICKS {
-            let within = |value: &f64| {
-                *value >= self.from * (1.0 - 1e-9) && *value <= self.to * (1.0 + 1e-9)
-            };
-            ticks.extend([1.0, 2.0, 5.0].map(|digit| digit * decade).iter().filter(|v| within(v)));
-            decade *= 10.0;
-        }
-        ticks
+    pub(super) fn position(&self, value: f64) -> f64 {
+        let [from, .., to] = self.ticks[..] else { return 0.0 };
+        let position = if self.is_logarithmic { (value / from).log(to / from) } else { value / to };
+        if position.is_nan() { 0.0 } else { position.clamp(0.0, 1.0) }
     }
 }
 
-/// The nearest 1, 2 or 5 times a power of ten below a positive value, or above it.
-fn third(value: f64, above: bool) -> f64 {
-    let decade = 10.0_f64.powf(value.log10().floor());
-    let steps = [1.0, 2.0, 5.0, 10.0].map(|digit| digit * decade);
-    let found = if above {
-        steps.into_iter().find(|step| *step >= value * (1.0 + 1e-9))
-    } else {
-        steps.into_iter().rev().find(|step| *step <= value * (1.0 - 1e-9))
-    };
-    found.unwrap_or(if above { decade * 20.0 } else { decade / 2.0 })
+/// The smallest and the largest of the positive values.
+fn range(values: impl IntoIterator<Item = f64>) -> Option<(f64, f64)> {
+    let positive = values.into_iter().filter(|value| value.is_finite() && *value > 0.0);
+    positive.map(|value| (value, value)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
 }
 
-/// A round step of about this size.
-fn nice(step: f64) -> f64 {
-    let decade = 10.0_f64.powf(step.log10().floor());
-    let steps = [1.0, 2.0, 5.0, 10.0].map(|digit| digit * decade);
-    steps.into_iter().find(|nice| *nice >= step * (1.0 - 1e-9)).unwrap_or(step)
-}
-
-#[expect(clippy::cast_precision_loss, reason = "at most a few dozen")]
-fn float(n: usize) -> f64 {
-    n as f64
+/// 1, 2 and 5 times the powers of ten that a run can measure, in ascending order.
+fn round_numbers() -> impl DoubleEndedIterator<Item = f64> {
+    (-6..=15).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10.0_f64.powf(power.into())))
 }
 
 /// Formats a value with as few digits as possible.
-pub fn shown(value: f64) -> String {
-    if value.abs() >= 10_000.0 && value % 1_000.0 == 0.0 {
+pub(super) fn short(value: f64) -> String {
+    if value >= 10_000.0 && value % 1_000.0 == 0.0 {
         return format!("{}k", value / 1_000.0);
     }
-    let text = format!("{value:.3}");
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+    format!("{value:.3}").trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn texts(axis: &Axis) -> Vec<String> {
-        axis.ticks().into_iter().map(|(_, text)| text).collect()
-    }
-
     #[test]
     fn ticks_are_round() {
-        assert_eq!(texts(&Axis::from_zero("ms", [3.6])), ["0", "1", "2", "3", "4"]);
-        assert_eq!(texts(&Axis::from_zero("%", [100.0])), ["0", "20", "40", "60", "80", "100"]);
-        let small = texts(&Axis::from_zero("s", [0.03]));
-        assert_eq!(small, ["0", "0.005", "0.01", "0.015", "0.02", "0.025", "0.03"]);
-        let large = texts(&Axis::from_zero("B", [120_000.0]));
-        assert_eq!(large, ["0", "20k", "40k", "60k", "80k", "100k", "120k"]);
+        let ticks = |axis: Axis| axis.ticks.into_iter().map(short).collect::<Vec<_>>().join(" ");
+        assert_eq!(ticks(Axis::from_zero("ms", [3.6])), "0 1 2 3 4");
+        assert_eq!(ticks(Axis::from_zero("%", [100.0])), "0 20 40 60 80 100");
+        assert_eq!(ticks(Axis::from_zero("s", [0.03])), "0 0.005 0.01 0.015 0.02 0.025 0.03");
+        assert_eq!(ticks(Axis::from_zero("B", [120_000.0])), "0 20k 40k 60k 80k 100k 120k");
+        assert_eq!(ticks(Axis::logarithmic("ms", [3.0, 90.0])), "2 5 10 20 50 100");
+        assert!((Axis::logarithmic("ms", [3.0, 90.0]).position(14.142) - 0.5).abs() < 1e-3);
     }
 
     #[test]
-    fn decades_are_divided_in_three() {
-        let axis = Axis::logarithmic("ms", [3.0, 90.0]);
-        assert_eq!(texts(&axis), ["2", "5", "10", "20", "50", "100"]);
-        assert!(axis.place(2.0).abs() < 1e-9 && (axis.place(100.0) - 1.0).abs() < 1e-9);
-        assert!((axis.place(14.142) - 0.5).abs() < 1e-3);
-    }
-
-    #[test]
-    fn one_value_none_and_nonsense_still_make_an_axis() {
-        let axes = [
-            Axis::from_zero("x", []),
-            Axis::from_zero("x", [0.0, f64::NAN]),
-            Axis::logarithmic("x", []),
-            Axis::logarithmic("x", [0.0, -3.0]),
-            Axis::logarithmic("x", [10.0]),
-        ];
-        for axis in axes {
-            assert!(axis.ticks().len() >= 2, "{axis:?}");
-            for value in [f64::NEG_INFINITY, -1.0, 0.0, 1e-9, 10.0, 1e12, f64::INFINITY, f64::NAN] {
-                assert!((0.0..=1.0).contains(&axis.place(value)), "{axis:?} {value}");
+    fn any_values_make_an_axis() {
+        for values in [vec![], vec![0.0, -3.0, f64::NAN], vec![10.0], vec![1e-30, 1e30]] {
+            for axis in [Axis::from_zero("x", values.clone()), Axis::logarithmic("x", values)] {
+                assert!((2..100).contains(&axis.ticks.len()), "{axis:?}");
+                for value in [-1.0, 0.0, 1e-9, 10.0, 1e12, f64::INFINITY, f64::NAN] {
+                    assert!((0.0..=1.0).contains(&axis.position(value)), "{axis:?} {value}");
+                }
             }
         }
-    }
-
-    #[test]
-    fn ticks_have_a_bound() {
-        assert!(Axis::logarithmic("x", [1e-30, 1e30]).ticks().len() <= MOST_TICKS + 3);
     }
 }

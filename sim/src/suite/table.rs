@@ -1,7 +1,5 @@
 //! The table of a suite: for a terminal, and for the part of a Markdown page between two markers.
 
-use std::collections::BTreeMap;
-
 use super::{Finding, Row, Verdict, value::show_ratio};
 
 /// The width of the column of labels.
@@ -63,10 +61,6 @@ pub fn lines(findings: &[(&Row, Finding)]) -> Vec<String> {
 
 /// One line with the number of rows for each result.
 pub fn summary(findings: &[(&Row, Finding)]) -> String {
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, found) in findings {
-        *counts.entry(found.verdict.words()).or_default() += 1;
-    }
     let order = [
         Verdict::Ok,
         Verdict::Missed,
@@ -76,22 +70,10 @@ pub fn summary(findings: &[(&Row, Finding)]) -> String {
         Verdict::NotRun,
     ];
     let counted = order.iter().filter_map(|verdict| {
-        let count = counts.get(verdict.words())?;
-        Some(format!("{count} {}", verdict.words()))
+        let count = findings.iter().filter(|(_, found)| found.verdict == *verdict).count();
+        (count > 0).then(|| format!("{count} {}", verdict.words()))
     });
     format!("{} rows: {}", findings.len(), counted.collect::<Vec<_>>().join(", "))
-}
-
-/// A row of a page's table, without the line break.
-fn markdown(row: &Row, found: &Finding) -> String {
-    let [networkdb, chitchat, aim, measured, ratio] = cells(row, found);
-    let verdict = found.verdict.words();
-    format!("{}{networkdb} | {chitchat} | {aim} | {measured} | {ratio} | {verdict} |", name(row))
-}
-
-/// The beginning of a row, which identifies it.
-fn name(row: &Row) -> String {
-    format!("| {}: {} | ", row.section, row.label)
 }
 
 /// The page with a new table; rows that were not run keep their line.
@@ -99,12 +81,10 @@ pub fn update(page: &str, findings: &[(&Row, Finding)]) -> Result<String, String
     let (before, old, after) = parts(page)?;
     let mut table = HEAD.to_owned();
     for (row, found) in findings {
-        let kept = old.lines().find(|line| line.starts_with(&name(row)));
-        let line = match kept {
-            Some(line) if found.verdict == Verdict::NotRun => line.to_owned(),
-            _ => markdown(row, found),
-        };
-        table.push_str(&line);
+        let name = format!("| {}: {} | ", row.section, row.label);
+        let new = format!("{name}{} | {} |", cells(row, found).join(" | "), found.verdict.words());
+        let kept = old.lines().find(|line| line.starts_with(&name));
+        table.push_str(kept.filter(|_| found.verdict == Verdict::NotRun).unwrap_or(&new));
         table.push('\n');
     }
     Ok(format!("{before}{BEGIN}\n\n{table}\n{END}{after}"))
