@@ -13,7 +13,6 @@ mod engines;
 mod figure;
 mod lines;
 pub(crate) mod netns;
-mod samples;
 mod services;
 mod simulated;
 mod stages;

@@ -8,6 +8,7 @@ mod api;
 mod bench;
 mod demo;
 mod dist;
+mod figures;
 mod fuzz;
 mod interrupt;
 mod lanes;

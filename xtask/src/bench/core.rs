@@ -1,7 +1,6 @@
 //! `bench core`: the cost of one node's work, measured by criterion, beside its limits.
 
 use std::{
-    fmt::Write as _,
     fs::{self, File},
     process::{Command, ExitCode},
     time::{Duration, Instant},
@@ -11,7 +10,10 @@ use anyhow::{Context, Result};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use crate::shell::{Shell, cargo, target_dir};
+use crate::{
+    figures::{self, Unit},
+    shell::{Shell, cargo, target_dir},
+};
 
 pub(super) const ABOUT: &str = "the cost of one node's work: writes, packets, commits, memory";
 
@@ -178,22 +180,20 @@ impl Figure {
 }
 
 fn table(figures: &[Figure]) -> String {
-    let mut text = format!("{:<56}{:>12}{:>12}  ratio\n", "what", "measured", "aim");
-    for figure in figures {
+    let cells = |figure: &Figure| {
         let Figure { what, measured, unit, aim } = figure;
         let aimed = aim.map_or_else(String::new, |aim| shown(aim, unit));
         let held = if figure.is_held() { "" } else { "  MISSED" };
         let ratio = aim.map_or_else(String::new, |aim| format!("{:.2}{held}", measured / aim));
-        // Writing to a String can't fail.
-        let _ = writeln!(text, "{what:<56}{:>12}{aimed:>12}  {ratio}", shown(*measured, unit));
-    }
-    text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+        [what.clone(), shown(*measured, unit), aimed, ratio]
+    };
+    let head = ["what", ">measured", ">aim", "ratio"];
+    figures::table(head, figures.iter().map(cells)).trim_end().to_owned()
 }
 
 fn shown(figure: f64, unit: &str) -> String {
     match unit {
-        "ns" if figure >= 1e6 => format!("{:.2} ms", figure / 1e6),
-        "ns" if figure >= 1e3 => format!("{:.2} us", figure / 1e3),
+        "ns" if figure >= 1e3 => Unit::Microseconds.show(figure / 1e3),
         _ => format!("{figure:.0} {unit}"),
     }
 }
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(figures.each_ref().map(Figure::is_held), [false, true, true]);
         let text = table(&figures);
         let lines: Vec<&str> = text.lines().collect();
-        assert!(lines[1].ends_with("1.00 us      500 ns  2.00  MISSED"), "{text}");
+        assert!(lines[1].ends_with("1.00 µs  500 ns  2.00  MISSED"), "{text}");
         assert!(lines[2].ends_with("0.50") && lines[3].ends_with("2.00 ms"), "{text}");
     }
 

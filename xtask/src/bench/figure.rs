@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::figures::{Unit, percentile};
+
 /// The figures, in the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -44,14 +46,14 @@ pub(crate) enum Figure {
     FullMemory,
 }
 
-/// The unit of a sample.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unit {
-    Microseconds,
-    Bytes,
-    BytesPerSecond,
-    /// Millionths of one core.
-    Millionths,
+/// The samples of a figure, summarized in its unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Summary {
+    pub(crate) count: usize,
+    pub(crate) median: u64,
+    /// `None` with fewer than 100 samples.
+    pub(crate) p99: Option<u64>,
+    pub(crate) max: u64,
 }
 
 /// The limit for a median.
@@ -114,7 +116,7 @@ impl Figure {
 
     pub(crate) fn unit(self) -> Unit {
         match self {
-            Self::BurstBytes | Self::IdleMemory | Self::FullMemory => Unit::Bytes,
+            Self::BurstBytes | Self::IdleMemory | Self::FullMemory => Unit::BinaryBytes,
             Self::IdleBytes => Unit::BytesPerSecond,
             Self::IdleCpu => Unit::Millionths,
             _ => Unit::Microseconds,
@@ -148,27 +150,12 @@ impl Figure {
     }
 }
 
-impl Unit {
-    /// Formats a value for people.
-    pub(crate) fn shown(self, value: u64) -> String {
-        match self {
-            Self::Microseconds => match value {
-                0..1_000 => format!("{value} us"),
-                1_000..10_000 => format!("{:.2} ms", part(value, 1_000.0)),
-                10_000..1_000_000 => format!("{:.1} ms", part(value, 1_000.0)),
-                _ => format!("{:.2} s", part(value, 1_000_000.0)),
-            },
-            Self::Bytes if value < 100 << 20 => format!("{:.1} MiB", part(value, 1_048_576.0)),
-            Self::Bytes => format!("{:.0} MiB", part(value, 1_048_576.0)),
-            Self::BytesPerSecond => format!("{value} B/s"),
-            Self::Millionths => format!("{:.2} %", part(value, 10_000.0)),
-        }
+impl Summary {
+    /// The summary; `None` without samples.
+    pub(crate) fn of(samples: &[u64]) -> Option<Self> {
+        let (count, at) = (samples.len(), |percent| percentile(samples, percent));
+        Some(Self { count, median: at(50)?, p99: at(99).filter(|_| count >= 100), max: at(100)? })
     }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "for people: three digits are shown")]
-fn part(value: u64, of: f64) -> f64 {
-    value as f64 / of
 }
 
 #[cfg(test)]
@@ -182,18 +169,5 @@ mod tests {
         words.sort_unstable();
         words.dedup();
         assert_eq!(words.len(), Figure::ALL.len());
-    }
-
-    #[test]
-    fn values_have_their_unit() {
-        let shown = |unit: Unit, value| unit.shown(value);
-        assert_eq!(shown(Unit::Microseconds, 140), "140 us");
-        assert_eq!(shown(Unit::Microseconds, 1_540), "1.54 ms");
-        assert_eq!(shown(Unit::Microseconds, 95_064), "95.1 ms");
-        assert_eq!(shown(Unit::Microseconds, 1_580_000), "1.58 s");
-        assert_eq!(shown(Unit::Bytes, 15 << 20), "15.0 MiB");
-        assert_eq!(shown(Unit::Bytes, 150 << 20), "150 MiB");
-        assert_eq!(shown(Unit::BytesPerSecond, 305), "305 B/s");
-        assert_eq!(shown(Unit::Millionths, 4_100), "0.41 %");
     }
 }

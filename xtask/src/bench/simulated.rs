@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::{figure::Figure, samples::Summary};
+use super::figure::{Figure, Summary};
 use crate::shell::Shell;
 
 /// The one-way delay in milliseconds, about that of the loopback.

@@ -8,27 +8,35 @@ use serde_json::{Value, json};
 use super::{
     anchors::{Anchor, NETWORKDB, nearest},
     cluster::Run,
-    figure::{Aim, Figure},
-    samples::Summary,
+    figure::{Aim, Figure, Summary},
     simulated::DELAY_MS,
 };
+use crate::figures::{self, verdict};
 
 /// The number of nodes that the targets are for.
 const AIMED_NODES: usize = 25;
 /// The largest factor between real and simulated figures that needs no explanation.
 const AGREES_WITHIN: f64 = 2.0;
-const HEAD: [&str; 6] = ["what", "real", "simulated", "ratio", "a peer", "aim"];
+
+/// A measured figure, and what it is compared with.
+struct Row {
+    figure: Figure,
+    real: Summary,
+    simulated: Option<Summary>,
+    anchor: Option<Anchor>,
+    aim: Option<Aim>,
+}
 
 /// The table for people.
 pub(super) fn table(nodes: usize, runs: &[Run]) -> String {
-    let mut rows: Vec<[String; 6]> = vec![HEAD.map(str::to_owned)];
+    let mut lines = Vec::new();
     for run in runs {
         let mut title = <[String; 6]>::default();
         title[0] = format!("-- {nodes} nodes, {} % loss", run.loss);
-        rows.push(title);
-        rows.extend(Figure::ALL.iter().filter_map(|figure| row(nodes, run, *figure)));
+        lines.push(title);
+        lines.extend(rows(nodes, run).map(|row| row.cells(nodes)));
     }
-    let mut text = aligned(&rows);
+    let mut text = figures::table(["what", "real", "simulated", "ratio", "a peer", "aim"], lines);
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let _ = write!(
         text,
@@ -49,129 +57,107 @@ pub(super) fn table(nodes: usize, runs: &[Run]) -> String {
     text
 }
 
-fn row(nodes: usize, run: &Run, figure: Figure) -> Option<[String; 6]> {
-    let real = Summary::of(run.measured.samples.get(&figure)?)?;
-    let simulated = run.simulations.figures.get(&figure);
-    let anchor = nearest(figure, nodes, run.loss).map(|anchor| peer(nodes, &real, &anchor));
-    let aim = aimed(nodes, run.loss, figure).map(|aim| {
-        let held = if real.median <= aim.at_most { "held" } else { "MISSED" };
-        format!("{} {held}", aim.words)
-    });
-    Some([
-        figure.words().to_owned(),
-        shown(figure, &real),
-        simulated.map_or_else(String::new, |simulated| shown(figure, simulated)),
-        simulated.and_then(|simulated| ratio(&real, simulated)).map_or_else(String::new, marked),
-        anchor.unwrap_or_default(),
-        aim.unwrap_or_default(),
-    ])
-}
-
-/// A reference value, and how many times ours it is.
-fn peer(nodes: usize, real: &Summary, anchor: &Anchor) -> String {
-    let mut text = pair(anchor.figure, anchor.median, anchor.tail);
-    if anchor.nodes != nodes {
-        let _ = write!(text, " @{}", anchor.nodes);
-    }
-    if anchor.peer != NETWORKDB {
-        let _ = write!(text, " {}", anchor.peer);
-    }
-    if let Some(ratio) = quotient(anchor.median, real.median) {
-        let digits = usize::from(ratio < 10.0);
-        let _ = write!(text, " = {ratio:.digits$}x");
-    }
-    text
-}
-
-fn aimed(nodes: usize, loss: u8, figure: Figure) -> Option<Aim> {
-    figure.aim().filter(|_| nodes == AIMED_NODES && loss == 0)
-}
-
-fn shown(figure: Figure, summary: &Summary) -> String {
-    pair(figure, summary.median, (summary.count > 1).then(|| summary.tail()))
-}
-
-fn pair(figure: Figure, median: u64, tail: Option<u64>) -> String {
-    let median = figure.unit().shown(median);
-    tail.map_or_else(|| median.clone(), |tail| format!("{median} / {}", figure.unit().shown(tail)))
-}
-
-fn ratio(real: &Summary, simulated: &Summary) -> Option<f64> {
-    quotient(real.median, simulated.median)
-}
-
-#[expect(clippy::cast_precision_loss, reason = "for people: two digits are shown")]
-fn quotient(of: u64, by: u64) -> Option<f64> {
-    (by > 0).then(|| of as f64 / by as f64)
-}
-
-fn marked(ratio: f64) -> String {
-    let near = (1.0 / AGREES_WITHIN..=AGREES_WITHIN).contains(&ratio);
-    format!("{ratio:.2}{}", if near { "" } else { " *" })
-}
-
-fn aligned(rows: &[[String; 6]]) -> String {
-    let mut text = String::new();
-    let widths: Vec<usize> = (0..HEAD.len())
-        .map(|column| {
-            let cells = rows.iter().filter_map(|row| row.get(column));
-            // Titles may extend into the next columns.
-            cells.filter(|cell| !cell.starts_with("--")).map(String::len).max().unwrap_or(0)
-        })
-        .collect();
-    for row in rows {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            let _ = write!(line, "{cell:<width$}  ");
-        }
-        let _ = writeln!(text, "{}", line.trim_end());
-    }
-    text
-}
-
 /// The result as JSON: values in microseconds, bytes, bytes per second and millionths of a core.
 pub(super) fn json(nodes: usize, runs: &[Run]) -> Result<String> {
-    let runs: Vec<Value> = runs
-        .iter()
-        .map(|run| {
-            let figures: Vec<Value> =
-                Figure::ALL.iter().filter_map(|figure| figure_json(nodes, run, *figure)).collect();
-            json!({
-                "loss_percent": run.loss,
-                "figures": figures,
-                "counters": run.measured.counters,
-                "notes": run.measured.notes,
-                "skipped": run.measured.failed.iter().chain(&run.simulations.failed)
-                    .collect::<Vec<_>>(),
-            })
+    let runs = runs.iter().map(|run| {
+        json!({
+            "loss_percent": run.loss,
+            "figures": rows(nodes, run).map(|row| row.json()).collect::<Vec<_>>(),
+            "counters": run.measured.counters,
+            "notes": run.measured.notes,
+            "skipped": run.measured.failed.iter().chain(&run.simulations.failed).collect::<Vec<_>>(),
         })
-        .collect();
+    });
     let delay: Value = serde_json::from_str(DELAY_MS)?;
-    let all = json!({ "nodes": nodes, "simulated_delay_ms": delay, "runs": runs });
+    let all =
+        json!({ "nodes": nodes, "simulated_delay_ms": delay, "runs": runs.collect::<Vec<_>>() });
     Ok(serde_json::to_string_pretty(&all)?)
 }
 
-fn figure_json(nodes: usize, run: &Run, figure: Figure) -> Option<Value> {
-    let real = Summary::of(run.measured.samples.get(&figure)?)?;
-    let simulated = run.simulations.figures.get(&figure);
-    let anchor = nearest(figure, nodes, run.loss).map(|anchor| {
-        let Anchor { peer, nodes, median, tail, .. } = anchor;
-        json!({
-            "peer": peer, "nodes": nodes, "median": median, "tail": tail,
-            "ratio": quotient(median, real.median),
+fn rows(nodes: usize, run: &Run) -> impl Iterator<Item = Row> {
+    Figure::ALL.into_iter().filter_map(move |figure| {
+        Some(Row {
+            figure,
+            real: Summary::of(run.measured.samples.get(&figure)?)?,
+            simulated: run.simulations.figures.get(&figure).copied(),
+            anchor: nearest(figure, nodes, run.loss),
+            aim: figure.aim().filter(|_| nodes == AIMED_NODES && run.loss == 0),
         })
-    });
-    let aim = aimed(nodes, run.loss, figure)
-        .map(|aim| json!({ "at_most": aim.at_most, "held": real.median <= aim.at_most }));
-    Some(json!({
-        "figure": figure,
-        "words": figure.words().trim(),
-        "real": real,
-        "simulated": simulated,
-        "ratio": simulated.and_then(|simulated| ratio(&real, simulated)),
-        "anchor": anchor,
-        "aim": aim,
-    }))
+    })
+}
+
+impl Row {
+    fn cells(&self, nodes: usize) -> [String; 6] {
+        let summary =
+            |of: Summary| self.show(of.median, (of.count > 1).then_some(of.p99.unwrap_or(of.max)));
+        let ratio = |ratio: f64| {
+            let agrees = (1.0 / AGREES_WITHIN..=AGREES_WITHIN).contains(&ratio);
+            format!("{ratio:.2}{}", if agrees { "" } else { " *" })
+        };
+        let aim = |aim: Aim| format!("{} {}", aim.words, verdict(self.real.median <= aim.at_most));
+        [
+            self.figure.words().to_owned(),
+            summary(self.real),
+            self.simulated.map(summary).unwrap_or_default(),
+            self.ratio().map(ratio).unwrap_or_default(),
+            self.anchor.map(|anchor| self.peer(nodes, anchor)).unwrap_or_default(),
+            self.aim.map(aim).unwrap_or_default(),
+        ]
+    }
+
+    fn json(&self) -> Value {
+        let ours = self.real.median;
+        let anchor = self.anchor.map(|Anchor { peer, nodes, median, tail, .. }| {
+            let ratio = quotient(median, ours);
+            json!({ "peer": peer, "nodes": nodes, "median": median, "tail": tail, "ratio": ratio })
+        });
+        let aim =
+            self.aim.map(|aim| json!({ "at_most": aim.at_most, "held": ours <= aim.at_most }));
+        json!({
+            "figure": self.figure,
+            "words": self.figure.words().trim(),
+            "real": self.real,
+            "simulated": self.simulated,
+            "ratio": self.ratio(),
+            "anchor": anchor,
+            "aim": aim,
+        })
+    }
+
+    /// A reference value, and how many times ours it is.
+    fn peer(&self, nodes: usize, anchor: Anchor) -> String {
+        let mut text = self.show(anchor.median, anchor.tail);
+        if anchor.nodes != nodes {
+            let _ = write!(text, " @{}", anchor.nodes);
+        }
+        if anchor.peer != NETWORKDB {
+            let _ = write!(text, " {}", anchor.peer);
+        }
+        if let Some(ratio) = quotient(anchor.median, self.real.median) {
+            let digits = usize::from(ratio < 10.0);
+            let _ = write!(text, " = {ratio:.digits$}x");
+        }
+        text
+    }
+
+    fn show(&self, median: u64, tail: Option<u64>) -> String {
+        let values = [median].into_iter().chain(tail);
+        values.map(|value| self.figure.unit().show(float(value))).collect::<Vec<_>>().join(" / ")
+    }
+
+    /// The real median divided by the simulated one.
+    fn ratio(&self) -> Option<f64> {
+        quotient(self.real.median, self.simulated?.median)
+    }
+}
+
+fn quotient(of: u64, by: u64) -> Option<f64> {
+    (by > 0).then(|| float(of) / float(by))
+}
+
+#[expect(clippy::cast_precision_loss, reason = "for people: a few digits are shown")]
+fn float(value: u64) -> f64 {
+    value as f64
 }
 
 #[cfg(test)]
@@ -199,7 +185,7 @@ mod tests {
         let create = line("one write seen by all");
         for part in [
             "2.10 ms / 2.20 ms",
-            "700 us / 900 us",
+            "700 µs / 900 µs",
             "3.00 *",
             "457.0 ms / 672.0 ms = 218x",
             "<= 10 ms held",
@@ -210,6 +196,7 @@ mod tests {
         assert!(line("resident memory").ends_with("<= 15 MiB MISSED"), "{text}");
         assert!(line("SKIPPED").contains("no nft"), "{text}");
         assert!(!table(5, &runs()).contains("MISSED"));
+        assert_eq!(quotient(8, 0), None);
     }
 
     #[test]
@@ -218,22 +205,10 @@ mod tests {
         let create = &value["runs"][0]["figures"][0];
         assert_eq!(create["figure"], "create");
         assert_eq!(create["real"]["p99"], 2_197);
+        assert_eq!(value["runs"][0]["figures"][1]["real"]["p99"], Value::Null, "too few samples");
         assert_eq!(create["anchor"]["median"], 457_000);
         assert_eq!(create["aim"]["held"], true);
         assert_eq!(value["simulated_delay_ms"], 0.05);
         assert_eq!(value["runs"][0]["skipped"][0], "heal: no nft");
-    }
-
-    #[test]
-    fn a_ratio_to_nothing_is_none() {
-        let of = |median| Summary { count: 1, median, p99: None, max: median };
-        assert_eq!(ratio(&of(8), &of(0)), None);
-        assert_eq!(ratio(&of(8), &of(4)), Some(2.0));
-    }
-
-    #[test]
-    fn agreeing_figures_are_not_marked() {
-        assert_eq!(marked(1.9), "1.90");
-        assert_eq!(marked(0.4), "0.40 *");
     }
 }

@@ -5,6 +5,8 @@ use std::{fs, path::Path, time::Duration};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::figures::show_time;
+
 /// The width of the first column.
 const WIDTH: usize = 62;
 
@@ -12,15 +14,9 @@ const WIDTH: usize = 62;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     stages: usize,
-    lines: Vec<Line>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Line {
-    what: String,
-    /// A time, or another result.
-    found: String,
-    held: bool,
+    checks: usize,
+    /// The lines of the checks that did not hold.
+    failed: Vec<String>,
 }
 
 impl Report {
@@ -43,49 +39,35 @@ impl Report {
 
     /// Reports a time.
     pub(crate) fn took(&mut self, what: &str, time: Duration) {
-        self.line(what, &shown(time), true);
+        self.check(what, true, &show_time(time));
     }
 
     /// Reports a condition that was waited for.
     pub(crate) fn held(&mut self, what: &str, found: &str) {
-        self.line(what, found, true);
+        self.check(what, true, found);
     }
 
     /// Reports a condition that was checked once, whether it held or not.
     pub(crate) fn check(&mut self, what: &str, held: bool, found: &str) {
-        self.line(what, found, held);
-    }
-
-    fn line(&mut self, what: &str, found: &str, held: bool) {
-        println!("   {what:<WIDTH$} {found}{}", if held { "" } else { "   <-- DID NOT HOLD" });
-        self.lines.push(Line { what: what.to_owned(), found: found.to_owned(), held });
+        let line = format!("   {what:<WIDTH$} {found}");
+        println!("{line}{}", if held { "" } else { "   <-- DID NOT HOLD" });
+        self.checks += 1;
+        if !held {
+            self.failed.push(line);
+        }
     }
 
     pub(crate) fn all_held(&self) -> bool {
-        self.lines.iter().all(|line| line.held)
+        self.failed.is_empty()
     }
 
     /// Prints the count of the results, and repeats those that did not hold.
     pub(crate) fn summary(&self, took: Duration) {
-        let broken: Vec<&Line> = self.lines.iter().filter(|line| !line.held).collect();
-        println!(
-            "\n{} checks in {}, {} did not hold.",
-            self.lines.len(),
-            shown(took),
-            broken.len()
-        );
-        for Line { what, found, .. } in broken {
-            println!("   {what:<WIDTH$} {found}");
+        let (checks, failed) = (self.checks, self.failed.len());
+        println!("\n{checks} checks in {}, {failed} did not hold.", show_time(took));
+        for line in &self.failed {
+            println!("{line}");
         }
-    }
-}
-
-/// Formats a time in milliseconds, or in seconds from one second on.
-pub(crate) fn shown(time: Duration) -> String {
-    if time < Duration::from_secs(1) {
-        format!("{:.1} ms", time.as_secs_f64() * 1000.0)
-    } else {
-        format!("{:.2} s", time.as_secs_f64())
     }
 }
 
@@ -101,11 +83,5 @@ mod tests {
         report.check("b", false, "gone");
         report.held("c", "1");
         assert!(!report.all_held());
-    }
-
-    #[test]
-    fn times_have_their_unit() {
-        assert_eq!(shown(Duration::from_micros(1_540)), "1.5 ms");
-        assert_eq!(shown(Duration::from_millis(1_540)), "1.54 s");
     }
 }

@@ -7,10 +7,8 @@ use netdb_tests::rows::Table;
 use netnode_api::rows::WatchEvent;
 use tokio::time::Instant;
 
-use super::{
-    report::shown,
-    stage::{BLUE, OWNER, Stage},
-};
+use super::stage::{BLUE, OWNER, Stage};
+use crate::figures::show_time;
 
 const SAMPLES: usize = 50;
 
@@ -34,7 +32,7 @@ pub(crate) async fn measure(stage: &mut Stage) -> Result<()> {
     }
     table.delete(&writer, "probe").await?;
     times.sort_unstable();
-    let found = |time: Option<&Duration>| time.copied().map_or_else(String::new, shown);
+    let found = |time: Option<&Duration>| time.copied().map_or_else(String::new, show_time);
     let (median, slowest) = (found(times.get(SAMPLES / 2)), found(times.last()));
     let what = format!("from the request to the last of {} watchers, median", logs.len());
     stage.report.held(&what, &median);

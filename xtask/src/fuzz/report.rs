@@ -5,7 +5,7 @@ use std::{fmt::Write as _, fs, path::Path};
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::shell::root;
+use crate::{figures, shell::root};
 
 /// The result of one target.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -83,24 +83,18 @@ fn shown(path: &Path) -> String {
 
 /// The table for people.
 pub(super) fn table(rows: &[Row]) -> String {
-    let mut text = String::new();
-    let _ = writeln!(
-        text,
-        "\n{:<10} {:>9} {:>8} {:>9}  findings",
-        "target", "runs", "runs/s", "coverage"
-    );
-    for row in rows {
+    let cells = |row: &Row| {
         let findings = match (row.is_clean(), row.findings.len()) {
             (true, _) => "none".to_owned(),
             (false, 0) => "FAILED".to_owned(),
             (false, count) => format!("{count} FOUND"),
         };
-        let _ = writeln!(
-            text,
-            "{:<10} {:>9} {:>8} {:>9}  {findings}",
-            row.target, row.runs, row.runs_per_second, row.coverage
-        );
-    }
+        let [runs, rate, coverage] =
+            [row.runs, row.runs_per_second, row.coverage].map(|number| number.to_string());
+        [row.target.clone(), runs, rate, coverage, findings]
+    };
+    let head = ["target", ">runs", ">runs/s", ">coverage", "findings"];
+    let mut text = format!("\n{}", figures::table(head, rows.iter().map(cells)));
     for row in rows {
         let Some(failure) = &row.failure else { continue };
         let _ = writeln!(text, "\n{}: {failure}", row.target);

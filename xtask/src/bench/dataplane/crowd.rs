@@ -16,12 +16,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::sleep;
 
 use super::{
-    super::{
-        lines::{Line, Unit},
-        samples::Summary,
-    },
+    super::lines::{Line, Unit},
     NETWORK, Testbed,
 };
+use crate::figures::percentile;
 use crate::process;
 
 /// Endpoints that are attached or detached at once.
@@ -176,11 +174,7 @@ fn name(nth: usize) -> String {
 
 /// The ratios of the medians, and of the 99th percentiles.
 fn ratios(full: &[Duration], empty: &[Duration]) -> Option<(f64, f64)> {
-    let summary = |samples: &[Duration]| {
-        let micros = samples.iter().filter_map(|time| time.as_micros().try_into().ok());
-        Summary::of(&micros.collect::<Vec<u64>>())
-    };
-    let ratio = |a, b| Duration::from_micros(a).div_duration_f64(Duration::from_micros(b));
-    let (full, empty) = (summary(full)?, summary(empty)?);
-    Some((ratio(full.median, empty.median), ratio(full.tail(), empty.tail())))
+    let ratio =
+        |percent| Some(percentile(full, percent)?.div_duration_f64(percentile(empty, percent)?));
+    ratio(50).zip(ratio(99))
 }

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::Serialize;
 
 use super::servers::{Probe, Server, tool};
-use crate::process;
+use crate::{figures::percentile, process};
 
 /// The most queries of dnsperf without a response at any time.
 const OUTSTANDING: &str = "100";
@@ -50,13 +50,11 @@ impl Load {
             over.store(true, Ordering::Relaxed);
             (told, timing.join())
         });
-        let (told, Ok((mut timed, unanswered))) = (told?, timed) else { bail!("timing failed") };
+        let (told, Ok((timed, unanswered))) = (told?, timed) else { bail!("timing failed") };
         let after = process::scheduled(server.pid())?;
         let answered = number(&told, "Queries completed:")?;
         ensure!(answered > 0.0, "nothing was answered: {told}");
-        timed.sort_unstable();
-        let rank = (timed.len() * 99).div_ceil(100).saturating_sub(1);
-        let p99 = timed.get(rank).context("no single query was answered")?;
+        let p99 = percentile(&timed, 99).context("no single query was answered")?;
         let all = answered + exact(timed.len() as u64);
         Ok(Measured {
             cpu_us: after.ran.saturating_sub(before.ran).as_secs_f64() * 1e6 / all,

@@ -6,33 +6,29 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::{Row, changes::ChangeTimes, load::Measured, servers::OURS};
+use crate::figures::{self, Unit, percentile, verdict};
 
 /// The target: our CPU time per query, divided by that of the best other server.
 const AIM: f64 = 1.0;
 
 pub(super) fn table(rows: &[Row]) -> String {
-    let mut text = format!(
-        "{:<14}{:>12}{:>12}{:>8}{:>12}{:>12}\n",
-        "server", "CPU/query", "queries/s", "lost", "p99", "RSS"
-    );
-    for row in rows {
-        // Writing to a String can't fail.
-        let _ = writeln!(
-            text,
-            "{:<14}{:>9.2} us{:>12.0}{:>8}{:>9.0} us{:>8.1} MiB",
-            row.name,
-            row.median(|one| one.cpu_us),
-            row.median(|one| one.queries_per_second),
-            row.lost(),
-            row.median(|one| one.p99_us),
-            row.median(|one| one.resident_mib),
-        );
-    }
+    let cells = |row: &Row| {
+        [
+            row.name.to_owned(),
+            Unit::Microseconds.show(row.median(|one| one.cpu_us)),
+            format!("{:.0}", row.median(|one| one.queries_per_second)),
+            row.lost().to_string(),
+            Unit::Microseconds.show(row.median(|one| one.p99_us)),
+            format!("{:.1} MiB", row.median(|one| one.resident_mib)),
+        ]
+    };
+    let head = ["server", ">CPU/query", ">queries/s", ">lost", ">p99", ">RSS"];
+    let mut text = figures::table(head, rows.iter().map(cells));
     if let Some(ratio) = ratio(rows) {
-        let held = if ratio <= AIM { "held" } else { "MISSED" };
+        let verdict = verdict(ratio <= AIM);
         let _ = write!(
             text,
-            "CPU per query, of the better of the others: {ratio:.2} (aim {AIM:.1} {held})"
+            "CPU per query, of the better of the others: {ratio:.2} (aim {AIM:.1} {verdict})"
         );
     }
     text
@@ -62,9 +58,7 @@ fn ratio(rows: &[Row]) -> Option<f64> {
 
 impl Row {
     fn median(&self, of: impl Fn(&Measured) -> f64) -> f64 {
-        let mut figures: Vec<f64> = self.rounds.iter().map(of).collect();
-        figures.sort_by(f64::total_cmp);
-        figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)
+        percentile(&self.rounds.iter().map(of).collect::<Vec<_>>(), 50).unwrap_or(f64::NAN)
     }
 
     /// The lost queries of all rounds.
