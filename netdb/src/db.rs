@@ -327,6 +327,22 @@ impl NetDb {
         events.map(Watch::new).ok_or(WatchError::TooMany(MAX_WATCHES))
     }
 
+    /// All events of these watches of this node up to now, watch by watch: with them the reader has seen every write that
+    /// was answered before the call. Not cancel-safe: events are lost if the future is dropped.
+    pub async fn catch_up(&self, watches: &mut [Watch]) -> Result<Vec<crate::Event>, Stopped> {
+        let ids: Vec<_> = watches.iter().map(|watch| watch.id).collect();
+        let rests =
+            move |driver: &mut Driver| ids.into_iter().map(|id| driver.rest_of_watch(id)).collect();
+        let rests: Vec<_> = self.call(rests).await?;
+        let mut all = Vec::new();
+        for (watch, (sent, mut rest)) in watches.iter_mut().zip(rests) {
+            // Later events may be in the channel by now.
+            all.extend(watch.take_until(sent));
+            all.append(&mut rest);
+        }
+        Ok(all)
+    }
+
     /// All selected rows, sorted by network, table, key and owner. They are fetched page by page, so a
     /// row that changes meanwhile appears as it was at some moment during the call.
     pub async fn rows(&self, filter: Filter) -> Result<Vec<NetworkRow>, Stopped> {

@@ -1,6 +1,6 @@
 //! A watch: the changes of all rows that a filter selects, in order, at the reader's pace.
 
-use netdb_core::view::Event;
+use netdb_core::{node::WatchId, view::Event};
 use tokio::sync::mpsc;
 
 use crate::db::Stopped;
@@ -22,16 +22,30 @@ pub enum WatchError {
 /// and it gets the result. It never sees a change twice, nor the changes of a row out of order.
 #[derive(Debug)]
 pub struct Watch {
+    pub(crate) id: WatchId,
     events: mpsc::Receiver<Event>,
+    /// Events taken from the channel so far.
+    received: u64,
 }
 
 impl Watch {
-    pub(crate) fn new(events: mpsc::Receiver<Event>) -> Self {
-        Self { events }
+    pub(crate) fn new((id, events): (WatchId, mpsc::Receiver<Event>)) -> Self {
+        Self { id, events, received: 0 }
+    }
+
+    /// The unread events among the first `sent` that were put into the channel.
+    pub(crate) fn take_until(&mut self, sent: u64) -> impl Iterator<Item = Event> {
+        std::iter::from_fn(move || {
+            let event = (self.received < sent).then(|| self.events.try_recv().ok())??;
+            self.received += 1;
+            Some(event)
+        })
     }
 
     /// The next event; `None` once the node was stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
-        self.events.recv().await
+        let event = self.events.recv().await?;
+        self.received += 1;
+        Some(event)
     }
 }

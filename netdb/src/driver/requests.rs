@@ -4,7 +4,7 @@
 
 use netdb_core::{
     entry::Lifetime,
-    node::{Node, Receipt, Write, WriteError as Refused},
+    node::{Node, Receipt, WatchId, Write, WriteError as Refused},
     view::{Event, Filter},
 };
 use netdb_gossip_core::{identity::Name, time::Now};
@@ -96,9 +96,14 @@ impl Driver {
     }
 
     /// Opens a watch; `None` if there are too many.
-    pub(crate) fn watch(&mut self, filter: Filter) -> Option<mpsc::Receiver<Event>> {
+    pub(crate) fn watch(&mut self, filter: Filter) -> Option<(WatchId, mpsc::Receiver<Event>)> {
         let now = self.now();
         self.watches.add(&mut self.node, now, filter)
+    }
+
+    /// The number of events that were ever put into a watch's channel, and all that follow these.
+    pub(crate) fn rest_of_watch(&mut self, id: WatchId) -> (u64, Vec<Event>) {
+        self.watches.take_rest(&mut self.node, id)
     }
 
     pub(crate) fn open_watches(&self) -> usize {

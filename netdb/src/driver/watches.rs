@@ -31,6 +31,8 @@ type Room = Pin<Box<dyn Future<Output = WatchId> + Send>>;
 
 struct Open {
     events: mpsc::Sender<Event>,
+    /// Events put into the channel so far.
+    sent: u64,
     /// Since when the channel is full; a future in `full` waits for room.
     full: Option<Instant>,
 }
@@ -51,16 +53,24 @@ impl Watches {
         node: &mut Node,
         now: Now,
         filter: Filter,
-    ) -> Option<mpsc::Receiver<Event>> {
+    ) -> Option<(WatchId, mpsc::Receiver<Event>)> {
         self.sweep(node);
         if self.open.len() >= MAX_WATCHES {
             return None;
         }
         let (events, receiver) = mpsc::channel(WATCH_BUFFER);
         let id = node.watch(now, filter);
-        self.open.insert(id, Open { events, full: None });
+        self.open.insert(id, Open { events, sent: 0, full: None });
         self.pump(node, id);
-        Some(receiver)
+        Some((id, receiver))
+    }
+
+    /// The number of events that were ever put into a watch's channel, and all that follow these.
+    pub(crate) fn take_rest(&mut self, node: &mut Node, id: WatchId) -> (u64, Vec<Event>) {
+        let Some(Open { sent, .. }) = self.open.get(&id) else { return (0, Vec::new()) };
+        let rest: Vec<Event> = std::iter::from_fn(|| node.poll_watch(id)).collect();
+        self.handed += rest.len() as u64;
+        (*sent, rest)
     }
 
     /// Hands a watcher its events from the core, as far as it has room.
@@ -72,6 +82,7 @@ impl Watches {
                 Ok(room) => match node.poll_watch(id) {
                     Some(event) => {
                         room.send(event);
+                        open.sent += 1;
                         self.handed += 1;
                     }
                     None => return,

@@ -265,3 +265,25 @@ async fn watchers_are_told_that_an_owner_left_the_cluster() {
     assert_eq!((row.value(), row.owner()), (&b"3"[..], None));
     cluster.nodes[0].stop(Farewell::ShuttingDown).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_that_catch_up_have_every_write_once_and_in_order() {
+    let cluster = Cluster::start(1).await;
+    let networks = attach_all(&cluster.nodes, "web").await;
+    let table = networks[0].table("t", Lifetime::Owner).unwrap();
+    let mut watches = [table.watch().await.unwrap()];
+    assert_eq!(short(&next(&mut watches[0]).await), ".");
+    // Fewer events than a watch buffers, more, and none.
+    for (round, count) in [3, 500, 0, 70].into_iter().enumerate() {
+        let keys: Vec<String> = (0..count).map(|n| format!("{round}-{n:03}")).collect();
+        for key in &keys {
+            table.create(key, "1").await.unwrap();
+        }
+        let events = cluster.nodes[0].catch_up(&mut watches).await.unwrap();
+        let expected = keys.iter().map(|key| format!("+{key}=1"));
+        assert_eq!(events.iter().map(short).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    }
+    table.create("last", "1").await.unwrap();
+    assert_eq!(short(&next(&mut watches[0]).await), "+last=1");
+    cluster.stop().await;
+}
