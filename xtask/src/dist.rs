@@ -61,7 +61,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let shell = Shell::new("dist", Instant::now() + BUILD_LIMIT, false);
     if !options.dev {
         println!(
-            "Building the release programs: up to half an hour on two cores the first time. \
+            "Building the release programs: about a quarter of an hour on two cores the first time. \
              `--dev` packs the development build instead."
         );
     }
