@@ -23,6 +23,7 @@ use netnode::{
     kernel::Linux,
 };
 use netnode_plan::{
+    cow_map::CowMap,
     desired::Desired,
     firewall::Firewall,
     host::Place,
@@ -102,7 +103,7 @@ impl Rules {
         let balances = [(NetworkId([1; 16]), self.balance.clone())].into();
         let firewall = Firewall { balances, ..Firewall::default() };
         let desired = Arc::new(Desired {
-            links: [(self.place.clone(), BTreeMap::new())].into(),
+            links: [(self.place.clone(), CowMap::new())].into(),
             firewalls: [(self.place.clone(), firewall)].into(),
             ..Desired::default()
         });

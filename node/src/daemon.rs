@@ -162,7 +162,7 @@ async fn start_parts(
     let networks = networks
         .await
         .map_err(|error| Failure::new(format!("networks can't be started: {error}")))?;
-    let scopes = Scopes::new(db, networks.ipam());
+    let scopes = Scopes::new(db, networks.ipam(), networks.tables());
     let services = Services::start(db, &networks, &scopes).await;
     let services =
         services.map_err(|error| Failure::new(format!("services can't be started: {error}")))?;
@@ -170,7 +170,7 @@ async fn start_parts(
     let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings).await;
     let endpoints =
         endpoints.map_err(|error| Failure::new(format!("endpoints can't be started: {error}")))?;
-    let dns = Dns::start(db, &networks, &endpoints, settings).await;
+    let dns = Dns::start(db, &networks, &endpoints, settings);
     let dns = dns.map_err(|error| Failure::new(format!("DNS can't be started: {error}")))?;
     Ok(Parts { networks, services, endpoints, dns, docker })
 }

@@ -55,6 +55,7 @@ mod services;
 pub mod settings;
 mod setup;
 mod state_file;
+mod tables;
 
 use std::{
     ffi::OsString,

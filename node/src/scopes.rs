@@ -7,14 +7,11 @@ use std::{
     time::Duration,
 };
 
-use netdb::{AttachError, Event, Filter, Lifetime, Name, NameError, NetDb, Network, Stopped};
-use netnode_plan::{
-    records::{ENDPOINTS, NetworkId},
-    tables::{Change, Tables},
-};
+use netdb::{AttachError, Name, NameError, NetDb, Network, Stopped};
+use netnode_plan::records::NetworkId;
 use tokio::time::{sleep, timeout};
 
-use crate::ipam::Ipam;
+use crate::{ipam::Ipam, tables::Tables};
 
 /// How long a scope is kept after the last need for it ended: the next endpoint may come soon.
 const LINGER: Duration = Duration::from_secs(30);
@@ -37,6 +34,7 @@ pub(crate) enum VisitError {
 pub(crate) struct Scopes {
     db: NetDb,
     ipam: Ipam,
+    tables: Tables,
     leases: Leases,
 }
 
@@ -61,56 +59,14 @@ pub(crate) fn name_of(network: NetworkId) -> Result<Name, NameError> {
     Name::new(&network.to_string())
 }
 
-/// A table of rows that nodes own, in every network that this node takes part in, failed owners' among them.
-pub(crate) fn in_all(table: &str) -> Result<Filter, NameError> {
-    Ok(Filter {
-        table: Some(Name::new(table)?),
-        lifetime: Some(Lifetime::Owner),
-        include_failed: true,
-        ..Filter::default()
-    })
-}
-
-/// The change of an event. A row that is not understood is logged, and counts as gone.
-pub(crate) fn change(event: &Event) -> Option<Change> {
-    let (change, error) = Change::of_event(event)?;
-    if let Some(error) = error {
-        tracing::warn!(scope = %event.network, "a row is not understood: {error}");
-    }
-    Some(change)
-}
-
-/// The endpoints on one network, those of failed nodes among them, as far as its rows are here.
-pub(crate) async fn rows_on(db: &NetDb, network: NetworkId) -> Result<Tables, Stopped> {
-    let Some(endpoints) = endpoints_on(network) else { return Ok(Tables::default()) };
-    read(db, endpoints).await
-}
-
-/// The same with their aliases and all else that nodes own there, as of one moment.
-pub(crate) async fn all_rows_on(db: &NetDb, network: NetworkId) -> Result<Tables, Stopped> {
-    let Some(endpoints) = endpoints_on(network) else { return Ok(Tables::default()) };
-    read(db, Filter { table: None, ..endpoints }).await
-}
-
-fn endpoints_on(network: NetworkId) -> Option<Filter> {
-    Some(Filter { network: Some(name_of(network).ok()?), ..in_all(ENDPOINTS).ok()? })
-}
-
-/// Decodes the rows that match a filter.
-pub(crate) async fn read(db: &NetDb, filter: Filter) -> Result<Tables, Stopped> {
-    let mut tables = Tables::default();
-    for (scope, row) in db.rows(filter).await? {
-        // What is not understood is logged by those that follow the table.
-        if let Some((change, _)) = Change::of_row(&scope, &row) {
-            tables.handle(change);
-        }
-    }
-    Ok(tables)
-}
-
 impl Scopes {
-    pub(crate) fn new(db: &NetDb, ipam: &Ipam) -> Self {
-        Self { db: db.clone(), ipam: ipam.clone(), leases: Leases::default() }
+    pub(crate) fn new(db: &NetDb, ipam: &Ipam, tables: &Tables) -> Self {
+        Self {
+            db: db.clone(),
+            ipam: ipam.clone(),
+            tables: tables.clone(),
+            leases: Leases::default(),
+        }
     }
 
     pub(crate) fn lease(&self, network: NetworkId) -> Lease {
@@ -129,6 +85,7 @@ impl Scopes {
         self.db.ensure_attached(name_of(network)?.as_str()).await?;
         self.ipam.wait_trusted().await;
         self.wait_synced(network).await;
+        self.tables.latest().await?;
         Ok(())
     }
 

@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -13,11 +14,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 const VERSION: u32 = 1;
 
 /// The file could not be used.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{path}: {error}", path = path.display())]
 pub(crate) struct StateFileError {
     path: PathBuf,
-    error: io::Error,
+    error: Arc<io::Error>,
 }
 
 /// A file in the state directory.
@@ -71,13 +72,15 @@ impl StateFile {
         self.write(&text.map_err(|error| self.failed(error.into()))?)
     }
 
-    /// The same of fields that are JSON already, such as `"names":["web"]`.
+    /// The same of fields that `add` appends as JSON, such as `"names":["web"]`.
     pub(crate) fn save_fields(
         &self,
-        fields: Result<String, serde_json::Error>,
+        add: impl FnOnce(&mut String) -> Result<(), serde_json::Error>,
     ) -> Result<(), StateFileError> {
-        let fields = fields.map_err(|error| self.failed(error.into()))?;
-        self.write(format!(r#"{{"version":{VERSION},{fields}}}"#).as_bytes())
+        let mut json = format!(r#"{{"version":{VERSION},"#);
+        add(&mut json).map_err(|error| self.failed(error.into()))?;
+        json.push('}');
+        self.write(json.as_bytes())
     }
 
     fn write(&self, text: &[u8]) -> Result<(), StateFileError> {
@@ -94,7 +97,7 @@ impl StateFile {
     }
 
     fn failed(&self, error: io::Error) -> StateFileError {
-        StateFileError { path: self.path.clone(), error }
+        StateFileError { path: self.path.clone(), error: Arc::new(error) }
     }
 }
 

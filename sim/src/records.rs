@@ -16,10 +16,13 @@ pub fn written<T: Record>(record: &T) -> String {
 
 /// Decodes a record; `None` if the text is none.
 pub fn read<T: Record>(text: &[u8]) -> Option<T> {
-    let digits = std::str::from_utf8(text).ok()?.as_bytes().chunks(2);
+    records::decode(&bytes_of(text)?).ok()
+}
+
+/// The bytes that a text of hexadecimal digits stands for.
+pub(crate) fn bytes_of(text: &[u8]) -> Option<Vec<u8>> {
     let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    let bytes: Option<Vec<u8>> = digits.map(byte).collect();
-    records::decode(&bytes?).ok()
+    text.chunks(2).map(byte).collect()
 }
 
 #[cfg(test)]

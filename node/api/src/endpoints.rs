@@ -148,7 +148,7 @@ pub struct ChangeEndpoint {
 }
 
 /// An endpoint of this host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Endpoint {
     /// Names it for ever, 32 hexadecimal digits.
     pub id: String,
@@ -234,10 +234,11 @@ pub struct ChangeBackend {
 }
 
 /// State of an endpoint on its host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", content = "why", rename_all = "snake_case")]
 pub enum EndpointState {
     /// All is as it should be.
+    #[default]
     Ready,
     /// Not yet, and why.
     Pending(String),

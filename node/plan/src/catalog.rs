@@ -6,7 +6,7 @@
 //! A host's own networks come after those of the cluster, so that a name means the same on every host that does not use it
 //! for a network of its own.
 
-use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
+use alloc::{collections::BTreeSet, vec::Vec};
 use core::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
@@ -189,7 +189,7 @@ impl Catalog {
         let others = self.claims.replace(id, &before, now);
         match row {
             Some((scope, record)) => self.put(id, scope, record),
-            None => self.networks.remove(&id),
+            None => drop(self.networks.remove(&id)),
         }
         for other in others {
             if let Some(Listed { scope, record, .. }) = self.get(other).cloned() {
@@ -200,7 +200,7 @@ impl Catalog {
 
     fn put(&mut self, id: NetworkId, scope: Scope, record: NetworkRecord) {
         let conflicts = self.claims.conflicts(Some(id), claims(&record));
-        self.networks.insert(id, Arc::new(Listed { scope, record, conflicts }));
+        self.networks.insert(id, Listed { scope, record, conflicts });
     }
 
     /// The networks that came, went or changed since the other was a copy of this one: what they were, and what they are.
@@ -210,17 +210,17 @@ impl Catalog {
         before: &'a Self,
     ) -> impl Iterator<Item = (NetworkId, Option<&'a Listed>, Option<&'a Listed>)> {
         let changes = self.networks.changes_since(&before.networks).into_iter();
-        changes.map(|(id, old, new)| (*id, old.map(|old| &**old), new.map(|new| &**new)))
+        changes.map(|(id, old, new)| (*id, old, new))
     }
 
     /// All of them, by id.
     pub fn iter(&self) -> impl Iterator<Item = (NetworkId, &Listed)> {
-        self.networks.iter().map(|(id, listed)| (*id, &**listed))
+        self.networks.iter().map(|(id, listed)| (*id, listed))
     }
 
     /// One of them.
     pub fn get(&self, id: NetworkId) -> Option<&Listed> {
-        self.networks.get(&id).map(|listed| &**listed)
+        self.networks.get(&id)
     }
 
     /// The network that has something.
@@ -258,11 +258,12 @@ impl Catalog {
     /// # Errors
     /// The first that overlaps.
     pub fn check_overlaps(&self, record: &NetworkRecord) -> Result<(), Overlap> {
-        if !matches!(record.driver, Driver::Bridge | Driver::Macvlan) {
-            return Ok(());
-        }
+        let meets = |other: Driver| {
+            (record.driver.is_routed() && other.is_routed())
+                || (record.driver.is_on_wire() && other.is_on_wire())
+        };
         let others = self.iter().map(|(_, listed)| &listed.record);
-        for there in others.filter(|there| there.driver == record.driver) {
+        for there in others.filter(|there| meets(there.driver)) {
             for other in &there.subnets {
                 if let Some(subnet) = record.subnets.iter().find(|subnet| subnet.overlaps(other)) {
                     let (subnet, other) = (subnet.prefix, other.prefix);
@@ -294,7 +295,7 @@ fn claims(record: &NetworkRecord) -> Vec<Claim> {
 
 /// The claims of a network beside its name.
 pub fn claimed_numbers(record: &NetworkRecord) -> BTreeSet<Claim> {
-    let on_wire = record.subnets.iter().filter(|_| record.driver == Driver::Macvlan);
+    let on_wire = record.subnets.iter().filter(|_| record.driver.is_on_wire());
     let subnets = on_wire.map(|subnet| Claim::Subnet(subnet.prefix));
     subnets.chain(record.options.vni.map(Claim::Vni)).collect()
 }

@@ -7,7 +7,6 @@
 use alloc::{
     collections::BTreeSet,
     string::{String, ToString},
-    sync::Arc,
     vec::Vec,
 };
 use core::fmt;
@@ -95,7 +94,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
             if there.is_empty() {
                 self.places.remove(&place);
             } else {
-                self.places.insert(place, Arc::new(there));
+                self.places.insert(place, there);
             }
         }
         changed.remove(&id);
@@ -123,7 +122,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
 
     /// The claimants of this place and those after it, whether they hold it or not.
     pub(crate) fn claimants_from(&self, place: &C::Place) -> BTreeSet<I> {
-        self.places.from(place).flat_map(|(_, there)| there.iter().map(|of| of.id)).collect()
+        self.places.from_key(place).flat_map(|(_, there)| there.iter().map(|of| of.id)).collect()
     }
 }
 

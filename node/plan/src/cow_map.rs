@@ -1,11 +1,8 @@
 //! A copy-on-write map: a sorted map in chunks that copies share. A snapshot of thousands of entries costs a few
 //! microseconds, a change copies one chunk, and two snapshots are compared by the chunks that they don't share.
 
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    vec::Vec,
-};
+use alloc::{boxed::Box, sync::Arc, vec::Vec};
+use core::{borrow::Borrow, cmp::Ordering, fmt, ops::Index};
 
 /// The most entries of a chunk. Larger ones make changes dearer, smaller ones snapshots.
 const MAX_CHUNK: usize = 64;
@@ -13,51 +10,83 @@ const MAX_CHUNK: usize = 64;
 type Chunk<K, V> = Arc<Vec<(K, Arc<V>)>>;
 
 /// A map from keys to shared values, in the order of its keys.
-#[derive(Debug)]
-pub(crate) struct CowMap<K, V> {
+pub struct CowMap<K, V> {
     /// Sorted, as what is in them is, and never empty.
     chunks: Vec<Chunk<K, V>>,
 }
 
 /// A key, its value before, and its value now.
-pub(crate) type Change<'a, K, V> = (&'a K, Option<&'a Arc<V>>, Option<&'a Arc<V>>);
+pub type Difference<'a, K, V> = (&'a K, Option<&'a V>, Option<&'a V>);
 
-impl<K, V> Default for CowMap<K, V> {
-    fn default() -> Self {
+impl<K, V> CowMap<K, V> {
+    /// An empty map.
+    pub const fn new() -> Self {
         Self { chunks: Vec::new() }
     }
-}
 
-impl<K, V> Clone for CowMap<K, V> {
-    fn clone(&self) -> Self {
-        Self { chunks: self.chunks.clone() }
+    /// Whether it has no entry.
+    pub fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
+    /// The number of entries.
+    pub fn len(&self) -> usize {
+        self.chunks.iter().map(|chunk| chunk.len()).sum()
+    }
+
+    /// All entries, sorted by their keys.
+    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> + Clone {
+        self.chunks.iter().flat_map(|chunk| chunk.iter()).map(|(key, value)| (key, &**value))
+    }
+
+    /// All keys, sorted.
+    pub fn keys(&self) -> impl Iterator<Item = &K> + Clone {
+        self.iter().map(|(key, _)| key)
+    }
+
+    /// All values, sorted by their keys.
+    pub fn values(&self) -> impl Iterator<Item = &V> + Clone {
+        self.iter().map(|(_, value)| value)
     }
 }
 
 impl<K: Clone + Ord, V> CowMap<K, V> {
     /// The value of a key.
-    pub(crate) fn get(&self, key: &K) -> Option<&Arc<V>> {
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
         let (at, place) = self.locate(key);
-        self.chunks.get(at)?.get(place.ok()?).map(|(_, value)| value)
+        self.chunks.get(at)?.get(place.ok()?).map(|(_, value)| &**value)
     }
 
-    /// All entries, sorted by their keys.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &Arc<V>)> {
-        self.chunks.iter().flat_map(|chunk| chunk.iter()).map(|(key, value)| (key, value))
+    /// Whether a key has a value.
+    pub fn contains_key(&self, key: &K) -> bool {
+        self.locate(key).1.is_ok()
     }
 
     /// The entries from this key on.
-    pub(crate) fn from<'a>(
-        &'a self,
-        key: &K,
-    ) -> impl Iterator<Item = (&'a K, &'a Arc<V>)> + use<'a, K, V> {
+    pub fn from_key<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
         let (at, Ok(place) | Err(place)) = self.locate(key);
         let entries = self.chunks.iter().skip(at).flat_map(|chunk| chunk.iter());
-        entries.skip(place).map(|(key, value)| (key, value))
+        entries.skip(place).map(|(key, value)| (key, &**value))
+    }
+
+    /// The entries that `keeps` selects. Their values are shared.
+    #[must_use]
+    pub fn filtered(&self, mut keeps: impl FnMut(&K, &V) -> bool) -> Self {
+        let all = self.chunks.iter().flat_map(|chunk| chunk.iter());
+        let kept: Vec<_> = all.filter(|(key, value)| keeps(key, value)).cloned().collect();
+        Self { chunks: kept.chunks(MAX_CHUNK).map(|chunk| Arc::new(chunk.to_vec())).collect() }
     }
 
     /// Gives a key a value.
-    pub(crate) fn insert(&mut self, key: K, value: Arc<V>) {
+    pub fn insert(&mut self, key: K, value: V) {
+        self.insert_shared(key, Arc::new(value));
+    }
+
+    /// Gives a key a value that others have as well.
+    pub fn insert_shared(&mut self, key: K, value: Arc<V>) {
         let (at, place) = self.locate(&key);
         let Some(chunk) = self.chunks.get_mut(at).map(Arc::make_mut) else {
             return self.chunks.push(Arc::new([(key, value)].into()));
@@ -78,63 +107,217 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         }
     }
 
-    /// Removes a key with its value.
-    pub(crate) fn remove(&mut self, key: &K) {
-        let (at, Ok(place)) = self.locate(key) else { return };
-        let Some(chunk) = self.chunks.get_mut(at).map(Arc::make_mut) else { return };
-        chunk.remove(place);
+    /// Takes all entries of another map, and shares their values.
+    pub fn insert_all(&mut self, other: &Self) {
+        for (key, value) in other.chunks.iter().flat_map(|chunk| chunk.iter()) {
+            self.insert_shared(key.clone(), Arc::clone(value));
+        }
+    }
+
+    /// Removes a key, and returns its value.
+    pub fn remove(&mut self, key: &K) -> Option<Arc<V>> {
+        let (at, place) = self.locate(key);
+        let place = place.ok()?;
+        let chunk = self.chunks.get_mut(at).map(Arc::make_mut)?;
+        let (_, value) = chunk.remove(place);
         if chunk.is_empty() {
             self.chunks.remove(at);
         }
+        Some(value)
     }
 
     /// The keys whose value was put, replaced or removed since the other was a copy of this one, sorted. A value that was
     /// replaced by an equal one counts as changed.
-    pub(crate) fn changes_since<'a>(&'a self, before: &'a Self) -> Vec<Change<'a, K, V>> {
-        let (mut left, mut right) = (BTreeMap::new(), BTreeMap::new());
-        let first = |chunk: &'a Chunk<K, V>| chunk.first().map(|(key, _)| key);
-        let (mut old, mut new) = (before.chunks.as_slice(), self.chunks.as_slice());
-        // A chunk that both have begins with the same key in both, so neither is past it when the other gets there.
+    pub fn changes_since<'a>(&'a self, before: &'a Self) -> Vec<Difference<'a, K, V>> {
+        let mut changes = Vec::new();
+        let (mut old, mut new) = (Cursor::new(before), Cursor::new(self));
         loop {
-            match (old, new) {
-                ([one, old_rest @ ..], [other, new_rest @ ..]) if Arc::ptr_eq(one, other) => {
-                    (old, new) = (old_rest, new_rest);
-                }
-                ([chunk, rest @ ..], _) if new.iter().take(1).all(|n| first(chunk) <= first(n)) => {
-                    chunk.iter().for_each(|(key, value)| {
-                        left.insert(key, value);
-                    });
-                    old = rest;
-                }
-                (_, [chunk, rest @ ..]) => {
-                    chunk.iter().for_each(|(key, value)| {
-                        right.insert(key, value);
-                    });
-                    new = rest;
-                }
-                _ => break,
+            if old.skip_shared(&mut new) {
+                continue;
+            }
+            let order = match (old.peek(), new.peek()) {
+                (None, None) => return changes,
+                (Some((was, _)), Some((is, _))) => was.cmp(is),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+            };
+            let was = if order.is_le() { old.advance() } else { None };
+            let is = if order.is_ge() { new.advance() } else { None };
+            let pointer = |entry: Option<&(K, Arc<V>)>| entry.map(|(_, value)| Arc::as_ptr(value));
+            if let Some((key, _)) = was.or(is).filter(|_| pointer(was) != pointer(is)) {
+                changes.push((key, was.map(|(_, was)| &**was), is.map(|(_, is)| &**is)));
             }
         }
-        let keys: BTreeSet<&K> = left.keys().chain(right.keys()).copied().collect();
-        let changes =
-            keys.into_iter().map(|key| (key, left.get(key).copied(), right.get(key).copied()));
-        changes.filter(|(_, old, new)| old.map(Arc::as_ptr) != new.map(Arc::as_ptr)).collect()
+    }
+
+    /// The same without values that are equal to what they were.
+    pub fn differences<'a>(&'a self, before: &'a Self) -> Vec<Difference<'a, K, V>>
+    where
+        V: PartialEq,
+    {
+        let mut changes = self.changes_since(before);
+        changes.retain(|(_, was, is)| was != is);
+        changes
     }
 
     /// The chunk that a key belongs to, and its place there, or where it would be.
-    fn locate(&self, key: &K) -> (usize, Result<usize, usize>) {
-        let begins = |chunk: &Chunk<K, V>| chunk.first().is_some_and(|(first, _)| first <= key);
+    fn locate<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
+    where
+        K: Borrow<Q>,
+    {
+        let begins =
+            |chunk: &Chunk<K, V>| chunk.first().is_some_and(|(first, _)| first.borrow() <= key);
         let at = self.chunks.partition_point(begins).saturating_sub(1);
         let chunk = self.chunks.get(at).map(|chunk| chunk.as_slice()).unwrap_or_default();
-        (at, chunk.binary_search_by(|(there, _)| there.cmp(key)))
+        (at, chunk.binary_search_by(|(there, _)| there.borrow().cmp(key)))
+    }
+}
+
+impl<K: Clone + Ord, V: Clone> CowMap<K, V> {
+    /// The value of a key, to be changed. It is copied first if it is shared.
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        let (at, place) = self.locate(key);
+        let place = place.ok()?;
+        let chunk = self.chunks.get_mut(at).map(Arc::make_mut)?;
+        chunk.get_mut(place).map(|(_, value)| Arc::make_mut(value))
+    }
+
+    /// Changes the value of a key, which begins as the default.
+    pub fn update<T>(&mut self, key: K, change: impl FnOnce(&mut V) -> T) -> T
+    where
+        V: Default,
+    {
+        if let Some(value) = self.get_mut(&key) {
+            return change(value);
+        }
+        let mut value = V::default();
+        let outcome = change(&mut value);
+        self.insert(key, value);
+        outcome
+    }
+
+    /// All values, to be changed. Those that are shared are copied.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        let entries = self.chunks.iter_mut().flat_map(|chunk| Arc::make_mut(chunk).iter_mut());
+        entries.map(|(_, value)| Arc::make_mut(value))
+    }
+}
+
+/// A position in a map.
+struct Cursor<'a, K, V> {
+    chunks: &'a [Chunk<K, V>],
+    /// In the first of them.
+    place: usize,
+}
+
+impl<'a, K, V> Cursor<'a, K, V> {
+    fn new(map: &'a CowMap<K, V>) -> Self {
+        Self { chunks: &map.chunks, place: 0 }
+    }
+
+    fn peek(&self) -> Option<&'a (K, Arc<V>)> {
+        self.chunks.first()?.get(self.place)
+    }
+
+    fn advance(&mut self) -> Option<&'a (K, Arc<V>)> {
+        let entry = self.peek()?;
+        self.place += 1;
+        if self.peek().is_none() {
+            self.next_chunk();
+        }
+        Some(entry)
+    }
+
+    /// Moves both past a chunk that they share. It has the same keys in both, so they get to it together.
+    fn skip_shared(&mut self, other: &mut Self) -> bool {
+        let both = self.chunks.first().zip(other.chunks.first());
+        let is_shared = both.is_some_and(|(one, other)| Arc::ptr_eq(one, other));
+        if is_shared {
+            self.next_chunk();
+            other.next_chunk();
+        }
+        is_shared
+    }
+
+    fn next_chunk(&mut self) {
+        (self.chunks, self.place) = (self.chunks.get(1..).unwrap_or_default(), 0);
+    }
+}
+
+impl<K, V> Default for CowMap<K, V> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<K, V> Clone for CowMap<K, V> {
+    fn clone(&self) -> Self {
+        Self { chunks: self.chunks.clone() }
+    }
+}
+
+impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for CowMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+impl<K: Clone + Ord, V: PartialEq> PartialEq for CowMap<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.len() == other.len() && self.changes_since(other).iter().all(|(_, was, is)| was == is)
+    }
+}
+
+impl<K: Clone + Ord, V: Eq> Eq for CowMap<K, V> {}
+
+impl<K: Clone + Ord, V> Extend<(K, V)> for CowMap<K, V> {
+    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
+        entries.into_iter().for_each(|(key, value)| self.insert(key, value));
+    }
+}
+
+impl<K: Clone + Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        let mut map = Self::new();
+        map.extend(entries);
+        map
+    }
+}
+
+impl<K: Clone + Ord, V, const N: usize> From<[(K, V); N]> for CowMap<K, V> {
+    fn from(entries: [(K, V); N]) -> Self {
+        entries.into_iter().collect()
+    }
+}
+
+impl<'a, K: Send + Sync, V: Send + Sync> IntoIterator for &'a CowMap<K, V> {
+    type Item = (&'a K, &'a V);
+    type IntoIter = Box<dyn Iterator<Item = Self::Item> + Send + 'a>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        Box::new(self.iter())
+    }
+}
+
+/// For tests.
+impl<K: Clone + Ord, V> Index<&K> for CowMap<K, V> {
+    type Output = V;
+
+    #[allow(clippy::expect_used, reason = "as with any map; clippy refuses it outside of tests")]
+    fn index(&self, key: &K) -> &V {
+        self.get(key).expect("the key has a value")
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use alloc::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
+
+    type Model = BTreeMap<u16, Arc<u8>>;
 
     proptest! {
         #[test]
@@ -142,40 +325,33 @@ mod tests {
             steps in proptest::collection::vec((0_u16..300, proptest::option::weighted(0.7, 0_u8..4)), 1..600),
             copied in 0_usize..600,
         ) {
-            let (mut map, mut model) = (CowMap::default(), BTreeMap::new());
+            let (mut map, mut model) = (CowMap::<u16, u8>::new(), Model::new());
             let (mut copy, mut model_then) = (map.clone(), model.clone());
             for (nth, (key, value)) in steps.into_iter().enumerate() {
                 if nth == copied {
                     (copy, model_then) = (map.clone(), model.clone());
                 }
                 if let Some(value) = value.map(Arc::new) {
-                    map.insert(key, Arc::clone(&value));
+                    map.insert_shared(key, Arc::clone(&value));
                     model.insert(key, value);
                 } else {
-                    map.remove(&key);
-                    model.remove(&key);
+                    prop_assert_eq!(map.remove(&key), model.remove(&key));
                 }
-                prop_assert_eq!(map.get(&key), model.get(&key));
+                prop_assert_eq!(map.get(&key), model.get(&key).map(|value| &**value));
             }
             for (map, model) in [(&map, &model), (&copy, &model_then)] {
-                prop_assert!(map.iter().eq(model.iter()));
-                prop_assert!(map.from(&150).eq(model.range(150..)));
+                let all = || model.iter().map(|(key, value)| (key, &**value));
+                prop_assert!(map.iter().eq(all()));
+                prop_assert!(map.from_key(&150).eq(all().filter(|(key, _)| **key >= 150)));
+                prop_assert!(map.filtered(|_, value| *value > 0).iter().eq(all().filter(|(_, value)| **value > 0)));
                 prop_assert!(map.chunks.iter().all(|chunk| (1..=MAX_CHUNK).contains(&chunk.len())));
             }
-            let changes = map.changes_since(&copy);
-            let expected: Vec<Change<'_, u16, u8>> = (0..300)
-                .collect::<Vec<u16>>()
-                .iter()
-                .filter_map(|key| {
-                    let ((key, new), old) = match (model.get_key_value(key), model_then.get_key_value(key)) {
-                        (Some((key, new)), old) => ((key, Some(new)), old.map(|(_, old)| old)),
-                        (None, Some((key, old))) => ((key, None), Some(old)),
-                        (None, None) => return None,
-                    };
-                    (old.map(Arc::as_ptr) != new.map(Arc::as_ptr)).then_some((key, old, new))
-                })
-                .collect();
-            prop_assert_eq!(changes, expected);
+            let changes = map.changes_since(&copy).into_iter();
+            let changes = changes.map(|(key, old, new)| (*key, old.copied(), new.copied()));
+            let both = (0..300).map(|key| (key, model_then.get(&key), model.get(&key)));
+            let replaced = both.filter(|(_, old, new)| old.map(Arc::as_ptr) != new.map(Arc::as_ptr));
+            prop_assert!(changes.eq(replaced.map(|(key, old, new)| (key, old.map(|v| **v), new.map(|v| **v)))));
+            prop_assert_eq!(map == copy, model == model_then);
         }
     }
 }

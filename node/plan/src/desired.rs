@@ -1,14 +1,15 @@
 //! Everything that a node wants of its kernel, for all drivers and networks.
 
-use alloc::collections::{BTreeSet, btree_map::Entry};
+use alloc::collections::BTreeSet;
 
 use crate::{
-    firewall::{self, Egress, Family},
-    host::{self, Place},
+    firewall::{self, Egress, Family, Firewall},
+    host::{self, Link, Place},
     policy::{Policy, Routing},
+    records::LinkName,
 };
 
-/// The wanted state.
+/// The wanted state. A copy shares its links and packet filters, so two plans are compared at the cost of what differs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Desired {
     /// Namespaces and links.
@@ -22,22 +23,32 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Merges what one driver wants for one network.
-    pub fn absorb(&mut self, other: Self) {
-        for (place, links) in other.links {
-            match self.links.entry(place) {
-                Entry::Vacant(place) => drop(place.insert(links)),
-                Entry::Occupied(mut there) => there.get_mut().extend(links),
-            }
+    /// Merges what one driver wants for one network. Links are shared, not copied.
+    pub fn absorb(&mut self, other: &Self) {
+        for (place, links) in &other.links {
+            self.links.update(place.clone(), |there| there.insert_all(links));
         }
-        for (place, firewall) in other.firewalls {
-            self.firewalls.entry(place).or_default().absorb(firewall);
+        for (place, firewall) in &other.firewalls {
+            self.add_firewall(place.clone(), firewall.clone());
         }
-        self.policy = self.policy.take().or(other.policy);
+        self.policy = self.policy.take().or_else(|| other.policy.clone());
     }
-}
 
-impl Desired {
+    /// Adds a link to a namespace.
+    pub fn add_link(&mut self, at: Place, name: LinkName, link: Link) {
+        self.links.update(at, |links| links.insert(name, link));
+    }
+
+    /// A link, to be changed.
+    pub fn link_mut(&mut self, at: &Place, name: &LinkName) -> Option<&mut Link> {
+        self.links.get_mut(at)?.get_mut(name)
+    }
+
+    /// Merges more into the packet filter of a namespace.
+    pub fn add_firewall(&mut self, at: Place, more: Firewall) {
+        self.firewalls.update(at, |firewall| firewall.absorb(more));
+    }
+
     /// The IP versions in which packets pass between a network and the outside, or go on to another node. The host's
     /// own links must forward them.
     pub fn forwarded(&self) -> BTreeSet<Family> {

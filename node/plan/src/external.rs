@@ -11,12 +11,10 @@ use alloc::{
 };
 
 use crate::{
-    records::{Driver, LinkName, NetworkOptions, NetworkRecord},
+    records::{Driver, LinkName, NetworkRecord, PROGRAM_LABEL as LABEL},
     request::{NetworkRequest, options_of},
 };
 
-/// The label with the name of the driver; those of its options begin so.
-const LABEL: &str = "netnode.program";
 const PARENT: &str = "parent";
 const MTU: &str = "mtu";
 
@@ -32,22 +30,13 @@ pub fn request(wanted: NetworkRequest, driver: &LinkName) -> NetworkRequest {
     NetworkRequest { driver: Driver::Macvlan, options, labels, ..wanted }
 }
 
-/// The driver of a network, if it is a program.
-pub fn driver(record: &NetworkRecord) -> Option<&str> {
-    driver_of(&record.options)
-}
-
-fn driver_of(options: &NetworkOptions) -> Option<&str> {
-    let parent = options.parent.as_ref()?.name.as_str();
-    options.labels.get(LABEL).map(String::as_str).filter(|driver| *driver == parent)
-}
-
 /// The options and the labels of a network, as they were asked for.
 pub fn options_and_labels(
-    options: &NetworkOptions,
+    record: &NetworkRecord,
 ) -> (BTreeMap<String, String>, BTreeMap<String, String>) {
+    let options = &record.options;
     let (mut shown, mut labels) = (options_of(options), options.labels.clone());
-    if driver_of(options).is_some() {
+    if record.program().is_some() {
         shown.remove(PARENT);
         let ours = labels.extract_if(.., |name, _| name.starts_with(LABEL));
         let option = |(name, value): (String, String)| {
@@ -65,6 +54,7 @@ mod tests {
     use netdb_gossip_core::identity::Name;
 
     use super::*;
+    use crate::records;
 
     #[test]
     fn a_network_of_a_program_is_a_macvlan_for_whom_knows_no_programs() {
@@ -75,12 +65,18 @@ mod tests {
             vec![option("bridge", "br0"), option("mtu", "1400"), option("parent", "x")];
         wanted.labels = [option("tier", "front")].into();
         let record = request(wanted, &LinkName::new("wire").unwrap()).into_record(1).unwrap();
-        assert_eq!((record.driver, driver(&record)), (Driver::Macvlan, Some("wire")));
-        let (options, labels) = options_and_labels(&record.options);
+        assert_eq!((record.driver, record.program()), (Driver::Program, Some("wire")));
+        let row = records::encode(&record);
+        assert_eq!(
+            row,
+            records::encode(&NetworkRecord { driver: Driver::Macvlan, ..record.clone() })
+        );
+        assert_eq!(records::decode(&row), Ok(record.clone()));
+        let (options, labels) = options_and_labels(&record);
         let wanted = [option("bridge", "br0"), option("mtu", "1400"), option("parent", "x")];
         assert_eq!((options, labels), (wanted.into(), [option("tier", "front")].into()));
         let mut plain = record;
         plain.options.labels.remove(LABEL);
-        assert_eq!(driver(&plain), None);
+        assert_eq!(plain.program(), None);
     }
 }

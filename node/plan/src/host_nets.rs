@@ -10,7 +10,7 @@ use core::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::records::{Driver, LinkName, NetworkRecord};
+use crate::records::{LinkName, NetworkRecord};
 
 /// The addresses and routes of a host, without those of our networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,14 +47,13 @@ impl HostNets {
     /// # Errors
     /// The first of its subnets that would cut something off.
     pub fn check(&self, record: &NetworkRecord, plugs_host: bool) -> Result<(), OwnLan> {
-        let meets = |subnet: &IpNet, address: &IpNet| match record.driver {
+        let meets = |subnet: &IpNet, address: &IpNet| {
             // An overlay has a namespace of its own and takes nothing from the host, but its containers need the
             // host's uplink.
-            Driver::Overlay if !plugs_host => {
-                self.needed_on(address).any(|needed| subnet.contains(&needed))
+            if record.driver.is_tunnelled() && !plugs_host {
+                return self.needed_on(address).any(|needed| subnet.contains(&needed));
             }
-            Driver::Overlay | Driver::Bridge => overlap(subnet, address),
-            Driver::Macvlan | Driver::Host | Driver::None => false,
+            !record.driver.is_on_wire() && overlap(subnet, address)
         };
         for subnet in record.subnets.iter().map(|subnet| subnet.prefix) {
             if let Some((link, address)) = self.addresses.iter().find(|(_, a)| meets(&subnet, a)) {
@@ -95,6 +94,7 @@ mod tests {
     use netdb_gossip_core::identity::Name;
 
     use super::*;
+    use crate::records::Driver;
     use crate::records::{NetworkOptions, Subnet};
 
     fn network(driver: Driver, subnet: &str) -> NetworkRecord {

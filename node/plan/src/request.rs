@@ -115,8 +115,7 @@ impl FromStr for Driver {
     type Err = ParseDriverError;
 
     fn from_str(text: &str) -> Result<Self, ParseDriverError> {
-        let all = [Self::Overlay, Self::Bridge, Self::Macvlan, Self::Host, Self::None];
-        all.into_iter().find(|driver| driver.to_string() == text).ok_or(ParseDriverError)
+        Self::BUILT_IN.into_iter().find(|driver| driver.to_string() == text).ok_or(ParseDriverError)
     }
 }
 
@@ -144,13 +143,13 @@ impl NetworkRequest {
     /// The driver doesn't support the requested scope.
     pub fn scope(&self) -> Result<Scope, RequestError> {
         let driver = self.driver;
-        match (driver, self.scope) {
-            (Driver::Bridge, None) => Ok(Scope::Local),
-            (Driver::Bridge, Some(scope @ Scope::Cluster))
-            | (Driver::Overlay, Some(scope @ Scope::Local)) => {
-                Err(RequestError::Scope { driver, scope })
-            }
-            (_, scope) => Ok(scope.unwrap_or(Scope::Cluster)),
+        let default = if driver.is_routed() { Scope::Local } else { Scope::Cluster };
+        let scope = self.scope.unwrap_or(default);
+        let is_fixed = driver.is_routed() || driver.is_tunnelled();
+        if is_fixed && scope != default {
+            Err(RequestError::Scope { driver, scope })
+        } else {
+            Ok(scope)
         }
     }
 
@@ -161,7 +160,7 @@ impl NetworkRequest {
 
     /// Whether its endpoints have addresses.
     pub fn is_addressed(&self) -> bool {
-        !matches!(self.driver, Driver::Host | Driver::None)
+        self.driver.has_subnets()
     }
 
     /// Whether packets between hosts are to be encrypted.
@@ -188,12 +187,12 @@ impl NetworkRequest {
             set_option(&mut options, name, value)?;
         }
         let (name, driver) = (self.name, self.driver);
-        if driver == Driver::Macvlan && options.parent.is_none() {
+        if driver.needs_parent() && options.parent.is_none() {
             return Err(RequestError::NoParent);
         }
         let record = NetworkRecord { name, driver, subnets, options, created_us };
         record.check()?;
-        Ok(record)
+        Ok(record.with_program())
     }
 
     /// Assigns ranges, gateways and auxiliary addresses to their subnets.

@@ -111,7 +111,7 @@ impl Services {
         }
         match row {
             Some(record) => self.put(id, record),
-            None => self.entries.remove(&id),
+            None => drop(self.entries.remove(&id)),
         }
         for other in others {
             if let Some(record) = self.get(other).map(|listed| listed.record.clone()) {
@@ -123,8 +123,8 @@ impl Services {
     fn put(&mut self, id: ServiceId, record: ServiceRecord) {
         let conflicts = self.claims.conflicts(Some(id), claims(&record));
         let listed = Arc::new(Listed { record, conflicts });
-        self.of_networks.insert((listed.record.network, id), Arc::clone(&listed));
-        self.entries.insert(id, listed);
+        self.of_networks.insert_shared((listed.record.network, id), Arc::clone(&listed));
+        self.entries.insert_shared(id, listed);
     }
 
     /// The services that came, went or changed since the other was a copy of this one: what they were, and what they are.
@@ -133,17 +133,17 @@ impl Services {
         before: &'a Self,
     ) -> impl Iterator<Item = (ServiceId, Option<&'a Listed>, Option<&'a Listed>)> {
         let changes = self.entries.changes_since(&before.entries).into_iter();
-        changes.map(|(id, old, new)| (*id, old.map(|old| &**old), new.map(|new| &**new)))
+        changes.map(|(id, old, new)| (*id, old, new))
     }
 
     /// All of them, by id.
     pub fn iter(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
-        self.entries.iter().map(|(id, listed)| (*id, &**listed))
+        self.entries.iter().map(|(id, listed)| (*id, listed))
     }
 
     /// One of them.
     pub fn get(&self, id: ServiceId) -> Option<&Listed> {
-        self.entries.get(&id).map(|listed| &**listed)
+        self.entries.get(&id)
     }
 
     /// The service that has something, or what clashes with it.
@@ -165,9 +165,9 @@ impl Services {
 
     /// The services on a network.
     pub fn on(&self, network: NetworkId) -> impl Iterator<Item = (ServiceId, &Listed)> {
-        let from = self.of_networks.from(&(network, ServiceId::default()));
+        let from = self.of_networks.from_key(&(network, ServiceId::default()));
         let on = from.take_while(move |((of, _), _)| *of == network);
-        on.map(|((_, id), listed)| (*id, &**listed))
+        on.map(|((_, id), listed)| (*id, listed))
     }
 
     /// The services that claim ports of all hosts.

@@ -199,6 +199,15 @@ pub enum PoolError {
     },
 }
 
+/// The pools of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pools {
+    /// For subnets of IPv4.
+    pub v4: Pool,
+    /// For subnets of IPv6.
+    pub v6: Pool,
+}
+
 impl Pool {
     /// The subnets with prefixes of `len` bits in `base`.
     ///

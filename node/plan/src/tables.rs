@@ -3,13 +3,14 @@
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
 use netdb_core::{
-    entry::{Entry, Lifetime},
+    entry::{Lifetime, RowKey},
     node::CLUSTER_NETWORK,
-    view::{Event, OwnerState, Row as ShownRow},
+    view::{Event, OwnerState},
 };
 use netdb_gossip_core::identity::{Name, NodeId};
 
 use crate::{
+    cow_map::CowMap,
     mesh,
     overlay::{Holder, Row},
     records::{
@@ -60,26 +61,22 @@ impl Change {
     /// The change of an event, if it is about one of these tables. With an error if the row is not understood: then the
     /// change is that there is none.
     pub fn of_event(event: &Event) -> Option<(Self, Option<RecordError>)> {
-        let stands = event.kind.standing().is_some();
-        Self::of(&event.network, event.kind.entry()?, event.owner_state, stands)
+        let entry = event.kind.entry()?;
+        let value = entry.value.as_deref().filter(|_| event.kind.standing().is_some());
+        Self::of_value(&event.network, &entry.row, value, event.owner_state)
     }
 
-    /// The same of a row in a list.
-    pub fn of_row(scope: &Name, row: &ShownRow) -> Option<(Self, Option<RecordError>)> {
-        Self::of(scope, &row.entry, row.owner_state, true)
-    }
-
-    fn of(
+    /// The same of a row and its value, if it has one.
+    pub fn of_value(
         scope: &Name,
-        entry: &Entry,
+        row: &RowKey,
+        value: Option<&[u8]>,
         state: OwnerState,
-        stands: bool,
     ) -> Option<(Self, Option<RecordError>)> {
-        let (table, owner) = (&*entry.row.table, entry.row.owner);
-        let id = || <[u8; 16]>::try_from(&*entry.row.key).ok();
-        let value = entry.value.as_deref().filter(|_| stands);
+        let (table, owner) = (&*row.table, row.owner);
+        let id = || <[u8; 16]>::try_from(&*row.key).ok();
         if scope.as_str() == CLUSTER_NETWORK {
-            return match (table, entry.row.lifetime) {
+            return match (table, row.lifetime) {
                 (NETWORKS, Lifetime::Cluster) => {
                     let id = NetworkId(id()?);
                     Some(decoded(value, |record: Option<NetworkRecord>| {
@@ -98,7 +95,7 @@ impl Change {
             };
         }
         let network: NetworkId = scope.as_str().parse().ok()?;
-        if entry.row.lifetime != Lifetime::Owner {
+        if row.lifetime != Lifetime::Owner {
             return None;
         }
         match table {
@@ -107,7 +104,7 @@ impl Change {
                 Some(decoded(value, |row| Self::Endpoint(network, place, held(row, state))))
             }
             ENDPOINT_ALIASES => {
-                let (id, part) = parse_aliases_key(&entry.row.key)?;
+                let (id, part) = parse_aliases_key(&row.key)?;
                 let of = ((owner, id), part);
                 Some(decoded(value, |row| Self::Aliases(network, of, held(row, state))))
             }
@@ -145,50 +142,78 @@ fn held<T>(record: Option<T>, state: OwnerState) -> Option<Held<T>> {
 /// The rows of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    endpoints: BTreeMap<Holder, Held<EndpointRecord>>,
-    aliases: BTreeMap<(Holder, u8), Held<AliasesRecord>>,
-    peers: BTreeMap<NodeId, Held<PeerRecord>>,
-    shares: BTreeMap<(NodeId, ServiceId), Held<MeshRecord>>,
-    announced: BTreeMap<(NodeId, ServiceId), Held<IngressRecord>>,
-    addresses: BTreeMap<NodeId, Held<AddressesRecord>>,
+    endpoints: CowMap<Holder, Held<EndpointRecord>>,
+    aliases: CowMap<(Holder, u8), Held<AliasesRecord>>,
+    peers: CowMap<NodeId, Held<PeerRecord>>,
+    shares: CowMap<(NodeId, ServiceId), Held<MeshRecord>>,
+    announced: CowMap<(NodeId, ServiceId), Held<IngressRecord>>,
+    addresses: CowMap<NodeId, Held<AddressesRecord>>,
 }
 
-/// The rows of all networks whose tables this node replicates.
+/// The rows of all networks whose tables this node replicates. A copy costs a few microseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tables(BTreeMap<NetworkId, Rows>);
+pub struct Tables(CowMap<NetworkId, Rows>);
 
 impl Tables {
     /// Takes a change. Whether it makes a difference.
     pub fn handle(&mut self, change: Change) -> bool {
-        let (network, changed) = match change {
-            Change::Network(..) | Change::Service(..) => return false,
-            Change::Endpoint(network, place, row) => {
-                (network, put(&mut self.rows(network).endpoints, place, row))
+        match change {
+            Change::Network(..) | Change::Service(..) => false,
+            Change::Endpoint(on, key, row) => self.put(on, |rows| &mut rows.endpoints, key, row),
+            Change::Aliases(on, key, row) => self.put(on, |rows| &mut rows.aliases, key, row),
+            Change::Peer(on, key, row) => self.put(on, |rows| &mut rows.peers, key, row),
+            Change::Addresses(on, key, row) => self.put(on, |rows| &mut rows.addresses, key, row),
+            Change::Share(on, key, row) => self.put(on, |rows| &mut rows.shares, key, row),
+            Change::IngressPorts(on, key, row) => {
+                self.put(on, |rows| &mut rows.announced, key, row)
             }
-            Change::Aliases(network, of, row) => {
-                (network, put(&mut self.rows(network).aliases, of, row))
+        }
+    }
+
+    fn put<K: Clone + Ord, T: PartialEq>(
+        &mut self,
+        network: NetworkId,
+        table: impl FnOnce(&mut Rows) -> &mut CowMap<K, T>,
+        key: K,
+        row: Option<T>,
+    ) -> bool {
+        let changed = self.0.update(network, |rows| {
+            let table = table(rows);
+            let changed = table.get(&key) != row.as_ref();
+            match row {
+                Some(row) if changed => table.insert(key, row),
+                Some(_) => {}
+                None => drop(table.remove(&key)),
             }
-            Change::Peer(network, node, row) => {
-                (network, put(&mut self.rows(network).peers, node, row))
-            }
-            Change::Addresses(network, node, row) => {
-                (network, put(&mut self.rows(network).addresses, node, row))
-            }
-            Change::Share(network, of, row) => {
-                (network, put(&mut self.rows(network).shares, of, row))
-            }
-            Change::IngressPorts(network, of, row) => {
-                (network, put(&mut self.rows(network).announced, of, row))
-            }
-        };
-        if self.0.get(&network).is_some_and(|rows| *rows == Rows::default()) {
+            changed
+        });
+        if self.0.get(&network) == Some(&Rows::default()) {
             self.0.remove(&network);
         }
         changed
     }
 
-    fn rows(&mut self, network: NetworkId) -> &mut Rows {
-        self.0.entry(network).or_default()
+    /// The rows that changed since the other was a copy of this one; an endpoint's aliases before its own row.
+    pub fn changes_since(&self, before: &Self) -> Vec<Change> {
+        fn of<K: Copy + Ord, T: Clone + PartialEq>(
+            (was, is): (&CowMap<K, T>, &CowMap<K, T>),
+            change: impl Fn(K, Option<T>) -> Change,
+        ) -> Vec<Change> {
+            let rows = is.differences(was).into_iter();
+            rows.map(|(key, _, row)| change(*key, row.cloned())).collect()
+        }
+        let (none, mut all) = (Rows::default(), Vec::new());
+        for (&on, was, is) in self.0.changes_since(&before.0) {
+            let (was, is) = (was.unwrap_or(&none), is.unwrap_or(&none));
+            all.extend(of((&was.peers, &is.peers), |key, row| Change::Peer(on, key, row)));
+            all.extend(of((&was.aliases, &is.aliases), |key, row| Change::Aliases(on, key, row)));
+            all.extend(of((&was.endpoints, &is.endpoints), |k, row| Change::Endpoint(on, k, row)));
+            all.extend(of((&was.addresses, &is.addresses), |k, row| Change::Addresses(on, k, row)));
+            all.extend(of((&was.shares, &is.shares), |key, row| Change::Share(on, key, row)));
+            let announced = (&was.announced, &is.announced);
+            all.extend(of(announced, |key, row| Change::IngressPorts(on, key, row)));
+        }
+        all
     }
 
     /// All networks with rows.
@@ -202,16 +227,13 @@ impl Tables {
     }
 }
 
-/// Whether that makes a difference.
-fn put<K: Ord, T: PartialEq>(rows: &mut BTreeMap<K, T>, key: K, row: Option<T>) -> bool {
-    match row {
-        Some(row) if rows.get(&key) == Some(&row) => false,
-        Some(row) => {
-            rows.insert(key, row);
-            true
-        }
-        None => rows.remove(&key).is_some(),
-    }
+/// The rows whose keys begin with `first`. `least` is the least that the rest of a key can be.
+fn under<A: Copy + Ord, B: Clone + Ord, T>(
+    rows: &CowMap<(A, B), T>,
+    first: A,
+    least: B,
+) -> impl Iterator<Item = (&(A, B), &T)> {
+    rows.from_key(&(first, least)).take_while(move |((of, _), _)| *of == first)
 }
 
 impl Rows {
@@ -223,6 +245,11 @@ impl Rows {
     /// What is said of endpoints, those of failed nodes among them.
     pub fn records(&self) -> impl Iterator<Item = (&Holder, &EndpointRecord)> {
         self.endpoints.iter().map(|(place, held)| (place, &*held.record))
+    }
+
+    /// The same, each with the state of its node.
+    pub fn with_states(&self) -> impl Iterator<Item = (Holder, &EndpointRecord, OwnerState)> {
+        self.endpoints.iter().map(|(place, held)| (*place, &*held.record, held.state))
     }
 
     /// What one node says of an endpoint, and how that node is doing.
@@ -238,15 +265,15 @@ impl Rows {
 
     /// The further rows with an endpoint's aliases, each with the number of its part.
     pub fn alias_parts(&self, place: Holder) -> impl Iterator<Item = (u8, &AliasesRecord)> {
-        let parts = self.aliases.range((place, 0)..=(place, u8::MAX));
+        let parts = under(&self.aliases, place, 0);
         parts.map(|((_, part), held)| (*part, &*held.record))
     }
 
     /// The endpoints that one node has rows of, some of them several times.
     pub fn endpoints_of(&self, node: NodeId) -> impl Iterator<Item = EndpointId> {
-        let all = (node, EndpointId([0; 16]))..=(node, EndpointId([0xff; 16]));
-        let aliases = self.aliases.range((*all.start(), 0)..=(*all.end(), u8::MAX));
-        let places = self.endpoints.range(all).map(|(place, _)| place);
+        let aliases = self.aliases.from_key(&((node, EndpointId([0; 16])), 0));
+        let aliases = aliases.take_while(move |(((of, _), _), _)| *of == node);
+        let places = under(&self.endpoints, node, EndpointId([0; 16])).map(|(place, _)| place);
         places.chain(aliases.map(|((place, _), _)| place)).map(|(_, id)| *id)
     }
 
@@ -257,9 +284,9 @@ impl Rows {
 
     /// What a node has told the others of its backends, if this is the network of the routing mesh.
     pub fn told_by(&self, node: NodeId) -> mesh::Rows {
-        let of = (node, ServiceId([0; 16]))..=(node, ServiceId([0xff; 16]));
-        let shares = self.shares.range(of.clone()).map(|((_, id), held)| (*id, *held.record));
-        let announced = self.announced.range(of);
+        let shares = under(&self.shares, node, ServiceId([0; 16]))
+            .map(|((_, id), held)| (*id, *held.record));
+        let announced = under(&self.announced, node, ServiceId([0; 16]));
         let announced = announced.map(|((_, id), held)| (*id, IngressRecord::clone(&held.record)));
         mesh::Rows {
             shares: shares.collect(),
@@ -282,9 +309,10 @@ impl Rows {
     pub fn mesh(&self, own: NodeId) -> BTreeMap<NodeId, mesh::Peer<'_>> {
         let mut peers = BTreeMap::new();
         for ((owner, _), held) in self.endpoints.iter().filter(|((owner, _), _)| *owner != own) {
-            let of = (*owner, ServiceId([0; 16]))..=(*owner, ServiceId([0xff; 16]));
-            let shares = self.shares.range(of.clone()).map(|((_, id), held)| (*id, *held.record));
-            let announced = self.announced.range(of).map(|((_, id), held)| (*id, &*held.record));
+            let shares = under(&self.shares, *owner, ServiceId([0; 16]))
+                .map(|((_, id), held)| (*id, *held.record));
+            let announced = under(&self.announced, *owner, ServiceId([0; 16]))
+                .map(|((_, id), held)| (*id, &*held.record));
             peers.entry(*owner).or_insert_with(|| mesh::Peer {
                 state: held.state,
                 endpoint: &held.record,

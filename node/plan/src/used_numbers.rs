@@ -61,12 +61,6 @@ impl<K: Copy + Ord> UsedNumbers<K> {
         }
     }
 
-    /// All numbers of a space that are in use, for an allocator that has just opened it.
-    pub fn of_space(&self, space: SpaceId) -> Vec<(u128, Option<NodeId>)> {
-        let all = self.users.range((space, 0)..=(space, u128::MAX));
-        all.map(|((_, number), _)| (*number, self.user((space, *number)))).collect()
-    }
-
     fn user(&self, of: (SpaceId, u128)) -> Option<NodeId> {
         let key = self.users.get(&of)?.last()?;
         self.rows.get(key).map(|(node, _)| *node)
@@ -108,8 +102,6 @@ mod tests {
                     expected.extend(numbers.iter().map(|(_, number)| (*number, *node)));
                 }
                 prop_assert_eq!(&known, &expected);
-                let all = used.of_space(SpaceId::Vni).into_iter();
-                prop_assert!(all.eq(expected.into_iter().map(|(number, node)| (number, Some(node)))));
             }
         }
     }

@@ -3,12 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use netdb::{Filter, NodeId, OwnerState, Stopped};
-use netnode_api::endpoints::{Bandwidth, Endpoint, EndpointState};
-use netnode_plan::{overlay::Holder, records::ENDPOINTS, tables::Rows};
+use netdb::{NodeId, OwnerState, Stopped};
+use netnode_api::endpoints::{Endpoint, EndpointState};
+use netnode_plan::{overlay::Holder, tables::Rows};
 
 use super::{Control, endpoints};
-use crate::scopes;
 
 impl Control {
     /// The endpoints of these hosts; not those that another host has by now, whose ids are `elsewhere`.
@@ -17,10 +16,10 @@ impl Control {
         hosts: &[NodeId],
         elsewhere: &BTreeSet<String>,
     ) -> Result<Vec<(NodeId, Endpoint)>, Stopped> {
-        let (false, Ok(all)) = (hosts.is_empty(), scopes::in_all(ENDPOINTS)) else {
+        if hosts.is_empty() {
             return Ok(Vec::new());
-        };
-        let tables = scopes::read(&self.db, Filter { table: None, ..all }).await?;
+        }
+        let tables = self.networks.tables().latest().await?;
         let found = tables.iter().flat_map(|(_, rows)| {
             let places = rows.records().filter(|((host, _), _)| hosts.contains(host));
             places.filter_map(|(place, _)| Some((place.0, self.by_rows(*place, rows)?)))
@@ -45,23 +44,13 @@ impl Control {
             aliases: aliases.iter().map(str::to_owned).collect(),
             network: record.network.to_string(),
             network_name: network,
-            netns: String::new(),
-            interface: String::new(),
             addresses: record.addresses.iter().map(ToString::to_string).collect(),
             mac: record.mac.to_string(),
-            published: Vec::new(),
-            default_route: false,
-            gw_priority: 0,
             mtu: Some(record.mtu),
             backend: record.backend.as_ref().map(endpoints::backend),
-            resolv_conf: None,
             state,
             works: is_up,
-            key: None,
-            handed_over: false,
-            degraded: Vec::new(),
-            notes: Vec::new(),
-            bandwidth: Bandwidth::default(),
+            ..Endpoint::default()
         })
     }
 }

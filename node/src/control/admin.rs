@@ -16,7 +16,7 @@ use netnode_api::{
     node::{Left, Member, MemberState, Reloaded, Stats, Status},
     settings::Setting,
 };
-use netnode_plan::{firewall::SOURCE_PORTS, records::Driver};
+use netnode_plan::firewall::SOURCE_PORTS;
 use tokio::sync::oneshot;
 
 use super::{
@@ -77,7 +77,7 @@ fn open_tunnels(control: &Control) -> Option<String> {
     let first = unprivileged_ports().filter(|first| *first <= u32::from(SOURCE_PORTS.1))?;
     let catalog = control.networks.catalog();
     let is_overlay = |endpoint: &Endpoint| {
-        catalog.get(endpoint.local.network).is_some_and(|on| on.record.driver == Driver::Overlay)
+        catalog.get(endpoint.local.network).is_some_and(|on| on.record.driver.is_tunnelled())
     };
     control.endpoints.list().iter().any(is_overlay).then(|| {
         format!(

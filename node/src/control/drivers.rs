@@ -15,7 +15,7 @@ use netnode_api::{
     error::{Code, Problem},
     networks::Network,
 };
-use netnode_plan::{catalog::Catalog, external, planner, records::LinkName};
+use netnode_plan::{catalog::Catalog, planner, records::LinkName};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
@@ -113,8 +113,7 @@ impl Following {
     fn news(&mut self) -> Vec<DriverEvent> {
         self.shown.borrow_and_update();
         let catalog = self.catalog.borrow_and_update().clone();
-        let ours =
-            catalog.iter().filter(|(_, on)| external::driver(&on.record) == Some(&self.driver));
+        let ours = catalog.iter().filter(|(_, on)| on.record.program() == Some(&self.driver));
         let networks: BTreeMap<String, Network> =
             ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect();
         let all = endpoints::all(&self.control).into_iter().filter(|endpoint| {

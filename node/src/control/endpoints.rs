@@ -53,8 +53,8 @@ pub(super) fn all(control: &Control) -> Vec<Endpoint> {
 
 /// The endpoints of this host on one network.
 pub(super) fn on(control: &Control, network: NetworkId) -> Vec<Endpoint> {
-    let all = control.endpoints.list().into_iter();
-    all.filter(|it| it.local.network == network).map(|it| shown(control, &it)).collect()
+    let on = control.endpoints.select(|_, local| local.network == network);
+    on.iter().map(|endpoint| shown(control, endpoint)).collect()
 }
 
 /// Conflicts of this host's endpoints, as warnings for the node's status.
@@ -285,7 +285,7 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
     })
 }
 
-fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
+pub(super) fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
     let endpoints::Endpoint { id, local, hosted, mtu, .. } = endpoint;
     let catalog = control.networks.catalog();
     let network = catalog.get(local.network).map(|listed| listed.record.name.to_string());

@@ -152,13 +152,15 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 if changed.is_err() {
                     return;
                 }
-                let mut all = endpoints::all(&control);
+                let may_be_faulty = control.endpoints.may_be_faulty();
+                let all = control.endpoints.select(|id, local| faults.contains_key(&id) || may_be_faulty(id, local));
+                let mut all: Vec<_> = all.iter().map(|it| (it.id, endpoints::shown(&control, it))).collect();
                 // A fault that lasts is noted under the container's name.
-                all.retain(|it| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
-                let now = all.iter().filter(|it| is_faulty(it)).map(|it| (it.id.clone(), find::state(it)));
-                let now: BTreeMap<String, String> = now.collect();
-                for endpoint in &all {
-                    let (was, is) = (faults.get(&endpoint.id), now.get(&endpoint.id));
+                all.retain(|(_, it)| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
+                let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, find::state(it)));
+                let now: BTreeMap<_, String> = now.collect();
+                for (id, endpoint) in &all {
+                    let (was, is) = (faults.get(id), now.get(id));
                     if was != is {
                         let what = is.map_or("works again", |fault| fault);
                         let network = endpoint.network_name.as_deref();

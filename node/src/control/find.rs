@@ -93,7 +93,7 @@ fn network(wanted: &Wanted, id: &str, listed: &Listed) -> Option<Found> {
         |address: &IpAddr| record.subnets.iter().any(|subnet| subnet.prefix.contains(address));
     let is_within = wanted.address.as_ref().is_some_and(has_it);
     let is_it = wanted.is_called(record.name.as_str()) || wanted.is_id(id);
-    let state = if is_it { record.driver.to_string() } else { "its subnet".to_owned() };
+    let state = if is_it { record.driver_name() } else { "its subnet".to_owned() };
     (is_it || is_within).then(|| Found {
         kind: Kind::Network,
         name: record.name.to_string(),

@@ -168,17 +168,16 @@ pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(
 }
 
 pub(super) fn network(id: NetworkId, listed: &Listed) -> Network {
-    let NetworkRecord { name, driver, subnets, options, created_us } = &listed.record;
+    let NetworkRecord { name, subnets, options, created_us, .. } = &listed.record;
     let conflicts = listed.conflicts.iter().map(|conflict| NetworkConflict {
         claim: conflict.claim.to_string(),
         with: conflict.with.to_string(),
     });
-    let program = external::driver(&listed.record);
-    let (shown, labels) = external::options_and_labels(options);
+    let (shown, labels) = external::options_and_labels(&listed.record);
     Network {
         id: id.to_string(),
         name: name.to_string(),
-        driver: program.map_or_else(|| driver.to_string(), ToOwned::to_owned),
+        driver: listed.record.driver_name(),
         scope: listed.scope.to_string(),
         subnets: subnets.iter().map(subnet).collect(),
         options: shown,

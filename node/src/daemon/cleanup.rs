@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use netnode_plan::{
     desired::Desired,
     firewall::Firewall,
-    host::{HOST, Place},
+    host::{HOST, Links, Place},
     ipsec::Change,
 };
 use tokio::{task, time::timeout};
@@ -100,7 +100,7 @@ fn sweep_kernel(
     let mut wanted = Desired::default();
     wanted.firewalls.insert(Place::Host, Firewall::default());
     for place in sandboxes.iter().map(|path| Place::of_sandbox(path)) {
-        wanted.links.entry(place.clone()).or_default();
+        wanted.links.insert(place.clone(), Links::new());
         wanted.firewalls.insert(place, Firewall::default());
     }
     let mut kernel = Linux::new(folder, held).map_err(|error| error.to_string())?;

@@ -1,20 +1,20 @@
-//! The task that follows rows, networks and sandboxes for the resolver.
+//! The task that follows the snapshots of the tables and the sandboxes of this host for the resolver.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
     time::Duration,
 };
 
-use netdb::{CLUSTER_NETWORK, Event, Filter, NetDb, NodeId, Stopped, Table, Watch};
+use netdb::{CLUSTER_NETWORK, NetDb, NodeId, Stopped};
 use netnode_plan::{
-    catalog::{Catalog, Scope},
+    catalog::Scope,
     dns::{Standing, lookup_order},
-    planner::seen_as,
-    records::{
-        Aliases, ENDPOINT_ALIASES, ENDPOINTS, EndpointId, MAX_ALIAS_PARTS, NetworkId, RecordError,
-    },
-    tables::Change,
+    planner::{Locals, seen_as},
+    records::{Aliases, EndpointId, MAX_ALIAS_PARTS, NetworkId},
+    services::Services,
+    tables::{self, Change},
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -26,7 +26,7 @@ use super::{
     listed::Listed,
     served::{Sandboxes, Served},
 };
-use crate::{endpoints::Shown, scopes};
+use crate::{endpoints::Shown, tables::Tables};
 
 /// Period of looks whether sandboxes are still there.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -37,185 +37,177 @@ const MAX_SYNCED: usize = 64;
 
 pub(super) struct Follower {
     pub(super) db: NetDb,
-    pub(super) endpoints: Watch,
-    pub(super) aliases: Watch,
-    pub(super) services: Watch,
-    pub(super) all_services: Table,
-    pub(super) catalog: watch::Receiver<Arc<Catalog>>,
+    pub(super) tables: Tables,
     pub(super) here: watch::Receiver<Arc<Shown>>,
     pub(super) listed: Arc<Listed>,
     pub(super) served: Served,
     pub(super) hostnames: Hostnames,
-    /// The endpoints of this host as they were handled last.
-    pub(super) taken: Option<Arc<Shown>>,
-    /// Endpoints of this host: known before their rows, and on networks of this host alone there are no rows.
-    pub(super) own: BTreeMap<EndpointId, NetworkId>,
-    /// Hosts that packets don't get to, or don't come from: answers prefer others.
-    pub(super) cut_off: BTreeSet<NodeId>,
-    /// The sandboxes as they were served last.
-    pub(super) settled: Sandboxes,
+    pub(super) last: LastInputs,
+    /// The networks of each sandbox.
+    pub(super) sandboxes: Sandboxes,
     /// Networks of this host's sandboxes, each with the task that waits for its rows.
     pub(super) syncing: BTreeMap<NetworkId, tokio::task::AbortHandle>,
     /// Requests to stop, answered when done.
     pub(super) stopping: mpsc::Receiver<oneshot::Sender<()>>,
 }
 
+/// The snapshots that the names are made from.
+#[derive(Default)]
+pub(super) struct LastInputs {
+    rows: Arc<tables::Tables>,
+    services: Arc<Services>,
+    locals: Arc<Locals>,
+    /// Hosts that packets don't get to, or don't come from: answers prefer others.
+    cut_off: BTreeSet<NodeId>,
+}
+
 impl Follower {
     /// Works until the node ends.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self) -> Result<(), Stopped> {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (tell, mut synced) = mpsc::channel(MAX_SYNCED);
-        // Networks that are known at the start never show as a change.
-        self.networks();
+        self.follow_tables();
         loop {
-            let went = tokio::select! {
-                event = self.endpoints.next() => self.handle_event(event),
-                event = self.aliases.next() => self.handle_event(event),
-                event = self.services.next() => self.handle_event(event),
-                changed = self.catalog.changed() => {
-                    self.networks();
-                    self.taken = None;
-                    self.sandboxes(&tell, false).await;
-                    changed.map_err(|_| Stopped)
+            let tables = &mut self.tables;
+            tokio::select! {
+                changed = tables.rows.changed() => changed.map(|()| self.follow_tables()),
+                changed = tables.services.changed() => changed.map(|()| self.follow_tables()),
+                changed = tables.catalog.changed() => {
+                    self.follow_tables();
+                    self.follow_sandboxes(&tell, true).await;
+                    changed
                 }
                 changed = self.here.changed() => {
-                    // It also changes with every report of the kernel and every row.
-                    if self.is_news() {
-                        self.sandboxes(&tell, false).await;
-                    }
-                    self.follow_cut_off().await.and(changed.map_err(|_| Stopped))
+                    self.follow_cut_off();
+                    self.follow_sandboxes(&tell, false).await;
+                    changed
                 }
-                Some(network) = synced.recv() => self.take_all(network).await,
+                Some(network) = synced.recv() => {
+                    // A name must not be denied that exists.
+                    self.tables.latest().await?;
+                    self.follow_tables();
+                    self.listed.set_synced(network, true);
+                    Ok(())
+                }
                 Some(done) = self.stopping.recv() => {
                     self.served.hand_over().await;
                     // The asker may have given up.
                     let _ = done.send(());
-                    Err(Stopped)
+                    return Ok(());
                 }
                 _ = tick.tick() => {
-                    self.taken = None;
-                    self.sandboxes(&tell, true).await;
+                    self.follow_sandboxes(&tell, false).await;
+                    self.check_sandboxes().await;
                     Ok(())
                 }
-            };
-            if went.is_err() {
-                return;
             }
+            .map_err(|_| Stopped)?;
         }
     }
 
-    /// Reads the rows again that are about other hosts out of reach, or within reach again.
-    async fn follow_cut_off(&mut self) -> Result<(), Stopped> {
+    /// Takes the networks, services and rows that changed.
+    fn follow_tables(&mut self) {
+        let (catalog, locals) =
+            (self.tables.catalog.borrow().clone(), self.here.borrow().locals.clone());
+        self.listed.handle_catalog(&catalog, |id| locals.values().any(|local| local.network == id));
+        let services = self.tables.services.borrow_and_update().clone();
+        let before = mem::replace(&mut self.last.services, Arc::clone(&services));
+        for (id, _, now) in services.changes_since(&before) {
+            self.listed.change(|names| names.put_service(id, now.map(|now| &now.record)));
+        }
+        let rows = self.tables.rows.borrow_and_update().clone();
+        let before = mem::replace(&mut self.last.rows, Arc::clone(&rows));
+        rows.changes_since(&before).into_iter().for_each(|change| self.handle_change(change));
+    }
+
+    /// Ranks the endpoints of hosts again that went out of reach, or came back.
+    fn follow_cut_off(&mut self) {
         let cut_off = self.here.borrow().paths.cut_off.clone();
-        if cut_off == self.cut_off {
-            return Ok(());
+        let changed = &mem::replace(&mut self.last.cut_off, cut_off) ^ &self.last.cut_off;
+        if changed.is_empty() {
+            return;
         }
-        self.cut_off = cut_off;
-        let synced: Vec<NetworkId> = self.listed.synced().borrow().iter().copied().collect();
-        for network in synced {
-            self.read_all(network).await?;
-        }
-        Ok(())
-    }
-
-    /// Reads all rows of a network that is in sync. Their events may still be on their way, and a name must not be denied
-    /// that exists.
-    async fn take_all(&mut self, network: NetworkId) -> Result<(), Stopped> {
-        self.read_all(network).await?;
-        self.listed.set_synced(network, true);
-        Ok(())
-    }
-
-    async fn read_all(&self, network: NetworkId) -> Result<(), Stopped> {
-        let Ok(scope) = scopes::name_of(network) else { return Ok(()) };
-        let tables = [ENDPOINT_ALIASES, ENDPOINTS].map(scopes::in_all).into_iter().flatten();
-        let tables = tables.map(|all| Filter { network: Some(scope.clone()), ..all });
-        let filters: Vec<Filter> = tables.chain([self.all_services.filter(&[])]).collect();
-        for filter in filters {
-            for (scope, row) in self.db.rows(filter).await? {
-                self.handle_change(Change::of_row(&scope, &row));
+        for change in self.last.rows.changes_since(&tables::Tables::default()) {
+            if matches!(&change, Change::Endpoint(_, (node, _), _) if changed.contains(node)) {
+                self.handle_change(change);
             }
         }
-        Ok(())
     }
 
-    fn handle_event(&self, event: Option<Event>) -> Result<(), Stopped> {
-        self.handle_change(Change::of_event(&event.ok_or(Stopped)?));
-        Ok(())
-    }
-
-    /// Rows that are not understood are logged by the tasks that carry them out.
-    fn handle_change(&self, change: Option<(Change, Option<RecordError>)>) {
+    /// Endpoints of this host are known before their rows, and on networks of this host alone there are no rows.
+    fn handle_change(&self, change: Change) {
         match change {
-            Some((Change::Endpoint(network, (node, id), row), _)) => {
-                let state = |state| seen_as(&self.cut_off, node, state).into();
+            Change::Endpoint(network, (node, id), row) if node != self.db.id() => {
+                let state = |state| seen_as(&self.last.cut_off, node, state).into();
                 let row = row.as_ref().map(|held| (&*held.record, state(held.state)));
                 self.listed.change(|names| names.put_endpoint(network, node, id, row));
             }
-            // Those of this host are known without their rows.
-            Some((Change::Aliases(network, of @ ((node, _), _), row), _))
-                if node != self.db.id() =>
-            {
-                self.listed
-                    .change(|names| names.put_aliases(network, of, row.map(|row| row.record)));
-            }
-            Some((Change::Service(id, record), _)) => {
-                self.listed.change(|names| names.put_service(id, record.as_ref()));
+            Change::Aliases(network, of @ ((node, _), _), row) if node != self.db.id() => {
+                let row = row.map(|row| row.record);
+                self.listed.change(|names| names.put_aliases(network, of, row));
             }
             _ => {}
         }
     }
 
-    fn networks(&mut self) {
-        let catalog = self.catalog.borrow_and_update().clone();
-        let here = self.here.borrow().clone();
-        let used = |id| here.locals.values().any(|local| local.network == id);
-        self.listed.handle_catalog(&catalog, used);
+    /// Serves the sandboxes whose endpoints have changed. The order of networks may have changed in `all`.
+    async fn follow_sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, all: bool) {
+        let locals = self.here.borrow().locals.clone();
+        let before = mem::replace(&mut self.last.locals, Arc::clone(&locals));
+        let mut paths = self.put_own_names(&locals, &before);
+        if all {
+            paths.extend(self.sandboxes.keys().cloned());
+        }
+        if paths.is_empty() {
+            return;
+        }
+        let there =
+            locals.filtered(|_, local| !local.is_waiting() && paths.contains(&local.sandbox));
+        let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for local in there.values() {
+            attached.entry(&local.sandbox).or_default().push((local.network, local.gw_priority));
+        }
+        let catalog = self.tables.catalog.borrow().clone();
+        paths.retain(|path| match attached.remove(path.as_str()) {
+            Some(networks) => {
+                let networks = lookup_order(networks, &catalog);
+                self.sandboxes.insert(path.clone(), networks.clone()) != Some(networks)
+            }
+            None => self.sandboxes.remove(path).is_some(),
+        });
+        let mut networks = BTreeSet::new();
+        networks.extend(self.sandboxes.values().flatten().copied());
+        let is_own = |id| catalog.get(id).is_some_and(|listed| listed.scope == Scope::Local);
+        self.sync(&networks, is_own, synced);
+        let named = self.hostnames.of(&self.sandboxes, &there).await;
+        self.listed.set_hostnames(&paths, named);
+        self.served.settle(&self.sandboxes, Some(&paths)).await;
     }
 
-    /// Serves the sandboxes of this host. With `look`, also checks those that have not changed. Endpoints that are as they
-    /// were `taken` last have their names.
-    async fn sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, look: bool) {
-        let here = self.here.borrow_and_update().clone();
-        let before = self.taken.take();
-        let catalog = self.catalog.borrow().clone();
-        let is_own =
-            |network| catalog.get(network).is_some_and(|listed| listed.scope == Scope::Local);
-        let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        let mut own = BTreeMap::new();
-        let node = self.db.id();
-        for (id, local) in here.locals.iter() {
-            if !local.is_waiting() {
-                let networks = attached.entry(&local.sandbox).or_default();
-                networks.push((local.network, local.gw_priority));
+    /// Looks at every sandbox: a container may rename itself, and a port may have come free.
+    async fn check_sandboxes(&mut self) {
+        let named = self.hostnames.of(&self.sandboxes, &self.last.locals).await;
+        self.listed.set_hostnames(self.sandboxes.keys(), named);
+        self.served.settle(&self.sandboxes, None).await;
+    }
+
+    /// Takes the names of the endpoints of this host that changed. Returns their sandboxes.
+    fn put_own_names(&self, locals: &Locals, before: &Locals) -> BTreeSet<String> {
+        let (node, mut paths) = (self.db.id(), BTreeSet::new());
+        for (id, was, is) in locals.differences(before) {
+            paths.extend(was.iter().chain(&is).map(|local| local.sandbox.clone()));
+            if let Some(local) = is {
+                let record = local.record(&[], 0);
+                let row = Some((&record, Standing::Up));
+                self.put_own_aliases(local.network, *id, &local.aliases);
+                self.listed.change(|names| names.put_endpoint(local.network, node, *id, row));
+            } else if let Some(gone) = was {
+                self.listed.change(|names| names.put_endpoint(gone.network, node, *id, None));
+                self.put_own_aliases(gone.network, *id, &Aliases::default());
             }
-            own.insert(*id, local.network);
-            if before.as_ref().is_some_and(|before| before.locals.get(id) == Some(local)) {
-                continue;
-            }
-            let record = local.record(&[], 0);
-            let row = Some((&record, Standing::Up));
-            self.put_own_aliases(local.network, *id, &local.aliases);
-            self.listed.change(|names| names.put_endpoint(local.network, node, *id, row));
         }
-        for (id, network) in self.own.iter().filter(|(id, _)| !own.contains_key(id)) {
-            self.listed.change(|names| names.put_endpoint(*network, node, *id, None));
-            self.put_own_aliases(*network, *id, &Aliases::default());
-        }
-        self.own = own;
-        let sandboxes: Sandboxes = attached
-            .into_iter()
-            .map(|(path, networks)| (path.to_owned(), lookup_order(networks, &catalog)))
-            .collect();
-        let networks: BTreeSet<NetworkId> = sandboxes.values().flatten().copied().collect();
-        self.sync(&networks, is_own, synced);
-        if look || sandboxes != self.settled {
-            self.listed.set_hostnames(self.hostnames.of(&sandboxes, &here.locals, look).await);
-            self.served.settle(&sandboxes).await;
-            self.settled = sandboxes;
-        }
-        self.taken = Some(here);
+        paths
     }
 
     fn put_own_aliases(&self, network: NetworkId, id: EndpointId, aliases: &Aliases) {
@@ -225,12 +217,6 @@ impl Follower {
                 names.put_aliases(network, (place, part), rows.next().map(|(_, row)| row.into()));
             }
         });
-    }
-
-    /// Whether the endpoints of this host have changed since they were handled last.
-    fn is_news(&mut self) -> bool {
-        let here = self.here.borrow_and_update();
-        self.taken.as_ref().is_none_or(|taken| taken.locals != here.locals)
     }
 
     /// Waits for the rows of networks that are new here.

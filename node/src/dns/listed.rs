@@ -82,9 +82,17 @@ impl Listed {
         }
     }
 
-    /// Replaces the host names of all sandboxes.
-    pub(super) fn set_hostnames(&self, hostnames: BTreeMap<String, Hostname>) {
-        self.write().hostnames = hostnames;
+    /// Sets host names; these sandboxes have none but for those.
+    pub(super) fn set_hostnames<'a>(
+        &self,
+        sandboxes: impl IntoIterator<Item = &'a String>,
+        named: BTreeMap<String, Hostname>,
+    ) {
+        let hostnames = &mut self.write().hostnames;
+        for path in sandboxes {
+            hostnames.remove(path);
+        }
+        hostnames.extend(named);
     }
 
     /// Replaces the host's search list.

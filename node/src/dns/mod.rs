@@ -22,18 +22,11 @@ mod served;
 mod upstreams;
 mod worker;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    net::SocketAddr,
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use netdb::{CLUSTER_NETWORK, Lifetime, NameError, NetDb, Stopped, WatchError};
+use netdb::{NetDb, Stopped};
 use netnode_dns::{Forwarder, Stats, resolv_conf};
-use netnode_plan::records::{ENDPOINT_ALIASES, ENDPOINTS, NetworkId, SERVICES};
+use netnode_plan::records::NetworkId;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task,
@@ -43,10 +36,9 @@ use tokio::{
 use crate::{
     endpoints::Endpoints,
     networks::Networks,
-    scopes,
     settings::{self, DEFAULT_DNS, Switch},
 };
-use follow::Follower;
+use follow::{Follower, LastInputs};
 use hostnames::Hostnames;
 use listed::Listed;
 pub(crate) use query::{Explained, SeenNetwork};
@@ -89,14 +81,8 @@ impl From<&settings::Settings> for Settings {
 /// Why names can't be answered.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Watch(#[from] WatchError),
     #[error("no thread for it: {0}")]
     Worker(#[from] io::Error),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
 }
 
 /// Why there is no `resolv.conf` that would lead to the names.
@@ -125,7 +111,7 @@ pub(crate) struct Dns {
 
 impl Dns {
     /// Answers from now on, until the node ends.
-    pub(crate) async fn start(
+    pub(crate) fn start(
         db: &NetDb,
         networks: &Networks,
         endpoints: &Endpoints,
@@ -136,15 +122,9 @@ impl Dns {
         let forwarder = upstreams::forwarder(&settings, &listed);
         let (tell, standings) = watch::channel(Standings::new());
         let (stop, stopping) = mpsc::channel(1);
-        let cluster = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
-        let services = cluster.table(SERVICES, Lifetime::Cluster)?;
         let follower = Follower {
             db: db.clone(),
-            endpoints: db.watch(scopes::in_all(ENDPOINTS)?).await?,
-            aliases: db.watch(scopes::in_all(ENDPOINT_ALIASES)?).await?,
-            services: services.watch().await?,
-            all_services: services,
-            catalog: networks.watch(),
+            tables: networks.tables().clone(),
             here: endpoints.watch(),
             listed: Arc::clone(&listed),
             served: Served::new(
@@ -155,11 +135,9 @@ impl Dns {
                 Worker::start()?,
                 tell,
             ),
-            hostnames: Hostnames::new(endpoints.sandboxes()),
-            taken: None,
-            own: BTreeMap::new(),
-            cut_off: BTreeSet::new(),
-            settled: BTreeMap::new(),
+            hostnames: Hostnames(endpoints.sandboxes()),
+            last: LastInputs::default(),
+            sandboxes: BTreeMap::new(),
             syncing: BTreeMap::new(),
             stopping,
         };

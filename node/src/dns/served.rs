@@ -4,7 +4,12 @@
 //! the namespace alive that they were opened in: they are closed as soon as the sandbox has ended.
 
 use std::{
-    collections::BTreeMap, io, mem, net::SocketAddr, os::fd::OwnedFd, sync::Arc, thread,
+    collections::{BTreeMap, BTreeSet},
+    io, mem,
+    net::SocketAddr,
+    os::fd::OwnedFd,
+    sync::Arc,
+    thread,
     time::Duration,
 };
 
@@ -120,47 +125,48 @@ impl Served {
         }
     }
 
-    /// Makes it so that these are answered, and tells how that went.
-    pub(super) async fn settle(&mut self, sandboxes: &Sandboxes) {
+    /// Makes it so that these are answered, and tells how that went. With `only`, all others are as they were.
+    pub(super) async fn settle(&mut self, sandboxes: &Sandboxes, only: Option<&BTreeSet<String>>) {
         if self.left_until < Instant::now() || self.settings.listen.is_none() {
             for (name, _) in mem::take(&mut self.left) {
                 service::let_go(&name);
             }
         }
         let Some(at) = self.settings.listen else { return };
-        let is_gone = |path: &String, _: &mut Server| !sandboxes.contains_key(path);
-        for (_, server) in self.servers.extract_if(.., is_gone) {
-            service::let_go(&name_of(server.namespace));
-        }
-        let (mut standings, mut openings) = (Standings::new(), Vec::new());
-        for (path, networks) in sandboxes {
-            let updated = self.update(path, networks).map(|unserved| {
-                let Some(unserved) = unserved else { return };
-                let left = self.left.remove(&name_of(unserved.namespace.id()));
-                openings.push(unserved.open(at, left));
-            });
-            standings.insert(path.clone(), updated.map_err(|error| fault(at, &error)));
+        let all = || sandboxes.keys().chain(self.tell.borrow().keys()).cloned().collect();
+        let mut openings = Vec::new();
+        for path in only.cloned().unwrap_or_else(all) {
+            let Some(networks) = sandboxes.get(&path) else {
+                self.forget(&path);
+                self.tell.send_if_modified(|told| told.remove(&path).is_some());
+                continue;
+            };
+            match self.update(&path, networks) {
+                Ok(None) => {}
+                Ok(Some(unserved)) => {
+                    let left = self.left.remove(&name_of(unserved.namespace.id()));
+                    openings.push(unserved.open(at, left));
+                }
+                Err(error) => self.report(path, Err(fault(at, &error))),
+            }
         }
         let mut openings = stream::iter(openings).buffer_unordered(AT_ONCE);
         while let Some((unserved, opened)) = openings.next().await {
-            match opened {
-                Ok(opened) => self.start(unserved, opened, at),
-                Err(error) => drop(standings.insert(unserved.path, Err(fault(at, &error)))),
-            }
+            let path = unserved.path.clone();
+            let started = opened.map(|opened| self.start(unserved, opened, at));
+            self.report(path, started.map_err(|error| fault(at, &error)));
         }
+    }
+
+    /// Publishes whether a sandbox is answered, and logs a new fault.
+    fn report(&self, path: String, status: Result<(), String>) {
         self.tell.send_if_modified(|told| {
-            let news = *told != standings;
-            if news {
-                for (path, stands) in &standings {
-                    if let Err(why) = stands
-                        && told.get(path) != Some(stands)
-                    {
-                        tracing::warn!(sandbox = path, "{why}");
-                    }
-                }
-                *told = standings;
+            let is_new = told.get(&path) != Some(&status);
+            if let Some(why) = status.as_ref().err().filter(|_| is_new) {
+                tracing::warn!(sandbox = path, "{why}");
             }
-            news
+            told.insert(path, status);
+            is_new
         });
     }
 

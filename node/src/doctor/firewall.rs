@@ -5,7 +5,7 @@ use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
     catalog::Catalog,
     firewall::{Barrier, Family, Opening},
-    records::{Driver, LinkName},
+    records::LinkName,
 };
 use tokio::task::spawn_blocking;
 
@@ -56,7 +56,7 @@ pub(super) fn needs(
     catalog: &Catalog,
 ) -> Vec<(Opening, &'static str, bool)> {
     let overlays =
-        || catalog.iter().map(|(_, of)| &of.record).filter(|of| of.driver == Driver::Overlay);
+        || catalog.iter().map(|(_, of)| &of.record).filter(|of| of.driver.is_tunnelled());
     let [plain, sealed] = endpoints.tunnel_openings();
     let gossip =
         [Opening::Udp(port), Opening::Tcp(port)].map(|opening| (opening, "gossip needs", true));

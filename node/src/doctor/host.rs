@@ -8,7 +8,7 @@ use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
     host::HOST,
     host_nets::{HostNets, overlap},
-    records::{Driver, NetworkRecord},
+    records::NetworkRecord,
 };
 use tokio::task::spawn_blocking;
 
@@ -101,7 +101,7 @@ fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
 /// `has_host`: the host itself is attached to it.
 fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Finding> {
     // A macvlan is meant to be a part of the LAN.
-    let is_on_wire = record.driver == Driver::Macvlan;
+    let is_on_wire = record.driver.is_on_wire();
     let hides = |subnet: IpNet| {
         let mut lans = nets.addresses.iter().filter(|_| !is_on_wire);
         let lan = lans.find(|(_, address)| overlap(&subnet, address));
@@ -109,7 +109,7 @@ fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Findin
             format!("the network on this host's link {link} ({})", address.trunc())
         });
         // A route to the subnet itself may be the kernel's, for the host's own link to the network.
-        let is_own = |route| route == subnet && (has_host || record.driver != Driver::Overlay);
+        let is_own = |route| route == subnet && (has_host || !record.driver.is_tunnelled());
         let routes = nets
             .routes
             .iter()

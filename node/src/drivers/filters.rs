@@ -60,9 +60,15 @@ impl Filters {
     ) -> Result<Vec<Step>, KernelError> {
         let seen = view.seen();
         let is_gone = |at: &Place| view.is_fresh(at) && !seen.contains_key(at);
-        self.held.retain(|at, _| wanted.contains_key(at) && !is_gone(at));
+        let places = view.doubtful();
+        let places =
+            places.unwrap_or_else(|| wanted.keys().chain(self.held.keys()).cloned().collect());
         let mut steps = Vec::new();
-        for (at, firewall) in wanted.iter().filter(|(at, _)| is_kept(at)) {
+        for at in places.iter().filter(|at| is_kept(at)) {
+            let Some(firewall) = wanted.get(at).filter(|_| !is_gone(at)) else {
+                self.held.remove(at);
+                continue;
+            };
             let mut is_so =
                 |held: &&Held| !view.is_fresh(at) || kernel.is_unchanged(at, held.generation);
             let held = self.held.get(at).filter(&mut is_so);
@@ -87,13 +93,21 @@ impl Filters {
         Ok(steps)
     }
 
-    /// The same without asking the kernel; `None` if it has to be asked.
-    pub(super) fn follow(&self, wanted: &firewall::Wanted) -> Option<Vec<Step>> {
-        // No rules wanted, and none known of: nothing has to be read.
-        let changed = wanted.iter().filter(|(at, firewall)| {
-            let held = self.held.get(*at);
-            is_kept(at) && held.map_or(!firewall.is_empty(), |held| held.is != **firewall)
-        });
+    /// The same without asking the kernel, if all was as it was wanted `before`; `None` if it has to be asked.
+    pub(super) fn follow(
+        &self,
+        wanted: &firewall::Wanted,
+        before: &firewall::Wanted,
+    ) -> Option<Vec<Step>> {
+        let mut changed = Vec::new();
+        for (at, was, is) in wanted.differences(before) {
+            let (_, firewall) = was.zip(is).filter(|_| is_kept(at))?;
+            // No rules wanted, and none known of: nothing has to be read.
+            if self.held.get(at).map_or(!firewall.is_empty(), |held| held.is != *firewall) {
+                changed.push((at, firewall));
+            }
+        }
+        let changed = changed.into_iter();
         let steps: Option<Vec<Step>> =
             changed.map(|(at, firewall)| self.held.get(at)?.step(at, firewall)).collect();
         steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())

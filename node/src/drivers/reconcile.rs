@@ -1,6 +1,6 @@
 //! Makes the kernel what it should be, and makes sure that it is.
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use netnode_plan::{
     desired::Desired,
@@ -196,8 +196,8 @@ impl Comparer {
         let Some(Settled { mut view, .. }) = self.settled.take() else {
             return self.compare(kernel, wanted);
         };
-        let after = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
-        let rest = wanted.links.range((after, Bound::Unbounded)).map(|(place, _)| place);
+        let after = self.last.take();
+        let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
         let turn: Vec<&Place> = rest.filter(|place| is_kept(place)).take(TURN).collect();
         // After the last one the first follows.
         self.last = turn.last().filter(|_| turn.len() == TURN).map(|place| (*place).clone());
@@ -208,7 +208,7 @@ impl Comparer {
             _ => None,
         });
         let paths = paths.collect();
-        view.turn_to(&wanted.links, None);
+        view.turn_to(wanted, None);
         view.look_at(kernel, paths)?;
         self.compare_with(kernel, wanted, view)
     }
@@ -228,8 +228,8 @@ impl Comparer {
         wanted: &Arc<Desired>,
     ) -> Result<Report, KernelError> {
         let Some(mut settled) = self.settled.take() else { return self.compare(kernel, wanted) };
-        let before = settled.complete.then_some(&settled.wanted.links);
-        settled.view.turn_to(&wanted.links, before);
+        let before = settled.complete.then_some(&*settled.wanted);
+        settled.view.turn_to(wanted, before);
         let plan = settled.view.plan(&wanted.links);
         if let Some(steps) = self.only_entries(&settled, wanted, &plan) {
             return match self.tell(kernel, wanted, settled, plan.actions, steps) {
@@ -264,12 +264,12 @@ impl Comparer {
     /// While only entries change, which is what happens all day for endpoints elsewhere, nothing is asked at all: the
     /// steps of packet filters that go with it.
     fn only_entries(&self, settled: &Settled, wanted: &Desired, plan: &Plan) -> Option<Vec<Step>> {
-        let alike = others(&settled.wanted.firewalls, &wanted.firewalls)
-            && settled.wanted.policy == wanted.policy
+        let alike = settled.wanted.policy == wanted.policy
             && settled.wanted.routing == wanted.routing
+            && settled.complete
             && plan.obstacles.is_empty()
             && plan.actions.iter().all(Action::is_entry);
-        alike.then(|| self.kept.follow(&wanted.firewalls)).flatten()
+        alike.then(|| self.kept.follow(&wanted.firewalls, &settled.wanted.firewalls)).flatten()
     }
 
     fn tell(
@@ -293,12 +293,6 @@ impl Comparer {
     }
 }
 
-/// Whether the same is wanted of all packet filters that are not kept apart, and the same places are named.
-fn others(before: &firewall::Wanted, now: &firewall::Wanted) -> bool {
-    before.keys().eq(now.keys())
-        && before.iter().zip(now.values()).all(|((at, was), is)| is_kept(at) || was == is)
-}
-
 /// The packet filters that there is a want of, but for those that are kept apart. That of a namespace which is not
 /// there yet has time until it is.
 fn firewalls(
@@ -307,7 +301,7 @@ fn firewalls(
     seen: &Seen,
 ) -> Result<firewall::Seen, KernelError> {
     let mut filters = firewall::Seen::new();
-    let known = |at: &Place| seen.contains_key(at) && !is_kept(at);
+    let known = |at: &Place| !is_kept(at) && seen.contains_key(at);
     for (at, firewall) in wanted.iter().filter(|(at, _)| known(at)) {
         match kernel.firewall(at) {
             Ok(found) => drop(filters.insert(at.clone(), found)),
@@ -321,11 +315,9 @@ fn firewalls(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use netnode_plan::{
         firewall::Family,
-        host::{Kind, Link, Mark, SeenLink},
+        host::{Kind, Link, Links, Mark, SeenLink, Wanted},
         records::{LinkName, Mac, NetworkId},
     };
 
@@ -341,8 +333,8 @@ mod tests {
         for last in macs {
             link.fdb_remote.insert(Mac([2, 0, 0, 0, 0, *last]), [192, 0, 2, 2].into());
         }
-        let links = BTreeMap::from([(LinkName::new("vxlan0").unwrap(), link)]);
-        BTreeMap::from([(Place::Network(NETWORK), links)]).into()
+        let links = Links::from([(LinkName::new("vxlan0").unwrap(), link)]);
+        Wanted::from([(Place::Network(NETWORK), links)]).into()
     }
 
     #[test]
@@ -383,8 +375,8 @@ mod tests {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         let name = LinkName::new("mesh0").unwrap();
         let link = Link::new(Mark::network(NETWORK), Kind::Bridge, 1450);
-        let links = BTreeMap::from([(name.clone(), link)]);
-        let mut wanted: Desired = BTreeMap::from([(Place::Host, links)]).into();
+        let links = Links::from([(name.clone(), link)]);
+        let mut wanted: Desired = Wanted::from([(Place::Host, links)]).into();
         comparer.compare(&mut kernel, &wanted.clone().into()).unwrap();
         wanted.policy = Some(policy::Policy { link: name, families: [Family::V4].into() });
         let report = comparer.follow(&mut kernel, &wanted.clone().into()).unwrap();
@@ -403,10 +395,9 @@ mod tests {
         let (at, name) = (Place::Sandbox(path.into()), LinkName::new("eth0").unwrap());
         let kind = Kind::Veth { peer_at: at.clone(), peer: name.clone() };
         let port = Link::new(Mark::network(NETWORK), kind, 1450);
-        let ports = more.links.entry(Place::Network(NETWORK)).or_default();
-        ports.insert(LinkName::new("p1").unwrap(), port);
+        more.add_link(Place::Network(NETWORK), LinkName::new("p1").unwrap(), port);
         let end = Link::new(Mark::network(NETWORK), Kind::VethEnd, 1450);
-        more.links.insert(at, [(name, end)].into());
+        more.add_link(at, name, end);
         more
     }
 
@@ -446,8 +437,8 @@ mod tests {
         for n in 0..2 * TURN + 3 {
             let lo = [(LinkName::new("lo").unwrap(), SeenLink::default())].into();
             kernel.model.seen.insert(Place::Sandbox(path(n)), lo);
-            let more = with_sandbox(&[], &path(n)).links.into_iter();
-            all.links.extend(more.filter(|(at, _)| matches!(at, Place::Sandbox(_))));
+            let more = with_sandbox(&[], &path(n)).links;
+            all.links.insert_all(&more.filtered(|at, _| matches!(at, Place::Sandbox(_))));
             let end = LinkName::new(&format!("p{n}")).unwrap();
             let (at, peer) = (Place::Sandbox(path(n)), LinkName::new("eth0").unwrap());
             let port = Link::new(Mark::network(NETWORK), Kind::Veth { peer_at: at, peer }, 1450);
@@ -472,7 +463,7 @@ mod tests {
             let kind = Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id };
             let links =
                 [(LinkName::new("v").unwrap(), Link::new(Mark::network(NETWORK), kind, 1500))];
-            Desired::from(BTreeMap::from([(Place::Host, links.into())]))
+            Desired::from(Wanted::from([(Place::Host, links.into())]))
         };
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         comparer.follow(&mut kernel, &vlan(41).into()).unwrap();

@@ -110,10 +110,8 @@ pub async fn run<K: Kernel + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use netnode_plan::{
-        host::{Kind, Link, Mark, Place, Wanted},
+        host::{Kind, Link, Links, Mark, Place, Wanted},
         records::{LinkName, NetworkId},
     };
     use tokio::sync::mpsc;
@@ -131,7 +129,7 @@ mod tests {
         assert_eq!(told.recv().await.unwrap().steps, 0);
         let network = NetworkId([1; 16]);
         let bridge = Link::new(Mark::network(network), Kind::Bridge, 1450);
-        let links = BTreeMap::from([(LinkName::new("br0").unwrap(), bridge)]);
+        let links = Links::from([(LinkName::new("br0").unwrap(), bridge)]);
         let links = Wanted::from([(Place::Network(network), links)]);
         wants.send_replace(Arc::new(links.into()));
         let report = told.recv().await.unwrap();

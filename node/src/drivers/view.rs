@@ -18,6 +18,8 @@ pub(super) struct View {
     looked: Option<BTreeSet<String>>,
     /// What has changed, if all other links are as they are wanted.
     part: Option<Part>,
+    /// The namespaces whose links or packet filter have changed then.
+    changed: BTreeSet<Place>,
 }
 
 impl View {
@@ -31,7 +33,7 @@ impl View {
             _ => None,
         });
         let model = Model::of(kernel.look(&sandboxes.collect())?);
-        Ok(Self { model, looked: None, part: None })
+        Ok(Self { model, ..Self::default() })
     }
 
     pub(super) fn seen(&self) -> &Seen {
@@ -146,12 +148,25 @@ impl View {
         }
     }
 
-    /// Goes on to other wanted links, and forgets sandboxes that are none of theirs. If all links are as they were wanted
-    /// `before`, only what differs has to be compared.
-    pub(super) fn turn_to(&mut self, wanted: &Wanted, before: Option<&Wanted>) {
-        self.part = before.map(|before| Part::new(before, wanted));
-        let stays = |at: &Place| !matches!(at, Place::Sandbox(_)) || wanted.contains_key(at);
-        self.model.seen.retain(|at, _| stays(at));
+    /// Goes on to another plan, and forgets sandboxes that are none of its. If everything is as it was wanted `before`,
+    /// only what differs has to be compared.
+    pub(super) fn turn_to(&mut self, wanted: &Desired, before: Option<&Desired>) {
+        let stays = |at: &Place| !matches!(at, Place::Sandbox(_)) || wanted.links.contains_key(at);
+        self.part = before.map(|before| Part::new(&before.links, &wanted.links));
+        let Some(before) = before else { return self.model.seen.retain(|at, _| stays(at)) };
+        let links = wanted.links.changes_since(&before.links).into_iter().map(|(at, ..)| at);
+        let filters = wanted.firewalls.changes_since(&before.firewalls);
+        self.changed = links.chain(filters.into_iter().map(|(at, ..)| at)).cloned().collect();
+        for at in self.changed.iter().filter(|at| !stays(at)) {
+            self.model.seen.remove(at);
+        }
+    }
+
+    /// The namespaces whose packet filters may not be as they are wanted; `None`: any.
+    pub(super) fn doubtful(&self) -> Option<BTreeSet<Place>> {
+        self.part.as_ref()?;
+        let read = self.looked.as_ref()?.iter().cloned().map(Place::Sandbox);
+        Some(read.chain(self.changed.iter().cloned()).collect())
     }
 
     /// The steps to the wanted links.

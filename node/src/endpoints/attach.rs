@@ -3,7 +3,7 @@
 //! An endpoint is on this host's disk before other nodes hear of it; an error gives back everything that was taken.
 //! The answer comes when the kernel is ready, or with the reason why it is not.
 
-use std::{io, iter, net::IpAddr, sync::Arc, time::Duration};
+use std::{io, iter, mem, net::IpAddr, sync::Arc, time::Duration};
 
 use ipnet::IpNet;
 use netdb::{AttachError as ScopeError, Lifetime, Name, NameError, Stopped, WriteError};
@@ -25,8 +25,9 @@ use tokio::{sync::oneshot, task, time::timeout};
 
 use super::{
     Endpoint, Endpoints,
+    edits::{AddError, Edit, Removed},
     moves::GoneError,
-    planning::{AddError, Command, Removed},
+    planning::Command,
     ports::{self, PortError},
     resolv_conf::ResolvConfError,
     sandboxes::{SandboxError, check_hand_over, check_host, is_dockers},
@@ -76,6 +77,42 @@ pub(crate) struct Wish {
     /// The container runtime listens on the published ports, for nobody else to do so.
     pub(crate) ports_held: bool,
     pub(crate) bandwidth: Bandwidth,
+}
+
+impl Wish {
+    /// A request without any option.
+    pub(crate) fn new(network: String, name: Name, sandbox: String) -> Self {
+        Self {
+            network,
+            name,
+            aliases: Aliases::default(),
+            addresses: Vec::new(),
+            mac: None,
+            sandbox,
+            interface: None,
+            published: Vec::new(),
+            service: None,
+            gw_priority: 0,
+            takes_over: false,
+            resolv_conf: None,
+            key: None,
+            hand_over: false,
+            ports_held: false,
+            bandwidth: Bandwidth::default(),
+        }
+    }
+
+    /// Whether an endpoint of this host may have something that this one asks for on a network.
+    fn may_collide(&self, network: NetworkId, other: &Local) -> bool {
+        let has_identity = other.name.as_str().eq_ignore_ascii_case(self.name.as_str())
+            || self.mac == Some(other.mac)
+            || self.addresses.iter().any(|address| other.has_address(*address));
+        let has_ports = other.backend.is_some() || !other.published.is_empty();
+        (other.network == network && has_identity)
+            || other.sandbox == self.sandbox
+            || (self.key.is_some() && other.key == self.key)
+            || (has_ports && !self.published.is_empty())
+    }
 }
 
 /// Properties that an endpoint keeps when it moves to another host.
@@ -192,17 +229,17 @@ impl Endpoints {
         self.kernel.clone().map_err(AttachError::Kernel)?;
         self.started().await?;
         match listed.record.driver {
-            Driver::Overlay if listed.record.options.encrypted => self.check_ipsec().await?,
-            Driver::Overlay | Driver::Bridge | Driver::Macvlan => {}
             Driver::Host => return Err(AttachError::Host),
             Driver::None => return Err(AttachError::None),
+            _ if listed.record.options.encrypted => self.check_ipsec().await?,
+            _ => {}
         }
         let of_v6 = listed.record.subnets.iter().find(|subnet| subnet.prefix.addr().is_ipv6());
         if let Some(subnet) = of_v6.filter(|_| !has_v6()) {
             return Err(AttachError::NoV6(subnet.prefix));
         }
         // Ended sandboxes are withdrawn first: a restarted container finds its name, ports and addresses free.
-        self.let_go_of_ended().await;
+        self.withdraw_ended(|local| wish.may_collide(network, local)).await;
         if let Some(known) = self.with_key(wish.key.as_deref()) {
             return Ok(known);
         }
@@ -236,7 +273,13 @@ impl Endpoints {
             self.scopes.enter(network).await?;
         }
         let mut taken = Vec::new();
-        let attached = self.attach_with(network, &listed, wish, &mut taken).await;
+        let mut attached = self.attach_with(network, &listed, wish.clone(), &mut taken).await;
+        if matches!(attached, Err(AttachError::NoAddress { .. }))
+            && self.withdraw_ended(|_| true).await
+        {
+            self.give_back_unused(mem::take(&mut taken)).await?;
+            attached = self.attach_with(network, &listed, wish, &mut taken).await;
+        }
         if attached.is_err() {
             self.give_back_unused(taken).await?;
             drop(lease);
@@ -320,7 +363,7 @@ impl Endpoints {
             beside_docker,
             bandwidth: wish.bandwidth,
         };
-        if listed.record.driver == Driver::Macvlan {
+        if listed.record.driver.needs_parent() {
             // The parent may be new.
             self.survey().await;
         }
@@ -384,10 +427,10 @@ impl Endpoints {
         local: &Local,
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), AttachError> {
-        let changing = self.changing.lock().await;
+        let changing = self.changing.read().await;
         self.put(id, local).await?;
         taken.clear();
-        self.tell(Command::Begin(Vec::new())).await?;
+        self.tell(Command::Begin).await?;
         drop(changing);
         if local.moves > 0 {
             // If it was here before, its addresses may have been given back a moment ago.
@@ -403,7 +446,7 @@ impl Endpoints {
             // keys.
             self.settled(id).await;
         }
-        let _changing = self.changing.lock().await;
+        let _changing = self.changing.write().await;
         if self.get(id).is_none() {
             // Detached meanwhile.
             return Ok(());
@@ -471,7 +514,7 @@ impl Endpoints {
     pub(super) async fn put(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
         let (reply, stored) = oneshot::channel();
         let local = Box::new(local.clone());
-        self.tell(Command::Add { id, local, reply }).await?;
+        self.tell(Command::Edit(Edit::Add { id, local, reply })).await?;
         self.give_back_later(stored.await.map_err(|_| Stopped)??);
         Ok(())
     }

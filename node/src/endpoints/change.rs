@@ -8,7 +8,7 @@ use netnode_plan::{
     claims::FindError,
     host::{HOST, Identity, Mark, waiting_name},
     planner::Local,
-    records::{Aliases, Backend, Driver, EndpointId, LinkName},
+    records::{Aliases, Backend, EndpointId, LinkName},
 };
 use tokio::{
     task,
@@ -64,7 +64,7 @@ impl Endpoints {
             }
             None => None,
         };
-        let _changing = self.changing.lock().await;
+        let _changing = self.changing.write().await;
         let before = self.get(id).ok_or_else(unknown)?.local;
         let mut local = before.clone();
         if let Some(place) = &place {
@@ -88,7 +88,7 @@ impl Endpoints {
     /// The endpoint with a caller's id.
     pub(super) fn with_key(&self, key: Option<&str>) -> Option<Endpoint> {
         let key = key?;
-        self.list().into_iter().find(|endpoint| endpoint.local.key.as_deref() == Some(key))
+        self.select(|_, local| local.key.as_deref() == Some(key)).into_iter().next()
     }
 
     /// Waits until a container runtime has put an interface into the sandbox at a path and set it up. A macvlan has none
@@ -109,7 +109,7 @@ impl Endpoints {
         }
         let catalog = self.networks.catalog();
         let record = catalog.get(local.network).map(|listed| &listed.record);
-        let is_ours = record.is_some_and(|record| record.driver == Driver::Macvlan);
+        let is_ours = record.is_some_and(|record| record.driver.is_on_wire());
         let mark = Mark::endpoint(local.network, id);
         let deadline = Instant::now() + HAND_OVER;
         loop {

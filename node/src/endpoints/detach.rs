@@ -11,7 +11,8 @@ use tokio::sync::oneshot;
 
 use super::{
     AttachError, Endpoints,
-    planning::{Command, Removed},
+    edits::{Edit, Removed},
+    planning::Command,
     resolv_conf::keep,
 };
 use crate::{scopes::VisitError, state_file::StateFileError};
@@ -87,7 +88,13 @@ impl Endpoints {
     ) -> Result<Option<Removed>, DetachError> {
         // Its container is never without a way out.
         let link = self.link_without(id).await;
-        let _changing = self.changing.lock().await;
+        // A resolver file may be shared: the last of its endpoints restores it.
+        let has_file = self.locals().get(&id).is_some_and(|local| local.resolv_conf.is_some());
+        let _changing = if has_file {
+            (None, Some(self.changing.write().await))
+        } else {
+            (Some(self.changing.read().await), None)
+        };
         // Restored while the original text is still on disk: after a crash here it is restored once more.
         self.put_file_back(id).await;
         let spare: Vec<_> = link.iter().flat_map(WayOut::all_addresses).collect();
@@ -97,15 +104,15 @@ impl Endpoints {
             self.give_back(spare).await?;
         }
         let removed = removed?;
-        if let Some(scope) = self.scopes.get(network).await? {
+        let scope = self.scopes.get(network).await?;
+        if let Some(scope) = &scope {
             // Rows that stay are found by the next comparison.
-            let _ = self.unpublish(&scope, id).await;
-            let mut others = self.list().into_iter().filter(|other| other.id != id);
-            if !others.any(|other| other.local.networks().any(|on| on == network)) {
-                let _ = scope.table(PEERS, Lifetime::Owner)?.delete(PEER_KEY).await;
-            }
+            let _ = self.unpublish(scope, id).await;
         }
         self.planned().await?;
+        if let Some(scope) = scope.filter(|_| !self.is_used(network)) {
+            let _ = scope.table(PEERS, Lifetime::Owner)?.delete(PEER_KEY).await;
+        }
         Ok(removed)
     }
 
@@ -117,7 +124,7 @@ impl Endpoints {
         link: Option<WayOut>,
     ) -> Result<Option<Removed>, FileOrStopped> {
         let (reply, removed) = oneshot::channel();
-        self.tell(Command::Remove { id, link: link.map(Box::new), reply }).await?;
+        self.tell(Command::Edit(Edit::Remove { id, link: link.map(Box::new), reply })).await?;
         let removed = removed.await.map_err(|_| Stopped)?;
         if removed.is_err()
             && let Some(file) = self.get(id).and_then(|endpoint| endpoint.local.resolv_conf)

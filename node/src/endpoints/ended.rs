@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    DetachError, Endpoints, StartError, own_rows::Unpublished, planning::Removed,
+    DetachError, Endpoints, StartError, edits::Removed, own_rows::Unpublished,
     resolv_conf::put_back, store::Store,
 };
 use crate::kernel::{Ends, Namespace, Sandboxes};
@@ -97,33 +97,61 @@ impl Endpoints {
         }
     }
 
-    /// Finds ended sandboxes and withdraws their endpoints. When this returns, their names, ports and addresses are
-    /// free.
+    /// Withdraws the endpoints of all sandboxes that have ended, and releases the sandboxes that are not needed any more.
     pub(super) async fn let_go_of_ended(&self) {
-        // An attach waits here for a withdrawal that began before it.
-        let _ending = self.held.ending.lock().await;
-        // Read before the look: endpoints that are attached meanwhile must not be judged by it.
-        let shown = self.shown.borrow().clone();
-        let sandboxes = self.held.sandboxes.clone();
-        let Ok(there) = task::spawn_blocking(move || sandboxes.look()).await else { return };
-        let there: BTreeSet<String> = there.into_iter().chain([HOST.to_owned()]).collect();
-        let ended = shown.locals.iter().filter(|(_, local)| !there.contains(&local.sandbox));
-        let ended: Locals = ended.map(|(id, local)| (*id, local.clone())).collect();
-        if !ended.is_empty()
-            && let Err(error) = self.let_go(&ended).await
-        {
-            tracing::warn!("endpoints of sandboxes that have ended are still there: {error}");
-        }
+        // Without the lock: this looks at every sandbox, and an attach would wait for it.
+        let Ok(there) = self.sandboxes_there(None).await else { return };
+        self.withdraw_ended(|local| !there.contains(&local.sandbox)).await;
         let mut kept = None;
         self.held.sandboxes.release(|sandbox| {
             let kept: &mut BTreeSet<String> = kept.get_or_insert_with(|| {
-                let shown = self.shown.borrow();
+                let shown = self.shown.borrow().clone();
                 // Remaining links can only be removed while the namespace is held.
                 let left = shown.left.iter().filter(|left| there.contains(*left));
                 left.chain(shown.locals.values().map(|local| &local.sandbox)).cloned().collect()
             });
             kept.contains(sandbox)
         });
+    }
+
+    /// Looks at the sandboxes of these endpoints, and withdraws all endpoints of those that have ended. When this returns,
+    /// their names, ports and addresses are free. Returns whether there were any.
+    pub(super) async fn withdraw_ended(&self, is_suspect: impl Fn(&Local) -> bool) -> bool {
+        // An attach waits here for a withdrawal that began before it.
+        let _ending = self.held.ending.lock().await;
+        // Read before the look: endpoints that are attached meanwhile must not be judged by it.
+        let locals = self.locals();
+        let suspects = locals.values().filter(|local| local.sandbox != HOST && is_suspect(local));
+        let suspects: BTreeSet<String> = suspects.map(|local| local.sandbox.clone()).collect();
+        if suspects.is_empty() {
+            return false;
+        }
+        let Ok(there) = self.sandboxes_there(Some(suspects.clone())).await else { return false };
+        let gone = &suspects - &there;
+        let ended = locals.filtered(|_, local| gone.contains(&local.sandbox));
+        if ended.is_empty() {
+            return false;
+        }
+        if let Err(error) = self.let_go(&ended).await {
+            tracing::warn!("endpoints of sandboxes that have ended are still there: {error}");
+        }
+        // Their paths may be wanted for new sandboxes.
+        let locals = self.locals();
+        let is_used = |path: &str| locals.values().any(|local| local.sandbox == path);
+        self.held.sandboxes.release(|path| !gone.contains(path) || is_used(path));
+        true
+    }
+
+    /// The sandboxes that still exist, of `only` these or of all.
+    pub(super) async fn sandboxes_there(
+        &self,
+        only: Option<BTreeSet<String>>,
+    ) -> Result<BTreeSet<String>, Stopped> {
+        let sandboxes = self.held.sandboxes.clone();
+        let look =
+            move || sandboxes.look(|path| only.as_ref().is_none_or(|only| only.contains(path)));
+        let there = task::spawn_blocking(look).await.map_err(|_| Stopped)?;
+        Ok(there.into_iter().chain([HOST.to_owned()]).collect())
     }
 
     async fn let_go(&self, ended: &Locals) -> Result<(), DetachError> {
@@ -150,7 +178,7 @@ impl Endpoints {
         ended: &Locals,
         all_left: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), DetachError> {
-        let _changing = self.changing.lock().await;
+        let _changing = self.changing.write().await;
         for (id, local) in ended {
             if let Some(scope) = self.scopes.get(local.network).await? {
                 // Rows that stay are found by the next comparison.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_plan::{
-    external,
     planner::{Local, State},
     records::EndpointId,
 };
@@ -59,10 +58,10 @@ impl Endpoints {
     /// Takes the state that a driver reports of an endpoint; `false` if the endpoint is not a program's.
     pub(crate) fn report(&self, text: &str, state: State) -> Result<bool, ServeError> {
         let id = self.meant(text)?;
-        let locals = self.shown.borrow().locals.clone();
+        let locals = self.locals();
         let catalog = self.networks.catalog();
         let is_external = locals.get(&id).is_some_and(|local| {
-            catalog.get(local.network).is_some_and(|on| external::driver(&on.record).is_some())
+            catalog.get(local.network).is_some_and(|on| on.record.program().is_some())
         });
         if is_external {
             self.programs.send_modify(|programs| {
@@ -76,8 +75,8 @@ impl Endpoints {
 
 impl Planning {
     /// The driver of an endpoint's network, if it is a program.
-    pub(super) fn driver_of(&self, local: &Local) -> Option<String> {
+    pub(super) fn driver_of(&self, local: &Local) -> Option<&str> {
         let on = self.planner.catalog().get(local.network)?;
-        external::driver(&on.record).map(ToOwned::to_owned)
+        on.record.program()
     }
 }

@@ -14,10 +14,7 @@ use netnode_plan::{planner::Local, records::NetworkId, tables::Rows};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{Endpoints, NAMESPACES};
-use crate::{
-    kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes},
-    scopes,
-};
+use crate::kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes};
 
 /// Time between two readings.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -151,7 +148,7 @@ impl Endpoints {
     /// The service or the name of each address on a network.
     async fn names_on(&self, network: NetworkId) -> BTreeMap<IpAddr, String> {
         // Without rows there are no names, and addresses are elsewhere.
-        let rows = scopes::rows_on(&self.db, network).await.unwrap_or_default();
+        let rows = self.networks.tables().latest().await.unwrap_or_default();
         let records = rows.of(network).into_iter().flat_map(Rows::records);
         let of_rows = records.flat_map(|(_, record)| {
             let service = record.backend.as_ref().map(|backend| &backend.service);

@@ -64,9 +64,9 @@ impl Endpoints {
     pub(super) async fn link_without(&self, id: EndpointId) -> Option<WayOut> {
         let sandbox = self.get(id)?.local.sandbox;
         let mut there = self.locals_in(&sandbox);
-        let mut gone = there.remove(&id)?;
+        let gone = there.remove(&id)?;
         let catalog = self.networks.catalog();
-        settle(&mut there, &sandbox, &catalog, gone.way_out.take().map(|link| (id, link)));
+        settle(&mut there, &sandbox, &catalog, gone.way_out.clone().map(|link| (id, link)));
         if !there.values().any(|local| lacks_link(local, &catalog)) {
             return None;
         }
@@ -99,15 +99,15 @@ impl Endpoints {
         let own = there.values().map(|local| &local.interface);
         let interface = self.free_name(sandbox, INTERFACE, own.chain(&foreign))?;
         // Links are called by the endpoint. One that moved away may have left its link here.
-        let ids = self.list().into_iter().filter_map(|one| one.local.way_out?.id);
-        let ids: Vec<EndpointId> = ids.collect();
-        let is_taken = there.keys().any(|id| ids.contains(id));
+        let names_link =
+            |local: &Local| local.way_out.as_ref()?.id.filter(|id| there.contains_key(id));
+        let is_taken = self.locals().values().any(|local| names_link(local).is_some());
         let id = if is_taken { Some(self.new_id().await?) } else { None };
         Ok(WayOut { network, interface, addresses, mac: random_mac()?, id })
     }
 
     fn locals_in(&self, sandbox: &str) -> Locals {
-        self.in_sandbox(sandbox).into_iter().map(|one| (one.id, one.local)).collect()
+        self.locals().filtered(|_, local| local.sandbox == sandbox)
     }
 
     /// Gives addresses back once the kernel has followed the endpoints.
@@ -169,8 +169,8 @@ impl Endpoints {
 
     /// Corrects the egress of containers: earlier releases left some without.
     async fn settle_all(&self) -> Result<(), AttachError> {
-        let _changing = self.changing.lock().await;
-        let (catalog, locals) = (self.networks.catalog(), self.shown.borrow().locals.clone());
+        let _changing = self.changing.write().await;
+        let (catalog, locals) = (self.networks.catalog(), self.locals());
         let mut containers: BTreeMap<&str, Locals> = BTreeMap::new();
         for (id, local) in locals.iter() {
             containers.entry(&local.sandbox).or_default().insert(*id, local.clone());
@@ -189,7 +189,7 @@ impl Endpoints {
     async fn open_ways(&self) -> BTreeMap<String, String> {
         let mut shut_in = BTreeMap::new();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
-        let locals = self.shown.borrow().locals.clone();
+        let locals = self.locals();
         for (id, local) in locals.iter().filter(|(_, local)| lacks(local, &catalog, &services)) {
             if let Err(error) = self.open_way(*id).await {
                 shut_in.insert(local.sandbox.clone(), error.to_string());
@@ -204,12 +204,13 @@ impl Endpoints {
             let there = self.get(id).map(|endpoint| endpoint.local);
             let there = there.filter(|local| lacks(local, &catalog, &services))?;
             let beside = self.locals_in(&there.sandbox);
-            beside.values().all(|other| other.way_out.is_none()).then_some((there, beside))
+            let has_none = beside.values().all(|other| other.way_out.is_none());
+            has_none.then_some((there, beside))
         };
         let Some((_, beside)) = lacking() else { return Ok(()) };
         let mut taken = Vec::new();
         let link = self.new_link(&beside, &mut taken).await;
-        let _changing = self.changing.lock().await;
+        let _changing = self.changing.write().await;
         // Something may have changed meanwhile.
         let put = match (link, lacking()) {
             (Ok(link), Some((local, _))) => {
@@ -222,9 +223,8 @@ impl Endpoints {
     }
 
     async fn gateway(&self) -> Result<(NetworkId, Listed), AttachError> {
-        let is_one = |listed: &Listed| {
-            listed.scope == Scope::Local && listed.record.driver == Driver::Bridge
-        };
+        let is_one =
+            |listed: &Listed| listed.scope == Scope::Local && listed.record.driver.is_routed();
         let find = || self.networks.find(GATEWAY).ok().filter(|(_, listed)| is_one(listed));
         if let Some(found) = find() {
             return Ok(found);

@@ -20,7 +20,6 @@ use netnode_plan::{
 use tokio::time::timeout;
 
 use super::{DetachError, Endpoints};
-use crate::scopes;
 
 /// The longest time between two checks: ranges and rows of endpoints arrive apart.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -43,7 +42,7 @@ impl Endpoints {
 
     /// A line for each endpoint with the virtual address of a service, which a minority made before it was given up.
     fn behind_services(&self) -> Vec<String> {
-        let (services, locals) = (self.services.all(), Arc::clone(&self.shown.borrow().locals));
+        let (services, locals) = (self.services.all(), self.locals());
         let mut vips = BTreeMap::new();
         for record in services.iter().map(|(_, listed)| &listed.record) {
             vips.extend(record.vips.iter().map(|vip| ((record.network, *vip), &record.name)));
@@ -89,7 +88,7 @@ impl Endpoints {
             return Ok(());
         }
         let users = self.other_users(network).await?;
-        let locals = Arc::clone(&self.shown.borrow().locals);
+        let locals = self.locals();
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             let lost = local.addresses.iter().map(IpNet::addr).find_map(|address| {
                 let (other, user) = users.get(&address)?;
@@ -119,7 +118,7 @@ impl Endpoints {
         network: NetworkId,
     ) -> Result<BTreeMap<IpAddr, (Option<EndpointId>, String)>, DetachError> {
         let mut users = BTreeMap::new();
-        let rows = scopes::rows_on(&self.db, network).await?;
+        let rows = self.networks.tables().latest().await?;
         let records = rows.of(network).into_iter().flat_map(Rows::endpoints);
         for ((_, id), Row { record, .. }) in
             records.filter(|(_, r)| r.live && r.owner != self.db.id())

@@ -85,7 +85,7 @@ impl Endpoints {
         // A loopback address can't be reached from other hosts.
         let own = self.db.info().await.map_err(AttachError::from)?.node.member.addr.ip();
         let is_needed = !own.is_loopback() && mesh::open(&services).next().is_some();
-        let here = self.list().into_iter().find(|endpoint| endpoint.local.network == network);
+        let here = self.select(|_, local| local.network == network).into_iter().next();
         let name = scopes::name_of(network).map_err(AttachError::from)?;
         match here {
             None if !is_needed => return Ok(()),
@@ -114,25 +114,9 @@ impl Endpoints {
     fn wish(&self) -> Result<Wish, NameError> {
         let id = self.db.id().to_string();
         let name = format!("node-{}", id.get(..ID_DIGITS).unwrap_or(&id));
-        Ok(Wish {
-            network: INGRESS.into(),
-            name: Name::new(&name)?,
-            aliases: Vec::new().into(),
-            addresses: Vec::new(),
-            mac: None,
-            sandbox: HOST.into(),
-            // The constant is a valid name.
-            interface: LinkName::new(INTERFACE).ok(),
-            published: Vec::new(),
-            service: None,
-            gw_priority: 0,
-            takes_over: false,
-            resolv_conf: None,
-            key: None,
-            hand_over: false,
-            ports_held: false,
-            bandwidth: netnode_plan::firewall::Bandwidth::default(),
-        })
+        // The constant is a valid name.
+        let interface = LinkName::new(INTERFACE).ok();
+        Ok(Wish { interface, ..Wish::new(INGRESS.into(), Name::new(&name)?, HOST.into()) })
     }
 
     /// Weight of the backends here, for each service that has ports in the mesh.

@@ -34,6 +34,7 @@ mod aliases;
 mod attach;
 mod change;
 mod detach;
+mod edits;
 mod ended;
 mod entrances;
 mod external;
@@ -58,7 +59,6 @@ mod serving;
 mod states;
 mod store;
 mod survey;
-mod watches;
 mod wire;
 
 use std::{
@@ -70,22 +70,19 @@ use std::{
     time::Duration,
 };
 
-use netdb::{Filter, Name, NameError, NetDb, NodeId, Stopped, WatchError};
+use netdb::{Name, NetDb, NodeId, OwnerState, Stopped};
 use netnode_plan::{
     catalog::Scope,
     lb::Explained,
     paths::{Advice, Cause},
     planner::{Busy, ETHERNET_MTU, Host, Local, Locals, State},
     publish::Published,
-    records::{
-        ENDPOINT_ALIASES, ENDPOINTS, EndpointId, INGRESS_HOSTS, INGRESS_PORTS, MESH, NetworkId,
-        PEERS, ServiceId,
-    },
+    records::{EndpointId, NetworkId, ServiceId},
+    tables::Rows,
     tunnels::Tunnels,
-    used_numbers::{Changes, UsedNumbers},
 };
 use tokio::{
-    sync::{Mutex, mpsc, oneshot, watch},
+    sync::{RwLock, mpsc, oneshot, watch},
     task,
     time::sleep,
 };
@@ -93,6 +90,7 @@ use tokio::{
 pub(crate) use attach::{AttachError, Wish};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
+pub(crate) use edits::AddError;
 use ended::Held;
 use entrances::EntranceStore;
 use external::Programs;
@@ -100,15 +98,14 @@ pub(crate) use external::Serving;
 use flows::Flows;
 pub(crate) use moves::GoneError;
 use path_tests::PathTests;
-pub(crate) use planning::{AddError, Shown};
-use planning::{Command, Planning, Reconciler, Surroundings};
+pub(crate) use planning::Shown;
+use planning::{Command, Planning, Reconciler};
 use ports::HeldPorts;
 pub(crate) use ports::PortError;
 pub(crate) use ports::used_ports;
 use protection::Protection;
 pub(crate) use serving::{ServeError, Served, Service};
 use store::{Resting, Store};
-use watches::Watches;
 
 use crate::{
     drivers::reconciler::Comparison,
@@ -133,17 +130,13 @@ const TEST: Duration = Duration::from_secs(4);
 const TEST_OF_ONE: Duration = Duration::from_millis(50);
 const MAX_TEST: Duration = Duration::from_secs(10);
 /// Commands that wait for the planning task. Senders wait when it is full.
-const MAX_COMMANDS: usize = 64;
+const MAX_COMMANDS: usize = 128;
 
 /// Why there are no endpoints.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
     Store(#[from] StateFileError),
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Watch(#[from] WatchError),
     #[error(transparent)]
     Serve(#[from] netdb::ServeError),
     #[error(transparent)]
@@ -164,8 +157,9 @@ pub(crate) struct Endpoints {
     kernel: Result<(), Arc<io::Error>>,
     /// Whether the endpoints from before the start have their addresses and rows again.
     ready: watch::Receiver<bool>,
-    /// Held while endpoints and their rows change together.
-    changing: Arc<Mutex<()>>,
+    /// Held while endpoints and their rows change together. New endpoints are stored and others withdrawn side by side, with
+    /// the shared lock.
+    changing: Arc<RwLock<()>>,
     scopes: Scopes,
     held: Held,
     flows: Flows,
@@ -230,8 +224,9 @@ impl Endpoints {
         let planning = Planning {
             leases: locals.values().flat_map(Local::networks).map(|on| scopes.lease(on)).collect(),
             planner,
-            around: Surroundings::new(db, networks, scopes),
-            watches: Watches::start(db, networks, services).await?,
+            db: db.clone(),
+            scopes: scopes.clone(),
+            tables: networks.tables().clone(),
             commands: queue,
             shown: show,
             store,
@@ -244,8 +239,6 @@ impl Endpoints {
             protection: Protection::start(db).await?,
             programs: programs.subscribe(),
             paths: PathTests::start(db, state_dir, &held).await?,
-            used: UsedNumbers::default(),
-            changes: Changes::new(),
             logged: BTreeSet::new(),
             logged_paths: Vec::new(),
             ports: ports.clone(),
@@ -291,15 +284,35 @@ impl Endpoints {
 
     /// All endpoints of this host.
     pub(crate) fn list(&self) -> Vec<Endpoint> {
+        self.select(|_, _| true)
+    }
+
+    /// Those that `is_wanted` selects.
+    pub(crate) fn select(&self, is_wanted: impl Fn(EndpointId, &Local) -> bool) -> Vec<Endpoint> {
         let shown = self.shown.borrow().clone();
-        shown.locals.iter().map(|(id, local)| self.of_shown(&shown, *id, local)).collect()
+        let selected = shown.locals.iter().filter(|(id, local)| is_wanted(**id, local));
+        selected.map(|(id, local)| self.of_shown(&shown, *id, local)).collect()
     }
 
     /// Those in one sandbox.
     fn in_sandbox(&self, sandbox: &str) -> Vec<Endpoint> {
+        self.select(|_, local| local.sandbox == sandbox)
+    }
+
+    /// All endpoints of this host as they are stored.
+    fn locals(&self) -> Arc<Locals> {
+        Arc::clone(&self.shown.borrow().locals)
+    }
+
+    /// Whether an endpoint may have a fault, as of now. Costs less than [`Self::get`].
+    pub(crate) fn may_be_faulty(&self) -> impl Fn(EndpointId, &Local) -> bool + use<> {
         let shown = self.shown.borrow().clone();
-        let there = shown.locals.iter().filter(|(_, local)| local.sandbox == sandbox);
-        there.map(|(id, local)| self.of_shown(&shown, *id, local)).collect()
+        let failed = shown.states.iter();
+        let failed =
+            failed.filter(|(_, state)| matches!(state, State::Conflict(_) | State::Error(_)));
+        let faulty = failed.map(|(id, _)| id).chain(shown.paths.degraded.keys());
+        let faulty: BTreeSet<EndpointId> = faulty.copied().collect();
+        move |id, local| faulty.contains(&id) || ports::lacking(&local.published).is_some()
     }
 
     fn of_shown(&self, shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
@@ -329,10 +342,10 @@ impl Endpoints {
         if !known.iter().any(|(name, nodes)| *name == scope && *nodes > 0) {
             return Ok(here.into_iter().collect());
         }
-        let alive = scopes::in_all(ENDPOINTS)?;
-        let filter = Filter { network: Some(scope), include_failed: false, ..alive };
-        let rows = self.scopes.visit(network, self.db.rows(filter)).await??;
-        Ok(rows.iter().map(|(_, row)| row.entry.row.owner).chain(here).collect())
+        let tables = self.scopes.visit(network, self.networks.tables().latest()).await??;
+        let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
+        let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
+        Ok(alive.map(|((node, _), ..)| node).chain(here).collect())
     }
 
     /// How the virtual addresses of services are balanced here.
@@ -381,7 +394,7 @@ impl Endpoints {
 
     /// Whether an endpoint of this host is on a network.
     pub(crate) fn is_used(&self, network: NetworkId) -> bool {
-        self.shown.borrow().locals.values().any(|local| local.networks().any(|on| on == network))
+        self.shown.borrow().locals.values().any(|local| local.is_on(network))
     }
 
     /// Whether a network exists on this host only, so that other nodes need no rows of it.
@@ -440,14 +453,9 @@ impl Endpoints {
         for network in networks.into_iter().filter(|network| !self.is_own(*network)) {
             self.scopes.wait_synced(network).await;
         }
-        let mut rows = Vec::new();
-        for table in [ENDPOINTS, ENDPOINT_ALIASES, PEERS, MESH, INGRESS_PORTS, INGRESS_HOSTS] {
-            let Ok(filter) = scopes::in_all(table) else { return };
-            let Ok(mut of_table) = self.db.rows(filter).await else { return };
-            rows.append(&mut of_table);
-        }
-        // The node is stopping.
-        let _ = self.commands.send(Command::Begin(rows)).await;
+        // Errors mean that the node is stopping.
+        let _ = self.networks.tables().latest().await;
+        let _ = self.commands.send(Command::Begin).await;
         if self.met_others().await.is_ok() {
             let _ = self.commands.send(Command::Met).await;
             sleep(HEARD).await;

@@ -12,7 +12,7 @@ use netnode_plan::{
 use tokio::time::{interval, timeout};
 
 use super::{AttachError, Endpoints, attach::Identity};
-use crate::{members, scopes};
+use crate::members;
 
 /// How long a row may take from its writer to this node, and how often it is looked for meanwhile. Hosts that are new to a
 /// network may first have their rows from each other.
@@ -66,7 +66,7 @@ impl Endpoints {
         network: NetworkId,
         name: &Name,
     ) -> Result<Option<(EndpointId, EndpointRecord, Aliases)>, AttachError> {
-        let rows = scopes::all_rows_on(&self.db, network).await?;
+        let rows = self.networks.tables().latest().await?;
         let found = rows.of(network).into_iter().flat_map(Rows::records);
         let elsewhere =
             found.filter(|((owner, _), record)| record.name == *name && *owner != self.db.id());
@@ -83,7 +83,7 @@ impl Endpoints {
         local: &Local,
     ) -> Result<GoneError, AttachError> {
         let name = local.name.clone();
-        let rows = scopes::rows_on(&self.db, local.network).await?;
+        let rows = self.networks.tables().latest().await?;
         let places = rows.of(local.network).into_iter().flat_map(Rows::records);
         let elsewhere = places.filter(|((owner, of), _)| *of == id && *owner != self.db.id());
         let latest = elsewhere.max_by_key(|((owner, _), record)| (record.moves, *owner));
@@ -103,7 +103,7 @@ impl Endpoints {
         }
         let shown = self.shown.borrow().clone();
         let mut here = shown.locals.values().filter(|l| l.network == network && l.mac == mac);
-        let rows = scopes::rows_on(&self.db, network).await?;
+        let rows = self.networks.tables().latest().await?;
         let records = rows.of(network).into_iter().flat_map(Rows::records);
         let mut there = records.filter(|(_, record)| record.mac == mac);
         let holder = here.next().map(|local| local.name.clone());

@@ -78,9 +78,9 @@ impl Endpoints {
         address: IpAddr,
         why: &TakeError,
     ) -> Result<Option<String>, Stopped> {
-        let has = |local: &Local| local.addresses.iter().any(|net| net.addr() == address);
-        let here = self.list().into_iter().map(|endpoint| endpoint.local);
-        let mut here = here.filter(|local| local.network == network && has(local));
+        let locals = self.locals();
+        let mut here =
+            locals.values().filter(|it| it.network == network && it.has_address(address));
         if let (TakeError::Refused(Refusal::Taken(_)), Some(Local { name, .. })) =
             (why, here.next())
         {

@@ -12,7 +12,6 @@ use std::{
 
 use netdb::{Filter, Lifetime, Network, Stopped, WriteError, WriteRefused};
 use netnode_plan::{
-    host::HOST,
     mesh,
     planner::{Local, OwnRow, State},
     records::{
@@ -21,7 +20,6 @@ use netnode_plan::{
 };
 use tokio::{
     sync::{oneshot, watch},
-    task,
     time::sleep,
 };
 
@@ -86,10 +84,10 @@ impl Endpoints {
         if lasting.is_empty() {
             return Ok(failed);
         }
-        let _changing = self.changing.lock().await;
+        let _changing = self.changing.write().await;
         // Something may have changed them while this waited.
         let differing = self.differing_rows().await?;
-        let there = self.sandboxes_there().await?;
+        let there = self.sandboxes_there(None).await?;
         for row in differing.intersection(&lasting) {
             let Err(error) = self.mend_row(*row, &there).await else { continue };
             if let AttachError::Stopped(stopped) = error {
@@ -101,12 +99,6 @@ impl Endpoints {
             }
         }
         Ok(failed)
-    }
-
-    async fn sandboxes_there(&self) -> Result<BTreeSet<String>, Stopped> {
-        let sandboxes = self.held.sandboxes.clone();
-        let there = task::spawn_blocking(move || sandboxes.look()).await.map_err(|_| Stopped)?;
-        Ok(there.into_iter().chain([HOST.to_owned()]).collect())
     }
 
     async fn mend_row(&self, row: OwnRow, there: &BTreeSet<String>) -> Result<(), AttachError> {

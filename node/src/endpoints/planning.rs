@@ -8,26 +8,17 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::FutureExt;
-use ipnet::IpNet;
-use netdb::{Event, NetDb, NetworkRow, NodeId, Stopped};
+use netdb::{NetDb, NodeId, Stopped};
 use netnode_plan::{
-    catalog::Catalog,
     desired::Desired,
     host_setup::HostSetup,
     lb::Explained,
     mesh::IngressPorts,
-    overlay::Holder,
     paths::Advice,
-    planner::{
-        Busy, Host, Local, Locals, MeshPorts, OwnRow, Planner, State, Taken, WayOut, settle,
-    },
+    planner::{Busy, Host, Locals, MeshPorts, OwnRow, Planner, State},
     policy::Fit,
     publish::Published,
     records::{EndpointId, NetworkId, ServiceId},
-    spaces::SpaceId,
-    tables::{Change, Rows},
-    used_numbers::{Changes, UsedNumbers},
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -35,6 +26,8 @@ use tokio::{
 };
 
 use super::{
+    MAX_COMMANDS,
+    edits::Edit,
     entrances::EntranceStore,
     external::Programs,
     path_tests::{PathFaults, PathTests},
@@ -43,50 +36,27 @@ use super::{
     protection::Protection,
     store::{Resting, Store},
     survey::Survey,
-    watches::Watches,
 };
 use crate::{
     drivers::reconciler::{self, Comparison, DesiredSender, PERIOD},
-    ipam::{Ipam, Source},
     kernel::Linux,
     members::{called, unnamed},
-    networks::Networks,
-    scopes::{self, Lease, Scopes},
-    state_file::StateFileError,
+    scopes::{Lease, Scopes},
+    tables::Tables,
 };
-
-/// Why an endpoint was not added.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum AddError {
-    #[error(transparent)]
-    File(#[from] StateFileError),
-    #[error(transparent)]
-    Taken(#[from] Taken),
-}
 
 /// Requests to the task.
 pub(super) enum Command {
-    /// Adds an endpoint, or replaces what was known of it. Answers with addresses that nothing has any more.
-    Add {
-        id: EndpointId,
-        local: Box<Local>,
-        reply: oneshot::Sender<Result<Vec<(NetworkId, IpNet)>, AddError>>,
-    },
-    /// Removes an endpoint from the disk. Its container may need this link on the gateway then. The plan follows with
-    /// [`Self::Plan`].
-    Remove {
-        id: EndpointId,
-        link: Option<Box<WayOut>>,
-        reply: oneshot::Sender<Result<Option<Removed>, StateFileError>>,
-    },
+    /// Adds or removes an endpoint.
+    Edit(Edit),
     /// Plans what was removed.
     Plan(oneshot::Sender<()>),
     /// These sandboxes can't have a link on the gateway, and why.
     ShutIn(BTreeMap<String, String>),
     /// The rows of this host that differ from what it has.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
-    /// From now on the kernel is changed; these rows are known.
-    Begin(Vec<NetworkRow>),
+    /// From now on the kernel is changed.
+    Begin,
     /// The host is like this.
     Survey { survey: Survey, shown: oneshot::Sender<()> },
     /// How the virtual addresses of these services are balanced here.
@@ -99,13 +69,6 @@ pub(super) enum Command {
     TestPaths(oneshot::Sender<usize>),
     /// The others have said what they have: what no row backs is stale from now on.
     Heard,
-}
-
-/// An endpoint that was removed.
-pub(super) struct Removed {
-    pub(super) local: Local,
-    /// Addresses that nothing has any more.
-    pub(super) left: Vec<(NetworkId, IpNet)>,
 }
 
 /// The reconciler of the kernel, until it is started.
@@ -169,23 +132,11 @@ impl Shown {
     }
 }
 
-/// Handles on the rest of the daemon.
-pub(super) struct Surroundings {
-    pub(super) db: NetDb,
-    pub(super) ipam: Ipam,
-    pub(super) scopes: Scopes,
-}
-
-impl Surroundings {
-    pub(super) fn new(db: &NetDb, networks: &Networks, scopes: &Scopes) -> Self {
-        Self { db: db.clone(), ipam: networks.ipam().clone(), scopes: scopes.clone() }
-    }
-}
-
 pub(super) struct Planning {
     pub(super) planner: Planner,
-    pub(super) around: Surroundings,
-    pub(super) watches: Watches,
+    pub(super) db: NetDb,
+    pub(super) scopes: Scopes,
+    pub(super) tables: Tables,
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) shown: watch::Sender<Arc<Shown>>,
     pub(super) store: Store,
@@ -205,10 +156,6 @@ pub(super) struct Planning {
     /// Network drivers that are programs outside of netnode.
     pub(super) programs: watch::Receiver<Programs>,
     pub(super) paths: PathTests,
-    /// Addresses in use, by the rows of endpoints.
-    pub(super) used: UsedNumbers<(NetworkId, Holder)>,
-    /// Changes to them that the allocator has not heard of yet.
-    pub(super) changes: Changes,
     /// Conflicts that were logged.
     pub(super) logged: BTreeSet<(EndpointId, String)>,
     /// What is wrong with paths, as it was logged.
@@ -223,34 +170,23 @@ pub(super) struct Planning {
 impl Planning {
     /// Works until the last handle or the node is gone.
     pub(super) async fn run(mut self) {
-        self.planner.handle_services(self.watches.services.borrow_and_update().clone());
-        let catalog = self.watches.catalog.borrow_and_update().clone();
-        self.handle_catalog(&catalog);
+        self.tables.catalog.mark_changed();
+        self.tables.services.mark_changed();
+        self.take_tables();
+        let mut commands = Vec::new();
         let mut again = interval(AGAIN);
         again.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let waits_for_ports = self.waits_for_ports();
-            let watches = &mut self.watches;
+            let tables = &mut self.tables;
             let went = tokio::select! {
-                command = self.commands.recv() => command.map(|command| self.obey(command)),
-                event = watches.endpoints.next() => event.map(|event| self.handle_rows(event)),
-                event = watches.aliases.next() => event.map(|event| self.handle_rows(event)),
-                event = watches.peers.next() => event.map(|event| self.handle_rows(event)),
-                event = watches.shares.next() => event.map(|event| self.handle_rows(event)),
-                event = watches.entrances.next() => event.map(|event| self.handle_rows(event)),
-                event = watches.hosts.next() => event.map(|event| self.handle_rows(event)),
-                changed = watches.services.changed() => {
-                    let services = watches.services.borrow_and_update().clone();
-                    self.planner.handle_services(services);
-                    self.replan();
-                    changed.ok()
+                count = self.commands.recv_many(&mut commands, MAX_COMMANDS) => {
+                    self.handle_commands(mem::take(&mut commands));
+                    (count > 0).then_some(())
                 }
-                changed = watches.catalog.changed() => {
-                    let catalog = watches.catalog.borrow_and_update().clone();
-                    self.handle_catalog(&catalog);
-                    self.replan();
-                    changed.ok()
-                }
+                changed = tables.rows.changed() => changed.ok().map(|()| self.follow_tables()),
+                changed = tables.services.changed() => changed.ok().map(|()| self.follow_tables()),
+                changed = tables.catalog.changed() => changed.ok().map(|()| self.follow_tables()),
                 Some(told) = self.told.recv() => {
                     self.last = Some(told);
                     self.tell_entrances();
@@ -276,28 +212,29 @@ impl Planning {
                     Some(())
                 }
             };
-            let told = async {
-                self.tell_users().await?;
-                self.tell_conflicts().await
-            };
-            if went.is_none() || told.await.is_err() {
+            if went.is_none() || self.tell_conflicts().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Answers come when what was asked for is planned, and no longer shown as settled.
-    fn obey(&mut self, command: Command) {
+    /// Endpoints that come or go at the same time are saved together.
+    fn handle_commands(&mut self, commands: Vec<Command>) {
+        let mut edits = Vec::new();
+        for command in commands {
+            if !matches!(command, Command::Edit(_)) {
+                self.edit(mem::take(&mut edits));
+            }
+            edits.extend(self.handle_command(command));
+        }
+        self.edit(edits);
+    }
+
+    /// Answers come when what was asked for is planned, and no longer shown as settled. An edit is returned.
+    fn handle_command(&mut self, command: Command) -> Option<Edit> {
         // The asker may be gone by the time of the answer.
         match command {
-            Command::Add { id, local, reply } => {
-                let done = self.add(id, *local);
-                self.replan();
-                drop(reply.send(done));
-            }
-            Command::Remove { id, link, reply } => {
-                drop(reply.send(self.remove(id, link.map(|link| *link))));
-            }
+            Command::Edit(edit) => return Some(edit),
             Command::ShutIn(sandboxes) => {
                 self.planner.handle_shut_in(sandboxes);
                 self.replan();
@@ -310,13 +247,10 @@ impl Planning {
                 let _ = reply.send(self.planner.differing_rows(&tunnels));
             }
             // Not the first endpoint: plans reach the kernel already.
-            Command::Begin(rows) if self.begun && rows.is_empty() => {}
-            Command::Begin(rows) => {
-                for (network, row) in &rows {
-                    self.handle_row(Change::of_row(network, row).map(|(change, _)| change));
-                }
+            Command::Begin if self.begun => {}
+            Command::Begin => {
                 self.begun = true;
-                self.replan();
+                self.follow_tables();
             }
             Command::Explain { services, reply } => {
                 drop(reply.send(self.planner.explain(services)));
@@ -346,156 +280,36 @@ impl Planning {
                 self.replan();
             }
         }
+        None
     }
 
-    /// The egress of containers is settled in the same step, whatever the caller knew of it.
-    fn add(
-        &mut self,
-        id: EndpointId,
-        mut local: Local,
-    ) -> Result<Vec<(NetworkId, IpNet)>, AddError> {
-        let mut locals = Locals::clone(self.planner.locals());
-        let before = locals.remove(&id);
-        let (catalog, sandbox) = (Arc::clone(self.planner.catalog()), local.sandbox.clone());
-        let mut spare = None;
-        let mut left = match before {
-            Some(before) if before.sandbox == sandbox => {
-                local.default_route = before.default_route;
-                if before.way_out.is_some() && before.way_out != local.way_out {
-                    spare = mem::replace(&mut local.way_out, before.way_out);
-                }
-                Vec::new()
-            }
-            Some(before) => {
-                (local.default_route, local.way_out) = (false, None);
-                let link = before.way_out.map(|link| (id, link));
-                settle(&mut locals, &before.sandbox, &catalog, link)
-            }
-            None => Vec::new(),
-        };
-        self.planner.check(id, &Local { way_out: None, ..local.clone() })?;
-        locals.insert(id, local);
-        left.extend(settle(&mut locals, &sandbox, &catalog, spare.map(|link| (id, link))));
-        let left: Vec<_> = left.iter().flat_map(WayOut::all_addresses).collect();
-        self.replace(locals, &left)?;
-        Ok(left)
+    fn follow_tables(&mut self) {
+        self.take_tables();
+        self.replan();
     }
 
-    fn remove(
-        &mut self,
-        id: EndpointId,
-        link: Option<WayOut>,
-    ) -> Result<Option<Removed>, StateFileError> {
-        let mut locals = Locals::clone(self.planner.locals());
-        let Some(mut local) = locals.remove(&id) else { return Ok(None) };
-        let links = [local.way_out.take(), link].into_iter().flatten().map(|link| (id, link));
-        let left = settle(&mut locals, &local.sandbox, self.planner.catalog(), links);
-        let mut left: Vec<_> = left.iter().flat_map(WayOut::all_addresses).collect();
-        left.extend(local.all_addresses());
-        self.replace(locals, &left)?;
-        Ok(Some(Removed { local, left }))
-    }
-
-    /// On disk first. Nothing has the addresses in `left` any more.
-    fn replace(
-        &mut self,
-        locals: Locals,
-        left: &[(NetworkId, IpNet)],
-    ) -> Result<(), StateFileError> {
-        let mut resting = self.resting.clone();
-        self.store.wake(&mut resting);
-        resting.extend(Resting::from_now(left));
-        self.store.save(&locals, self.planner.locals(), &resting)?;
-        self.resting = resting;
-        let networks: BTreeSet<NetworkId> = locals.values().flat_map(Local::networks).collect();
-        let scopes = &self.around.scopes;
-        self.leases = networks.into_iter().map(|network| scopes.lease(network)).collect();
-        self.planner.handle_locals(Arc::new(locals));
-        Ok(())
-    }
-
-    /// Events that came together are planned for together.
-    fn handle_rows(&mut self, event: Event) {
-        let mut changed = false;
-        let mut next = Some(event);
-        while let Some(event) = next {
-            changed |= self.handle_row(scopes::change(&event));
-            next = self.waiting();
+    /// Hands the planner the latest snapshots.
+    pub(super) fn take_tables(&mut self) {
+        let Tables { catalog, services, rows, .. } = &mut self.tables;
+        if catalog.has_changed().unwrap_or(false) {
+            self.planner.handle_catalog(catalog.borrow_and_update().clone());
         }
-        if changed {
-            self.replan();
+        if services.has_changed().unwrap_or(false) {
+            self.planner.handle_services(services.borrow_and_update().clone());
         }
-    }
-
-    /// An event that is there already. After many of them there is none for once: tokio lets other tasks go on.
-    fn waiting(&mut self) -> Option<Event> {
-        let Watches { endpoints, aliases, peers, shares, entrances, hosts, .. } = &mut self.watches;
-        let mut all = [endpoints, aliases, peers, shares, entrances, hosts].into_iter();
-        all.find_map(|watch| watch.next().now_or_never().flatten())
-    }
-
-    /// Whether the row makes a difference.
-    fn handle_row(&mut self, change: Option<Change>) -> bool {
-        let Some(change) = change else { return false };
-        let endpoint = match &change {
-            Change::Endpoint(network, place, _) => Some((*network, *place)),
-            _ => None,
-        };
-        let changed = self.planner.handle_change(change);
-        if let Some((network, place)) = endpoint.filter(|_| changed) {
-            self.note_users(network, place);
-        }
-        changed
-    }
-
-    fn handle_catalog(&mut self, catalog: &Arc<Catalog>) {
-        let before = Arc::clone(self.planner.catalog());
-        self.planner.handle_catalog(Arc::clone(catalog));
-        for (network, _, now) in catalog.changes_since(&before) {
-            let rows = self.planner.tables().of(network).into_iter().flat_map(Rows::records);
-            let places: Vec<Holder> = rows.map(|(place, _)| *place).collect();
-            for place in places {
-                self.note_users(network, place);
-            }
-            // The allocator may have opened its spaces anew, and knows no users then.
-            let subnets = now.map(|now| now.record.subnets.as_slice()).unwrap_or_default();
-            for (place, _) in (0..).zip(subnets) {
-                let space = SpaceId::Subnet(network, place);
-                let users = self.used.of_space(space);
-                if !users.is_empty() {
-                    self.changes.entry(space).or_default().extend(users);
-                }
-            }
-        }
-    }
-
-    /// Notes the addresses of an endpoint. On a network that is not known it has none.
-    fn note_users(&mut self, network: NetworkId, place: Holder) {
-        let row = self.planner.tables().of(network).and_then(|rows| rows.endpoint(place));
-        let listed = self.planner.catalog().get(network);
-        let row = row.zip(listed).map(|((record, _), listed)| {
-            (place.0, listed.numbers(network, record.addresses.iter().map(IpNet::addr)))
-        });
-        self.used.handle_row((network, place), row, &mut self.changes);
-    }
-
-    /// Tells the allocator which addresses endpoints use.
-    async fn tell_users(&mut self) -> Result<(), Stopped> {
-        for (space, changes) in mem::take(&mut self.changes) {
-            self.around.ipam.change_users(space, Source::Endpoints, changes).await?;
-        }
-        Ok(())
+        let rows = rows.borrow_and_update().clone();
+        self.planner.handle_tables(&rows);
     }
 
     /// Makes a new plan if there is reason to, and hands it on.
-    fn replan(&mut self) {
+    pub(super) fn replan(&mut self) {
         let begins = self.begun && self.reconciler.is_some();
         if !self.planner.is_stale() && !begins {
             self.hold_ports(false);
             return;
         }
         self.busy = self.try_ports();
-        self.program_ports.update(&self.busy, &self.watches.services.borrow());
+        self.program_ports.update(&self.busy, &self.tables.services.borrow());
         let plan = self.planner.plan(&self.busy);
         self.entrances.keep(&plan.mesh.entrances);
         let before = Arc::clone(&self.wants.borrow());
@@ -544,7 +358,7 @@ impl Planning {
         let mut nodes = others(&self.planner);
         nodes.extend(self.paths.faults.borrow().keys().map(|path| path.node));
         if nodes.iter().any(|node| !self.planner.host().names.contains_key(node)) {
-            let members = self.around.db.members().await?;
+            let members = self.db.members().await?;
             let known = members.iter().map(|info| (info.member.id, called(info)));
             let unknown = nodes.into_iter().map(|node| (node, unnamed(node)));
             let names = unknown.chain(known).collect();

@@ -77,7 +77,7 @@ pub(super) fn check(
         return Err(PortError::TooMany(ports.len()));
     }
     PortRange::check_all(ports.iter().map(|port| (port.front.numbers(), port.to)))?;
-    if !matches!(network.driver, Driver::Bridge | Driver::Overlay) {
+    if !network.driver.publishes_ports() {
         return Err(PortError::Driver(network.driver));
     }
     if network.options.internal {

@@ -12,7 +12,7 @@ impl Endpoints {
     pub(crate) fn on_removed_networks(&self) -> Vec<(String, Vec<String>)> {
         let catalog = self.networks.catalog();
         let mut left: BTreeMap<NetworkId, Vec<String>> = BTreeMap::new();
-        for local in self.list().into_iter().map(|endpoint| endpoint.local) {
+        for local in self.locals().values() {
             if catalog.get(local.network).is_none() {
                 left.entry(local.network).or_default().push(local.name.to_string());
             }
@@ -36,8 +36,8 @@ impl Endpoints {
             let name = self.networks.name_of_removed(id);
             id.to_string().starts_with(network) || name.is_some_and(|name| name.as_str() == network)
         };
-        let mut all = self.list().into_iter().map(|endpoint| endpoint.local);
-        let found = all.find(|local| {
+        let all = self.locals();
+        let found = all.values().find(|local| {
             local.name == *endpoint
                 && catalog.get(local.network).is_none()
                 && is_called(local.network)

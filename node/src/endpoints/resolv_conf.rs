@@ -17,7 +17,10 @@ use std::{
     time::Duration,
 };
 
-use netnode_plan::{planner::ResolvConf, records::EndpointId};
+use netnode_plan::{
+    planner::{Local, ResolvConf},
+    records::EndpointId,
+};
 use nix::{
     fcntl::{self, OFlag},
     sys::stat::Mode,
@@ -88,7 +91,7 @@ impl Endpoints {
         text: String,
     ) -> Result<ResolvConf, AttachError> {
         let file = prepare(path, text).await?;
-        Ok(beside(file, self.list().into_iter().filter_map(|other| other.local.resolv_conf)))
+        Ok(beside(file, self.locals().values().filter_map(|other| other.resolv_conf.clone())))
     }
 
     /// Writes the requested resolver file of a sandbox. If that fails, the endpoint is detached again.
@@ -106,9 +109,9 @@ impl Endpoints {
         let Some(file) = self.get(id).and_then(|endpoint| endpoint.local.resolv_conf) else {
             return;
         };
-        let mut others = self.list().into_iter().filter(|other| other.id != id);
-        let is_shared =
-            others.any(|o| o.local.resolv_conf.is_some_and(|other| other.path == file.path));
+        let has_it =
+            |other: &Local| other.resolv_conf.as_ref().is_some_and(|it| it.path == file.path);
+        let is_shared = self.locals().iter().any(|(of, other)| *of != id && has_it(other));
         if !is_shared && let Err(error) = put_back(&file).await {
             tracing::warn!(endpoint = %id, "not put back: {error}");
         }

@@ -128,7 +128,7 @@ pub(super) fn check_hand_over(wish: &Wish) -> Result<(), SandboxError> {
 
 /// Refuses options that make no sense in the host's own namespace.
 pub(super) fn check_host(driver: Driver, wish: &Wish) -> Result<(), SandboxError> {
-    if driver == Driver::Bridge {
+    if driver.is_routed() {
         return Err(SandboxError::HostOnBridge);
     }
     if !wish.published.is_empty() {

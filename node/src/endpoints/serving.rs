@@ -52,7 +52,7 @@ impl Endpoints {
     /// or the start of that.
     pub(crate) async fn serve(&self, text: &str, wanted: Served) -> Result<Endpoint, ServeError> {
         self.started().await.map_err(AttachError::from)?;
-        let _changing = self.changing.lock().await;
+        let _changing = self.changing.write().await;
         let id = self.meant(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         let mut local = self.get(id).ok_or_else(unknown)?.local;
@@ -102,19 +102,15 @@ impl Endpoints {
 
     /// The same with the path of the sandbox.
     pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), ServeError> {
-        let all = self.list();
-        let mut named = all.iter().filter(|e| e.local.name.as_str() == text).map(|e| &e.local);
-        let sandbox = match named.next() {
-            Some(first) if named.all(|other| other.sandbox == first.sandbox) => {
-                first.sandbox.clone()
-            }
-            _ => {
-                let id = self.meant(text)?;
-                all.iter().find(|e| e.id == id).map(|e| e.local.sandbox.clone()).unwrap_or_default()
-            }
+        let all = self.locals();
+        let mut named = all.values().filter(|local| local.name.as_str() == text);
+        let local = match named.next() {
+            Some(first) if named.all(|other| other.sandbox == first.sandbox) => Some(first),
+            _ => all.get(&self.meant(text)?),
         };
-        let beside = all.iter().filter(|e| e.local.sandbox == sandbox);
-        let networks = beside.map(|e| (e.local.network, e.local.gw_priority)).collect();
+        let sandbox = local.map(|local| local.sandbox.clone()).unwrap_or_default();
+        let beside = all.values().filter(|local| local.sandbox == sandbox);
+        let networks = beside.map(|local| (local.network, local.gw_priority)).collect();
         Ok((sandbox, lookup_order(networks, &self.networks.watch().borrow())))
     }
 
@@ -129,12 +125,12 @@ impl Endpoints {
         if let Some(known) = self.with_key(Some(text)) {
             return Ok(known.id);
         }
-        let all = self.list();
-        let mut named = all.iter().filter(|endpoint| endpoint.local.name.as_str() == text);
+        let all = self.locals();
+        let mut named = all.iter().filter(|(_, local)| local.name.as_str() == text);
         match (named.next(), named.next()) {
-            (Some(only), None) => Ok(only.id),
-            (Some(one), Some(_)) => Err(ServeError::Several(one.local.name.clone())),
-            (None, _) => Ok(find_id("endpoint", all.iter().map(|endpoint| endpoint.id), text)?),
+            (Some((only, _)), None) => Ok(*only),
+            (Some((_, one)), Some(_)) => Err(ServeError::Several(one.name.clone())),
+            (None, _) => Ok(find_id("endpoint", all.keys().copied(), text)?),
         }
     }
 }

@@ -9,7 +9,6 @@ use std::{
 use netnode_plan::{
     host::Place,
     planner::{Local, State},
-    records::Driver,
 };
 
 use super::{
@@ -23,7 +22,7 @@ impl Planning {
     fn leads_out(&self, local: &Local) -> bool {
         let catalog = self.planner.catalog();
         let mut records = local.networks().filter_map(|on| Some(&catalog.get(on)?.record));
-        records.any(|on| on.driver == Driver::Bridge && !on.options.internal)
+        records.any(|on| on.driver.is_routed() && !on.options.internal)
     }
 
     /// The report on the present plan, if there is one yet.
@@ -98,7 +97,7 @@ impl Planning {
             let state = match (&told.report, fault) {
                 (_, Some(fault)) => fault.clone(),
                 (_, None) if let Some(driver) = self.driver_of(local) => {
-                    programs.state_of(*id, &driver)
+                    programs.state_of(*id, driver)
                 }
                 (Err(error), None) => State::Error(error.to_string()),
                 (Ok(Report { closed: Some(error), .. }), None) if self.leads_out(local) => {

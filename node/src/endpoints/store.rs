@@ -1,13 +1,13 @@
 //! The endpoints of this host on disk: written before an address is used, read before one is given.
 
 use std::{
-    collections::BTreeMap,
     path::Path,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use ipnet::IpNet;
 use netnode_plan::{
+    cow_map::CowMap,
     planner::{Local, Locals},
     records::{EndpointId, NetworkId},
 };
@@ -58,13 +58,19 @@ pub(super) struct Store {
     file: StateFile,
     /// How long an address is not given again.
     rest: Duration,
-    /// The endpoints as they were written last.
-    texts: BTreeMap<EndpointId, String>,
+    /// The endpoints as they were written last, and the JSON of each.
+    saved: Locals,
+    texts: CowMap<EndpointId, String>,
 }
 
 impl Store {
     pub(super) fn new(state_dir: &Path, rest: Duration) -> Self {
-        Self { file: StateFile::new(state_dir, FILE), rest, texts: BTreeMap::new() }
+        Self {
+            file: StateFile::new(state_dir, FILE),
+            rest,
+            saved: Locals::new(),
+            texts: CowMap::new(),
+        }
     }
 
     /// The endpoints from when this host last ran.
@@ -84,29 +90,31 @@ impl Store {
         resting.retain(|address| now_s.abs_diff(address.since_s) < rest_s);
     }
 
-    /// Replaces the file; durable when this returns. Only what differs from `before`, which was saved last, is put into
-    /// words anew.
+    /// Replaces the file; durable when this returns. Only endpoints that changed are serialised again.
     pub(super) fn save(
         &mut self,
         endpoints: &Locals,
-        before: &Locals,
         resting: &[Resting],
     ) -> Result<(), StateFileError> {
-        let is_written = |id, local| before.get(id) == Some(local) && self.texts.contains_key(id);
-        let changed = endpoints.iter().filter(|(id, local)| !is_written(*id, *local));
-        let changed: Result<BTreeMap<EndpointId, String>, _> =
-            changed.map(|one| Ok((*one.0, serde_json::to_string(&one)?))).collect();
-        let mut news = BTreeMap::new();
-        let fields = changed.and_then(|changed| {
-            news = changed;
-            let text = |id| news.get(id).or_else(|| self.texts.get(id)).map(String::as_str);
-            let endpoints: Vec<&str> = endpoints.keys().filter_map(text).collect();
-            let resting = serde_json::to_string(resting)?;
-            Ok(format!(r#""endpoints":[{}],"resting":{resting}"#, endpoints.join(",")))
-        });
-        self.file.save_fields(fields)?;
-        self.texts.retain(|id, _| endpoints.contains_key(id));
-        self.texts.append(&mut news);
+        let mut texts = self.texts.clone();
+        self.file.save_fields(|json| {
+            for (id, _, local) in endpoints.changes_since(&self.saved) {
+                match local {
+                    Some(local) => texts.insert(*id, serde_json::to_string(&(id, local))?),
+                    None => drop(texts.remove(id)),
+                }
+            }
+            json.reserve(texts.values().map(|text| text.len() + 1).sum());
+            json.push_str(r#""endpoints":["#);
+            for (nth, text) in texts.values().enumerate() {
+                json.push_str(if nth == 0 { "" } else { "," });
+                json.push_str(text);
+            }
+            json.push_str(r#"],"resting":"#);
+            json.push_str(&serde_json::to_string(resting)?);
+            Ok(())
+        })?;
+        (self.saved, self.texts) = (endpoints.clone(), texts);
         Ok(())
     }
 }
@@ -138,14 +146,7 @@ mod tests {
         let mut store = Store::new(folder.path(), Duration::from_secs(rest_s));
         assert_eq!(store.load().unwrap(), (Locals::new(), Vec::new()));
         let local = Local {
-            network: NetworkId([1; 16]),
-            name: name("api-1"),
-            aliases: vec![].into(),
-            sandbox: "/run/netns/api".into(),
             namespace: Some(serde_json::from_str(NAMESPACE).unwrap()),
-            interface: LinkName::new("eth0").unwrap(),
-            addresses: vec!["10.0.0.2/20".parse().unwrap()],
-            mac: Mac([2, 0, 0, 0, 0, 1]),
             default_route: true,
             gw_priority: -1,
             moves: 3,
@@ -161,11 +162,17 @@ mod tests {
             }),
             backend: Some(Backend::new(name("api"), name("api.1"))),
             drained_s: Some(7),
-            bandwidth: netnode_plan::firewall::Bandwidth::default(),
             resolv_conf: Some(serde_json::from_str(FILE_OF_IT).unwrap()),
             key: Some("docker:7".into()),
             handed_over: true,
-            beside_docker: false,
+            ..Local::new(
+                NetworkId([1; 16]),
+                name("api-1"),
+                "/run/netns/api".into(),
+                LinkName::new("eth0").unwrap(),
+                vec!["10.0.0.2/20".parse().unwrap()],
+                Mac([2, 0, 0, 0, 0, 1]),
+            )
         };
         // Earlier releases parse this field, and know single ports of TCP and UDP only.
         let stored = serde_json::to_value(&local).unwrap();
@@ -176,18 +183,18 @@ mod tests {
         let mut resting: Vec<Resting> = Resting::from_now(&addresses).collect();
         assert_eq!(resting.len(), 2);
         let all: Locals = [(EndpointId([9; 16]), local)].into();
-        store.save(&all, &Locals::new(), &resting).unwrap();
+        store.save(&all, &resting).unwrap();
         assert_eq!(store.load().unwrap(), (all.clone(), resting.clone()));
         for at in [now_s() - rest_s, now_s() + 2 * rest_s] {
             resting[0].since_s = at;
-            store.save(&all, &all, &resting).unwrap();
+            store.save(&all, &resting).unwrap();
             assert_eq!(store.load().unwrap(), (all.clone(), resting[1..].to_vec()));
         }
         let mut other = all.clone();
         for local in other.values_mut() {
             local.moves += 1;
         }
-        store.save(&other, &all, &[]).unwrap();
+        store.save(&other, &[]).unwrap();
         assert_eq!(store.load().unwrap().0, other);
         // The clock was set back since: draining doesn't wait for it.
         let file = fs::File::open(folder.path().join(FILE)).unwrap();

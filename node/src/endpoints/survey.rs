@@ -119,8 +119,8 @@ impl Endpoints {
 
     /// Publishes the rows of this host again: they have its tunnel address and MTU.
     pub(super) async fn say_again(&self) {
-        let _changing = self.changing.lock().await;
-        let locals = self.shown.borrow().locals.clone();
+        let _changing = self.changing.write().await;
+        let locals = self.locals();
         let networks: BTreeSet<NetworkId> = locals.values().map(|local| local.network).collect();
         for network in networks.into_iter().filter(|network| !self.is_own(*network)) {
             if let Err(error) = self.publish_again(network, &locals).await {

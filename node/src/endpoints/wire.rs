@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, io, net::IpAddr};
 use ipnet::IpNet;
 use netnode_plan::{
     catalog::Listed,
-    external,
     records::{LinkName, Mac, NetworkId},
 };
 use tokio::task;
@@ -51,7 +50,7 @@ impl Endpoints {
             let addresses = self.take_addresses(network, listed, named, taken).await?;
             let parent = listed.record.options.parent.as_ref();
             // The wire of a program's network is its own affair.
-            let parent = parent.filter(|_| external::driver(&listed.record).is_none());
+            let parent = parent.filter(|_| listed.record.driver.needs_parent());
             let Some(parent) = parent else { return Ok(addresses) };
             let asked: Vec<IpAddr> = addresses.iter().map(IpNet::addr).collect();
             let held = ask(&parent.name, asked).await?;

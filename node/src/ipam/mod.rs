@@ -17,6 +17,7 @@ mod lost;
 mod moving;
 pub(crate) mod replace;
 mod task;
+mod what;
 
 use std::{fmt, time::Duration};
 
@@ -30,6 +31,7 @@ use tokio::{
     sync::{mpsc, oneshot, watch},
     time::timeout,
 };
+pub(crate) use what::What;
 
 pub(crate) use census::Census;
 use lost::Lost;

@@ -23,7 +23,7 @@ impl Networks {
     ) -> Result<(), CreateError> {
         // In order, so that of two networks with the same claims one gets them all.
         for claim in claimed_numbers(record) {
-            let shown = || holder(&self.catalog.borrow(), &claim);
+            let shown = || holder(&self.tables.catalog.borrow(), &claim);
             let by = NetworkId(self.numbers.claim(&claim, id.0, shown).await?);
             if by != id {
                 let catalog = self.catalog();

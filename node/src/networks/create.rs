@@ -10,17 +10,17 @@ use netdb::{Name, Stopped, WriteError};
 use netnode_plan::{
     catalog::{Claim, Listed, Overlap, Scope},
     host_nets::{HostNets, OwnLan},
-    local::LocalError,
+    local::{self, LocalError, SubnetPools},
     mesh::INGRESS,
-    records::{self, Driver, NetworkId, NetworkRecord, Subnet},
+    records::{self, NetworkId, NetworkRecord, Subnet},
     request::{NetworkRequest, RequestError},
     ring::{SpaceError, Wish},
     spaces::{self, NoRoom, Pool, SpaceId},
 };
 
-use tokio::{sync::oneshot, time::timeout};
+use tokio::time::timeout;
 
-use super::{Networks, What, holder, routes, shown::Order};
+use super::{Networks, What, holder, own::Own, pools::LocalPools, routes};
 use crate::{ipam::TakeError, own_writes::until_shown, state_file::StateFileError};
 
 /// Why a network was not created. Nothing changed.
@@ -108,12 +108,18 @@ impl Networks {
         request: NetworkRequest,
         ipv6: bool,
     ) -> Result<NetworkRecord, CreateError> {
-        let (host, request) = (routes::with_swarm(&self.db).await?, Box::new(request));
-        let host = Box::new(host);
-        let created_us = self.db.cluster_time().await?.0;
-        let (reply, created) = oneshot::channel();
-        self.order(Order::Create { id, request, ipv6, host, created_us, reply }).await?;
-        created.await.map_err(|_| Stopped)?
+        let (LocalPools { v4, v6 }, host) = (self.local_pools, routes::with_swarm(&self.db).await?);
+        let (created_us, networks) = (self.db.cluster_time().await?.0, self.clone());
+        let create = move |own: &mut Own| -> Result<_, CreateError> {
+            let pools = SubnetPools { v4, v6, host };
+            let record = local::record(request, ipv6, &pools, &networks.catalog(), created_us)?;
+            for subnet in &record.subnets {
+                spaces::addresses(subnet)?;
+            }
+            own.insert(id, record.clone())?;
+            Ok(Some(record))
+        };
+        Ok(self.change_own(id, create).await??.ok_or(Stopped)?)
     }
 
     async fn create_shared(
@@ -127,7 +133,7 @@ impl Networks {
         if let Some(id) = self.catalog().in_the_way(&name, Some(Scope::Local)) {
             return Err(CreateError::Exists { name, id });
         }
-        let shown = || holder(&self.catalog.borrow(), &name);
+        let shown = || holder(&self.tables.catalog.borrow(), &name);
         let holder = NetworkId(self.names.claim_name(&name, id.0, shown).await?);
         if holder != id {
             return Err(CreateError::Exists { name, id: holder });
@@ -168,7 +174,7 @@ impl Networks {
         let mut record = request.into_record(self.db.cluster_time().await?.0)?;
         record.subnets.iter().try_for_each(spaces::check_room)?;
         host.check(&record, is_ingress)?;
-        if record.driver == Driver::Overlay && record.options.vni.is_none() {
+        if record.driver.is_tunnelled() && record.options.vni.is_none() {
             let vni = self.number(&What::Vni, SpaceId::Vni, taken).await?;
             record.options.vni = u32::try_from(vni).ok();
         }
@@ -180,7 +186,7 @@ impl Networks {
             taken.founded = place + 1;
         }
         self.table.create(id.0, records::encode(&record)).await?;
-        until_shown(&self.catalog, |catalog| catalog.get(id).is_some()).await;
+        until_shown(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
         Ok(record)
     }
 

@@ -10,7 +10,6 @@
 //! | `own` | the networks of this host alone, on disk |
 //! | `pools` | where subnets come from that nobody named |
 //! | `routes` | what hosts reach by themselves, so that subnets are chosen beside it |
-//! | `shown` | the catalog as it stands, kept up from the table, and orders about this host's own |
 //!
 //! A name decides nothing but what people call a network: rows are keyed by random ids.
 
@@ -21,7 +20,6 @@ mod named;
 mod own;
 mod pools;
 mod routes;
-mod shown;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -37,14 +35,14 @@ use netnode_plan::{
     spaces::{PoolError, SpaceId, vnis},
     usage::percent,
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Mutex, watch};
 
+pub(crate) use crate::ipam::What;
 pub(crate) use create::CreateError;
-pub(crate) use named::{Named, What};
+pub(crate) use named::Named;
 use own::Own;
-pub(crate) use pools::{Founding, Pools};
+pub(crate) use pools::Founding;
 use pools::{Known, LocalPools};
-use shown::{Order, Removed, Sources, TableCache};
 
 use crate::{
     ipam::{self, Census, Ipam, Role},
@@ -52,10 +50,8 @@ use crate::{
     own_writes::until_shown,
     settings::Settings,
     state_file::StateFileError,
+    tables::{self, Tables},
 };
-
-/// Orders about this host's networks that wait; whoever gives one waits beyond that.
-const MAX_ORDERS: usize = 16;
 
 /// What nodes ask each other for names under.
 const NAMES: &str = "network-names";
@@ -71,6 +67,8 @@ pub(crate) enum StartError {
     Serve(#[from] ServeError),
     #[error(transparent)]
     Watch(#[from] WatchError),
+    #[error(transparent)]
+    Tables(#[from] tables::StartError),
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error(transparent)]
@@ -103,11 +101,12 @@ pub(crate) struct Networks {
     pools: Known,
     /// What all hosts reach by themselves.
     reached: watch::Receiver<routes::Told>,
-    orders: mpsc::Sender<Order>,
+    /// Locked from the check of a new network until it is in the catalog.
+    own: Arc<Mutex<Own>>,
+    local_pools: LocalPools,
     names: NameClaims,
     numbers: NameClaims<Claim>,
-    catalog: watch::Receiver<Arc<Catalog>>,
-    removed: Removed,
+    tables: Tables,
 }
 
 impl Networks {
@@ -128,16 +127,18 @@ impl Networks {
         let of_hosts = db.watch(Filter { include_failed: true, ..routes.filter(&[]) }).await?;
         let reached = routes::hear(of_hosts);
         routes::tell(db.clone(), routes, pools.clone());
-        let (orders, queue) = mpsc::channel(MAX_ORDERS);
-        let sources = Sources { networks: table.watch().await?, orders: queue };
-        let (own, local) = (Own::load(&settings.state_dir)?, LocalPools::of(db.id())?);
-        let cache = TableCache::new(ipam.clone(), pools.clone(), own, local);
-        let removed = cache.removed.clone();
-        let catalog = cache.keep_up(sources).await?;
+        let (own, local_pools) = (Own::load(&settings.state_dir)?, LocalPools::of(db.id())?);
+        let tables = Tables::start(db, &ipam, pools.clone(), own.all()).await?;
+        let (own, catalog) = (Arc::new(Mutex::new(own)), &tables.catalog);
         let names = NameClaims::serve(db, NAMES, catalog.clone(), holder).await?;
         let numbers = NameClaims::serve(db, claims::TOPIC, catalog.clone(), claims::holder).await?;
         let db = db.clone();
-        Ok(Self { db, table, ipam, pools, reached, orders, names, numbers, catalog, removed })
+        Ok(Self { db, table, ipam, pools, reached, own, local_pools, names, numbers, tables })
+    }
+
+    /// The snapshots of the tables.
+    pub(crate) fn tables(&self) -> &Tables {
+        &self.tables
     }
 
     /// The allocator of their numbers.
@@ -147,33 +148,28 @@ impl Networks {
 
     /// All networks, now and whenever they change.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<Catalog>> {
-        self.catalog.clone()
+        self.tables.catalog.clone()
     }
 
     /// All networks, as this node sees them now.
     pub(crate) fn catalog(&self) -> Arc<Catalog> {
-        self.catalog.borrow().clone()
+        self.tables.catalog.borrow().clone()
     }
 
     /// After a start: waits until these are among all networks. Of those that are not on disk, each was removed that this
     /// node has not heard of once it may rely on what it knows.
     pub(crate) async fn wait_shown(&self, networks: &BTreeSet<NetworkId>) -> Result<(), Stopped> {
         let catalog = self.catalog();
-        let mut missing: Vec<NetworkId> =
-            networks.iter().copied().filter(|id| catalog.get(*id).is_none()).collect();
-        if missing.is_empty() {
+        if networks.iter().all(|id| catalog.get(*id).is_some()) {
             return Ok(());
         }
         self.ipam.wait_trusted().await;
-        let rows = self.table.list([]).await?;
-        missing.retain(|id| rows.iter().any(|row| row.key() == id.0));
-        until_shown(&self.catalog, |all| missing.iter().all(|id| all.get(*id).is_some())).await;
-        Ok(())
+        self.tables.latest().await.map(drop)
     }
 
     /// The name that a network had which was removed since this node's start.
     pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
-        self.removed.name(network)
+        self.tables.name_of_removed(network)
     }
 
     /// A network by its name, its id, or the start of that.
@@ -217,9 +213,7 @@ impl Networks {
     pub(crate) async fn remove(&self, text: &str) -> Result<NetworkId, RemoveError> {
         let (id, listed) = self.find(text)?;
         if listed.scope == Scope::Local {
-            let (reply, removed) = oneshot::channel();
-            self.order(Order::Remove { id, reply }).await?;
-            removed.await.map_err(|_| Stopped)??;
+            self.change_own(id, move |own| own.remove(id).map(|_| None)).await??;
             return Ok(id);
         }
         match self.table.delete(id.0).await {
@@ -229,7 +223,7 @@ impl Networks {
             }
             deleted => deleted.map(drop)?,
         }
-        until_shown(&self.catalog, |catalog| catalog.get(id).is_none()).await;
+        until_shown(&self.tables.catalog, |catalog| catalog.get(id).is_none()).await;
         self.names.forget_name(&listed.record.name, id.0).await?;
         self.forget_numbers(id, claimed_numbers(&listed.record)).await?;
         for (place, _) in (0..).zip(&listed.record.subnets) {
@@ -247,8 +241,23 @@ impl Networks {
         Ok(routes::of_host(&self.db).await?.check(record, plugs_host))
     }
 
-    async fn order(&self, order: Order) -> Result<(), Stopped> {
-        self.orders.send(order).await.map_err(|_| Stopped)
+    /// Changes a network of this host alone on disk, then in the catalog. Returns what it is then.
+    async fn change_own<E: Send + 'static>(
+        &self,
+        id: NetworkId,
+        change: impl FnOnce(&mut Own) -> Result<Option<NetworkRecord>, E> + Send + 'static,
+    ) -> Result<Result<Option<NetworkRecord>, E>, Stopped> {
+        let (own, tables) = (Arc::clone(&self.own), self.tables.clone());
+        // A task of its own: the caller may go away between the two steps.
+        let changing = tokio::spawn(async move {
+            let mut own = own.lock().await;
+            let changed = change(&mut own);
+            if let Ok(record) = &changed {
+                tables.put_own_network(id, record.clone()).await?;
+            }
+            Ok(changed)
+        });
+        changing.await.map_err(|_| Stopped)?
     }
 }
 

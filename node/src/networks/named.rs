@@ -1,43 +1,18 @@
-//! Names of the allocator's spaces, for people.
+//! The allocator's spaces, listed with their names.
 
-use std::fmt;
-
-use ipnet::IpNet;
-use netdb::Name;
 use netnode_plan::{
     catalog::Catalog,
     records::NetworkId,
-    spaces::{Pool, SpaceId},
+    spaces::{Pools, SpaceId},
 };
 
-use super::Pools;
+use crate::ipam::What;
 
 /// A space and its name.
 #[derive(Clone, Debug)]
 pub(crate) struct Named {
     pub(crate) id: SpaceId,
     pub(crate) what: What,
-}
-
-/// The name of a space.
-#[derive(Clone, Debug)]
-pub(crate) enum What {
-    /// Addresses of a network's subnet.
-    Subnet { network: NetworkId, name: Name, subnet: IpNet },
-    /// Subnets for networks that are created without one.
-    Pool(Pool),
-    /// VXLAN network identifiers.
-    Vni,
-}
-
-impl fmt::Display for What {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Subnet { name, subnet, .. } => write!(f, "subnet {subnet} of network {name}"),
-            Self::Pool(pool) => write!(f, "the pool of subnets {pool}"),
-            Self::Vni => f.write_str("the VNIs"),
-        }
-    }
 }
 
 /// The spaces of one network; or those of all networks, sorted by name, and the pools.

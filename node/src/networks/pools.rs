@@ -7,7 +7,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netdb::{ClusterId, Entry, Lifetime, Network, NodeId, Table, WriteError, WriteRefused};
 use netnode_plan::{
     records::{self, POOL4_KEY, POOL6_KEY, POOLS},
-    spaces::{Pool, PoolError, SpaceId},
+    spaces::{Pool, PoolError, Pools, SpaceId},
 };
 use tokio::{sync::watch, time::sleep};
 
@@ -26,13 +26,6 @@ const LOCAL_POOL4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 1
 
 /// How soon a row that was not written is tried again.
 const AGAIN: Duration = Duration::from_secs(1);
-
-/// The pools of the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pools {
-    pub(crate) v4: Pool,
-    pub(crate) v6: Pool,
-}
 
 /// What settings say of the pools: who makes the cluster decides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,17 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, Name, NameError, NetDb, NodeId, OwnerState, Requests, Row,
+    CLUSTER_NETWORK, Filter, Lifetime, Name, NameError, NetDb, NodeId, OwnerState, Requests,
     Stopped,
 };
 use netnode_plan::{
     backends::{self, Serving},
-    records::{self, ATTACHMENTS, ENDPOINTS, EndpointId, EndpointRecord, NetworkId, ServiceRecord},
+    records::{ATTACHMENTS, NetworkId, ServiceRecord},
     services::Tally,
+    tables::Rows,
 };
 use tokio::task::JoinSet;
 
 use super::Services;
+use crate::tables::Tables;
 
 /// Topic of requests between nodes.
 pub(super) const TOPIC: &str = "backends";
@@ -38,9 +40,13 @@ pub(crate) struct Standing(BTreeMap<NetworkId, Known>);
 
 impl Standing {
     /// Those by the rows of this node: on one network, or on all that are here.
-    async fn here(db: &NetDb, only: Option<NetworkId>) -> Result<Self, StandingError> {
+    async fn here(
+        db: &NetDb,
+        tables: &Tables,
+        only: Option<NetworkId>,
+    ) -> Result<Self, StandingError> {
         let mut standing = Self::default();
-        for (network, all) in held(db, only).await? {
+        for (network, all) in held(db, tables, only).await? {
             standing.put(network, true, all);
         }
         Ok(standing)
@@ -81,11 +87,11 @@ pub(crate) enum StandingError {
 }
 
 /// Answers requests of other nodes.
-pub(super) fn serve(db: NetDb, mut requests: Requests) {
+pub(super) fn serve(db: NetDb, tables: Tables, mut requests: Requests) {
     tokio::spawn(async move {
         while let Some(request) = requests.next().await {
             let Ok((network, service)) = backends::asked(request.body()) else { continue };
-            let Ok(known) = held(&db, Some(network)).await else { return };
+            let Ok(known) = held(&db, &tables, Some(network)).await else { return };
             let told = known.into_values().next().map(|mut all| {
                 all.retain(|one| service.as_ref().is_none_or(|s| one.backend.service == *s));
                 backends::answer(&all)
@@ -99,7 +105,7 @@ pub(super) fn serve(db: NetDb, mut requests: Requests) {
 impl Services {
     /// The number of services on networks of this host no backend of which takes new connections.
     pub(crate) async fn unserved(&self) -> Result<usize, StandingError> {
-        let standing = Standing::here(&self.db, None).await?;
+        let standing = Standing::here(&self.db, self.networks.tables(), None).await?;
         let tally = |record: &ServiceRecord| standing.tally(record.network, &record.name);
         let all = self.all();
         let tallies = all.iter().filter_map(|(_, listed)| tally(&listed.record));
@@ -111,7 +117,9 @@ impl Services {
         &self,
         only: Option<(NetworkId, &Name)>,
     ) -> Result<Standing, StandingError> {
-        let mut standing = Standing::here(&self.db, only.map(|(network, _)| network)).await?;
+        let mut standing =
+            Standing::here(&self.db, self.networks.tables(), only.map(|(network, _)| network))
+                .await?;
         let all = self.all();
         let networks: BTreeSet<NetworkId> = match only {
             Some((network, _)) => [network].into(),
@@ -138,31 +146,21 @@ impl Services {
 /// The backends by the rows of this node: of one network, or of all that are here.
 async fn held(
     db: &NetDb,
+    tables: &Tables,
     only: Option<NetworkId>,
 ) -> Result<BTreeMap<NetworkId, Vec<Serving>>, StandingError> {
-    let mut all = BTreeMap::new();
-    for info in db.networks().await?.into_iter().filter(|info| info.synced) {
-        let Ok(network) = info.name.as_str().parse::<NetworkId>() else { continue };
-        if only.is_some_and(|only| only != network) {
-            continue;
-        }
-        let filter = Filter {
-            network: Some(info.name),
-            table: Some(Name::new(ENDPOINTS)?),
-            lifetime: Some(Lifetime::Owner),
-            include_failed: true,
-            ..Filter::default()
-        };
-        let rows = db.rows(filter).await?;
-        all.insert(network, backends::settle(rows.iter().filter_map(|(_, row)| serving(row))));
-    }
-    Ok(all)
-}
-
-fn serving(row: &Row) -> Option<Serving> {
-    let id = <[u8; 16]>::try_from(&*row.entry.row.key).map(EndpointId).ok()?;
-    let record: EndpointRecord = records::decode(row.entry.value.as_ref()?).ok()?;
-    Serving::new(id, row.entry.row.owner, row.owner_state, record)
+    let synced = db.networks().await?.into_iter().filter(|info| info.synced);
+    let networks = synced.filter_map(|info| info.name.as_str().parse::<NetworkId>().ok());
+    let tables = tables.latest().await?;
+    let backends = |network| {
+        let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
+        let serving = rows.filter(|(_, record, _)| record.backend.is_some());
+        let serving = serving.filter_map(|((node, id), record, state)| {
+            Serving::new(id, node, state, record.clone())
+        });
+        (network, backends::settle(serving))
+    };
+    Ok(networks.filter(|network| only.is_none_or(|only| only == *network)).map(backends).collect())
 }
 
 /// Asks nodes that have the rows of a network. If no such node is left, there are no backends.

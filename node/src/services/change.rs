@@ -175,7 +175,7 @@ impl Services {
         if listed.scope == Scope::Local {
             return Err(ChangeError::Local(listed.record.name));
         }
-        if matches!(listed.record.driver, Driver::Host | Driver::None) {
+        if !listed.record.driver.has_subnets() {
             return Err(ChangeError::Driver(listed.record.driver));
         }
         let mut id = [0; 16];

@@ -3,20 +3,16 @@
 
 use std::time::Duration;
 
-use netdb::{Lifetime, MemberState, Name, NodeId, Stopped};
+use netdb::{MemberState, NodeId, Stopped};
 use netnode_plan::{
     mesh,
-    records::{ENDPOINTS, INGRESS_PORTS, PublishedPort, ServiceId, ServiceRecord},
-    tables::{Change, Tables},
+    records::{PublishedPort, ServiceId, ServiceRecord},
 };
 
 use tokio::time::{Instant, sleep};
 
 use super::{ChangeError, Services};
-use crate::{
-    members::{called, in_short, unnamed},
-    scopes,
-};
+use crate::members::{called, in_short, unnamed};
 
 /// How long a host may take to say that it knows better, after it has joined the mesh.
 const HEARING: Duration = Duration::from_secs(2);
@@ -96,22 +92,9 @@ impl Services {
         let Some((ingress, _)) = mesh::network(&self.networks.catalog()) else {
             return Ok(Vec::new());
         };
-        let mut tables = Tables::default();
-        for table in [ENDPOINTS, INGRESS_PORTS] {
-            let filter = netdb::Filter {
-                network: Some(scopes::name_of(ingress)?),
-                table: Some(Name::new(table)?),
-                lifetime: Some(Lifetime::Owner),
-                ..netdb::Filter::default()
-            };
-            for (scope, row) in self.db.rows(filter).await? {
-                // What is not understood is logged by those that follow the table.
-                if let Some((change, _)) = Change::of_row(&scope, &row) {
-                    tables.handle(change);
-                }
-            }
-        }
+        let tables = self.networks.tables().latest().await?;
         let peers = tables.of(ingress).map(|rows| rows.mesh(self.db.id())).unwrap_or_default();
-        Ok(peers.iter().filter(|(_, peer)| peer.is_earlier()).map(|(node, _)| *node).collect())
+        let live = peers.iter().filter(|(_, peer)| peer.state != netdb::OwnerState::Failed);
+        Ok(live.filter(|(_, peer)| peer.is_earlier()).map(|(node, _)| *node).collect())
     }
 }

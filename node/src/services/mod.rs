@@ -5,7 +5,6 @@
 //! | `backends` | the backends of each service, here or elsewhere |
 //! | `change` | creating and updating: from a request to a row |
 //! | `earlier` | ports that hosts of earlier releases would lead to another service, or not open |
-//! | `shown` | all services, kept up with their table |
 //! | `vips` | virtual addresses, taken and given back |
 //!
 //! A row has a random id for a key. Its virtual addresses are in use on every node for as long as the row says so;
@@ -14,14 +13,11 @@
 mod backends;
 mod change;
 mod earlier;
-mod shown;
 mod vips;
 
 use std::sync::Arc;
 
-use netdb::{
-    CLUSTER_NETWORK, Lifetime, Name, NameError, NetDb, ServeError, Stopped, Table, WatchError,
-};
+use netdb::{CLUSTER_NETWORK, Lifetime, Name, NameError, NetDb, ServeError, Stopped, Table};
 use netnode_plan::{
     records::{SERVICES, ServiceId},
     services::{FindError, Listed, Services as All},
@@ -30,7 +26,6 @@ use tokio::sync::{Mutex, watch};
 
 pub(crate) use backends::{Standing, StandingError};
 pub(crate) use change::{Change, ChangeError, RemoveError, Wanted};
-use shown::TableCache;
 pub(crate) use vips::VipError;
 
 use crate::{name_claims::NameClaims, networks::Networks, row_turns::RowTurns, scopes::Scopes};
@@ -47,8 +42,6 @@ pub(crate) enum StartError {
     Name(#[from] NameError),
     #[error(transparent)]
     Serve(#[from] ServeError),
-    #[error(transparent)]
-    Watch(#[from] WatchError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
@@ -68,7 +61,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Follows the services of a running node. When this returns, the allocator knows their virtual addresses.
+    /// Serves the requests of other nodes about services.
     pub(crate) async fn start(
         db: &NetDb,
         networks: &Networks,
@@ -76,11 +69,10 @@ impl Services {
     ) -> Result<Self, StartError> {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(SERVICES, Lifetime::Cluster)?;
-        let cache = TableCache::new(networks.ipam().clone(), networks.watch());
-        let shown = cache.keep_up(table.watch().await?).await?;
+        let shown = networks.tables().services.clone();
         let names = NameClaims::serve(db, NAMES, shown.clone(), holder).await?;
         let turns = RowTurns::serve(db, TURNS).await?;
-        backends::serve(db.clone(), db.serve(backends::TOPIC).await?);
+        backends::serve(db.clone(), networks.tables().clone(), db.serve(backends::TOPIC).await?);
         let (db, networks, scopes) = (db.clone(), networks.clone(), scopes.clone());
         Ok(Self { db, table, networks, names, turns, scopes, shown, changing: Arc::default() })
     }

@@ -12,12 +12,7 @@ use netnode_plan::{
 use tokio::time::timeout;
 
 use super::Services;
-use crate::{
-    ipam::TakeError,
-    members,
-    networks::What,
-    scopes::{self, VisitError},
-};
+use crate::{ipam::TakeError, members, networks::What, scopes::VisitError};
 
 /// How long a write may take to show in the table.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -141,7 +136,7 @@ impl Services {
             _ => return Ok(None),
         };
         let has = |record: &EndpointRecord| record.addresses.iter().any(|a| a.addr() == address);
-        let rows = scopes::rows_on(&self.db, network).await?;
+        let rows = self.networks.tables().latest().await?;
         let endpoint = rows.of(network).into_iter().flat_map(Rows::records).find(|(_, r)| has(r));
         if let Some(((node, _), record)) = endpoint {
             let (name, host) = (&record.name, members::host_of(&self.db, *node).await?);

@@ -21,6 +21,7 @@ use netnode_api::{
     services::{CreateService, UpdateService},
 };
 use netnode_plan::{
+    cow_map::CowMap,
     desired::Desired,
     firewall::Firewall,
     host::{Action, Place},
@@ -443,7 +444,7 @@ fn five_thousand_services_are_loaded_and_one_backend_is_one_change() {
     let wanted = |balance: &Balance| {
         let balances = [(network, balance.clone())].into();
         let firewalls = [(place.clone(), Firewall { balances, ..Firewall::default() })].into();
-        let links = [(place.clone(), BTreeMap::new())].into();
+        let links = [(place.clone(), CowMap::new())].into();
         Desired { links, firewalls, ..Desired::default() }
     };
     let (kernel, mut comparer) = (&mut lab.hosts[0].kernel, Comparer::default());

@@ -1,13 +1,14 @@
 //! Bridge networks of one host: endpoints reach each other and their gateway, and leave nothing.
 
-use std::{collections::BTreeMap, path::Path};
+use std::path::Path;
 
 use netdb_gossip_core::identity::Name;
 use netnode_plan::{
-    bridge::{Endpoint, Network, bridge_name, desired},
+    bridge::{Endpoint, Network, bridge_name, desired, plug},
+    cow_map::CowMap,
     desired::Desired,
     firewall::Firewall,
-    host::{Attached, Place, Wanted},
+    host::{Attached, Interface, Place, Wanted},
     lb::Kept,
     records::{Driver, EndpointId, Mac, NetworkId, NetworkOptions, NetworkRecord, Subnet},
 };
@@ -48,12 +49,14 @@ impl Bridge {
     pub(crate) fn plug(&mut self, sandbox: &Path, nth: u8) {
         let [number, ..] = self.id.0;
         let sandbox = sandbox.to_str().unwrap().to_owned();
-        self.endpoints.push(Endpoint {
+        let (interface, handed_over) = (link("eth0"), false);
+        let interface = Interface {
+            id: EndpointId([number ^ (u8::try_from(self.endpoints.len() + 1).unwrap() << 4); 16]),
             attached: Attached {
                 sandbox,
-                interface: link("eth0"),
+                interface,
                 default_route: true,
-                handed_over: false,
+                handed_over,
                 beside_docker: false,
             },
             mac: Mac([2, 0, 0, 0, number, nth]),
@@ -61,6 +64,9 @@ impl Bridge {
                 format!("10.{number}.0.{nth}/24").parse().unwrap(),
                 format!("fd{number:02}::{nth}/64").parse().unwrap(),
             ],
+        };
+        self.endpoints.push(Endpoint {
+            interface,
             published: vec![],
             reached: vec![],
             shares_ports: false,
@@ -69,17 +75,17 @@ impl Bridge {
     }
 
     pub(crate) fn wanted(&self) -> Desired {
-        let [number, ..] = self.id.0;
-        let id = |nth: u8| EndpointId([number ^ (nth << 4); 16]);
-        let endpoints = (1..).map(id).zip(self.endpoints.iter().cloned()).collect();
         let (record, uplink_mtu) = (&self.record, UNDERLAY_MTU);
-        desired(&Network { id: self.id, record, uplink_mtu, endpoints })
+        let network = Network { id: self.id, record, uplink_mtu, filters_bridges: false };
+        let mut wanted = desired(&network, &self.endpoints.iter().collect::<Vec<_>>());
+        self.endpoints.iter().for_each(|endpoint| wanted.absorb(&plug(&network, endpoint)));
+        wanted
     }
 }
 
 fn left(boxes: &[&Path]) -> Desired {
     let place = |path: &&Path| Place::Sandbox(path.to_str().unwrap().into());
-    let links: Wanted = boxes.iter().map(|path| (place(path), BTreeMap::new())).collect();
+    let links: Wanted = boxes.iter().map(|path| (place(path), CowMap::new())).collect();
     let firewalls = [(Place::Host, Firewall::default())].into();
     Desired { links, firewalls, ..Desired::default() }
 }

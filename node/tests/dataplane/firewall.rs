@@ -12,6 +12,7 @@ use std::{
 use netdb_tests::skips;
 use netnode::{drivers::reconciler, kernel::Kernel};
 use netnode_plan::{
+    cow_map::CowMap,
     desired::Desired,
     firewall::{Backs, Bind, Blocked, Bridge, Egress, Firewall, Front, Protocol},
     host::{Kind, Link, Mark, Place, Port, Route, Setting},
@@ -125,7 +126,7 @@ pub(crate) fn plug(wanted: &mut Desired, number: u8, sandbox: &Path) {
         end.routes.insert(Route { to, via, metric });
     }
     let links = [(link(&name), bridge), (link(&format!("port{number}")), port)];
-    wanted.links.entry(Place::Host).or_default().extend(links);
+    wanted.links.update(Place::Host, |there| there.extend(links));
     wanted.links.insert(place, [(link("eth0"), end)].into());
 }
 
@@ -259,7 +260,7 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
     let theirs = "table inet theirs {\n}\ntable ip netnode {\n}\n";
     // Without a desired firewall nothing of ours is left.
     site.wanted.firewalls.insert(Place::Host, Firewall::default());
-    site.wanted.links = BTreeMap::new();
+    site.wanted.links = CowMap::new();
     site.settle();
     assert_eq!(site.rules(), theirs);
 }

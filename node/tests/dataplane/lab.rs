@@ -25,6 +25,7 @@ use netnode::{
     kernel::{Kernel, Linux, has_v6},
 };
 use netnode_plan::{
+    cow_map::CowMap,
     desired::Desired,
     host::{Attached, Kind, Link, Mark, Place, Port, Wanted},
     overlay::{self, Outcome, Row},
@@ -215,7 +216,7 @@ impl Net {
                 },
             )
         });
-        overlay::desired(&overlay::Network {
+        overlay::desired_with_endpoints(&overlay::Network {
             id: self.id,
             record: &self.record,
             node: host.node,
@@ -236,13 +237,13 @@ impl Net {
 pub(crate) fn wanted(lab: &Lab, host: usize, nets: &[&Net], left: &[&Path]) -> Wanted {
     let mut wanted = Wanted::new();
     for sandbox in left {
-        wanted.insert(Place::Sandbox(sandbox.to_str().unwrap().into()), BTreeMap::new());
+        wanted.insert(Place::Sandbox(sandbox.to_str().unwrap().into()), CowMap::new());
     }
     for net in nets {
         let outcome = net.desired(lab, host);
         assert_eq!((outcome.clashes, outcome.faults), (vec![], vec![]));
-        for (place, links) in outcome.wanted.links {
-            wanted.entry(place).or_default().extend(links);
+        for (place, links) in &outcome.wanted.links {
+            wanted.update(place.clone(), |there| there.insert_all(links));
         }
     }
     wanted

@@ -1,18 +1,20 @@
 //! Macvlan networks on the hosts' links and on VLANs of them.
 
-use std::{collections::BTreeMap, path::Path, process::Command};
+use std::{path::Path, process::Command};
 
 use netdb_gossip_core::identity::Name;
 use netdb_tests::skips;
 use netnode::kernel::{EGRESS, has_ipsec, has_v6, missing_features};
 use netnode_api::networks::CreateNetwork;
 use netnode_plan::{
+    cow_map::CowMap,
+    desired::Desired,
     firewall::Family,
-    host::{Attached, Place, Wanted},
-    macvlan::{Network, desired},
+    host::{Attached, Interface, Place, Wanted},
+    macvlan::{Network, desired, mtu, plug},
     records::{
-        Driver, EndpointId, EndpointRecord, Mac, MacvlanMode, NetworkId, NetworkOptions,
-        NetworkRecord, Parent, Subnet,
+        Driver, EndpointId, Mac, MacvlanMode, NetworkId, NetworkOptions, NetworkRecord, Parent,
+        Subnet,
     },
 };
 
@@ -37,39 +39,29 @@ pub(crate) fn record(parent: &str) -> NetworkRecord {
 }
 
 pub(crate) fn wanted(record: &NetworkRecord, there: bool, boxes: &[(u8, &Path)]) -> Wanted {
-    let endpoints = boxes.iter().map(|(n, _)| EndpointRecord {
-        network: ID,
-        name: Name::new("e").unwrap(),
-        aliases: vec![],
-        addresses: vec![
-            format!("192.168.41.{n}/16").parse().unwrap(),
-            format!("fd41::{n}/64").parse().unwrap(),
-        ],
-        mac: Mac([2, 0, 0, 41, 0, *n]),
-        sandbox: "x".into(),
-        tunnels: vec![],
-        moves: 0,
-        mtu: UNDERLAY_MTU,
-        backend: None,
-    });
-    let endpoints: Vec<EndpointRecord> = endpoints.collect();
-    let attached: BTreeMap<_, _> = boxes
-        .iter()
-        .zip(&endpoints)
-        .map(|((n, path), record)| {
-            let sandbox = path.to_str().unwrap().to_owned();
-            let attached = Attached {
+    let network = Network { id: ID, record, parent_is_there: there, parent_mtu: UNDERLAY_MTU };
+    let mut wanted = if boxes.is_empty() { Desired::default() } else { desired(&network).unwrap() };
+    for (n, path) in boxes {
+        let (sandbox, interface) = (path.to_str().unwrap().to_owned(), link("eth0"));
+        let (default_route, handed_over) = (false, false);
+        let interface = Interface {
+            id: EndpointId([*n; 16]),
+            attached: Attached {
                 sandbox,
-                interface: link("eth0"),
-                default_route: false,
-                handed_over: false,
+                interface,
+                default_route,
+                handed_over,
                 beside_docker: false,
-            };
-            (EndpointId([*n; 16]), (attached, record))
-        })
-        .collect();
-    let (parent_is_there, parent_mtu) = (there, UNDERLAY_MTU);
-    desired(&Network { id: ID, record, parent_is_there, parent_mtu, attached }).unwrap()
+            },
+            mac: Mac([2, 0, 0, 41, 0, *n]),
+            addresses: vec![
+                format!("192.168.41.{n}/16").parse().unwrap(),
+                format!("fd41::{n}/64").parse().unwrap(),
+            ],
+        };
+        wanted.absorb(&plug((ID, record), mtu(record, UNDERLAY_MTU), &interface));
+    }
+    wanted.links
 }
 
 /// Whether the kernel can create VLANs.
@@ -165,7 +157,7 @@ fn come_reach_and_go(mut lab: Lab, record: &NetworkRecord, there: bool) {
     settle_one(&mut lab.hosts[0].kernel, &here);
     assert!(answers(&boxes[0], "192.168.41.5".parse().unwrap(), 8));
     let left = boxes[..2].iter().map(|path| Place::Sandbox(path.to_str().unwrap().into()));
-    let left: Wanted = left.map(|place| (place, BTreeMap::new())).collect();
+    let left: Wanted = left.map(|place| (place, CowMap::new())).collect();
     settle_one(&mut lab.hosts[0].kernel, &left);
     assert_eq!(links(&lab.hosts[0].namespace), ["lo", "eth0"]);
     assert_eq!(links(&boxes[0]), ["lo"]);
@@ -240,7 +232,7 @@ fn a_vlan_of_somebody_elses_is_used_and_stays() {
     settle_one(&mut lab.hosts[0].kernel, &here);
     assert!(answers(&boxes[0], "192.168.41.4".parse().unwrap(), 8));
     let left = boxes.iter().map(|path| Place::Sandbox(path.to_str().unwrap().into()));
-    let left: Wanted = left.map(|place| (place, BTreeMap::new())).collect();
+    let left: Wanted = left.map(|place| (place, CowMap::new())).collect();
     settle_one(&mut lab.hosts[0].kernel, &left);
     assert_eq!(links(&namespace).len(), 3, "its VLAN stays");
 }

@@ -88,7 +88,7 @@ impl Site {
         made.neighbours.extend(policy().neighbours());
         made.settings.extend([(Setting::RpFilter, 0), (Setting::SrcValidMark, 1)]);
         made.settings.extend([(Setting::Forwarding, 1), (Setting::ForwardingV6, 1)]);
-        let mut firewall = wanted.firewalls.remove(&Place::Host).unwrap_or_default();
+        let mut firewall = wanted.firewalls.get(&Place::Host).cloned().unwrap_or_default();
         let nodes = (0..3).filter(|other| *other != host);
         let nodes = nodes.map(|other| (mesh_mac(other), u32::try_from(other + 1).unwrap()));
         let (link_name, nodes) = (link("mesh0"), nodes.collect());

@@ -1,8 +1,9 @@
 //! An address that gets another MAC: neighbours that have cached the old one reach the new one at once.
 
-use std::{collections::BTreeMap, net::IpAddr, path::Path};
+use std::{net::IpAddr, path::Path};
 
 use netnode_plan::{
+    cow_map::CowMap,
     host::{Place, Wanted},
     records::Mac,
 };
@@ -39,7 +40,7 @@ fn on_a_bridge_by_its_mates_and_by_the_host() {
     net.endpoints.pop();
     settle_one(&mut lab.hosts[0].kernel, &net.wanted());
     net.plug(&boxes[2], 3);
-    net.endpoints[1].mac = NEW;
+    net.endpoints[1].interface.mac = NEW;
     settle_one(&mut lab.hosts[0].kernel, &net.wanted());
     all_answer(&boxes[0], &all);
     all_answer(&host, &all);
@@ -78,7 +79,7 @@ fn on_a_wire_by_other_hosts() {
     let all = ["192.168.41.2", "fd41::2"];
     all_answer(&boxes[0], &all);
     let place = |path: &Path| Place::Sandbox(path.to_str().unwrap().into());
-    let left: Wanted = [(place(&boxes[1]), BTreeMap::new())].into();
+    let left: Wanted = [(place(&boxes[1]), CowMap::new())].into();
     settle_one(&mut lab.hosts[1].kernel, &left);
     let mut anew = wanted(&record, true, &[(2, &boxes[2])]);
     anew.get_mut(&place(&boxes[2])).unwrap().get_mut(&link("eth0")).unwrap().mac = Some(NEW);

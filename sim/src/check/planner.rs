@@ -113,26 +113,17 @@ fn catalog(networks: &[(NetworkId, Name)]) -> Catalog {
 /// An endpoint in a sandbox of its own.
 fn local(record: &EndpointRecord) -> Option<Local> {
     Some(Local {
-        network: record.network,
-        name: record.name.clone(),
         aliases: record.aliases.clone().into(),
-        sandbox: record.name.to_string(),
-        namespace: None,
-        interface: LinkName::new("eth0").ok()?,
-        addresses: record.addresses.clone(),
-        mac: record.mac,
-        default_route: false,
-        gw_priority: 0,
         moves: record.moves,
-        published: Vec::new(),
-        way_out: None,
         backend: record.backend.clone(),
-        drained_s: None,
-        bandwidth: netnode_plan::firewall::Bandwidth::default(),
-        resolv_conf: None,
-        key: None,
-        handed_over: false,
-        beside_docker: false,
+        ..Local::new(
+            record.network,
+            record.name.clone(),
+            record.name.to_string(),
+            LinkName::new("eth0").ok()?,
+            record.addresses.clone(),
+            record.mac,
+        )
     })
 }
 

@@ -3,18 +3,17 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use netdb_core::{
-    entry::{Entry, Lifetime, Writer},
-    node::CLUSTER_NETWORK,
+    entry::{Entry, Writer},
     view::{Event, Filter, OwnerState},
 };
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    records::{EndpointId, EndpointRecord, NetworkId, Record, ServiceId, ServiceRecord},
+    records::{EndpointId, EndpointRecord, NetworkId, ServiceId, ServiceRecord},
     tables::{Change, Held},
 };
 
 use crate::{
-    records::read,
+    records::bytes_of,
     world::{Host, World},
 };
 
@@ -37,15 +36,14 @@ pub(super) struct Rows {
 
 /// What an event says of such a row.
 pub(super) fn change(event: &Event) -> Option<Change> {
-    let entry = event.kind.entry()?;
     let stands = event.kind.standing().is_some();
-    if event.network.as_str() == CLUSTER_NETWORK {
-        return Some(Change::Service(service(entry)?, record(entry).filter(|_| stands)));
-    }
-    let (network, id) = (event.network.as_str().parse().ok()?, endpoint(entry)?);
-    let row = record(entry).filter(|_| stands);
-    let row = row.map(|record| Held { state: event.owner_state, record: Arc::new(record) });
-    Some(Change::Endpoint(network, (entry.row.owner, id), row))
+    decode(&event.network, event.kind.entry()?, event.owner_state, stands)
+}
+
+/// The daemon's decoder, for values that scripts wrote as text.
+fn decode(scope: &Name, entry: &Entry, state: OwnerState, exists: bool) -> Option<Change> {
+    let value = entry.value.as_deref().filter(|_| exists).and_then(bytes_of);
+    Change::of_value(scope, &entry.row, value.as_deref(), state).map(|(change, _)| change)
 }
 
 impl Rows {
@@ -54,18 +52,16 @@ impl Rows {
         let filter = Filter { include_failed: true, ..Filter::default() };
         let mut networks: BTreeMap<NetworkId, Self> = BTreeMap::new();
         for (name, row) in world.list(host, &filter) {
-            let entry = &row.entry;
-            if name.as_str() == CLUSTER_NETWORK {
-                let record: Option<ServiceRecord> = record(entry);
-                if let Some((id, record)) = service(entry).zip(record) {
+            match decode(&name, &row.entry, row.owner_state, true) {
+                Some(Change::Service(id, Some(record))) => {
                     networks.entry(record.network).or_default().services.insert(id, record);
                 }
-            } else if let (Ok(network), Some(id)) = (name.as_str().parse(), endpoint(entry))
-                && let Some(record) = record(entry)
-            {
-                let (node, state, writer) = (entry.row.owner, row.owner_state, entry.dot.writer);
-                let endpoint = Endpoint { node, id, state, writer, record };
-                networks.entry(network).or_default().endpoints.push(endpoint);
+                Some(Change::Endpoint(network, (node, id), Some(Held { state, record }))) => {
+                    let (writer, record) = (row.entry.dot.writer, Arc::unwrap_or_clone(record));
+                    let endpoint = Endpoint { node, id, state, writer, record };
+                    networks.entry(network).or_default().endpoints.push(endpoint);
+                }
+                _ => {}
             }
         }
         networks
@@ -93,22 +89,4 @@ pub(super) fn sees_all(world: &World, host: usize) -> bool {
 pub(super) fn networks(world: &World) -> Vec<(NetworkId, Name)> {
     let all = world.networks().into_iter();
     all.filter_map(|name| Some((name.as_str().parse().ok()?, name))).collect()
-}
-
-fn endpoint(entry: &Entry) -> Option<EndpointId> {
-    let ours = entry.row.lifetime == Lifetime::Owner && is_of(entry, "endpoints");
-    ours.then(|| <[u8; 16]>::try_from(&*entry.row.key).ok().map(EndpointId))?
-}
-
-fn service(entry: &Entry) -> Option<ServiceId> {
-    let ours = entry.row.lifetime == Lifetime::Cluster && is_of(entry, "services");
-    ours.then(|| <[u8; 16]>::try_from(&*entry.row.key).ok().map(ServiceId))?
-}
-
-fn is_of(entry: &Entry, table: &str) -> bool {
-    entry.row.table_name().is_some_and(|name| name.as_str() == table)
-}
-
-fn record<T: Record>(entry: &Entry) -> Option<T> {
-    read(entry.value.as_deref()?)
 }

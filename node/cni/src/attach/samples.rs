@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use netnode_api::{
-    endpoints::{Bandwidth, Endpoint, EndpointState},
+    endpoints::Endpoint,
     networks::{Network, Subnet},
 };
 
@@ -35,25 +35,15 @@ pub(crate) fn endpoint(network: &str, name: &str) -> Endpoint {
     Endpoint {
         id: "e".into(),
         name: name.into(),
-        aliases: Vec::new(),
         network: network.repeat(2),
         network_name: Some(network.into()),
         netns: format!("/run/{name}"),
         interface: "eth0".into(),
         addresses: vec!["10.0.0.2/20".into()],
         mac: "02:42:0a:00:00:02".into(),
-        published: Vec::new(),
         default_route: true,
-        gw_priority: 0,
         mtu: Some(1450),
-        backend: None,
-        resolv_conf: None,
-        state: EndpointState::Ready,
         works: true,
-        key: None,
-        degraded: Vec::new(),
-        bandwidth: Bandwidth::default(),
-        notes: Vec::new(),
-        handed_over: false,
+        ..Endpoint::default()
     }
 }

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use alloc::{collections::BTreeMap, format, vec::Vec};
+use alloc::{format, vec::Vec};
 use core::net::IpAddr;
 
 use ipnet::IpNet;
@@ -15,10 +15,10 @@ use ipnet::IpNet;
 use crate::{
     desired::Desired,
     firewall::{self, Egress, Firewall},
-    host::{Attached, Kind, Link, Mark, Place, Plug, Port, Setting, default_routes, port_name},
+    host::{Interface, Kind, Link, Mark, Place, Plug, Port, Setting, default_routes, port_name},
     lb::Kept,
     publish::Published,
-    records::{EndpointId, LinkName, Mac, NetworkId, NetworkRecord},
+    records::{LinkName, Mac, NetworkId, NetworkRecord},
 };
 
 /// Name of the network that gives endpoints of overlays access to the outside, as Docker's `docker_gwbridge` does.
@@ -34,19 +34,15 @@ pub struct Network<'a> {
     pub record: &'a NetworkRecord,
     /// MTU of the host's uplink, in bytes.
     pub uplink_mtu: u32,
-    /// Its endpoints.
-    pub endpoints: BTreeMap<EndpointId, Endpoint>,
+    /// Whether the host has `br_netfilter`.
+    pub filters_bridges: bool,
 }
 
 /// An endpoint of such a network.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// Its sandbox.
-    pub attached: Attached,
-    /// Its hardware address.
-    pub mac: Mac,
-    /// Its addresses.
-    pub addresses: Vec<IpNet>,
+    /// Its interface.
+    pub interface: Interface,
     /// Ports of the host that lead to its container alone.
     pub published: Vec<Published>,
     /// The addresses of the container that they lead to.
@@ -73,69 +69,57 @@ pub fn mtu(record: &NetworkRecord, uplink_mtu: u32) -> u32 {
     record.options.mtu.unwrap_or(uplink_mtu)
 }
 
-/// The wanted state of a network.
-pub fn desired(network: &Network<'_>) -> Desired {
+/// The wanted state of a network, without the links of its endpoints: see [`plug`].
+pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
     let mut desired = Desired::default();
-    let Some(name) = bridge_name(network.id).filter(|_| !network.endpoints.is_empty()) else {
+    let Some(name) = bridge_name(network.id).filter(|_| !endpoints.is_empty()) else {
         return desired;
     };
-    let record = network.record;
-    let mtu = mtu(record, network.uplink_mtu);
-    let mut ports = BTreeMap::from([(name.clone(), bridge(network, mtu))]);
-    for (id, endpoint) in &network.endpoints {
-        let Some(port) = port_name(*id) else { continue };
-        let plug = Plug {
-            network: network.id,
-            id: *id,
-            mac: endpoint.mac,
-            addresses: &endpoint.addresses,
-            attached: &endpoint.attached,
-            bridge: &name,
-            mtu,
-            v6: record.has_v6(),
-            port: Port {
-                // Sandboxes of different overlays meet on this bridge.
-                isolated: record.name.as_str() == GATEWAY,
-                hairpin: endpoint.is_led_to(),
-                ..Port::STATIC
-            },
-        };
-        let (made, mut end) = plug.ends();
-        if endpoint.attached.default_route && !record.options.internal {
-            end.routes = default_routes(record, &endpoint.addresses, &endpoint.attached);
-        }
-        ports.insert(port, made);
-        let sandbox = Place::of_sandbox(&endpoint.attached.sandbox);
-        let interface = endpoint.attached.interface.clone();
-        desired.links.entry(sandbox).or_default().insert(interface, end);
-    }
-    // Interfaces that wait for a container runtime are there as well.
-    desired.links.entry(Place::Host).or_default().extend(ports);
-    desired.firewalls.insert(Place::Host, firewall(network, name));
+    let publishes = endpoints.iter().any(|endpoint| endpoint.is_led_to());
+    desired.add_link(Place::Host, name.clone(), bridge(network, publishes));
+    desired.firewalls.insert(Place::Host, firewall(network, name, endpoints, publishes));
     desired
 }
 
-/// For hosts with `br_netfilter`: leaves it to the packet filter to isolate the bridge ports that published ports lead
-/// to. The bridge would drop connections from endpoints beside them.
-pub fn isolate_by_filter(desired: &mut Desired) {
-    let Some(firewall) = desired.firewalls.get_mut(&Place::Host) else { return };
-    for (name, link) in desired.links.get_mut(&Place::Host).into_iter().flatten() {
-        if let Some((_, port)) = &mut link.port_of
-            && port.isolated
-            && port.hairpin
-        {
-            port.isolated = false;
-            firewall.isolated_ports.insert(name.clone());
-        }
+/// The links of one endpoint.
+pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
+    let mut desired = Desired::default();
+    let (record, interface) = (network.record, &endpoint.interface);
+    let (Some(bridge), Some(name)) = (bridge_name(network.id), port_name(interface.id)) else {
+        return desired;
+    };
+    let isolated = network.isolates() && !network.isolates_by_filter(endpoint);
+    let port = Port { isolated, hairpin: endpoint.is_led_to(), ..Port::STATIC };
+    let (mtu, v6) = (mtu(record, network.uplink_mtu), record.has_v6());
+    let plug = Plug { network: network.id, interface, bridge: &bridge, mtu, v6, port };
+    let (made, mut end) = plug.ends();
+    let Interface { attached, addresses, .. } = interface;
+    if attached.default_route && !record.options.internal {
+        end.routes = default_routes(record, addresses, attached);
+    }
+    desired.add_link(Place::Host, name, made);
+    desired.add_link(Place::of_sandbox(&attached.sandbox), attached.interface.clone(), end);
+    desired
+}
+
+impl Network<'_> {
+    /// Sandboxes of different overlays meet on the gateway.
+    fn isolates(&self) -> bool {
+        self.record.name.as_str() == GATEWAY
+    }
+
+    /// With `br_netfilter`, the packet filter isolates the bridge ports that published ports lead to. The bridge would drop
+    /// connections from endpoints beside them.
+    fn isolates_by_filter(&self, endpoint: &Endpoint) -> bool {
+        self.filters_bridges && endpoint.is_led_to() && self.isolates()
     }
 }
 
 /// The bridge, with the gateways' addresses. Its hardware address follows from the network's id. Otherwise it would
 /// take one of its ports' addresses and change as ports come and go, while neighbours keep the old one.
-fn bridge(network: &Network<'_>, mtu: u32) -> Link {
-    let record = network.record;
+fn bridge(network: &Network<'_>, publishes: bool) -> Link {
+    let (record, mtu) = (network.record, mtu(network.record, network.uplink_mtu));
     let egress = u32::from(!record.options.internal);
-    let publishes = network.endpoints.values().any(Endpoint::is_led_to);
     let mut link = Link::new(Mark::network(network.id), Kind::Bridge, mtu)
         .with(Setting::DisableV6, u32::from(!record.has_v6()))
         .with(Setting::AcceptRa, 0)
@@ -154,28 +138,39 @@ fn bridge(network: &Network<'_>, mtu: u32) -> Link {
     link
 }
 
-fn firewall(network: &Network<'_>, name: LinkName) -> Firewall {
+fn firewall(
+    network: &Network<'_>,
+    name: LinkName,
+    endpoints: &[&Endpoint],
+    publishes: bool,
+) -> Firewall {
     let record = network.record;
     let egress = if record.options.internal { Egress::Closed } else { Egress::Masqueraded };
     let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect();
     let mut firewall = Firewall::default();
-    if network.endpoints.values().any(Endpoint::is_led_to) {
+    if publishes {
         firewall.localhost_via = record.subnets.iter().find_map(|subnet| match subnet.gateway? {
             IpAddr::V6(gateway) => Some(gateway),
             IpAddr::V4(_) => None,
         });
     }
-    if record.name.as_str() == GATEWAY {
+    if network.isolates() {
         firewall.isolating.insert(name.clone());
     }
     firewall.bridges.insert(name, firewall::Bridge { subnets, egress });
-    for endpoint in network.endpoints.values() {
+    for endpoint in endpoints.iter().filter(|endpoint| endpoint.is_led_to()) {
         let ports = endpoint.published.iter();
         firewall.published.extend(ports.filter_map(|port| port.lead_to(&endpoint.reached)));
-        let addresses = endpoint.addresses.iter().map(IpNet::addr);
-        firewall.attached.extend(addresses.clone());
-        let kept = addresses.filter_map(|address| Some((address, endpoint.kept?)));
-        firewall.endpoints.extend(kept);
+        if network.isolates_by_filter(endpoint) {
+            firewall.isolated_ports.extend(port_name(endpoint.interface.id));
+        }
     }
+    let addresses = endpoints.iter().flat_map(|endpoint| {
+        endpoint.interface.addresses.iter().map(|net| (net.addr(), endpoint.kept))
+    });
+    let mut addresses: Vec<(IpAddr, Option<Kept>)> = addresses.collect();
+    addresses.sort_unstable();
+    firewall.attached = addresses.iter().map(|(address, _)| *address).collect();
+    firewall.endpoints = addresses.into_iter().filter_map(|(at, kept)| Some((at, kept?))).collect();
     firewall
 }

@@ -6,8 +6,8 @@ use netdb_gossip_core::identity::Name;
 
 use super::*;
 use crate::{
-    host::{Model, SeenLink, plan},
-    records::{Driver, NetworkOptions, Subnet},
+    host::{Attached, Model, SeenLink, plan},
+    records::{Driver, EndpointId, NetworkOptions, Subnet},
 };
 
 const ID: NetworkId = NetworkId([0xab; 16]);
@@ -31,25 +31,28 @@ fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
     let endpoint = |n: &u8| {
         let interface = LinkName::new("eth0").unwrap();
         let sandbox = alloc::format!("/run/{n}");
-        let endpoint = Endpoint {
-            attached: Attached {
-                sandbox,
-                interface,
-                default_route: true,
-                handed_over: false,
-                beside_docker: false,
-            },
-            mac: Mac([2, 0, 0, 0, 0, *n]),
-            addresses: vec![alloc::format!("172.18.0.{n}/20").parse().unwrap()],
+        let attached = Attached {
+            sandbox,
+            interface,
+            default_route: true,
+            handed_over: false,
+            beside_docker: false,
+        };
+        let addresses = vec![alloc::format!("172.18.0.{n}/20").parse().unwrap()];
+        let (id, mac) = (EndpointId([*n; 16]), Mac([2, 0, 0, 0, 0, *n]));
+        Endpoint {
+            interface: Interface { id, attached, mac, addresses },
             published: vec![alloc::format!("80{n}:80").parse().unwrap()],
             reached: vec![alloc::format!("172.18.0.{n}/20").parse().unwrap()],
             shares_ports: false,
             kept: Some(Kept::All),
-        };
-        (EndpointId([*n; 16]), endpoint)
+        }
     };
-    let endpoints = numbers.iter().map(endpoint).collect();
-    desired(&Network { id: ID, record, uplink_mtu: 1460, endpoints })
+    let endpoints: Vec<Endpoint> = numbers.iter().map(endpoint).collect();
+    let network = Network { id: ID, record, uplink_mtu: 1460, filters_bridges: false };
+    let mut wanted = desired(&network, &endpoints.iter().collect::<Vec<_>>());
+    endpoints.iter().for_each(|endpoint| wanted.absorb(&plug(&network, endpoint)));
+    wanted
 }
 
 #[test]

@@ -18,7 +18,6 @@ use alloc::{
     collections::{BTreeMap, BTreeSet},
     format,
     string::String,
-    sync::Arc,
     vec,
     vec::Vec,
 };
@@ -145,7 +144,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
             if others().any(|(_, other)| other.get(vip).is_some()) {
                 return None;
             }
-            let of = |spread: Option<&Arc<Spread>>| -> BTreeSet<_> {
+            let of = |spread: Option<&Spread>| -> BTreeSet<_> {
                 spread.map(|spread| elements(vip, spread)).unwrap_or_default().into_iter().collect()
             };
             let (old, new) = (of(old), of(new));

@@ -64,6 +64,7 @@ pub use uplinks::Uplinks;
 
 pub use crate::records::Protocol;
 use crate::{
+    cow_map::CowMap,
     host::{Place, SeenLink},
     lb::{Balance, Kept},
     records::{LinkName, NetworkId, PortRange},
@@ -285,7 +286,7 @@ impl Firewall {
 
     /// Merges what another driver or network wants of the same namespace. If both define a bridge or port, the first
     /// definition counts.
-    pub fn absorb(&mut self, other: Self) {
+    pub fn absorb(&mut self, mut other: Self) {
         for (name, bridge) in other.bridges {
             self.bridges.entry(name).or_insert(bridge);
         }
@@ -295,8 +296,8 @@ impl Firewall {
             self.uplinks = other.uplinks;
         }
         self.own_links.extend(other.own_links);
-        self.attached.extend(other.attached);
-        self.endpoints.extend(other.endpoints);
+        self.attached.append(&mut other.attached);
+        self.endpoints.append(&mut other.endpoints);
         self.tunnels.extend(other.tunnels);
         self.sealed.extend(other.sealed);
         self.frames.extend(other.frames);
@@ -321,7 +322,7 @@ impl Firewall {
 
 /// The wanted packet filter of each namespace that we manage. Where it is empty our table is removed; a namespace
 /// that is not listed is left as it is.
-pub type Wanted = BTreeMap<Place, Firewall>;
+pub type Wanted = CowMap<Place, Firewall>;
 
 /// The present packet filter of each namespace that could be read.
 pub type Seen = BTreeMap<Place, SeenFirewall>;

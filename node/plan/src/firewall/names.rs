@@ -26,7 +26,7 @@ use super::{
         load, port, protocol_number, source, translated,
     },
 };
-use crate::records::{Driver, NetworkRecord, Protocol};
+use crate::records::{NetworkRecord, Protocol};
 
 /// Port of DNS (RFC 1035, section 4.2).
 const PORT: u16 = 53;
@@ -42,7 +42,7 @@ const DESTINATION: u32 = 16;
 /// same IP version.
 pub fn routers(record: &NetworkRecord, at: SocketAddr) -> BTreeMap<IpAddr, SocketAddr> {
     // The gateway of a macvlan is a machine on the wire, which may well answer itself.
-    if !matches!(record.driver, Driver::Overlay | Driver::Bridge) {
+    if record.driver.is_on_wire() {
         return BTreeMap::new();
     }
     let routers = record.subnets.iter().filter_map(|subnet| subnet.gateway);

@@ -12,8 +12,8 @@ use alloc::{
 use core::{cmp::Ordering, iter};
 
 use super::{
-    Action, Change, Kind, LOOPBACK, Link, Mark, Place, Seen, SeenLink, Setting, Wanted, announce,
-    fresh::fresh,
+    Action, Change, Kind, LOOPBACK, Link, Links, Mark, Place, Seen, SeenLink, Setting, Wanted,
+    announce, fresh::fresh,
 };
 use crate::records::LinkName;
 
@@ -141,7 +141,7 @@ impl<'a> Both<'a> {
             Kind::Veth { peer_at, peer } => Some(((peer_at, peer), made)),
             _ => None,
         });
-        let handed_over = wanted.values().flat_map(BTreeMap::values);
+        let handed_over = wanted.values().flat_map(Links::values);
         let handed_over = handed_over.filter(|link| link.handed_over).map(|link| link.mark);
         Self { wanted, seen, makers: makers.collect(), handed_over: handed_over.collect() }
     }
@@ -312,7 +312,7 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<Change> {
 }
 
 /// Walks two maps side by side, by key.
-pub(super) fn beside<'a, K: Ord, A, B>(
+fn beside<'a, K: Ord, A, B>(
     one: &'a BTreeMap<K, A>,
     other: &'a BTreeMap<K, B>,
 ) -> impl Iterator<Item = (&'a K, Option<&'a A>, Option<&'a B>)> {

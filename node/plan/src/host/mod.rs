@@ -33,9 +33,12 @@ pub use implied::Implied;
 pub use mark::{Mark, NotAMark};
 pub use model::Model;
 pub use part::Part;
-pub use plug::{Plug, port_name, waiting_name};
+pub use plug::{Interface, Plug, port_name, waiting_name};
 
-use crate::records::{LinkName, Mac, MacvlanMode, NetworkId};
+use crate::{
+    cow_map::CowMap,
+    records::{LinkName, Mac, MacvlanMode, NetworkId},
+};
 
 /// The name of the loopback interface of every namespace.
 pub(crate) const LOOPBACK: &str = "lo";
@@ -310,7 +313,10 @@ pub struct SeenLink {
 }
 
 /// The wanted links by name, for each namespace that we manage. A sandbox without links is one that we clean up.
-pub type Wanted = BTreeMap<Place, BTreeMap<LinkName, Link>>;
+pub type Wanted = CowMap<Place, Links>;
+
+/// The wanted links of one namespace.
+pub type Links = CowMap<LinkName, Link>;
 
 /// The present links. A namespace that is not listed does not exist.
 pub type Seen = BTreeMap<Place, BTreeMap<LinkName, SeenLink>>;

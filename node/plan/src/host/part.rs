@@ -3,7 +3,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
-use super::{LOOPBACK, Link, Mark, Place, Plan, Seen, SeenLink, Wanted, diff::beside, plan};
+use super::{LOOPBACK, Link, Links, Mark, Place, Plan, Seen, SeenLink, Wanted, plan};
 use crate::records::LinkName;
 
 /// The links that are wanted otherwise than before, and those that are planned together with them: all of their
@@ -37,7 +37,7 @@ impl Part {
             names.extend(LinkName::new(LOOPBACK));
         }
         let of = |(at, names): (&Place, &BTreeSet<LinkName>)| {
-            Some((at.clone(), some(now.get(at)?, names)))
+            Some((at.clone(), now.get(at)?.filtered(|name, _| names.contains(name))))
         };
         Self { wanted: names.iter().filter_map(of).collect(), names, marks }
     }
@@ -61,11 +61,10 @@ impl Part {
 /// The links that differ and their marks, and the namespaces that come or go.
 fn changed(before: &Wanted, now: &Wanted) -> (BTreeMap<Place, BTreeSet<LinkName>>, BTreeSet<Mark>) {
     let (mut names, mut marks) = (BTreeMap::new(), BTreeSet::new());
-    let none = BTreeMap::new();
-    for (at, was, is) in beside(before, now) {
-        let links = beside(was.unwrap_or(&none), is.unwrap_or(&none));
-        let mut differ = links.filter(|(_, was, is)| was != is).peekable();
-        if differ.peek().is_none() && was.is_some() == is.is_some() {
+    let none = Links::new();
+    for (at, was, is) in now.changes_since(before) {
+        let differ = is.unwrap_or(&none).differences(was.unwrap_or(&none));
+        if differ.is_empty() && was.is_some() == is.is_some() {
             continue;
         }
         let names: &mut BTreeSet<LinkName> = names.entry(at.clone()).or_default();

@@ -1,25 +1,32 @@
 //! The veth pair between a bridge and a sandbox.
 
-use alloc::format;
+use alloc::{format, vec::Vec};
 
 use ipnet::IpNet;
 
 use super::{Attached, Kind, Link, Mark, Place, Port, Setting};
 use crate::records::{EndpointId, LinkName, Mac, NetworkId};
 
+/// The interface of an endpoint in its sandbox, for any driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interface {
+    /// The endpoint that its links are called by.
+    pub id: EndpointId,
+    /// Its sandbox.
+    pub attached: Attached,
+    /// Its hardware address.
+    pub mac: Mac,
+    /// Its addresses.
+    pub addresses: Vec<IpNet>,
+}
+
 /// An endpoint to plug into a bridge.
 #[derive(Clone, Copy, Debug)]
 pub struct Plug<'a> {
     /// Its network.
     pub network: NetworkId,
-    /// Its id.
-    pub id: EndpointId,
-    /// Its hardware address.
-    pub mac: Mac,
-    /// Its addresses.
-    pub addresses: &'a [IpNet],
-    /// Its sandbox.
-    pub attached: &'a Attached,
+    /// Its interface.
+    pub interface: &'a Interface,
     /// The bridge.
     pub bridge: &'a LinkName,
     /// MTU, in bytes.
@@ -44,19 +51,20 @@ pub fn waiting_name(endpoint: EndpointId) -> Option<LinkName> {
 impl Plug<'_> {
     /// The bridge port, which is the end that we create, and the interface in the sandbox.
     pub fn ends(&self) -> (Link, Link) {
-        let mark = Mark::endpoint(self.network, self.id);
-        let peer_at = Place::of_sandbox(&self.attached.sandbox);
-        let kind = Kind::Veth { peer_at, peer: self.attached.interface.clone() };
+        let Interface { id, attached, mac, addresses } = self.interface;
+        let mark = Mark::endpoint(self.network, *id);
+        let peer_at = Place::of_sandbox(&attached.sandbox);
+        let kind = Kind::Veth { peer_at, peer: attached.interface.clone() };
         let mut port = Link::new(mark, kind, self.mtu).with(Setting::DisableV6, 1);
         port.port_of = Some((self.bridge.clone(), self.port));
-        port.fdb_local.insert(self.mac);
+        port.fdb_local.insert(*mac);
         let mut end = Link::new(mark, Kind::VethEnd, self.mtu)
             .with(Setting::DisableV6, u32::from(!self.v6))
             .with(Setting::AcceptRa, 0);
-        end.mac = Some(self.mac);
-        end.handed_over = self.attached.handed_over;
-        if !self.attached.is_waiting() {
-            end.addresses = self.addresses.iter().copied().collect();
+        end.mac = Some(*mac);
+        end.handed_over = attached.handed_over;
+        if !attached.is_waiting() {
+            end.addresses = addresses.iter().copied().collect();
         }
         (port, end)
     }

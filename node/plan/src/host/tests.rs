@@ -70,7 +70,7 @@ fn missing_links_are_created_and_unwanted_ones_removed() {
     settle(&mut model, &wanted());
     let mut left = wanted();
     left.remove(&Place::Network(NETWORK));
-    left.insert(sandbox(), BTreeMap::new());
+    left.insert(sandbox(), Links::new());
     settle(&mut model, &left);
     // Loopback stays up; nothing else of it is left.
     let mut empty = self::model();
@@ -106,8 +106,9 @@ fn lost_links_are_created_again() {
         model
     };
     let networks_end = [Action::RemoveNamespace(NETWORK)];
-    let single = wanted().into_iter().flat_map(|(at, links)| {
-        links.into_keys().map(move |name| Action::RemoveLink { at: at.clone(), name })
+    let all = wanted();
+    let single = all.iter().flat_map(|(at, links)| {
+        links.keys().map(move |name| Action::RemoveLink { at: at.clone(), name: name.clone() })
     });
     for loss in single.chain(networks_end) {
         let mut model = whole.clone();
@@ -120,11 +121,11 @@ fn lost_links_are_created_again() {
 fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
     let (network, waiting) = (Place::Network(NETWORK), name("n3"));
     let mut on_host = wanted();
-    let mut end = on_host.remove(&sandbox()).unwrap().remove(&name("eth0")).unwrap();
+    let mut end = on_host.remove(&sandbox()).unwrap()[&name("eth0")].clone();
     (end.handed_over, end.addresses, end.routes) = (true, BTreeSet::new(), BTreeSet::new());
     let kind = Kind::Veth { peer_at: Place::Host, peer: waiting.clone() };
     on_host.get_mut(&network).unwrap().get_mut(&name("p3")).unwrap().kind = kind;
-    on_host.insert(Place::Host, [(waiting.clone(), end)].into());
+    on_host.insert(Place::Host, Links::from([(waiting.clone(), end)]));
     let mut model = model();
     settle(&mut model, &on_host);
     // The runtime has it, and sets it up under another name. Nothing changes until that is told.
@@ -149,7 +150,7 @@ fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
     let changes = settle(&mut model, &in_sandbox);
     assert!(changes.iter().all(|step| matches!(step, Action::Change { .. })), "{changes:?}");
     // The sandbox is cleaned up while the runtime takes it back.
-    on_host.insert(sandbox(), BTreeMap::new());
+    on_host.insert(sandbox(), Links::new());
     assert_eq!(settle(&mut model, &on_host), []);
     on_host.remove(&network);
     on_host.remove(&Place::Host);
@@ -265,7 +266,7 @@ fn neighbours_are_told_of_another_hardware_address() {
     end.mac = Some(mac(4));
     end.addresses.insert("10.0.0.4/24".parse().unwrap());
     other.get_mut(&at).unwrap().insert(name("p4"), port);
-    other.insert(place, [(name("eth0"), end)].into());
+    other.insert(place, Links::from([(name("eth0"), end)]));
     let new = ("10.0.0.4".parse().unwrap(), mac(4));
     assert_eq!(told(settle(&mut model, &other)), [(name("eth0"), vec![new])]);
 }

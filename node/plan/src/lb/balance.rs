@@ -1,6 +1,6 @@
 //! The virtual addresses of one network, and the backends of each. Copies are cheap, and quickly compared.
 
-use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{collections::BTreeMap, vec::Vec};
 use core::{fmt, net::IpAddr};
 
 use super::slots;
@@ -84,7 +84,7 @@ impl fmt::Debug for Balance {
 }
 
 /// An address, its backends before, and its backends now.
-pub type Moved<'a> = (IpAddr, Option<&'a Arc<Spread>>, Option<&'a Arc<Spread>>);
+pub type Moved<'a> = (IpAddr, Option<&'a Spread>, Option<&'a Spread>);
 
 impl Balance {
     /// Whether there is no virtual address.
@@ -98,12 +98,12 @@ impl Balance {
     }
 
     /// The backends of an address.
-    pub fn get(&self, address: IpAddr) -> Option<&Arc<Spread>> {
+    pub fn get(&self, address: IpAddr) -> Option<&Spread> {
         self.spreads.get(&address)
     }
 
     /// All addresses, with their backends.
-    pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &Arc<Spread>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &Spread)> {
         self.spreads.iter().map(|(address, spread)| (*address, spread))
     }
 
@@ -115,7 +115,7 @@ impl Balance {
     /// Gives an address these backends; `None` removes it.
     pub fn put(&mut self, address: IpAddr, spread: Option<Spread>) {
         let before = self.get(address);
-        if before.map(|before| &**before) == spread.as_ref() {
+        if before == spread.as_ref() {
             return;
         }
         let tier = |spread: &Spread| (Family::of(address), spread.slots.len());
@@ -130,17 +130,16 @@ impl Balance {
         match spread {
             Some(spread) => {
                 *self.tiers.entry(tier(&spread)).or_default() += 1;
-                self.spreads.insert(address, Arc::new(spread));
+                self.spreads.insert(address, spread);
             }
-            None => self.spreads.remove(&address),
+            None => drop(self.spreads.remove(&address)),
         }
     }
 
     /// The addresses whose backends are not as they were `before`.
     pub fn moved<'a>(&'a self, before: &'a Self) -> Vec<Moved<'a>> {
-        let changes = self.spreads.changes_since(&before.spreads).into_iter();
-        let changes = changes.map(|(address, old, new)| (*address, old, new));
-        changes.filter(|(_, old, new)| old != new).collect()
+        let changes = self.spreads.differences(&before.spreads).into_iter();
+        changes.map(|(address, old, new)| (*address, old, new)).collect()
     }
 
     /// Whether some traffic that stayed `before` must end now: that of a backend that is gone, or of an address that came

@@ -382,6 +382,6 @@ impl Network {
         }
         let is_described = |to: &IpAddr| self.claimants.contains_key(to);
         self.remembered.add((vip, choice.stays_here()), is_described, &mut weights, &mut keeps);
-        Spread::new(self.balance.get(vip).map(|before| &**before), &weights, keeps)
+        Spread::new(self.balance.get(vip), &weights, keeps)
     }
 }

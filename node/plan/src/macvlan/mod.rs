@@ -6,11 +6,10 @@
 #[cfg(test)]
 mod tests;
 
-use alloc::collections::BTreeMap;
-
 use crate::{
-    host::{Attached, Kind, Link, Mark, Place, Setting, Wanted, default_routes},
-    records::{EndpointId, EndpointRecord, NetworkId, NetworkRecord, Parent},
+    desired::Desired,
+    host::{Interface, Kind, Link, Mark, Place, Setting, default_routes},
+    records::{NetworkId, NetworkRecord, Parent},
 };
 
 /// The input from which the wanted state of one network follows.
@@ -24,8 +23,6 @@ pub struct Network<'a> {
     pub parent_is_there: bool,
     /// MTU of the parent, in bytes.
     pub parent_mtu: u32,
-    /// The endpoints of this node.
-    pub attached: BTreeMap<EndpointId, (Attached, &'a EndpointRecord)>,
 }
 
 /// Why a network doesn't work here.
@@ -41,40 +38,45 @@ pub fn mtu(record: &NetworkRecord, parent_mtu: u32) -> u32 {
     record.options.mtu.map_or(parent_mtu, |mtu| mtu.min(parent_mtu))
 }
 
-/// The wanted state of a network.
+/// The wanted state of a network, without the links of its endpoints: see [`plug`].
 ///
 /// # Errors
 /// The network's definition is incomplete.
-pub fn desired(network: &Network<'_>) -> Result<Wanted, Fault> {
-    let options = &network.record.options;
-    let parent = options.parent.as_ref().ok_or(Fault::NoParent)?;
-    let mut wanted = Wanted::new();
-    if network.attached.is_empty() {
-        return Ok(wanted);
-    }
-    let mtu = mtu(network.record, network.parent_mtu);
+pub fn desired(network: &Network<'_>) -> Result<Desired, Fault> {
+    let parent = network.record.options.parent.as_ref().ok_or(Fault::NoParent)?;
+    let mut desired = Desired::default();
     if let (Parent { name, vlan: Some((below, id)) }, false) = (parent, network.parent_is_there) {
         let kind = Kind::Vlan { parent: below.clone(), id: *id };
         // The host itself takes no part in the VLAN.
         let link = Link::new(Mark::network(network.id), kind, network.parent_mtu)
             .with(Setting::DisableV6, 1)
             .with(Setting::AcceptRa, 0);
-        wanted.insert(Place::Host, [(name.clone(), link)].into());
+        desired.add_link(Place::Host, name.clone(), link);
     }
+    Ok(desired)
+}
+
+/// The link of one endpoint.
+pub fn plug(
+    (network, record): (NetworkId, &NetworkRecord),
+    mtu: u32,
+    interface: &Interface,
+) -> Desired {
+    let mut desired = Desired::default();
+    let (Interface { id, attached, mac, addresses }, options) = (interface, &record.options);
     // Nothing has to wait on the host for a container runtime: we plug the sandbox ourselves once it is there.
-    let plugged = network.attached.iter().filter(|(_, (attached, _))| !attached.is_waiting());
-    for (id, (attached, record)) in plugged {
-        let kind = Kind::Macvlan { parent: parent.name.clone(), mode: options.mode };
-        let mut link = Link::new(Mark::endpoint(network.id, *id), kind, mtu)
-            .with(Setting::DisableV6, u32::from(!network.record.has_v6()))
-            .with(Setting::AcceptRa, 0);
-        link.mac = Some(record.mac);
-        link.addresses = record.addresses.iter().copied().collect();
-        if attached.default_route && !options.internal {
-            link.routes = default_routes(network.record, &record.addresses, attached);
-        }
-        let sandbox = wanted.entry(Place::of_sandbox(&attached.sandbox)).or_default();
-        sandbox.insert(attached.interface.clone(), link);
+    let Some(parent) = options.parent.as_ref().filter(|_| !attached.is_waiting()) else {
+        return desired;
+    };
+    let kind = Kind::Macvlan { parent: parent.name.clone(), mode: options.mode };
+    let mut link = Link::new(Mark::endpoint(network, *id), kind, mtu)
+        .with(Setting::DisableV6, u32::from(!record.has_v6()))
+        .with(Setting::AcceptRa, 0);
+    link.mac = Some(*mac);
+    link.addresses = addresses.iter().copied().collect();
+    if attached.default_route && !options.internal {
+        link.routes = default_routes(record, addresses, attached);
     }
-    Ok(wanted)
+    desired.add_link(Place::of_sandbox(&attached.sandbox), attached.interface.clone(), link);
+    desired
 }

@@ -5,7 +5,10 @@ use alloc::{string::ToString, vec, vec::Vec};
 use netdb_gossip_core::identity::Name;
 
 use super::*;
-use crate::records::{Driver, LinkName, Mac, MacvlanMode, NetworkOptions, Subnet};
+use crate::{
+    host::{Attached, HOST, Wanted},
+    records::{Driver, EndpointId, LinkName, Mac, MacvlanMode, NetworkOptions, Subnet},
+};
 
 fn record(parent: Option<&str>) -> NetworkRecord {
     let mut subnet = Subnet::of("192.168.0.0/16".parse().unwrap());
@@ -17,42 +20,24 @@ fn record(parent: Option<&str>) -> NetworkRecord {
     NetworkRecord { name, driver: Driver::Macvlan, subnets: vec![subnet], options, created_us: 1 }
 }
 
-fn endpoint() -> EndpointRecord {
-    EndpointRecord {
-        network: NetworkId([4; 16]),
-        name: Name::new("e").unwrap(),
-        aliases: vec![],
-        addresses: vec!["192.168.41.3/16".parse().unwrap()],
+const ID: NetworkId = NetworkId([4; 16]);
+
+fn interface(n: u8) -> Interface {
+    let (sandbox, interface) = (alloc::format!("/run/{n}"), LinkName::new("eth0").unwrap());
+    let (default_route, handed_over) = (n == 0, false);
+    Interface {
+        id: EndpointId([n; 16]),
+        attached: Attached { sandbox, interface, default_route, handed_over, beside_docker: false },
         mac: Mac([2, 0, 0, 0, 0, 3]),
-        sandbox: "x".into(),
-        tunnels: vec![],
-        moves: 0,
-        mtu: 1500,
-        backend: None,
+        addresses: vec!["192.168.41.3/16".parse().unwrap()],
     }
 }
 
 fn wanted(record: &NetworkRecord, parent_is_there: bool, endpoints: u8) -> Result<Wanted, Fault> {
-    let endpoint = endpoint();
-    let interface = LinkName::new("eth0").unwrap();
-    let attached = (0..endpoints).map(|n| {
-        let (sandbox, interface) = (alloc::format!("/run/{n}"), interface.clone());
-        (
-            EndpointId([n; 16]),
-            (
-                Attached {
-                    sandbox,
-                    interface,
-                    default_route: n == 0,
-                    handed_over: false,
-                    beside_docker: false,
-                },
-                &endpoint,
-            ),
-        )
-    });
-    let (id, attached) = (NetworkId([4; 16]), attached.collect());
-    desired(&Network { id, record, parent_is_there, parent_mtu: 1500, attached })
+    let mut wanted = desired(&Network { id: ID, record, parent_is_there, parent_mtu: 1500 })?;
+    (0..endpoints)
+        .for_each(|n| wanted.absorb(&plug((ID, record), mtu(record, 1500), &interface(n))));
+    Ok(wanted.links)
 }
 
 #[test]
@@ -63,24 +48,14 @@ fn the_vlan_is_made_unless_it_is_there() {
     assert_eq!(vlan.kind, Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id: 41 });
     assert!(!wanted(&record, true, 2).unwrap().contains_key(&Place::Host));
     assert!(!wanted(&self::record(Some("eth0")), true, 2).unwrap().contains_key(&Place::Host));
-    assert_eq!(wanted(&record, false, 0), Ok(Wanted::new()));
     assert_eq!(wanted(&self::record(None), false, 1), Err(Fault::NoParent));
 }
 
 #[test]
 fn an_endpoint_whose_sandbox_is_not_there_yet_has_no_link() {
-    let (record, endpoint) = (record(Some("eth0")), endpoint());
-    let attached = Attached {
-        sandbox: crate::host::HOST.into(),
-        interface: LinkName::new("n0").unwrap(),
-        default_route: false,
-        handed_over: true,
-        beside_docker: false,
-    };
-    let attached = [(EndpointId([1; 16]), (attached, &endpoint))].into();
-    let (id, parent_is_there) = (NetworkId([4; 16]), true);
-    let network = Network { id, record: &record, parent_is_there, parent_mtu: 1500, attached };
-    assert_eq!(desired(&network), Ok(Wanted::new()));
+    let mut waiting = interface(1);
+    (waiting.attached.sandbox, waiting.attached.handed_over) = (HOST.into(), true);
+    assert_eq!(plug((ID, &record(Some("eth0"))), 1500, &waiting), Desired::default());
 }
 
 #[test]

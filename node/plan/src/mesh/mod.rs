@@ -30,7 +30,7 @@ use crate::{
     host_ports::NoWay,
     lb::{Kept, slots},
     records::{
-        ANNOUNCES, AddressesRecord, Backend, BackendState, Driver, EndpointRecord, ExternalTraffic,
+        ANNOUNCES, AddressesRecord, Backend, BackendState, EndpointRecord, ExternalTraffic,
         IngressPort, IngressRecord, MAX_MESH_WEIGHT, Mac, MeshRecord, NetworkId, PublishMode,
         PublishedPort, ServiceId, ServiceRecord,
     },
@@ -51,7 +51,7 @@ pub fn network(catalog: &Catalog) -> Option<(NetworkId, &catalog::Listed)> {
     let claim = catalog::Claim::Name(Name::new(INGRESS).ok()?);
     let id = catalog.holder(&claim)?;
     let listed = catalog.get(id)?;
-    let is_one = listed.scope == Scope::Cluster && listed.record.driver == Driver::Overlay;
+    let is_one = listed.scope == Scope::Cluster && listed.record.driver.is_tunnelled();
     is_one.then_some((id, listed))
 }
 

@@ -5,14 +5,20 @@
 //! or by a host that came back after others took over its addresses. Then the endpoint of a live node wins over that
 //! of a failed node, and of two live ones the older wins. All of that is in the rows, so every node decides alike.
 
-use alloc::{collections::BTreeMap, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
 use core::{cmp::Reverse, net::IpAddr};
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::NodeId;
 
 use super::Row;
-use crate::records::{EndpointId, EndpointRecord, Mac};
+use crate::{
+    host::Interface,
+    records::{EndpointId, EndpointRecord, Mac},
+};
 
 /// An endpoint on a node.
 pub type Holder = (NodeId, EndpointId);
@@ -55,13 +61,29 @@ pub struct Settled {
     pub clashes: Vec<Clash>,
 }
 
+/// Addresses and hardware addresses that endpoints have lost to others. An endpoint must not use them, or neighbours on
+/// its own host would reach it in place of the winner (RFC 5227, section 2.4: cease using the address).
+pub type Lost = BTreeSet<(EndpointId, Claim)>;
+
+/// An interface without the IP addresses that its endpoint has lost.
+pub fn without_lost(mut interface: Interface, lost: &Lost) -> Interface {
+    let id = interface.id;
+    interface.addresses.retain(|net| !lost.contains(&(id, Claim::Address(net.addr()))));
+    interface
+}
+
 impl Settled {
-    /// The addresses of an endpoint, without those that another endpoint won. It must not use the latter, or
-    /// neighbours on its own host would reach it in place of the winner (RFC 5227, section 2.4: cease using the
-    /// address).
-    pub fn addresses_of(&self, place: Holder, record: &EndpointRecord) -> Vec<IpNet> {
-        let has = |net: &&IpNet| self.addresses.get(&net.addr()) == Some(&place);
-        record.addresses.iter().filter(has).copied().collect()
+    /// The claims that endpoints of `node` have lost.
+    pub fn lost(&self, node: NodeId, rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Lost {
+        let mut lost = Lost::new();
+        for (holder, row) in rows.iter().filter(|((owner, _), _)| *owner == node) {
+            let addresses = row.record.addresses.iter().map(IpNet::addr);
+            let addresses = addresses.filter(|address| self.addresses.get(address) != Some(holder));
+            let mac = Some(row.record.mac).filter(|mac| self.macs.get(mac) != Some(holder));
+            let claims = addresses.map(Claim::Address).chain(mac.map(Claim::Mac));
+            lost.extend(claims.map(|claim| (holder.1, claim)));
+        }
+        lost
     }
 }
 

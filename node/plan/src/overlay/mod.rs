@@ -20,13 +20,15 @@ use core::net::IpAddr;
 use netdb_gossip_core::identity::NodeId;
 
 pub(crate) use clash::precedence;
-pub use clash::{Claim, Clash, Holder, Settled, moved_away, settle};
+pub use clash::{Claim, Clash, Holder, Lost, Settled, moved_away, settle, without_lost};
 pub use rivals::{Rival, namesakes, unnamed_host, winners};
 
 use crate::{
     desired::Desired,
     firewall::{Egress, Firewall},
-    host::{Attached, HOST, Kind, Link, Mark, Place, Plug, Port, Setting, port_name},
+    host::{
+        Attached, HOST, Interface, Kind, Link, Links, Mark, Place, Plug, Port, Setting, port_name,
+    },
     ipsec,
     paths::{Path, Way, mac_of},
     records::{
@@ -102,6 +104,8 @@ pub struct Outcome {
     pub mtu: u32,
     /// Conflicts between endpoints or nodes.
     pub clashes: Vec<Clash>,
+    /// Addresses that endpoints of this node must do without.
+    pub lost: Lost,
     /// Faults of the whole network or of single endpoints.
     pub faults: Vec<Fault>,
 }
@@ -131,7 +135,7 @@ fn overhead(local: IpAddr) -> u32 {
     if local.is_ipv4() { OVERHEAD_V4 } else { OVERHEAD_V6 }
 }
 
-/// The wanted state of a network.
+/// The wanted state of a network, without the links of its endpoints: see [`plug`].
 pub fn desired(network: &Network<'_>) -> Outcome {
     let mut outcome = Outcome { mtu: mtu(network), ..Outcome::default() };
     let place = Place::Network(network.id);
@@ -146,7 +150,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
         return outcome;
     }
     let mark = Mark::network(network.id);
-    let mut links = BTreeMap::new();
+    let mut links = Links::new();
     links.insert(bridge.clone(), inner_bridge(mark, outcome.mtu, network.node));
     let encrypted = network.record.options.encrypted;
     let port = if encrypted { network.sealed_port } else { network.port };
@@ -163,35 +167,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     let settled = settle(&network.endpoints);
     remote(network, &settled, &mut tunnel, &mut outcome);
     links.insert(vxlan, tunnel);
-    for (id, attached) in &network.attached {
-        let row = network.endpoints.get(&(network.node, *id));
-        let (Some(row), Some(port)) = (row, port_name(*id)) else { continue };
-        let addresses = settled.addresses_of((network.node, *id), row.record);
-        let plug = Plug {
-            network: network.id,
-            id: *id,
-            mac: row.record.mac,
-            addresses: &addresses,
-            attached,
-            bridge: &bridge,
-            mtu: outcome.mtu,
-            v6: network.record.has_v6(),
-            port: Port::STATIC,
-        };
-        let (mut made, end) = plug.ends();
-        if settled.macs.get(&row.record.mac) != Some(&(network.node, *id)) {
-            // A bridge has one forwarding entry for a hardware address: that of the endpoint which won it.
-            made.fdb_local.clear();
-        }
-        let end = end
-            .with(Setting::RetransTime, RETRANS_TIME_MS)
-            .with(Setting::RetransTimeV6, RETRANS_TIME_MS)
-            .with(Setting::McastSolicit, MCAST_SOLICIT)
-            .with(Setting::McastSolicitV6, MCAST_SOLICIT);
-        links.insert(port, made);
-        let sandbox = outcome.wanted.links.entry(Place::of_sandbox(&attached.sandbox)).or_default();
-        sandbox.insert(attached.interface.clone(), end);
-    }
+    outcome.lost = settled.lost(network.node, &network.endpoints);
     outcome.clashes = settled.clashes;
     outcome.wanted.links.insert(place, links);
     let tunnels = [port].into();
@@ -201,6 +177,52 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     let firewall = Firewall { own_links, tunnels, frames, sealed, ..Firewall::default() };
     outcome.wanted.firewalls.insert(Place::Host, firewall);
     outcome
+}
+
+/// The same with the links of all attached endpoints, in one step.
+pub fn desired_with_endpoints(network: &Network<'_>) -> Outcome {
+    let mut outcome = desired(network);
+    if outcome.faults.contains(&Fault::NoVni) {
+        return outcome;
+    }
+    for (id, attached) in &network.attached {
+        let Some(row) = network.endpoints.get(&(network.node, *id)) else { continue };
+        let (mac, addresses) = (row.record.mac, row.record.addresses.clone());
+        let interface = Interface { id: *id, attached: attached.clone(), mac, addresses };
+        let links = plug((network.id, network.record), outcome.mtu, interface, &outcome.lost);
+        outcome.wanted.absorb(&links);
+    }
+    outcome
+}
+
+/// The links of one endpoint. It does without the addresses that it has `lost`.
+pub fn plug(
+    (network, record): (NetworkId, &NetworkRecord),
+    mtu: u32,
+    interface: Interface,
+    lost: &Lost,
+) -> Desired {
+    let interface = &without_lost(interface, lost);
+    let mut desired = Desired::default();
+    let (Ok(bridge), Some(port)) = (LinkName::new(BRIDGE), port_name(interface.id)) else {
+        return desired;
+    };
+    let v6 = record.has_v6();
+    let plug = Plug { network, interface, bridge: &bridge, mtu, v6, port: Port::STATIC };
+    let (mut made, end) = plug.ends();
+    if lost.contains(&(interface.id, Claim::Mac(interface.mac))) {
+        // A bridge has one forwarding entry for a hardware address: that of the endpoint which won it.
+        made.fdb_local.clear();
+    }
+    let end = end
+        .with(Setting::RetransTime, RETRANS_TIME_MS)
+        .with(Setting::RetransTimeV6, RETRANS_TIME_MS)
+        .with(Setting::McastSolicit, MCAST_SOLICIT)
+        .with(Setting::McastSolicitV6, MCAST_SOLICIT);
+    let Attached { sandbox, interface, .. } = &interface.attached;
+    desired.add_link(Place::Network(network), port, made);
+    desired.add_link(Place::of_sandbox(sandbox), interface.clone(), end);
+    desired
 }
 
 /// The links by which the host itself takes part. One that waits for a container runtime has no address yet.

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 use proptest::prelude::*;
 
-use super::*;
+use super::{desired_with_endpoints as desired, *};
 use crate::host::{Model, SeenLink, plan};
 use crate::records::{Backend, Driver, Mac, NetworkOptions, Subnet};
 

@@ -7,7 +7,11 @@
 #[cfg(test)]
 mod tests;
 
-use alloc::{collections::BTreeMap, format, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    vec::Vec,
+};
 use core::cmp::Reverse;
 
 use ipnet::IpNet;
@@ -18,11 +22,11 @@ use crate::{
     bridge,
     catalog::Catalog,
     desired::Desired,
-    host::{Attached, HOST, Place, default_routes},
+    host::{Attached, HOST, Interface, Place, default_routes},
     host_ports::{HostPorts, NoWay},
     lb::{Kept, kept},
     publish::Published,
-    records::{Driver, EndpointId, LinkName, NetworkId, NetworkRecord},
+    records::{EndpointId, LinkName, NetworkId, NetworkRecord},
 };
 
 /// Gives a container's default route and its link on the gateway to the endpoints that are to have them. `spare` are links
@@ -91,6 +95,13 @@ pub fn unreached(
     })
 }
 
+/// All endpoints of the containers that ports of the host may lead to.
+pub(super) fn with_ports(locals: &Locals) -> Locals {
+    let sandboxes = locals.values().filter(|local| local.may_have_ports());
+    let sandboxes: BTreeSet<&str> = sandboxes.map(|local| &*local.sandbox).collect();
+    locals.filtered(|_, local| sandboxes.contains(&*local.sandbox))
+}
+
 fn in_sandbox<'a>(
     locals: &'a Locals,
     sandbox: &'a str,
@@ -103,7 +114,7 @@ fn in_sandbox<'a>(
 fn turn(local: &Local, catalog: &Catalog) -> Option<(bool, Reverse<i32>, bool, LinkName)> {
     let record = catalog.get(local.network).map(|listed| &listed.record);
     // A container runtime sets the routes of the interfaces that it takes. A macvlan it leaves to us.
-    let is_ours = !local.handed_over || record.is_some_and(|on| on.driver == Driver::Macvlan);
+    let is_ours = !local.handed_over || record.is_some_and(|on| on.driver.is_on_wire());
     let leads_out = match record {
         Some(record) => is_ours && !record.options.internal,
         // Its network was removed, or is not known yet.
@@ -118,7 +129,7 @@ fn turn(local: &Local, catalog: &Catalog) -> Option<(bool, Reverse<i32>, bool, L
 /// Whether only a link on the gateway leads out of its network. One whose network is not known keeps what it has.
 fn is_on_overlay(local: &Local, catalog: &Catalog) -> bool {
     match catalog.get(local.network).map(|listed| &listed.record) {
-        Some(record) => record.driver == Driver::Overlay && !record.options.internal,
+        Some(record) => record.driver.is_tunnelled() && !record.options.internal,
         None => local.way_out.is_some(),
     }
 }
@@ -134,9 +145,11 @@ struct Exit {
     second: Option<EndpointId>,
 }
 
-/// The exits of all containers of a host.
-#[derive(Clone, Debug, Default)]
+/// The exits of some containers of a host.
+#[derive(Clone, Debug)]
 pub(super) struct Exits<'a> {
+    /// All endpoints of these containers.
+    pub(super) locals: &'a Locals,
     of: BTreeMap<&'a str, Exit>,
     /// The endpoints of each container.
     containers: BTreeMap<&'a str, Vec<(EndpointId, &'a Local)>>,
@@ -144,7 +157,7 @@ pub(super) struct Exits<'a> {
 
 impl<'a> Exits<'a> {
     pub(super) fn new(locals: &'a Locals, catalog: &Catalog) -> Self {
-        let mut exits = Self::default();
+        let mut exits = Self { locals, of: BTreeMap::new(), containers: BTreeMap::new() };
         for (id, local) in locals.iter().filter(|(_, local)| local.sandbox != HOST) {
             exits.containers.entry(&local.sandbox).or_default().push((*id, local));
             let (second, of) = (None, *id);
@@ -182,8 +195,8 @@ impl<'a> Exits<'a> {
         let exit = self.of.get(&*local.sandbox).map(|exit| exit.addresses.as_slice());
         match network.driver {
             _ if network.options.internal => Err(NoWay::Internal),
-            Driver::Bridge => Ok(exit.unwrap_or(&local.addresses)),
-            Driver::Overlay => exit.ok_or(NoWay::Elsewhere),
+            driver if driver.is_routed() => Ok(exit.unwrap_or(&local.addresses)),
+            driver if driver.is_tunnelled() => exit.ok_or(NoWay::Elsewhere),
             driver => Err(NoWay::Driver(driver)),
         }
     }
@@ -196,7 +209,7 @@ impl<'a> Exits<'a> {
         (id, local): (EndpointId, &Local),
         ports: &HostPorts,
         is_led_to: impl Fn(EndpointId) -> bool,
-    ) -> Option<(EndpointId, bridge::Endpoint)> {
+    ) -> Option<bridge::Endpoint> {
         let out = local.way_out.as_ref().filter(|out| out.network == network);
         let (link, attached, mac, addresses) = match out {
             _ if local.network == network => (id, local.attached(), local.mac, &local.addresses),
@@ -227,16 +240,13 @@ impl<'a> Exits<'a> {
         let given = |id| ports.given.get(&id).into_iter().flatten();
         let published = of.iter().flat_map(|(id, of)| of.published.iter().chain(given(*id)));
         let is_second = exit.is_some_and(|exit| exit.second == Some(id));
-        let endpoint = bridge::Endpoint {
-            attached,
-            mac,
-            addresses: addresses.clone(),
+        Some(bridge::Endpoint {
+            interface: Interface { id: link, attached, mac, addresses: addresses.clone() },
             published: published.cloned().collect(),
             reached: exit.map_or(addresses, |exit| &exit.addresses).clone(),
             shares_ports: is_second || of.iter().any(|(id, _)| is_led_to(*id)),
             kept: kept_by(if of.is_empty() { &own } else { of }),
-        };
-        Some((link, endpoint))
+        })
     }
 
     /// Ports that endpoints publish by themselves, and that can't lead to their containers.
@@ -262,8 +272,7 @@ impl Planner {
             let second = second(there, link, &self.catalog);
             let Some((_, local, is_v4)) = second else { continue };
             let place = Place::of_sandbox(&local.sandbox);
-            let links = wanted.links.get_mut(&place);
-            if let Some(link) = links.and_then(|links| links.get_mut(&local.interface))
+            if let Some(link) = wanted.link_mut(&place, &local.interface)
                 && let Some(on) = self.catalog.get(local.network)
             {
                 let routes = default_routes(&on.record, &local.addresses, &local.attached());
@@ -295,7 +304,7 @@ impl Planner {
 }
 
 fn is_on_bridge(local: &Local, catalog: &Catalog) -> bool {
-    catalog.get(local.network).is_some_and(|listed| listed.record.driver == Driver::Bridge)
+    catalog.get(local.network).is_some_and(|listed| listed.record.driver.is_routed())
 }
 
 /// Of a container whose default route leads over `addresses` of one IP version alone: the endpoint that leads out in the
@@ -313,7 +322,7 @@ fn second<'a>(
         let Some(listed) = catalog.get(local.network) else { return false };
         let subnets = &listed.record.subnets;
         let mut gateways = subnets.iter().filter_map(|subnet| subnet.gateway);
-        listed.record.driver != Driver::Overlay && gateways.any(|at| at.is_ipv4() == is_v4)
+        !listed.record.driver.is_tunnelled() && gateways.any(|at| at.is_ipv4() == is_v4)
     };
     let able = there.iter().filter(|(_, local)| !local.default_route && leads_out(local));
     let turns = able.filter_map(|(id, local)| Some((turn(local, catalog)?, *id, *local)));

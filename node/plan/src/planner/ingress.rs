@@ -10,10 +10,13 @@ use ipnet::IpNet;
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
 
-use super::{Local, Locals, Plan, Planner, egress::Exits, seen_as};
+use super::{
+    Local, Locals, Plan, Planner,
+    egress::{Exits, with_ports},
+    seen_as,
+};
 use crate::{
     catalog::Catalog,
-    desired::Desired,
     firewall::{self, Family, Firewall, RemoteBackends},
     host::{Place, Setting},
     mesh::{self, ByNumber, IngressPorts, Own, Peer},
@@ -29,7 +32,7 @@ pub fn shares(
     catalog: &Catalog,
     locals: &Locals,
 ) -> BTreeMap<ServiceId, MeshRecord> {
-    mesh::shares(services, &own(catalog, locals, &Exits::new(locals, catalog)))
+    mesh::shares(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)))
 }
 
 /// What the other nodes are told of this host's backends, of each service that has ports in the mesh.
@@ -39,12 +42,12 @@ pub fn mesh_rows(
     locals: &Locals,
     entrances: &IngressPorts,
 ) -> mesh::Rows {
-    mesh::rows(services, &own(catalog, locals, &Exits::new(locals, catalog)), entrances)
+    mesh::rows(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)), entrances)
 }
 
 /// The endpoints of this host that serve.
-fn own<'a>(catalog: &Catalog, locals: &'a Locals, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
-    let own = locals.values().filter_map(|local| {
+fn own<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
+    let own = exits.locals.values().filter_map(|local| {
         let listed = catalog.get(local.network)?;
         let (network, backend) = (local.network, local.backend.as_ref()?);
         Some(Own { network, backend, reached: exits.reached(local, &listed.record) })
@@ -55,7 +58,7 @@ fn own<'a>(catalog: &Catalog, locals: &'a Locals, exits: &'a Exits<'a>) -> Vec<O
 impl Planner {
     /// Leads the ports of the mesh to backends here and to other nodes.
     pub(super) fn plan_ingress(&self, exits: &Exits<'_>, plan: &mut Plan) {
-        let own = own(&self.catalog, &self.locals, exits);
+        let own = own(&self.catalog, exits);
         let (ingress, network) = mesh::network(&self.catalog).unzip();
         let here = self.locals.values().find(|local| Some(local.network) == ingress);
         let records = ingress.map(|id| self.own_records(id)).unwrap_or_default();
@@ -84,14 +87,14 @@ impl Planner {
         let Some(local) = here else {
             let away = RemoteBackends { leads, ..RemoteBackends::default() };
             let published = mesh.published;
-            return absorb(wanted, Firewall { published, away, ..Firewall::default() });
+            return wanted
+                .add_firewall(Place::Host, Firewall { published, away, ..Firewall::default() });
         };
         // What comes with the address of the node that led it here needs no other way back.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
         let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect();
         let policy = Policy { link: local.interface.clone(), families };
-        let links = wanted.links.entry(Place::Host).or_default();
-        if let Some(link) = links.get_mut(&local.interface) {
+        if let Some(link) = wanted.link_mut(&Place::Host, &local.interface) {
             link.settings.extend(settings(local));
             link.neighbours.extend(policy.neighbours());
             // The kernel would ask for them by an address that it needs a second or two to have.
@@ -104,8 +107,7 @@ impl Planner {
         let link = Some(firewall::Mesh { link, addresses, nodes, hosts: mesh.hosts, masquerades });
         let subnets = local.addresses.iter().map(IpNet::trunc).collect();
         // The mesh has rules of its own for its link.
-        let host = wanted.firewalls.entry(Place::Host).or_default();
-        host.own_links.remove(&local.interface);
+        wanted.firewalls.update(Place::Host, |host| host.own_links.remove(&local.interface));
         let firewall = Firewall {
             published: mesh.published,
             mesh: link,
@@ -113,7 +115,7 @@ impl Planner {
             away: RemoteBackends { subnets, leads },
             ..Firewall::default()
         };
-        absorb(wanted, firewall);
+        wanted.add_firewall(Place::Host, firewall);
     }
 
     /// Notes ports that nodes of earlier releases lead to other services.
@@ -130,10 +132,6 @@ impl Planner {
             }
         }
     }
-}
-
-fn absorb(wanted: &mut Desired, more: Firewall) {
-    wanted.firewalls.entry(Place::Host).or_default().absorb(more);
 }
 
 /// Clients anywhere come by the link, and the host's own by 127.0.0.1 are answered by it.

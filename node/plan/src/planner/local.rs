@@ -1,6 +1,6 @@
 //! An endpoint of this host, as its disk keeps it.
 
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
 
 use ipnet::IpNet;
@@ -8,6 +8,7 @@ use netdb_gossip_core::identity::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    cow_map::CowMap,
     firewall::Bandwidth,
     host::{Attached, Identity},
     publish::Published,
@@ -143,7 +144,7 @@ pub enum Taken {
 }
 
 /// All endpoints of this host, by id.
-pub type Locals = BTreeMap<EndpointId, Local>;
+pub type Locals = CowMap<EndpointId, Local>;
 
 impl WayOut {
     /// Its addresses, each with the gateway's network.
@@ -153,6 +154,39 @@ impl WayOut {
 }
 
 impl Local {
+    /// An endpoint without any option.
+    pub fn new(
+        network: NetworkId,
+        name: Name,
+        sandbox: String,
+        interface: LinkName,
+        addresses: Vec<IpNet>,
+        mac: Mac,
+    ) -> Self {
+        Self {
+            network,
+            name,
+            aliases: Aliases::default(),
+            sandbox,
+            namespace: None,
+            interface,
+            addresses,
+            mac,
+            default_route: false,
+            gw_priority: 0,
+            moves: 0,
+            published: Vec::new(),
+            way_out: None,
+            backend: None,
+            drained_s: None,
+            resolv_conf: None,
+            key: None,
+            handed_over: false,
+            beside_docker: false,
+            bandwidth: Bandwidth::default(),
+        }
+    }
+
     /// Whether its interface waits on the host for a container runtime.
     pub fn is_waiting(&self) -> bool {
         self.attached().is_waiting()
@@ -161,6 +195,16 @@ impl Local {
     /// The networks that it is on: its own, and the gateway's.
     pub fn networks(&self) -> impl Iterator<Item = NetworkId> {
         [self.network].into_iter().chain(self.way_out.iter().map(|out| out.network))
+    }
+
+    /// Whether it is on a network, be it the gateway's.
+    pub fn is_on(&self, network: NetworkId) -> bool {
+        self.networks().any(|on| on == network)
+    }
+
+    /// Whether it has an address on its own network.
+    pub fn has_address(&self, address: IpAddr) -> bool {
+        self.addresses.iter().any(|net| net.addr() == address)
     }
 
     /// The interfaces that it has in its sandbox.
@@ -211,6 +255,11 @@ impl Local {
             handed_over: self.handed_over,
             beside_docker: self.beside_docker,
         }
+    }
+
+    /// Whether ports of the host may lead to it.
+    pub(super) fn may_have_ports(&self) -> bool {
+        self.backend.is_some() || !self.published.is_empty()
     }
 
     /// Its row for the other nodes: this host takes tunnelled packets at `tunnels`, of up to `mtu`

@@ -5,19 +5,26 @@
 //! | --- | --- |
 //! | `local` | an endpoint of this host, as its disk keeps it |
 //! | `egress` | the default route of each container, and where ports of the host reach it |
-//! | `networks` | what each driver wants, and conflicts with endpoints elsewhere |
+//! | `networks` | what the endpoints of a network share, and conflicts with endpoints elsewhere |
+//! | `containers` | the links and the packet filter of each container |
+//! | `outdated` | the networks and containers that have to be planned again |
 //! | `own_rows` | rows of this host that differ from what it has |
 //! | `ports` | ports of this host that services publish |
 //! | `ingress` | the routing mesh |
-//! | `setup` | fitting in with the host's routing rules and `br_netfilter` |
+//! | `setup` | fitting in with the host's routing rules |
 //!
 //! A plan follows from the inputs and from the plan before it, which matters only where something is given to one of
 //! several with an equal claim: it stays where it is. Nothing here asks the host; what has to be observed is an input.
+//!
+//! Only networks and containers whose inputs changed are planned again. The rest is shared with the plan before, so the
+//! reconciler sees what changed without comparing it.
 
+mod containers;
 mod egress;
 mod ingress;
 mod local;
 mod networks;
+mod outdated;
 mod own_rows;
 mod ports;
 mod setup;
@@ -35,19 +42,22 @@ use core::net::SocketAddr;
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
 
-use egress::Exits;
+use containers::Containers;
+use egress::{Exits, with_ports};
 pub use egress::{lacks_link, settle, unreached};
 pub use ingress::{mesh_rows, shares};
 pub use local::{Local, Locals, ResolvConf, Taken, WayOut};
 pub use networks::ETHERNET_MTU;
+use networks::NetworkPlan;
+use outdated::Outdated;
 pub use own_rows::OwnRow;
 pub use ports::{Busy, Hindrance, MeshPorts};
 
 use crate::{
     catalog::Catalog,
     desired::Desired,
-    firewall::{Firewall, Limited, routers},
-    host::{HOST, Place},
+    firewall::Firewall,
+    host::{HOST, Links, Place},
     host_ports::HostPorts,
     host_setup::HostSetup,
     ipsec,
@@ -61,6 +71,9 @@ use crate::{
     tables::{Change, Tables},
     tunnels::Tunnels,
 };
+
+/// With more endpoints changed at once, planning their networks again is quicker than looking for rivals of each.
+const MAX_SEARCHES: usize = 64;
 
 /// What the host is like, apart from what is made for endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +161,9 @@ pub struct Planner {
     cut_off: BTreeSet<NodeId>,
     /// Sandboxes that can't have a link on the gateway, and why.
     shut_in: BTreeMap<String, String>,
+    networks: BTreeMap<NetworkId, NetworkPlan>,
+    containers: Containers,
+    outdated: Outdated,
     plan: Plan,
     /// Another plan may follow from what changed since the last one.
     stale: bool,
@@ -174,18 +190,21 @@ impl Planner {
             left,
             cut_off,
             shut_in,
+            networks: BTreeMap::new(),
+            containers: Containers::default(),
+            outdated: Outdated { all: true, ..Outdated::default() },
             plan,
             stale,
         }
     }
 
-    /// Whether an endpoint can be here beside the others. What two can't have goes to the first.
+    /// Whether an endpoint can be here beside these. What two can't have goes to the first.
     ///
     /// # Errors
     /// Another one has what it claims.
-    pub fn check(&self, id: EndpointId, local: &Local) -> Result<(), Taken> {
-        let others = self.locals.iter().filter(|(other, _)| **other != id);
-        let is_renamed = self.locals.get(&id).is_none_or(|known| known.name != local.name);
+    pub fn check(&self, locals: &Locals, id: EndpointId, local: &Local) -> Result<(), Taken> {
+        let others = locals.iter().filter(|(other, _)| **other != id);
+        let is_renamed = locals.get(&id).is_none_or(|known| known.name != local.name);
         for (of, other) in others {
             let given = self.plan.ports.given.get(of).map_or(&[][..], Vec::as_slice);
             local.check_beside((*of, other), given, is_renamed)?;
@@ -196,6 +215,15 @@ impl Planner {
     /// Whether the others have said what they have.
     pub fn is_heard(&self) -> bool {
         self.heard
+    }
+
+    /// The rows of the networks are these from now on.
+    pub fn handle_tables(&mut self, tables: &Tables) {
+        for change in tables.changes_since(&self.tables) {
+            self.handle_change(change);
+        }
+        // They are equal: sharing them makes the next comparison cheap.
+        self.tables = tables.clone();
     }
 
     /// Takes a row that changed. Whether it makes a difference.
@@ -210,7 +238,13 @@ impl Planner {
             let serves = [before, row].into_iter().flatten().any(|(row, _)| row.backend.is_some());
             matters = place.0 != self.host.node || serves;
         }
+        let network = match &change {
+            Change::Endpoint(network, (node, _), _) if *node != self.host.node => Some(*network),
+            Change::Peer(network, ..) => Some(*network),
+            _ => None,
+        };
         let changed = self.tables.handle(change);
+        self.outdated.networks.extend(network.filter(|_| changed));
         self.stale |= changed && matters;
         changed
     }
@@ -241,6 +275,15 @@ impl Planner {
 
     /// The networks are these from now on.
     pub fn handle_catalog(&mut self, catalog: Arc<Catalog>) {
+        for (network, listed) in self.networks.keys().map(|id| (*id, catalog.get(*id))) {
+            if listed != self.catalog.get(network) {
+                self.outdated.note_containers_on(network, &self.locals);
+            }
+            // A conflict names the other network.
+            if listed != self.catalog.get(network) || catalog.displaced(network).is_some() {
+                self.outdated.networks.insert(network);
+            }
+        }
         self.catalog = catalog;
         self.stale = true;
     }
@@ -254,16 +297,30 @@ impl Planner {
 
     /// The endpoints of this host are these from now on.
     pub fn handle_locals(&mut self, locals: Arc<Locals>) {
-        let is_in =
-            |id, sandbox: &str| locals.get(id).is_some_and(|local| local.sandbox == sandbox);
-        let left = self.locals.iter().filter(|(id, local)| !is_in(*id, &local.sandbox));
-        self.left.extend(left.map(|(_, local)| local.sandbox.clone()));
+        let before = Arc::clone(&self.locals);
+        let changes = locals.differences(&before);
+        for (id, was, is) in &changes {
+            if let Some(was) = was.filter(|was| is.is_none_or(|is| is.sandbox != was.sandbox)) {
+                self.left.insert(was.sandbox.clone());
+            }
+            for (local, among) in [(was, &before), (is, &locals)] {
+                let Some(local) = local else { continue };
+                self.outdated.containers.insert(local.sandbox.clone());
+                if local.sandbox == HOST
+                    || changes.len() > MAX_SEARCHES
+                    || self.is_contested(among, **id, local)
+                {
+                    self.outdated.networks.insert(local.network);
+                }
+            }
+        }
         self.locals = locals;
         self.stale = true;
     }
 
     /// The host is like this from now on.
     pub fn handle_host(&mut self, host: Host) {
+        self.outdated.all |= self.host != host;
         self.stale |= self.host != host;
         self.host = host;
     }
@@ -295,6 +352,9 @@ impl Planner {
 
     /// The others have said what they have.
     pub fn handle_heard(&mut self) {
+        if !self.heard {
+            self.outdated.networks.extend(self.networks.keys());
+        }
         self.stale |= !self.heard;
         self.heard = true;
     }
@@ -311,49 +371,35 @@ impl Planner {
         self.stale || !self.ports_to_try().is_empty()
     }
 
-    /// Plans anew. `busy` are those of [`Planner::ports_to_try`] that can't be had.
+    /// Plans again. `busy` are those of [`Planner::ports_to_try`] that can't be had.
     pub fn plan(&mut self, busy: &Busy) -> &Plan {
         let mut plan = Plan::default();
-        let wanted = Arc::make_mut(&mut plan.desired);
-        for sandbox in &self.left {
-            let place = Place::of_sandbox(sandbox);
-            wanted.links.insert(place.clone(), BTreeMap::new());
-            wanted.firewalls.insert(place, Firewall::default());
+        let with_ports = with_ports(&self.locals);
+        let exits = Exits::new(&with_ports, &self.catalog);
+        self.plan_host_ports(busy, &exits, &mut plan);
+        self.plan_mesh_ports(busy, &exits, &mut plan);
+        self.plan_egress(&exits, &mut plan);
+        self.update_networks();
+        self.update_containers(&plan);
+        let mut wanted = self.containers.desired.clone();
+        for place in self.left.iter().map(|sandbox| Place::of_sandbox(sandbox)) {
+            if !wanted.links.contains_key(&place) {
+                wanted.links.insert(place.clone(), Links::new());
+            }
+            if !wanted.firewalls.contains_key(&place) {
+                wanted.firewalls.insert(place, Firewall::default());
+            }
         }
         let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
         let yielded = in_use.map(|(port, _)| port.front.clone()).collect();
         // Always listed, so that stale rules go.
-        wanted.firewalls.insert(Place::Host, Firewall { yielded, ..Firewall::default() });
-        let exits = Exits::new(&self.locals, &self.catalog);
-        self.plan_host_ports(busy, &exits, &mut plan);
-        self.plan_mesh_ports(busy, &exits, &mut plan);
-        self.plan_egress(&exits, &mut plan);
-        self.plan_networks(&exits, &mut plan);
-        self.plan_second_routes(&exits, Arc::make_mut(&mut plan.desired));
-        self.plan_balances(Arc::make_mut(&mut plan.desired));
+        wanted.add_firewall(Place::Host, Firewall { yielded, ..Firewall::default() });
+        plan.desired = Arc::new(wanted);
+        self.add_networks(&mut plan);
         self.plan_ingress(&exits, &mut plan);
         self.plan_setup(&mut plan);
-        plan.moved = self.moved();
-        (self.plan, self.stale) = (plan, false);
+        (self.plan, self.outdated, self.stale) = (plan, Outdated::default(), false);
         &self.plan
-    }
-
-    /// In each sandbox: the services of its network, its bandwidth limits, and the routers that are asked for names.
-    fn plan_balances(&self, wanted: &mut Desired) {
-        for local in self.locals.values().filter(|local| !local.is_waiting()) {
-            let place = Place::of_sandbox(&local.sandbox);
-            let firewall = wanted.firewalls.entry(place).or_default();
-            firewall.balances.insert(local.network, self.balances.of(local.network));
-            if !local.bandwidth.is_unlimited() {
-                let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());
-                firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });
-            }
-            // The host itself is not answered: it may have a resolver of its own at its bridges.
-            let Some(at) = self.host.names_at.filter(|_| local.sandbox != HOST) else { continue };
-            let networks = local.networks().filter_map(|network| self.catalog.get(network));
-            firewall.names.extend(networks.flat_map(|listed| routers(&listed.record, at)));
-            firewall.own_addresses.extend(local.all_addresses().map(|(_, net)| net));
-        }
     }
 
     /// The last plan.

@@ -1,70 +1,158 @@
-//! Each network that an endpoint of this host is on: its links, its part of the host's packet filter, and endpoints
-//! elsewhere that are in conflict with those here.
+//! Each network that an endpoint of this host is on: what its endpoints here share, and endpoints elsewhere that are in
+//! conflict with them.
+//!
+//! That takes all rows of the network, so it is kept until one of them changes, or an endpoint here that is in conflict.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     string::{String, ToString},
     sync::Arc,
+    vec::Vec,
 };
-use core::iter;
 
-use netdb_gossip_core::identity::NodeId;
+use netdb_gossip_core::identity::{Name, NodeId};
 
-use super::{Local, Plan, Planner, State, egress::Exits};
+use super::{Local, Locals, Plan, Planner, State};
 use crate::{
     bridge,
     desired::Desired,
-    external,
-    host::Kind,
+    host::{Kind, Place},
     ipsec, macvlan,
-    overlay::{self, Clash, Holder, Rival, Row},
-    records::{Driver, EndpointId, EndpointRecord, NetworkId, NetworkRecord, Parent},
+    overlay::{self, Clash, Holder, Lost, Rival, Row},
+    paths::{Path, Way},
+    records::{Driver, EndpointId, EndpointRecord, Mac, NetworkId, NetworkRecord, Parent},
     tables::Rows,
 };
 
 /// MTU of a link that is not there yet: that of Ethernet.
 pub const ETHERNET_MTU: u32 = 1500;
 
+/// The plan of one network, without the links of its endpoints.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NetworkPlan {
+    desired: Desired,
+    /// In bytes.
+    mtu: Option<u32>,
+    /// Whether we make links for its endpoints.
+    has_links: bool,
+    pub(super) lost: Lost,
+    /// Of single endpoints.
+    faults: BTreeMap<EndpointId, State>,
+    /// Of all its endpoints.
+    fault: Option<State>,
+    rivals: BTreeMap<EndpointId, Vec<Rival>>,
+    moved: BTreeMap<EndpointId, NodeId>,
+    ways: Vec<(Path, Way)>,
+    sealed: Option<ipsec::Peers>,
+}
+
+impl NetworkPlan {
+    /// The MTU of its endpoints' links in bytes, if they have any.
+    pub(super) fn link_mtu(&self) -> Option<u32> {
+        self.mtu.filter(|_| self.has_links)
+    }
+}
+
 impl Planner {
-    pub(super) fn plan_networks(&self, exits: &Exits<'_>, plan: &mut Plan) {
-        let networks: BTreeSet<NetworkId> =
-            self.locals.values().flat_map(Local::networks).collect();
-        for network in networks {
-            let Some(listed) = self.catalog.get(network) else {
-                let fault = State::Error("a network of it was removed: detach it".into());
-                self.blame(network, &fault, plan);
+    /// Plans the networks that are new here or outdated, and notes the containers that this concerns.
+    pub(super) fn update_networks(&mut self) {
+        let mut used = BTreeSet::new();
+        used.extend(self.locals.values().flat_map(Local::networks));
+        self.networks.retain(|network, _| used.contains(network));
+        for network in used {
+            let is_outdated = self.outdated.all || self.outdated.networks.contains(&network);
+            if self.networks.contains_key(&network) && !is_outdated {
                 continue;
-            };
-            let record = &listed.record;
-            let part = match record.driver {
-                Driver::Overlay => self.overlay(network, record, plan),
-                Driver::Macvlan => self.macvlan(network, record, plan),
-                Driver::Bridge => {
-                    plan.mtus.insert(network, bridge::mtu(record, self.host.uplink_mtu));
-                    self.note_namesakes_on_bridge(network, plan);
-                    self.bridge(network, record, exits, plan)
-                }
-                Driver::Host | Driver::None => Desired::default(),
-            };
-            Arc::make_mut(&mut plan.desired).absorb(part);
+            }
+            let now = self.plan_network(network);
+            let before = self.networks.remove(&network).unwrap_or_default();
+            if before.link_mtu() != now.link_mtu() {
+                self.outdated.note_containers_on(network, &self.locals);
+            }
+            for (id, _) in before.lost.symmetric_difference(&now.lost) {
+                self.outdated.note_container_of(*id, &self.locals);
+            }
+            self.networks.insert(network, now);
         }
     }
 
-    /// All endpoints on a network have the same trouble.
-    pub(super) fn blame(&self, network: NetworkId, state: &State, plan: &mut Plan) {
-        plan.faults.extend(self.on(network).map(|(id, _)| id).zip(iter::repeat(state.clone())));
+    /// Adds the plans of all networks to that of the host.
+    pub(super) fn add_networks(&self, plan: &mut Plan) {
+        for (id, network) in &self.networks {
+            let wanted = Arc::make_mut(&mut plan.desired);
+            wanted.absorb(&network.desired);
+            if let Some(bridge) = self.bridge(*id) {
+                wanted.absorb(&bridge::desired(&bridge, &self.containers.on_bridge(*id)));
+            }
+            plan.mtus.extend(network.mtu.map(|mtu| (*id, mtu)));
+            plan.faults.extend(network.faults.clone());
+            if let Some(fault) = &network.fault {
+                plan.faults.extend(self.on(*id).map(|(endpoint, _)| (endpoint, fault.clone())));
+            }
+            plan.rivals.extend(network.rivals.clone());
+            plan.moved.extend(&network.moved);
+            // Of several networks that two hosts share, the first will do.
+            for (path, way) in &network.ways {
+                plan.ways.entry(*path).or_insert(*way);
+            }
+            plan.sealed.extend(network.sealed.clone().map(|peers| (*id, peers)));
+        }
+    }
+
+    /// Whether an endpoint among these of this host claims what another one claims, here or elsewhere. If not, it comes
+    /// and goes without a change to the plan of its network.
+    pub(super) fn is_contested(&self, locals: &Locals, id: EndpointId, local: &Local) -> bool {
+        let claims = |name: &Name, mac: Mac, addresses: &[ipnet::IpNet]| {
+            mac == local.mac
+                || name.as_str().eq_ignore_ascii_case(local.name.as_str())
+                || addresses.iter().any(|net| local.has_address(net.addr()))
+        };
+        let mut here = locals.iter().filter(|(of, it)| **of != id && it.network == local.network);
+        let rows = self.tables.of(local.network).into_iter().flat_map(Rows::records);
+        let mut elsewhere = rows.filter(|((node, _), _)| *node != self.host.node);
+        here.any(|(_, other)| claims(&other.name, other.mac, &other.addresses))
+            || elsewhere
+                .any(|((_, of), row)| *of == id || claims(&row.name, row.mac, &row.addresses))
+    }
+
+    fn plan_network(&self, id: NetworkId) -> NetworkPlan {
+        let mut plan = NetworkPlan { moved: self.moved(id), ..NetworkPlan::default() };
+        let Some(listed) = self.catalog.get(id) else {
+            plan.fault = Some(State::Error("a network of it was removed: detach it".into()));
+            return plan;
+        };
+        let (record, own) = (&listed.record, self.own_records(id));
+        let rows = self.endpoints_on(id, &own);
+        match record.driver {
+            Driver::Overlay => self.plan_overlay((id, record), rows, &mut plan),
+            Driver::Macvlan => self.plan_macvlan((id, record), &rows, &mut plan),
+            Driver::Program => {
+                plan.mtu = Some(record.options.mtu.unwrap_or(ETHERNET_MTU));
+                self.note_rivals(&overlay::settle(&rows).clashes, &rows, &mut plan);
+            }
+            Driver::Bridge => {
+                (plan.mtu, plan.has_links) =
+                    (Some(bridge::mtu(record, self.host.uplink_mtu)), true);
+                // Names may differ in case alone.
+                self.note_rivals(&[], &rows, &mut plan);
+            }
+            Driver::Host | Driver::None => {}
+        }
+        plan
     }
 
     /// The endpoints of this host on a network.
     fn on(&self, network: NetworkId) -> impl Iterator<Item = (EndpointId, &Local)> {
-        let is_on = move |local: &Local| local.networks().any(|on| on == network);
-        self.locals.iter().filter(move |(_, local)| is_on(local)).map(|(id, local)| (*id, local))
+        let on = self.locals.iter().filter(move |(_, local)| local.is_on(network));
+        on.map(|(id, local)| (*id, local))
     }
 
     /// The rows of this host's endpoints on a network, as they are to be published.
     pub(super) fn own_records(&self, network: NetworkId) -> BTreeMap<EndpointId, EndpointRecord> {
         let (tunnels, mtu) = (self.host.tunnels.told(), self.host.tunnel_mtu());
-        self.on(network).map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
+        // Links on the gateway have no names, and no rows.
+        let own = self.on(network).filter(|(_, local)| local.network == network);
+        own.map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
     }
 
     /// The rows of a network's endpoints. This host knows its own without them: their rows come a moment later.
@@ -82,8 +170,12 @@ impl Planner {
         endpoints
     }
 
-    fn overlay(&self, id: NetworkId, record: &NetworkRecord, plan: &mut Plan) -> Desired {
-        let own = self.own_records(id);
+    fn plan_overlay(
+        &self,
+        (id, record): (NetworkId, &NetworkRecord),
+        endpoints: BTreeMap<Holder, Row<'_, EndpointRecord>>,
+        plan: &mut NetworkPlan,
+    ) {
         let network = overlay::Network {
             id,
             record,
@@ -93,81 +185,52 @@ impl Planner {
             sealed_port: self.host.sealed_port,
             underlay_mtu: self.host.uplink_mtu,
             peers: self.tables.of(id).map(Rows::peers).unwrap_or_default(),
-            endpoints: self.endpoints_on(id, &own),
+            endpoints,
             attached: self.on(id).map(|(id, local)| (id, local.attached())).collect(),
             heard: self.heard,
         };
-        let mut outcome = overlay::desired(&network);
-        plan.mtus.insert(id, outcome.mtu);
+        let outcome = overlay::desired(&network);
         self.note_rivals(&outcome.clashes, &network.endpoints, plan);
-        for fault in outcome.faults.iter().filter(|fault| **fault == overlay::Fault::NoVni) {
-            self.blame(id, &State::Pending(fault.to_string()), plan);
+        (plan.desired, plan.mtu, plan.lost) = (outcome.wanted, Some(outcome.mtu), outcome.lost);
+        plan.has_links = !outcome.faults.contains(&overlay::Fault::NoVni);
+        if !plan.has_links {
+            plan.fault = Some(State::Pending(overlay::Fault::NoVni.to_string()));
         }
         if let Some(displaced) = self.catalog.displaced(id) {
-            self.blame(id, &State::Conflict(displaced.to_string()), plan);
-            remove_tunnel(&mut outcome.wanted);
-            return outcome.wanted;
+            plan.fault = Some(State::Conflict(displaced.to_string()));
+            return remove_tunnel(id, &mut plan.desired);
         }
-        // Of several networks that two hosts share, the first will do.
-        for (path, way) in network.ways(outcome.mtu) {
-            plan.ways.entry(path).or_insert(way);
-        }
+        plan.ways = network.ways(outcome.mtu).collect();
         if record.options.encrypted {
-            let peers = ipsec::peers(self.host.node, &self.host.tunnels, network.peers);
-            plan.sealed.insert(id, peers);
+            plan.sealed = Some(ipsec::peers(self.host.node, &self.host.tunnels, network.peers));
         }
-        outcome.wanted
     }
 
-    fn bridge(
+    /// A network of the bridge driver; `None` if it is another.
+    pub(super) fn bridge(&self, id: NetworkId) -> Option<bridge::Network<'_>> {
+        let record = &self.catalog.get(id)?.record;
+        let (uplink_mtu, filters_bridges) = (self.host.uplink_mtu, self.setup.filters_bridges);
+        let network = bridge::Network { id, record, uplink_mtu, filters_bridges };
+        (record.driver == Driver::Bridge).then_some(network)
+    }
+
+    fn plan_macvlan(
         &self,
-        id: NetworkId,
-        record: &NetworkRecord,
-        exits: &Exits<'_>,
-        plan: &Plan,
-    ) -> Desired {
-        let is_led_to = |endpoint| plan.mesh.led_to.contains(&endpoint);
-        let endpoints =
-            self.on(id).filter_map(|one| exits.on_bridge(id, one, &plan.ports, is_led_to));
-        let (uplink_mtu, endpoints) = (self.host.uplink_mtu, endpoints.collect());
-        bridge::desired(&bridge::Network { id, record, uplink_mtu, endpoints })
-    }
-
-    fn macvlan(&self, id: NetworkId, record: &NetworkRecord, plan: &mut Plan) -> Desired {
-        let mut records = self.own_records(id);
-        let rows = self.endpoints_on(id, &records);
-        let settled = overlay::settle(&rows);
-        let mut rivals = Plan::default();
-        self.note_rivals(&settled.clashes, &rows, &mut rivals);
-        for (endpoint, record) in &mut records {
-            record.addresses = settled.addresses_of((self.host.node, *endpoint), record);
-        }
-        if external::driver(record).is_some() {
-            plan.faults.extend(rivals.faults);
-            plan.rivals.extend(rivals.rivals);
-            plan.mtus.insert(id, record.options.mtu.unwrap_or(ETHERNET_MTU));
-            return Desired::default();
-        }
+        (id, record): (NetworkId, &NetworkRecord),
+        rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
+        plan: &mut NetworkPlan,
+    ) {
         let parent = record.options.parent.as_ref();
         let parent_is_there = parent.is_some_and(|p| self.host.links.contains_key(&p.name));
         let parent_mtu = self.parent_mtu(record);
-        let own = self.on(id).filter_map(|(endpoint, local)| {
-            Some((endpoint, (local.attached(), records.get(&endpoint)?)))
-        });
-        let attached = own.collect();
-        let network = macvlan::Network { id, record, parent_is_there, parent_mtu, attached };
-        match macvlan::desired(&network) {
-            Ok(wanted) => {
-                plan.faults.extend(rivals.faults);
-                plan.rivals.extend(rivals.rivals);
-                plan.mtus.insert(id, macvlan::mtu(record, parent_mtu));
-                wanted.into()
-            }
-            Err(fault) => {
-                self.blame(id, &State::Error(fault.to_string()), plan);
-                Desired::default()
-            }
+        match macvlan::desired(&macvlan::Network { id, record, parent_is_there, parent_mtu }) {
+            Ok(desired) => plan.desired = desired,
+            Err(fault) => return plan.fault = Some(State::Error(fault.to_string())),
         }
+        let settled = overlay::settle(rows);
+        self.note_rivals(&settled.clashes, rows, plan);
+        plan.lost = settled.lost(self.host.node, rows);
+        (plan.mtu, plan.has_links) = (Some(macvlan::mtu(record, parent_mtu)), true);
     }
 
     /// MTU of a macvlan's parent, or of the link below a VLAN that is still to be made.
@@ -183,7 +246,7 @@ impl Planner {
         &self,
         clashes: &[Clash],
         rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
-        plan: &mut Plan,
+        plan: &mut NetworkPlan,
     ) {
         let node = self.host.node;
         for (id, rival) in overlay::winners(node, clashes, rows) {
@@ -195,13 +258,6 @@ impl Planner {
         }
     }
 
-    /// Notes endpoints on a bridge whose names differ in case alone. Links on the gateway have no names.
-    fn note_namesakes_on_bridge(&self, network: NetworkId, plan: &mut Plan) {
-        let on = self.locals.iter().filter(|(_, local)| local.network == network);
-        let own = on.map(|(id, local)| (*id, local.record(&[], 0))).collect();
-        self.note_rivals(&[], &self.endpoints_on(network, &own), plan);
-    }
-
     /// The text for people about a conflict.
     pub fn told(&self, rival: &Rival) -> String {
         match self.host.names.get(&rival.node) {
@@ -211,18 +267,17 @@ impl Planner {
     }
 
     /// Endpoints of this host that another node has by now.
-    pub(super) fn moved(&self) -> BTreeMap<EndpointId, NodeId> {
-        let own = self.locals.iter().map(|(id, local)| (*id, local.moves)).collect();
-        let networks: BTreeSet<NetworkId> = self.locals.values().map(|l| l.network).collect();
-        let rows = networks.into_iter().filter_map(|network| self.tables.of(network));
-        overlay::moved_away(rows.flat_map(Rows::records), self.host.node, &own)
+    fn moved(&self, network: NetworkId) -> BTreeMap<EndpointId, NodeId> {
+        let own = self.on(network).map(|(id, local)| (id, local.moves)).collect();
+        let rows = self.tables.of(network).into_iter().flat_map(Rows::records);
+        overlay::moved_away(rows, self.host.node, &own)
     }
 }
 
 /// Leaves a VNI to the network that has it. Containers keep their interfaces, and reach those of this host.
-fn remove_tunnel(wanted: &mut Desired) {
-    for links in wanted.links.values_mut() {
-        links.retain(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));
+fn remove_tunnel(network: NetworkId, wanted: &mut Desired) {
+    if let Some(links) = wanted.links.get_mut(&Place::Network(network)) {
+        *links = links.filtered(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));
     }
     wanted.firewalls.values_mut().for_each(|firewall| firewall.frames.clear());
 }

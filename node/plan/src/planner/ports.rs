@@ -8,7 +8,7 @@ use alloc::{
 
 use netdb_gossip_core::identity::NodeId;
 
-use super::{Plan, Planner, State, egress::Exits};
+use super::{Locals, Plan, Planner, State, egress::Exits};
 use crate::{
     host_ports::{Candidate, Denied, HostPorts},
     mesh::{self, IngressPorts},
@@ -81,7 +81,7 @@ impl Planner {
     /// Gives endpoints the ports that their services publish on each host that has a backend.
     pub(super) fn plan_host_ports(&self, busy: &Busy, exits: &Exits<'_>, plan: &mut Plan) {
         let mut all = BTreeMap::new();
-        for (id, local) in self.locals.iter() {
+        for (id, local) in exits.locals {
             let Some(listed) = self.catalog.get(local.network) else { continue };
             let (name, network, backend) = (&local.name, local.network, local.backend.as_ref());
             let (published, reached) = (&*local.published, exits.reached(local, &listed.record));
@@ -117,7 +117,7 @@ impl Planner {
         for (_, service, port) in mesh::open(&self.services) {
             if !mesh::is_for(service, &self.host.labels) {
                 ports.elsewhere.insert(port);
-            } else if let Some(why) = self.holder(&port, busy, plan) {
+            } else if let Some(why) = holder(&port, exits.locals, busy, plan) {
                 ports.closed.insert(port, why);
             } else if let Some(Hindrance::NoAddress { is_free }) = busy.get(&port.into()) {
                 let here = if *is_free { &mut ports.absent } else { &mut ports.elsewhere };
@@ -125,7 +125,7 @@ impl Planner {
             } else {
                 ports.open.insert(port);
             }
-            for (id, local) in self.locals.iter() {
+            for (id, local) in exits.locals {
                 let serves = local.backend.as_ref().is_some_and(|b| b.service == service.name);
                 if !serves || local.network != service.network {
                     continue;
@@ -142,18 +142,18 @@ impl Planner {
         }
         plan.mesh = ports;
     }
+}
 
-    /// The endpoint or process of this host that has a port of the mesh already.
-    fn holder(&self, port: &PublishedPort, busy: &Busy, plan: &Plan) -> Option<String> {
-        let wanted = Published::from(*port);
-        let mut given = self.locals.iter().flat_map(|(id, local)| {
-            let of_service = plan.ports.given.get(id).into_iter().flatten();
-            local.published.iter().chain(of_service).map(|published| (&local.name, published))
-        });
-        if let Some((name, by)) = given.find(|(_, there)| there.clashes(&wanted)) {
-            return Some(format!("it leads to endpoint {name} of this host, by {by}"));
-        }
-        let Hindrance::InUse(error) = busy.get(&wanted)? else { return None };
-        Some(format!("it can't be had on this host: {error}"))
+/// The endpoint or process of this host that has a port of the mesh already.
+fn holder(port: &PublishedPort, locals: &Locals, busy: &Busy, plan: &Plan) -> Option<String> {
+    let wanted = Published::from(*port);
+    let mut given = locals.iter().flat_map(|(id, local)| {
+        let of_service = plan.ports.given.get(id).into_iter().flatten();
+        local.published.iter().chain(of_service).map(|published| (&local.name, published))
+    });
+    if let Some((name, by)) = given.find(|(_, there)| there.clashes(&wanted)) {
+        return Some(format!("it leads to endpoint {name} of this host, by {by}"));
     }
+    let Hindrance::InUse(error) = busy.get(&wanted)? else { return None };
+    Some(format!("it can't be had on this host: {error}"))
 }

@@ -1,15 +1,20 @@
-//! Fits a plan in with the host's own setup: its routing rules, and `br_netfilter`.
+//! Fits a plan in with the host's own routing rules.
 
 use alloc::sync::Arc;
 
 use ipnet::IpNet;
 
 use super::{Plan, Planner};
-use crate::{bridge, host::Place, host_setup::HostSetup, policy::Fit};
+use crate::{
+    host::{Links, Place},
+    host_setup::HostSetup,
+    policy::Fit,
+};
 
 impl Planner {
     /// The host is set up like this from now on.
     pub fn handle_setup(&mut self, setup: HostSetup) {
+        self.outdated.all |= self.setup.filters_bridges != setup.filters_bridges;
         self.stale |= *self.setup != setup;
         self.setup = Arc::new(setup);
     }
@@ -22,14 +27,11 @@ impl Planner {
     /// Comes last, when all links are planned.
     pub(super) fn plan_setup(&self, plan: &mut Plan) {
         let wanted = Arc::make_mut(&mut plan.desired);
-        if self.setup.filters_bridges {
-            bridge::isolate_by_filter(wanted);
-        }
-        let links = wanted.links.get(&Place::Host).into_iter().flatten();
-        let ours = links.flat_map(|(_, link)| &link.addresses).map(IpNet::trunc).collect();
+        let links = wanted.links.get(&Place::Host).into_iter().flat_map(Links::values);
+        let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc).collect();
         let fit = Fit::new(&self.setup, &ours);
         wanted.routing = fit.routing.clone();
-        wanted.firewalls.entry(Place::Host).or_default().uplinks = fit.uplinks.clone();
+        wanted.firewalls.update(Place::Host, |host| host.uplinks = fit.uplinks.clone());
         plan.fit = Arc::new(fit);
     }
 }

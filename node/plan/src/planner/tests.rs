@@ -1,5 +1,7 @@
 //! A plan follows from what is there, however that came about.
 
+mod incremental;
+
 use alloc::{format, vec};
 use core::net::IpAddr;
 
@@ -91,18 +93,7 @@ fn planner() -> Planner {
 fn local(network: NetworkId, n: u8) -> Local {
     let subnet = if network == WEB { "10.0.0" } else { "10.0.1" };
     Local {
-        network,
-        name: name(&format!("here-{n}")),
-        aliases: vec![].into(),
-        sandbox: format!("/run/netns/{n}"),
-        namespace: None,
-        interface: LinkName::new("eth0").unwrap(),
-        addresses: vec![format!("{subnet}.{n}/24").parse().unwrap()],
-        mac: Mac([2, 0, 0, 0, 0, n]),
         default_route: true,
-        gw_priority: 0,
-        moves: 0,
-        published: vec![],
         way_out: Some(WayOut {
             network: HOSTED,
             interface: LinkName::new("gw0").unwrap(),
@@ -111,12 +102,14 @@ fn local(network: NetworkId, n: u8) -> Local {
             id: None,
         }),
         backend: n.is_multiple_of(2).then(|| Backend::new(name("api"), name(&format!("api-{n}")))),
-        drained_s: None,
-        bandwidth: crate::firewall::Bandwidth::default(),
-        resolv_conf: None,
-        key: None,
-        handed_over: false,
-        beside_docker: false,
+        ..Local::new(
+            network,
+            name(&format!("here-{n}")),
+            format!("/run/netns/{n}"),
+            LinkName::new("eth0").unwrap(),
+            vec![format!("{subnet}.{n}/24").parse().unwrap()],
+            Mac([2, 0, 0, 0, 0, n]),
+        )
     }
 }
 
@@ -139,6 +132,10 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
+    proptest::collection::vec(step(), 0..40)
+}
+
+fn step() -> impl Strategy<Value = Step> {
     let network = || prop_oneof![Just(WEB), Just(SEALED)];
     let state =
         prop_oneof![Just(OwnerState::Alive), Just(OwnerState::Suspect), Just(OwnerState::Failed)];
@@ -149,7 +146,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         .prop_map(|(network, node, mtu)| Step::Peer { network, node, mtu });
     let local = (network(), 1..7_u8, any::<bool>())
         .prop_map(|(network, n, is_there)| Step::Local { network, n, is_there });
-    proptest::collection::vec(prop_oneof![3 => endpoint, 1 => peer, 2 => local], 0..40)
+    prop_oneof![3 => endpoint, 1 => peer, 2 => local]
 }
 
 impl Step {
@@ -202,7 +199,9 @@ fn comparable(planner: &mut Planner) -> (Plan, Shares) {
     let mut plan = planner.plan(&Busy::new()).clone();
     let mut shares = Shares::new();
     plan.mesh.entrances.clear();
-    for (place, firewall) in &mut Arc::make_mut(&mut plan.desired).firewalls {
+    let firewalls = &mut Arc::make_mut(&mut plan.desired).firewalls;
+    let places: Vec<Place> = firewalls.keys().cloned().collect();
+    for (place, firewall) in places.iter().zip(firewalls.values_mut()) {
         for (vip, spread) in firewall.balances.values().flat_map(Balance::iter) {
             let of = shares.entry((place.clone(), vip)).or_default();
             spread.slots().iter().for_each(|slot| *of.entry(*slot).or_default() += 1);
@@ -305,7 +304,7 @@ fn a_sandbox_that_is_left_is_cleared_until_nothing_is_there() {
     planner.plan(&Busy::new());
     planner.handle_locals(Arc::default());
     let sandbox = Place::Sandbox("/run/netns/1".into());
-    assert_eq!(planner.plan(&Busy::new()).desired.links[&sandbox], BTreeMap::new());
+    assert_eq!(planner.plan(&Busy::new()).desired.links[&sandbox], Links::new());
     planner.handle_settled();
     assert_eq!(planner.plan(&Busy::new()).desired.links.get(&sandbox), None);
 }
@@ -318,10 +317,13 @@ fn endpoints_that_claim_the_same_are_told_apart() {
         planner
     };
     let other = Local { sandbox: "/run/netns/other".into(), ..local(WEB, 1) };
-    assert!(matches!(planner.check(id(3), &other), Err(Taken::Name { .. })));
-    assert_eq!(planner.check(id(1), &other), Ok(()), "it is what it was");
+    assert!(matches!(planner.check(planner.locals(), id(3), &other), Err(Taken::Name { .. })));
+    assert_eq!(planner.check(planner.locals(), id(1), &other), Ok(()), "it is what it was");
     let beside = Local { name: name("beside"), ..local(SEALED, 1) };
-    assert!(matches!(planner.check(id(3), &beside), Err(Taken::Interface { .. })));
+    assert!(matches!(
+        planner.check(planner.locals(), id(3), &beside),
+        Err(Taken::Interface { .. })
+    ));
 }
 
 #[test]

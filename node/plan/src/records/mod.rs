@@ -21,6 +21,7 @@
 
 mod aliases;
 mod backend;
+mod driver;
 mod endpoint;
 mod external;
 mod id;
@@ -50,6 +51,7 @@ pub use aliases::{
 pub use backend::{
     Backend, BackendState, Health, MAX_WEIGHT, ParseBackendStateError, ParseHealthError,
 };
+pub use driver::Driver;
 pub(crate) use endpoint::latest;
 pub use endpoint::{EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX};
 pub use external::{ExternalTraffic, ParseExternalTrafficError};
@@ -62,8 +64,8 @@ pub use mesh::{
 };
 pub use netdb_core::records::{ABSENT, ATTACHMENTS};
 pub use network::{
-    Driver, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6, MacvlanMode,
-    NetworkError, NetworkOptions, NetworkRecord, Parent,
+    MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6, MacvlanMode,
+    NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,
 };
 pub use peer::{MAX_TUNNELS, PeerError, PeerRecord};
 pub use port_range::{MAX_RANGE, MAX_SHIFTED, PortRange, RANGE_LABEL, RangeError};

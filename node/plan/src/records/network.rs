@@ -1,14 +1,20 @@
 //! The definition of a network: the row from which every node builds the same network.
 
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{
+    collections::BTreeMap,
+    string::{String, ToString},
+    vec::Vec,
+};
 use core::fmt;
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{LinkName, Record, Subnet, SubnetError};
+use super::{Driver, LinkName, Record, Subnet, SubnetError};
 
+/// The label with the name of the program that is a network's driver; those of its options begin so.
+pub const PROGRAM_LABEL: &str = "netnode.program";
 /// The most subnets of a network.
 pub const MAX_SUBNETS: usize = 16;
 /// The most labels of a network or a service.
@@ -25,33 +31,6 @@ pub const MAX_MTU: u32 = 65_535;
 pub const MAX_VNI: u32 = 0x00ff_ffff;
 /// The highest id of an IEEE 802.1Q VLAN; 4095 is reserved, 0 means none.
 const MAX_VLAN: u16 = 4094;
-
-/// The driver that implements a network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Driver {
-    /// VXLAN between hosts.
-    Overlay,
-    /// One host's bridge.
-    Bridge,
-    /// Interfaces with hardware addresses of their own, on an interface of the host.
-    Macvlan,
-    /// The host's own namespace.
-    Host,
-    /// Nothing but loopback.
-    None,
-}
-
-impl fmt::Display for Driver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Overlay => "overlay",
-            Self::Bridge => "bridge",
-            Self::Macvlan => "macvlan",
-            Self::Host => "host",
-            Self::None => "none",
-        })
-    }
-}
 
 /// How macvlan endpoints on one parent reach each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -126,10 +105,12 @@ pub struct NetworkOptions {
 
 /// The definition of a network. The row's key is the network's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct NetworkRecord {
     /// Its name. If two networks have the same, the older one wins.
     pub name: Name,
     /// The driver that implements it.
+    #[serde(serialize_with = "Driver::serialize_stored")]
     pub driver: Driver,
     /// Its subnets, at most [`MAX_SUBNETS`].
     pub subnets: Vec<Subnet>,
@@ -184,14 +165,43 @@ pub enum NetworkError {
     Labels,
 }
 
+impl Serialize for NetworkRecord {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, to)
+    }
+}
+
+impl<'de> Deserialize<'de> for NetworkRecord {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::deserialize(from).map(Self::with_program)
+    }
+}
+
 impl NetworkRecord {
+    /// The name of its driver, if that is a program.
+    pub fn program(&self) -> Option<&str> {
+        let parent = self.options.parent.as_ref()?.name.as_str();
+        self.options.labels.get(PROGRAM_LABEL).map(String::as_str).filter(|name| *name == parent)
+    }
+
+    /// The name of its driver, for people.
+    pub fn driver_name(&self) -> String {
+        self.program().map_or_else(|| self.driver.to_string(), Into::into)
+    }
+
+    /// Recognises the network of a program in the macvlan that stands for it.
+    pub(crate) fn with_program(self) -> Self {
+        let is_program = self.driver == Driver::Macvlan && self.program().is_some();
+        if is_program { Self { driver: Driver::Program, ..self } } else { self }
+    }
+
     /// Whether the network has an IPv6 subnet.
     pub fn has_v6(&self) -> bool {
         self.subnets.iter().any(|subnet| subnet.prefix.addr().is_ipv6())
     }
 
     fn check_subnets(&self) -> Result<(), NetworkError> {
-        let addressed = !matches!(self.driver, Driver::Host | Driver::None);
+        let addressed = self.driver.has_subnets();
         match self.subnets.len() {
             0 if addressed => return Err(NetworkError::NoSubnet(self.driver)),
             1.. if !addressed => return Err(NetworkError::UselessSubnet(self.driver)),
@@ -224,15 +234,16 @@ impl NetworkRecord {
         {
             return Err(NetworkError::Parent(parent.name.as_str().into()));
         }
-        let set = [
-            ("vni", vni.is_some(), Driver::Overlay),
-            ("encrypted", *encrypted, Driver::Overlay),
-            ("masquerade", masquerade, Driver::Overlay),
-            ("parent", parent.is_some(), Driver::Macvlan),
-            ("macvlan_mode", *mode != MacvlanMode::default(), Driver::Macvlan),
+        let driver = self.driver.stored();
+        let options = [
+            ("vni", vni.is_some(), driver.is_tunnelled()),
+            ("encrypted", *encrypted, driver.is_tunnelled()),
+            ("masquerade", masquerade, driver.is_tunnelled()),
+            ("parent", parent.is_some(), driver.needs_parent()),
+            ("macvlan_mode", *mode != MacvlanMode::default(), driver == Driver::Macvlan),
         ];
-        for (option, set, driver) in set {
-            if set && driver != self.driver {
+        for (option, is_set, is_known) in options {
+            if is_set && !is_known {
                 return Err(NetworkError::Meaningless { option, driver: self.driver });
             }
         }

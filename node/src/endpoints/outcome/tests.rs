@@ -1,7 +1,5 @@
 //! What of a comparison is said of which endpoint.
 
-use std::collections::BTreeMap;
-
 use netdb::Name;
 use netnode_plan::{
     host::Mark,
@@ -19,26 +17,15 @@ fn name(text: &str) -> LinkName {
 
 fn local((network, _): (NetworkId, EndpointId), sandbox: &str) -> Local {
     Local {
-        network,
-        name: Name::new("api").unwrap(),
-        aliases: vec![].into(),
-        sandbox: sandbox.into(),
-        namespace: None,
-        interface: name("eth0"),
-        addresses: vec!["10.0.0.2/20".parse().unwrap()],
-        mac: Mac([2, 0, 0, 0, 0, 1]),
         default_route: true,
-        gw_priority: 0,
-        moves: 0,
-        published: vec![],
-        way_out: None,
-        backend: None,
-        drained_s: None,
-        bandwidth: netnode_plan::firewall::Bandwidth::default(),
-        resolv_conf: None,
-        key: None,
-        handed_over: false,
-        beside_docker: false,
+        ..Local::new(
+            network,
+            Name::new("api").unwrap(),
+            sandbox.into(),
+            name("eth0"),
+            vec!["10.0.0.2/20".parse().unwrap()],
+            Mac([2, 0, 0, 0, 0, 1]),
+        )
     }
 }
 
@@ -49,7 +36,7 @@ fn after(error: Errno) -> [State; 2] {
     let mut wanted = Desired::default();
     for ((network, id), sandbox) in both {
         let link = Link::new(Mark::endpoint(network, id), kind.clone(), 1500);
-        wanted.links.insert(Place::Sandbox(sandbox.into()), [(name("eth0"), link)].into());
+        wanted.add_link(Place::Sandbox(sandbox.into()), name("eth0"), link);
     }
     let at = Place::Sandbox("/run/other".into());
     let link = Box::new(wanted.links[&at][&name("eth0")].clone());
@@ -85,7 +72,8 @@ fn a_port_of_tunnels_that_is_in_use_is_said() {
     let kind = Kind::Vxlan { vni: 7, port: 4789, local: [192, 0, 2, 1].into(), low_ports: false };
     let (at, vxlan) = (Place::Network(MINE.0), name("vxlan0"));
     let link = Link::new(Mark::network(MINE.0), kind, 1450);
-    let wanted = BTreeMap::from([(at.clone(), [(vxlan.clone(), link)].into())]).into();
+    let mut wanted = Desired::default();
+    wanted.add_link(at.clone(), vxlan.clone(), link);
     let up = Action::Change { at, name: vxlan, change: Change::Up };
     let failures = vec![Failure { action: up.clone(), error: Errno::EADDRINUSE.into() }];
     let report = Report { pending: vec![up], failures, ..Report::default() };

@@ -125,13 +125,14 @@ impl Sandboxes {
         held.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// The sandboxes that still exist. This may examine every process of the host.
-    pub fn look(&self) -> Vec<String> {
+    /// Those of the selected sandboxes that still exist. This may examine every process of the host.
+    pub fn look(&self, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let of = |(path, held): (&String, &Held)| {
             let known = held.process.as_ref().map(|followed| followed.process);
             (path.clone(), Arc::clone(&held.namespace), known, held.since)
         };
-        let all: Vec<_> = self.held().iter().map(of).collect();
+        let all: Vec<_> =
+            self.held().iter().filter(|(path, _)| is_selected(path)).map(of).collect();
         let mut processes = Processes::default();
         let there = all.into_iter().filter(|(path, namespace, known, since)| {
             if pid_in(path).is_none() && !namespace.is_at(path) {

@@ -215,13 +215,14 @@ impl Daemon {
     pub(super) fn leave(&mut self, network: u8, place: u8) {
         let id = Self::endpoint(network, place);
         let Some(gone) = self.locals.remove(&id) else { return };
-        let link = gone.way_out.map(|link| (id, link));
+        let link = gone.way_out.clone().map(|link| (id, link));
         planner::settle(&mut self.locals, &gone.sandbox, &self.catalog, link);
     }
 
     /// Gives containers their links on the gateway that lack them.
     fn keep_egress(&mut self) {
-        for (id, local) in &mut self.locals {
+        let ids: Vec<EndpointId> = self.locals.keys().copied().collect();
+        for (id, local) in ids.iter().zip(self.locals.values_mut()) {
             if planner::lacks_link(local, &self.catalog) {
                 let [_, place, ..] = id.0;
                 local.way_out = way_out(place - 1);
@@ -382,26 +383,12 @@ fn way_out(place: u8) -> Option<WayOut> {
 }
 
 fn local(network: u8, place: u8, sandbox: &str) -> Option<Local> {
-    Some(Local {
-        network: id(network),
-        name: Name::new(&format!("p{place}")).ok()?,
-        aliases: Vec::new().into(),
-        sandbox: sandbox.into(),
-        namespace: None,
-        interface: LinkName::new(&format!("net{network}")).ok()?,
-        addresses: addresses(network, place),
-        mac: mac(network, place),
-        default_route: false,
-        gw_priority: 0,
-        moves: 0,
-        published: Vec::new(),
-        way_out: None,
-        backend: None,
-        drained_s: None,
-        bandwidth: firewall::Bandwidth::default(),
-        resolv_conf: None,
-        key: None,
-        handed_over: false,
-        beside_docker: false,
-    })
+    Some(Local::new(
+        id(network),
+        Name::new(&format!("p{place}")).ok()?,
+        sandbox.into(),
+        LinkName::new(&format!("net{network}")).ok()?,
+        addresses(network, place),
+        mac(network, place),
+    ))
 }

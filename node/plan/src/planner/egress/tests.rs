@@ -12,7 +12,7 @@ use crate::{
     records::{
         Backend,
         BackendState::{Disabled, Ready},
-        Mac, NetworkOptions, Parent, Subnet,
+        Driver, Mac, NetworkOptions, Parent, Subnet,
     },
     tunnels::Tunnels,
 };
@@ -65,30 +65,19 @@ fn catalog() -> Catalog {
 /// An endpoint in the sandbox with a number.
 fn local(n: u8, on: u8, sandbox: u8, gw_priority: i32) -> Local {
     Local {
-        network: NetworkId([on; 16]),
-        name: name(&format!("e{n}")),
-        aliases: vec![].into(),
-        sandbox: format!("/run/netns/{sandbox}"),
-        namespace: None,
-        interface: format!("eth{n}").parse().unwrap(),
-        addresses: [format!("10.{on}.0.{n}/16"), format!("fd00::{n}/64")]
-            .iter()
-            .take(if on == DUAL { 2 } else { 1 })
-            .map(|text| text.parse().unwrap())
-            .collect(),
-        mac: Mac([2, 0, 0, 0, 0, n]),
-        default_route: false,
         gw_priority,
-        moves: 0,
-        published: vec![],
-        way_out: None,
-        backend: None,
-        drained_s: None,
-        bandwidth: crate::firewall::Bandwidth::default(),
-        resolv_conf: None,
-        key: None,
-        handed_over: false,
-        beside_docker: false,
+        ..Local::new(
+            NetworkId([on; 16]),
+            name(&format!("e{n}")),
+            format!("/run/netns/{sandbox}"),
+            format!("eth{n}").parse().unwrap(),
+            [format!("10.{on}.0.{n}/16"), format!("fd00::{n}/64")]
+                .iter()
+                .take(if on == DUAL { 2 } else { 1 })
+                .map(|text| text.parse().unwrap())
+                .collect(),
+            Mac([2, 0, 0, 0, 0, n]),
+        )
     }
 }
 
@@ -114,8 +103,8 @@ fn attach(locals: &mut Locals, n: u8, mut new: Local, catalog: &Catalog) {
 }
 
 fn detach(locals: &mut Locals, n: u8, catalog: &Catalog) {
-    let Some(mut gone) = locals.remove(&id(n)) else { return };
-    let links = [gone.way_out.take(), Some(link(n + 100))].into_iter().flatten();
+    let Some(gone) = locals.remove(&id(n)) else { return };
+    let links = [gone.way_out.clone(), Some(link(n + 100))].into_iter().flatten();
     settle(locals, &gone.sandbox, catalog, links.map(|link| (id(n), link)));
 }
 
@@ -192,10 +181,9 @@ fn connections_to_the_outside_survive_the_network_that_they_began_with() {
         planner.handle_locals(Arc::new(locals.clone()));
         let links = planner.plan(&Busy::new()).desired.links.clone();
         let of_gateway = |link: &crate::host::Link| link.mark.network == GATEWAY;
-        let all = links
-            .into_iter()
-            .flat_map(|(at, links)| links.into_iter().map(move |l| (at.clone(), l)));
-        all.filter(|(_, (_, link))| of_gateway(link)).collect::<Vec<_>>()
+        let all = links.iter().flat_map(|(at, links)| links.iter().map(move |link| (at, link)));
+        let all = all.filter(|(_, (_, link))| of_gateway(link));
+        all.map(|(at, (name, link))| (at.clone(), (name.clone(), link.clone()))).collect::<Vec<_>>()
     };
     let before_it = links(&locals);
     detach(&mut locals, 1, &catalog);

@@ -1,0 +1,26 @@
+//! The parts of the last plan whose inputs have changed. Only these are planned again.
+
+use alloc::{collections::BTreeSet, string::String};
+
+use super::Locals;
+use crate::records::{EndpointId, NetworkId};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Outdated {
+    /// Every network and every container.
+    pub(super) all: bool,
+    pub(super) networks: BTreeSet<NetworkId>,
+    /// By their sandboxes. One without endpoints leaves the plan.
+    pub(super) containers: BTreeSet<String>,
+}
+
+impl Outdated {
+    pub(super) fn note_containers_on(&mut self, network: NetworkId, locals: &Locals) {
+        let on = locals.values().filter(|local| local.is_on(network));
+        self.containers.extend(on.map(|local| local.sandbox.clone()));
+    }
+
+    pub(super) fn note_container_of(&mut self, id: EndpointId, locals: &Locals) {
+        self.containers.extend(locals.get(&id).map(|local| local.sandbox.clone()));
+    }
+}

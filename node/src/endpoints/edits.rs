@@ -1,0 +1,139 @@
+//! Adding and removing endpoints of this host: checked one by one, saved together, and only then planned.
+
+use std::{collections::BTreeSet, mem, sync::Arc};
+
+use ipnet::IpNet;
+use netnode_plan::{
+    planner::{Local, Locals, Taken, WayOut, settle},
+    records::{EndpointId, NetworkId},
+};
+use tokio::sync::oneshot;
+
+use super::{planning::Planning, store::Resting};
+use crate::state_file::StateFileError;
+
+/// Addresses that nothing has any more.
+type Freed = Vec<(NetworkId, IpNet)>;
+type AddReply = oneshot::Sender<Result<Freed, AddError>>;
+type RemoveReply = oneshot::Sender<Result<Option<Removed>, StateFileError>>;
+
+/// A change to the endpoints of this host.
+pub(super) enum Edit {
+    /// Adds an endpoint, or replaces what was known of it. Answered when it is planned.
+    Add { id: EndpointId, local: Box<Local>, reply: AddReply },
+    /// Removes an endpoint from the disk. Its container may need this link on the gateway then. The plan follows on request.
+    Remove { id: EndpointId, link: Option<Box<WayOut>>, reply: RemoveReply },
+}
+
+/// Why an endpoint was not added.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AddError {
+    #[error(transparent)]
+    File(#[from] StateFileError),
+    #[error(transparent)]
+    Taken(#[from] Taken),
+}
+
+/// An endpoint that was removed.
+pub(super) struct Removed {
+    pub(super) local: Local,
+    /// Addresses that nothing has any more.
+    pub(super) left: Freed,
+}
+
+impl Planning {
+    /// Makes these edits with one write to the disk. If that fails, none is made.
+    pub(super) fn edit(&mut self, edits: Vec<Edit>) {
+        if edits.is_empty() {
+            return;
+        }
+        // The network of a new endpoint may be as new.
+        self.take_tables();
+        let mut locals = Locals::clone(self.planner.locals());
+        let (mut added, mut removed) = (Vec::new(), Vec::new());
+        // Askers may be gone by the time of their answers.
+        for edit in edits {
+            match edit {
+                Edit::Add { id, local, reply } => match self.add(&locals, id, *local) {
+                    Ok((with_it, left)) => {
+                        locals = with_it;
+                        added.push((reply, left));
+                    }
+                    Err(taken) => drop(reply.send(Err(taken.into()))),
+                },
+                Edit::Remove { id, link, reply } => {
+                    removed.push((reply, self.remove(&mut locals, id, link.map(|link| *link))));
+                }
+            }
+        }
+        let of_removed = removed.iter().flat_map(|(_, one)| one).flat_map(|one| &one.left);
+        let left: Freed =
+            added.iter().flat_map(|(_, left)| left).chain(of_removed).copied().collect();
+        let is_edited = !added.is_empty() || removed.iter().any(|(_, one)| one.is_some());
+        let saved = if is_edited { self.replace(locals, &left) } else { Ok(()) };
+        if !added.is_empty() {
+            self.replan();
+        }
+        for (reply, left) in added {
+            drop(reply.send(saved.clone().map(|()| left).map_err(AddError::from)));
+        }
+        for (reply, one) in removed {
+            drop(reply.send(saved.clone().map(|()| one)));
+        }
+    }
+
+    /// The egress of containers is settled in the same step, whatever the caller knew of it.
+    fn add(
+        &self,
+        present: &Locals,
+        id: EndpointId,
+        mut local: Local,
+    ) -> Result<(Locals, Freed), Taken> {
+        let mut locals = present.clone();
+        let before = locals.remove(&id).map(Arc::unwrap_or_clone);
+        let (catalog, sandbox) = (Arc::clone(self.planner.catalog()), local.sandbox.clone());
+        let mut spare = None;
+        let mut left = match before {
+            Some(before) if before.sandbox == sandbox => {
+                local.default_route = before.default_route;
+                if before.way_out.is_some() && before.way_out != local.way_out {
+                    spare = mem::replace(&mut local.way_out, before.way_out);
+                }
+                Vec::new()
+            }
+            Some(before) => {
+                (local.default_route, local.way_out) = (false, None);
+                let link = before.way_out.map(|link| (id, link));
+                settle(&mut locals, &before.sandbox, &catalog, link)
+            }
+            None => Vec::new(),
+        };
+        self.planner.check(present, id, &Local { way_out: None, ..local.clone() })?;
+        locals.insert(id, local);
+        left.extend(settle(&mut locals, &sandbox, &catalog, spare.map(|link| (id, link))));
+        Ok((locals, left.iter().flat_map(WayOut::all_addresses).collect()))
+    }
+
+    fn remove(&self, locals: &mut Locals, id: EndpointId, link: Option<WayOut>) -> Option<Removed> {
+        let mut local = Arc::unwrap_or_clone(locals.remove(&id)?);
+        let links = [local.way_out.take(), link].into_iter().flatten().map(|link| (id, link));
+        let left = settle(locals, &local.sandbox, self.planner.catalog(), links);
+        let mut left: Vec<_> = left.iter().flat_map(WayOut::all_addresses).collect();
+        left.extend(local.all_addresses());
+        Some(Removed { local, left })
+    }
+
+    /// On disk first. Nothing has the addresses in `left` any more.
+    fn replace(&mut self, locals: Locals, left: &Freed) -> Result<(), StateFileError> {
+        let mut resting = self.resting.clone();
+        self.store.wake(&mut resting);
+        resting.extend(Resting::from_now(left));
+        self.store.save(&locals, &resting)?;
+        self.resting = resting;
+        let mut networks = BTreeSet::new();
+        networks.extend(locals.values().flat_map(Local::networks));
+        self.leases = networks.into_iter().map(|network| self.scopes.lease(network)).collect();
+        self.planner.handle_locals(Arc::new(locals));
+        Ok(())
+    }
+}
