@@ -10,16 +10,18 @@ use netdb_core::view::OwnerState;
 use netdb_fuzz::seeds;
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    backends::{self, Serving},
-    ipsec::{Answer, Question},
+    host::ipsec::{Answer, Question},
+    numbers::{
+        ring::{Ask, Reply, Report, Row, State, key, parse_key},
+        spaces::SpaceId,
+        usage,
+    },
     records::{
         self, AliasesRecord, Backend, Driver, EndpointId, EndpointRecord, Mac, MeshRecord,
-        NetworkId, NetworkOptions, NetworkRecord, Parent, PeerRecord, Protocol, PublishMode,
+        NetworkId, NetworkOptions, NetworkRecord, Parent, PeerRecord, Pool, Protocol, PublishMode,
         PublishedPort, Record, RoutesRecord, ServiceMode, ServiceRecord, Subnet,
     },
-    ring::{Ask, Reply, Row, State, key, parse_key},
-    spaces::{Pool, SpaceId},
-    usage::{self, Report},
+    tables::backends::{self, Serving},
 };
 
 fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {

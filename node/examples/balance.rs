@@ -24,10 +24,12 @@ use netnode::{
 };
 use netnode_plan::{
     cow_map::CowMap,
-    desired::Desired,
-    firewall::Firewall,
-    host::Place,
-    lb::{Balance, Spread},
+    host::{
+        desired::Desired,
+        firewall::Firewall,
+        lb::{Balance, Spread},
+        links::Place,
+    },
     records::NetworkId,
 };
 

@@ -17,7 +17,7 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use netdb::{Info, MemberInfo, MemberState, NetDb, NodeId, Stopped, StorageState};
 use netnode_api::doctor::{Cause, Diagnosis, Finding, Place};
-use netnode_plan::{
+use netnode_plan::host::{
     firewall::Opening,
     paths::{self, Advice, Remedy, Side},
 };

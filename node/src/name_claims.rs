@@ -12,7 +12,7 @@ use std::{
 };
 
 use netdb::{MemberState, Name, NetDb, Request, ServeError, Stopped};
-use netnode_plan::{claims::lower_case, rendezvous};
+use netnode_plan::{rendezvous, tables::claims::lower_case};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},

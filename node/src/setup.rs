@@ -12,7 +12,7 @@ use std::{
 
 use netdb::{DEFAULT_PORT, NetDb, NodeId, TOKEN_PREFIX};
 use netnode_api::{client::Client, settings::Setting, start_failure::StartFailure};
-use netnode_plan::spaces::{ParsePoolError, Pool};
+use netnode_plan::records::{ParsePoolError, Pool};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

@@ -13,15 +13,17 @@ use netdb::{
     CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NameError, NetDb, Stopped, Watch, WatchError,
 };
 use netnode_plan::{
-    catalog::{Catalog, Listed, Scope},
+    numbers::spaces::{self, SpaceId},
     records::{
         ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH, NETWORKS, NetworkId,
-        NetworkRecord, PEERS, SERVICES,
+        NetworkRecord, PEERS, Pools, SERVICES,
     },
-    services::Services,
-    spaces::{self, Pools, SpaceId},
-    table_cache::{Output, TableCache},
-    tables::{self, Change},
+    tables::{
+        self, Change,
+        cache::{Output, TableCache},
+        catalog::{Catalog, Listed, Scope},
+        services::Services,
+    },
 };
 use tokio::sync::{mpsc, oneshot, watch};
 

@@ -15,7 +15,7 @@ use netdb_sim::{
     world::{fabric::Fabric, link::Link, machine::Delivery, port::Rate},
 };
 use netnode_plan::{
-    paths::{Output, Packet, Path, Paths, Way, mac_of},
+    host::paths::{Output, Packet, Path, Paths, Way, mac_of},
     records::{Mac, NetworkId},
 };
 

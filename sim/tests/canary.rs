@@ -10,8 +10,8 @@ use netdb_sim::{
     world::{Disk, Options, Sabotage, Stop, Table, World},
 };
 use netnode_plan::{
+    numbers::ring::{Space, Wish},
     records::{EndpointRecord, Mac, NetworkId},
-    ring::{Space, Wish},
 };
 
 const REST: Duration = Duration::from_secs(20);

@@ -8,9 +8,10 @@ use std::{hint::black_box, net::Ipv4Addr};
 use criterion::{Criterion, criterion_group, criterion_main};
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    dns::{DEFAULT_DOMAIN, Family, Seat, Standing, View, Zone},
+    host::dns::{DEFAULT_DOMAIN, Seat, Standing, View, Zone},
     records::{
-        Backend, EndpointId, EndpointRecord, Mac, NetworkId, ServiceId, ServiceMode, ServiceRecord,
+        Backend, EndpointId, EndpointRecord, Family, Mac, NetworkId, ServiceId, ServiceMode,
+        ServiceRecord,
     },
 };
 

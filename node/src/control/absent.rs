@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use netdb::{NodeId, OwnerState, Stopped};
 use netnode_api::endpoints::{Endpoint, EndpointState};
-use netnode_plan::{overlay::Holder, tables::Rows};
+use netnode_plan::tables::{Holder, Rows};
 
 use super::{Control, endpoints};
 

@@ -16,7 +16,7 @@ use netnode_api::{
     node::{Left, Member, MemberState, Reloaded, Stats, Status},
     settings::Setting,
 };
-use netnode_plan::firewall::SOURCE_PORTS;
+use netnode_plan::host::firewall::SOURCE_PORTS;
 use tokio::sync::oneshot;
 
 use super::{

@@ -16,7 +16,7 @@ use netnode_api::{
 };
 use netnode_dns::LookupError;
 use netnode_plan::{
-    dns::{Part, Standing, check},
+    host::dns::{Part, Standing, check},
     records::{Alias, Aliases},
 };
 

@@ -15,7 +15,7 @@ use netnode_api::{
     error::{Code, Problem},
     networks::Network,
 };
-use netnode_plan::{catalog::Catalog, planner, records::LinkName};
+use netnode_plan::{host::planner, records::LinkName, tables::catalog::Catalog};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
@@ -118,7 +118,8 @@ impl Following {
             ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect();
         let all = endpoints::all(&self.control).into_iter().filter(|endpoint| {
             // A container runtime has not taken it yet.
-            let is_waiting = endpoint.handed_over && endpoint.netns == netnode_plan::host::HOST;
+            let is_waiting =
+                endpoint.handed_over && endpoint.netns == netnode_plan::host::links::HOST;
             networks.contains_key(&endpoint.network) && !is_waiting
         });
         // The driver itself decides the state, so that is no news.

@@ -17,8 +17,7 @@ use netnode_api::{
     hosts::Kind,
 };
 use netnode_plan::{
-    firewall, planner,
-    publish::PublishError,
+    host::{firewall, planner, publish::PublishError},
     records::{self, LinkName, NetworkId},
 };
 

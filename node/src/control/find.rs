@@ -12,7 +12,7 @@ use netnode_api::{
     error::{Code, Problem},
     hosts::{AllEndpoints, AllFound, FindQuery, Found, HostEndpoint, Kind},
 };
-use netnode_plan::catalog::Listed;
+use netnode_plan::tables::catalog::Listed;
 
 use super::{Control, convert, problem::Refused};
 

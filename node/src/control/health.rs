@@ -11,7 +11,7 @@ use std::{
 use axum::{Json, Router, http::StatusCode, response::IntoResponse};
 use netnode_plan::{
     records::{Protocol, PublishedPort, ServiceId},
-    services::{Claim, Services as All},
+    tables::services::{Claim, Services as All},
 };
 use serde_json::json;
 use tokio::{

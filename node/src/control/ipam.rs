@@ -23,10 +23,12 @@ use netnode_api::{
     },
 };
 use netnode_plan::{
+    numbers::{
+        ring::{Heir, Refusal, TakeoverError},
+        spaces::SpaceId,
+        usage::{Level, Standing},
+    },
     records::NetworkId,
-    ring::{Heir, Refusal, TakeoverError},
-    spaces::SpaceId,
-    usage::{Level, Standing},
 };
 
 use super::{
@@ -249,7 +251,7 @@ pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Di
 
 #[cfg(test)]
 mod tests {
-    use netnode_plan::ring::Figures;
+    use netnode_plan::numbers::ring::Figures;
 
     use super::*;
 

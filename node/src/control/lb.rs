@@ -12,7 +12,7 @@ use netnode_api::{
     rows::RowState,
 };
 use netnode_plan::{
-    lb::{Explained, Share},
+    host::lb::{Explained, Share},
     records::{ServiceId, ServiceRecord},
 };
 

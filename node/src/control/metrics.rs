@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{extract::State, http::header, response::IntoResponse};
 use netnode_api::endpoints::EndpointState;
-use netnode_plan::usage::Level;
+use netnode_plan::numbers::usage::Level;
 
 use super::{Control, endpoints, problem::Refused};
 use crate::{

@@ -16,12 +16,13 @@ use netnode_api::{
     networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Subnet},
 };
 use netnode_plan::{
-    catalog::{Catalog, FindError, Listed},
-    external,
-    local::LocalError,
-    mesh::INGRESS,
-    records::{Driver, NetworkId, NetworkRecord, Subnet as SubnetRecord},
-    request::NetworkRequest,
+    records::{Driver, INGRESS, NetworkId, NetworkRecord, Subnet as SubnetRecord},
+    tables::{
+        catalog::{Catalog, FindError, Listed},
+        external,
+        own_networks::LocalError,
+        request::NetworkRequest,
+    },
 };
 
 use super::{

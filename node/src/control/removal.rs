@@ -12,7 +12,7 @@ use netnode_api::{
     hosts::Kind,
     networks::RemoveNetwork,
 };
-use netnode_plan::catalog::Scope;
+use netnode_plan::tables::catalog::Scope;
 
 use super::{Control, names::Names, problem::Refused};
 

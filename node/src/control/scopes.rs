@@ -14,7 +14,7 @@ use netnode_api::{
     error::{Code, Problem},
     node::{KnownScope, Member, Scope, Scopes},
 };
-use netnode_plan::{catalog, records::NetworkId};
+use netnode_plan::{records::NetworkId, tables::catalog};
 
 use super::{
     Control, convert, endpoints,

@@ -21,13 +21,15 @@ use netnode_api::{
 };
 use netnode_docker::Usages;
 use netnode_plan::{
-    backends::{Serving, Standing as NodeStanding},
-    dns::{Shadowed, shadowed},
+    host::dns::{Shadowed, shadowed},
     records::{
         ALIASES, ExternalTraffic, MAX_LABEL, NetworkId, PublishedPort as Port, ServiceId,
         ServiceMode, ServiceRecord,
     },
-    services::{Claim, Conflict, Listed, State as Standing},
+    tables::{
+        backends::{Serving, Standing as NodeStanding},
+        services::{Claim, Conflict, Listed, State as Standing},
+    },
 };
 
 use super::{

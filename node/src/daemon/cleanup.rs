@@ -5,11 +5,11 @@
 use std::{collections::BTreeSet, io, path::Path, thread, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use netnode_plan::{
+use netnode_plan::host::{
     desired::Desired,
     firewall::Firewall,
-    host::{HOST, Links, Place},
     ipsec::Change,
+    links::{HOST, Links, Place},
 };
 use tokio::{task, time::timeout};
 

@@ -9,12 +9,12 @@ use std::{
 
 use netdb::{CLUSTER_NETWORK, NetDb, NodeId, Stopped};
 use netnode_plan::{
-    catalog::Scope,
-    dns::{Standing, lookup_order},
-    planner::{Locals, seen_as},
+    host::{
+        dns::{Standing, lookup_order},
+        planner::{Locals, seen_as},
+    },
     records::{Aliases, EndpointId, MAX_ALIAS_PARTS, NetworkId},
-    services::Services,
-    tables::{self, Change},
+    tables::{self, Change, catalog::Scope, services::Services},
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},

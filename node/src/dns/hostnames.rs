@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use netnode_api::endpoints::check_alias;
-use netnode_plan::{dns::Hostname, planner::Locals};
+use netnode_plan::host::{dns::Hostname, planner::Locals};
 use tokio::task;
 
 use super::served::Sandboxes;

@@ -12,9 +12,9 @@ use std::{
 use ipnet::IpNet;
 use netnode_dns::{Family, Names, Verdict};
 use netnode_plan::{
-    catalog::Catalog,
-    dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
-    records::NetworkId,
+    host::dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
+    records::{self, NetworkId},
+    tables::catalog::Catalog,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -196,8 +196,8 @@ impl Sandbox {
 impl Names for Sandbox {
     fn addresses(&self, name: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
         let family = match family {
-            Family::V4 => dns::Family::V4,
-            Family::V6 => dns::Family::V6,
+            Family::V4 => records::Family::V4,
+            Family::V6 => records::Family::V6,
         };
         let order = self.order.fetch_add(1, Ordering::Relaxed);
         let found = self.see(|view, hostname| match hostname {
@@ -242,8 +242,8 @@ fn verdict(verdict: dns::Verdict) -> Verdict {
 mod tests {
     use netdb::Name;
     use netnode_plan::{
-        catalog::Scope,
         records::{Driver, NetworkOptions, NetworkRecord, ServiceId, ServiceMode, ServiceRecord},
+        tables::catalog::Scope,
     };
 
     use super::*;

@@ -11,7 +11,7 @@
 //! | `upstreams` | who is asked for what is not ours |
 //! | `worker` | the thread that answers them |
 //!
-//! What a name means is [`netnode_plan::dns`]'s to say, what a packet means is `netnode_dns`'s.
+//! What a name means is [`netnode_plan::host::dns`]'s to say, what a packet means is `netnode_dns`'s.
 
 mod follow;
 mod hostnames;

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use netnode_dns::{Answered, Client, LookupError};
-use netnode_plan::{dns::Part, records::NetworkId};
+use netnode_plan::{host::dns::Part, records::NetworkId};
 
 use super::{Dns, listed::Sandbox};
 

@@ -3,9 +3,9 @@
 use netdb::{NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
-    catalog::Catalog,
-    firewall::{Barrier, Family, Opening},
-    records::LinkName,
+    host::firewall::{Barrier, Opening},
+    records::{Family, LinkName},
+    tables::catalog::Catalog,
 };
 use tokio::task::spawn_blocking;
 

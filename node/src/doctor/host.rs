@@ -6,9 +6,9 @@ use ipnet::IpNet;
 use netdb::{Info, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
-    host::HOST,
-    host_nets::{HostNets, overlap},
+    host::links::HOST,
     records::NetworkRecord,
+    tables::host_nets::{HostNets, overlap},
 };
 use tokio::task::spawn_blocking;
 

@@ -2,7 +2,7 @@
 
 use netdb::NetworkInfo;
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::catalog::Catalog;
+use netnode_plan::tables::catalog::Catalog;
 
 use super::fault;
 use crate::{endpoints::Endpoints, members::in_short};

@@ -1,7 +1,7 @@
 //! Ports that both a service and a program of this host want.
 
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::publish::Published;
+use netnode_plan::host::publish::Published;
 
 use super::warning;
 use crate::endpoints::{Endpoints, used_ports};

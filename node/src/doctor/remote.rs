@@ -7,8 +7,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use netdb::{AskError, MemberInfo, NetDb, NodeId, RequestFailure, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
-    firewall::{Barrier, MAX_BARRIERS, Opening},
-    planner::State,
+    host::{
+        firewall::{Barrier, MAX_BARRIERS, Opening},
+        planner::State,
+    },
     records::NetworkId,
 };
 use serde::{Deserialize, Serialize};

@@ -2,9 +2,8 @@
 
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
-    firewall::Family,
-    policy::{Fit, ForeignRule},
-    records::MAX_HOST_ADDRESSES,
+    host::policy::{Fit, ForeignRule},
+    records::{Family, MAX_HOST_ADDRESSES},
 };
 use tokio::task::spawn_blocking;
 

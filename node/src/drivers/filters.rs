@@ -7,10 +7,11 @@ use std::{
     net::IpAddr,
 };
 
-use netnode_plan::{
+use netnode_plan::host::{
     firewall::{self, ConntrackFlush, Edits, Firewall, next_generation},
-    host::{Action, Place, Seen},
     lb::Balance,
+    links::{Place, Seen},
+    reconcile::Action,
 };
 
 use super::view::View;

@@ -12,7 +12,9 @@ use std::{
 };
 
 use netdb::{AskError, NetDb, NodeId, Request, Requests, ServeError};
-use netnode_plan::ipsec::{self, Answer, Association, Change, Members, Question, Seen, Wanted};
+use netnode_plan::host::ipsec::{
+    self, Answer, Association, Change, Members, Question, Seen, Wanted,
+};
 use tokio::{
     sync::watch,
     task::{self, JoinSet},

@@ -9,7 +9,7 @@
 //! | [`reconciler`] | the loop that compares after every change, and periodically |
 //! | `view` | the present state of the kernel, read or known from earlier reads and changes |
 //!
-//! A driver's pure half has its name in `netnode_plan`: rows in, [`Desired`](netnode_plan::desired::Desired) or its
+//! A driver's pure half has its name in `netnode_plan`: rows in, [`Desired`](netnode_plan::host::desired::Desired) or its
 //! links out. The desired states of all networks are merged, so that one comparison serves all.
 
 mod filters;

@@ -1,4 +1,4 @@
-//! Tests the paths to other hosts: the shell of [`netnode_plan::paths`].
+//! Tests the paths to other hosts: the shell of [`netnode_plan::host::paths`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,10 +9,12 @@ use std::{
 
 use netdb::{AskError, NetDb, NodeId, Request, Requests, ServeError};
 use netnode_plan::{
-    firewall::{Barrier, Family, Opening},
-    paths::{self, End, Output, Packet, Path, Paths, Trouble, Way},
-    records::{LinkName, NetworkId},
-    ring::Time,
+    host::{
+        firewall::{Barrier, Opening},
+        paths::{self, End, Output, Packet, Path, Paths, Trouble, Way},
+    },
+    numbers::ring::Time,
+    records::{Family, LinkName, NetworkId},
 };
 use tokio::{
     sync::{mpsc, watch},

@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use netnode_plan::{
+use netnode_plan::host::{
     desired::Desired,
     firewall::{self, Blocked},
-    host::{Action, Kind, Obstacle, Place, Plan, Seen},
+    links::{Kind, Place, Seen},
     policy,
+    reconcile::{Action, Obstacle, Plan, plan_filters},
 };
 
 use super::{
@@ -72,7 +73,7 @@ fn compare(
         // Rules come before the links that they guard.
         let filters = firewalls(kernel, &wanted.firewalls, seen)?;
         report.blocked = firewall::blocked(&wanted.firewalls, &filters, seen);
-        report.pending = firewall::plan(&wanted.firewalls, &filters, seen);
+        report.pending = plan_filters(&wanted.firewalls, &filters, seen);
         let mended = !report.pending.is_empty();
         let plan = view.plan(&wanted.links);
         report.obstacles = plan.obstacles;
@@ -316,9 +317,8 @@ fn firewalls(
 #[cfg(test)]
 mod tests {
     use netnode_plan::{
-        firewall::Family,
-        host::{Kind, Link, Links, Mark, SeenLink, Wanted},
-        records::{LinkName, Mac, NetworkId},
+        host::links::{Kind, Link, Links, Mark, SeenLink, Wanted},
+        records::{Family, LinkName, Mac, NetworkId},
     };
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use netnode_plan::desired::Desired;
+use netnode_plan::host::desired::Desired;
 use tokio::{
     sync::watch,
     task,
@@ -111,7 +111,7 @@ pub async fn run<K: Kernel + 'static>(
 #[cfg(test)]
 mod tests {
     use netnode_plan::{
-        host::{Kind, Link, Links, Mark, Place, Wanted},
+        host::links::{Kind, Link, Links, Mark, Place, Wanted},
         records::{LinkName, NetworkId},
     };
     use tokio::sync::mpsc;

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use netnode_plan::{
+use netnode_plan::host::{
     desired::Desired,
-    host::{Action, Kind, Model, Obstacle, Part, Place, Plan, Seen, Wanted, plan},
+    links::{Kind, Place, Seen, Wanted},
+    reconcile::{Action, Model, Obstacle, Part, Plan, plan},
 };
 
 use crate::kernel::{Kernel, KernelError};

@@ -8,17 +8,20 @@ use std::{io, iter, mem, net::IpAddr, sync::Arc, time::Duration};
 use ipnet::IpNet;
 use netdb::{AttachError as ScopeError, Lifetime, Name, NameError, Stopped, WriteError};
 use netnode_plan::{
-    bridge::GATEWAY,
-    catalog::{Displaced, FindError, Listed, Overlap, Scope},
-    firewall::{Bandwidth, Family},
-    host::{HOST, waiting_name},
-    host_nets::{OwnLan, overlap},
-    mesh::{self, INGRESS},
-    planner::{Local, Locals, State, Taken},
-    publish::Published,
+    host::{
+        firewall::Bandwidth,
+        links::{HOST, waiting_name},
+        mesh,
+        planner::{Local, Locals, State, Taken},
+        publish::Published,
+    },
     records::{
-        self, Aliases, Backend, Driver, ENDPOINTS, EndpointId, LinkName, LinkNameError, Mac,
-        NetworkId, NetworkRecord, PEER_KEY, PEERS, PeerRecord, RecordError,
+        self, Aliases, Backend, Driver, ENDPOINTS, EndpointId, Family, GATEWAY, INGRESS, LinkName,
+        LinkNameError, Mac, NetworkId, NetworkRecord, PEER_KEY, PEERS, PeerRecord, RecordError,
+    },
+    tables::{
+        catalog::{Displaced, FindError, Listed, Overlap, Scope},
+        host_nets::{OwnLan, overlap},
     },
 };
 use tokio::{sync::oneshot, task, time::timeout};

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use netdb::Name;
 use netnode_plan::{
-    claims::FindError,
-    host::{HOST, Identity, Mark, waiting_name},
-    planner::Local,
+    host::{
+        links::{HOST, Identity, Mark, waiting_name},
+        planner::Local,
+    },
     records::{Aliases, Backend, EndpointId, LinkName},
+    tables::claims::FindError,
 };
 use tokio::{
     task,

@@ -3,9 +3,9 @@
 
 use netdb::{Lifetime, Name, NameError, Stopped, WriteError};
 use netnode_plan::{
-    catalog::FindError,
-    planner::{Local, WayOut},
+    host::planner::{Local, WayOut},
     records::{EndpointId, NetworkId, PEER_KEY, PEERS},
+    tables::catalog::FindError,
 };
 use tokio::sync::oneshot;
 

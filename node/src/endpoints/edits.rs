@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, mem, sync::Arc};
 
 use ipnet::IpNet;
 use netnode_plan::{
-    planner::{Local, Locals, Taken, WayOut, settle},
+    host::planner::{Local, Locals, Taken, WayOut, settle},
     records::{EndpointId, NetworkId},
 };
 use tokio::sync::oneshot;

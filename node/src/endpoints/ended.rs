@@ -12,8 +12,10 @@ use std::{
 use ipnet::IpNet;
 use netdb::{Lifetime, Name, Stopped};
 use netnode_plan::{
-    host::{HOST, Mark},
-    planner::{Local, Locals},
+    host::{
+        links::{HOST, Mark},
+        planner::{Local, Locals},
+    },
     records::{EndpointId, NetworkId, PEER_KEY, PEERS},
 };
 use tokio::{

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use netnode_plan::mesh::{IngressPorts, Target};
+use netnode_plan::host::mesh::{IngressPorts, Target};
 use serde::{Deserialize, Serialize};
 
 use crate::state_file::StateFile;
@@ -54,7 +54,7 @@ impl EntranceStore {
 
 #[cfg(test)]
 mod tests {
-    use netnode_plan::{firewall::Protocol, records::ServiceId};
+    use netnode_plan::{host::firewall::Protocol, records::ServiceId};
 
     use super::*;
 

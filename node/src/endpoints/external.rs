@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_plan::{
-    planner::{Local, State},
+    host::planner::{Local, State},
     records::EndpointId,
 };
 use tokio::sync::watch;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use netnode_api::traffic::Flow;
-use netnode_plan::{planner::Local, records::NetworkId, tables::Rows};
+use netnode_plan::{host::planner::Local, records::NetworkId, tables::Rows};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{Endpoints, NAMESPACES};

@@ -6,13 +6,14 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
-    bridge::GATEWAY,
-    catalog::{Catalog, Listed, Scope},
-    local::LocalError,
-    planner::{Local, Locals, WayOut, lacks_link, settle, unreached},
-    records::{Driver, EndpointId, NetworkId},
-    request::NetworkRequest,
-    services::Services,
+    host::planner::{Local, Locals, WayOut, lacks_link, settle, unreached},
+    records::{Driver, EndpointId, GATEWAY, NetworkId},
+    tables::{
+        catalog::{Catalog, Listed, Scope},
+        own_networks::LocalError,
+        request::NetworkRequest,
+        services::Services,
+    },
 };
 use tokio::time::{sleep, timeout};
 

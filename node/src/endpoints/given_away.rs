@@ -13,9 +13,8 @@ use std::{
 use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
-    overlay::Row,
     records::{EndpointId, NetworkId},
-    tables::Rows,
+    tables::{Row, Rows},
 };
 use tokio::time::timeout;
 

@@ -4,12 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use netdb::{Lifetime, Name, NameError, Network, Table, WriteError};
 use netnode_plan::{
-    host::HOST,
-    mesh::{self, INGRESS},
-    planner,
+    host::{links::HOST, mesh, planner},
     records::{
-        self, ANNOUNCES, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, LinkName, MESH, MeshRecord,
-        NetworkId, PEER_KEY, Record, ServiceId,
+        self, ANNOUNCES, INGRESS, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, LinkName, MESH,
+        MeshRecord, NetworkId, PEER_KEY, Record, ServiceId,
     },
 };
 use tokio::time::sleep;

@@ -72,14 +72,15 @@ use std::{
 
 use netdb::{Name, NetDb, NodeId, OwnerState, Stopped};
 use netnode_plan::{
-    catalog::Scope,
-    lb::Explained,
-    paths::{Advice, Cause},
-    planner::{Busy, ETHERNET_MTU, Host, Local, Locals, State},
-    publish::Published,
+    host::{
+        lb::Explained,
+        paths::{Advice, Cause},
+        planner::{Busy, ETHERNET_MTU, Host, Local, Locals, State},
+        publish::Published,
+        tunnels::Tunnels,
+    },
     records::{EndpointId, NetworkId, ServiceId},
-    tables::Rows,
-    tunnels::Tunnels,
+    tables::{Rows, catalog::Scope},
 };
 use tokio::{
     sync::{RwLock, mpsc, oneshot, watch},
@@ -383,7 +384,7 @@ impl Endpoints {
     }
 
     /// What this host has to let in for plain overlays, and for encrypted ones.
-    pub(crate) fn tunnel_openings(&self) -> [Vec<netnode_plan::firewall::Opening>; 2] {
+    pub(crate) fn tunnel_openings(&self) -> [Vec<netnode_plan::host::firewall::Opening>; 2] {
         self.shown.borrow().paths.openings.clone()
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
-    planner::Local,
+    host::planner::Local,
     records::{Aliases, EndpointId, EndpointRecord, Mac, NetworkId},
     tables::Rows,
 };

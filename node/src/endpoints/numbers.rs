@@ -8,11 +8,13 @@ use std::{
 use ipnet::IpNet;
 use netdb::Stopped;
 use netnode_plan::{
-    catalog::Listed,
-    planner::Local,
-    records::NetworkId,
-    ring::{self, Refusal},
-    spaces::{SpaceId, address_in, number_in},
+    host::planner::Local,
+    numbers::{
+        ring::{self, Refusal},
+        spaces::SpaceId,
+    },
+    records::{NetworkId, address_in, number_in},
+    tables::catalog::Listed,
 };
 
 use super::{AttachError, Endpoints};

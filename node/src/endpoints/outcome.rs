@@ -6,11 +6,14 @@ mod tests;
 use std::{collections::BTreeSet, io};
 
 use netnode_plan::{
-    bridge,
-    desired::Desired,
-    firewall::Blocked,
-    host::{Action, Change, HOST, Kind, Link, Obstacle, Place, port_name},
-    planner::{Local, State},
+    host::{
+        bridge,
+        desired::Desired,
+        firewall::Blocked,
+        links::{HOST, Kind, Link, Place, port_name},
+        planner::{Local, State},
+        reconcile::{Action, Change, Obstacle},
+    },
     records::{EndpointId, LinkName, NetworkId},
 };
 use nix::errno::Errno;

@@ -12,8 +12,10 @@ use std::{
 
 use netdb::{Filter, Lifetime, Network, Stopped, WriteError, WriteRefused};
 use netnode_plan::{
-    mesh,
-    planner::{Local, OwnRow, State},
+    host::{
+        mesh,
+        planner::{Local, OwnRow, State},
+    },
     records::{
         self, EndpointId, INGRESS_PORTS, MESH, NetworkId, PEER_KEY, PEERS, Record, ServiceId,
     },

@@ -8,10 +8,12 @@ use std::{
 
 use netdb::{NetDb, NodeId, ServeError};
 use netnode_plan::{
-    firewall::Opening,
-    host::Place,
-    paths::{Advice, Cause, Path},
-    planner::{Host, Planner},
+    host::{
+        firewall::Opening,
+        links::Place,
+        paths::{Advice, Cause, Path},
+        planner::{Host, Planner},
+    },
     records::{EndpointId, NetworkId},
     tables::Rows,
 };

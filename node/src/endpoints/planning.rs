@@ -10,14 +10,15 @@ use std::{
 
 use netdb::{NetDb, NodeId, Stopped};
 use netnode_plan::{
-    desired::Desired,
-    host_setup::HostSetup,
-    lb::Explained,
-    mesh::IngressPorts,
-    paths::Advice,
-    planner::{Busy, Host, Locals, MeshPorts, OwnRow, Planner, State},
-    policy::Fit,
-    publish::Published,
+    host::{
+        desired::Desired,
+        lb::Explained,
+        mesh::IngressPorts,
+        paths::Advice,
+        planner::{Busy, Host, Locals, MeshPorts, OwnRow, Planner, State},
+        policy::{Fit, HostSetup},
+        publish::Published,
+    },
     records::{EndpointId, NetworkId, ServiceId},
 };
 use tokio::{

@@ -15,10 +15,12 @@ use std::{
 
 use netdb::Name;
 use netnode_plan::{
-    firewall::{Backs, Bind, Front, Protocol},
-    host::Place,
-    planner::{Busy, Hindrance},
-    publish::{MAX_PUBLISHED, Published},
+    host::{
+        firewall::{Backs, Bind, Front, Protocol},
+        links::Place,
+        planner::{Busy, Hindrance},
+        publish::{MAX_PUBLISHED, Published},
+    },
     records::{Driver, LinkName, NetworkRecord, PortRange, RangeError},
 };
 use nix::net::if_::if_nametoindex;

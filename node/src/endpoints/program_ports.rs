@@ -8,10 +8,12 @@
 use std::{collections::BTreeSet, path::Path};
 
 use netnode_plan::{
-    planner::{Busy, Hindrance},
-    publish::Published,
+    host::{
+        planner::{Busy, Hindrance},
+        publish::Published,
+    },
     records::Protocol,
-    services::Services,
+    tables::services::Services,
 };
 use serde::{Deserialize, Serialize};
 

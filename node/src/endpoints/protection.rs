@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use netdb::{NetDb, ServeError};
 use netnode_plan::{
-    ipsec::Wanted,
-    planner::{Planner, State},
+    host::{
+        ipsec::Wanted,
+        planner::{Planner, State},
+    },
     records::EndpointId,
 };
 use tokio::sync::watch;

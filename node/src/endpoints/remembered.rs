@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use netdb::Stopped;
 use netnode_plan::{
-    firewall,
-    host::Place,
-    lb::Remembered,
-    planner::{Host, Local, Locals, Planner},
+    host::{
+        firewall,
+        lb::Remembered,
+        links::Place,
+        planner::{Host, Local, Locals, Planner},
+    },
     records::NetworkId,
 };
 use tokio::task;

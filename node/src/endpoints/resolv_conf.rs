@@ -18,7 +18,7 @@ use std::{
 };
 
 use netnode_plan::{
-    planner::{Local, ResolvConf},
+    host::planner::{Local, ResolvConf},
     records::EndpointId,
 };
 use nix::{

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, io, path::Path};
 
 use netdb::Name;
 use netnode_plan::{
-    host::{HOST, Identity},
+    host::links::{HOST, Identity},
     records::{Driver, LinkName, LinkNameError},
 };
 use tokio::task;

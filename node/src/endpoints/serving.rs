@@ -7,9 +7,9 @@ use std::{
 
 use netdb::Name;
 use netnode_plan::{
-    claims::{FindError, find_id},
-    dns::lookup_order,
+    host::dns::lookup_order,
     records::{Backend, BackendState, EndpointId, Health, NetworkId},
+    tables::claims::{FindError, find_id},
 };
 
 use tokio::time::sleep;

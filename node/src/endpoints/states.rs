@@ -6,8 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use netnode_plan::{
-    host::Place,
+use netnode_plan::host::{
+    links::Place,
     planner::{Local, State},
 };
 

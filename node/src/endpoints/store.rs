@@ -8,7 +8,7 @@ use std::{
 use ipnet::IpNet;
 use netnode_plan::{
     cow_map::CowMap,
-    planner::{Local, Locals},
+    host::planner::{Local, Locals},
     records::{EndpointId, NetworkId},
 };
 use serde::{Deserialize, Serialize};
@@ -125,7 +125,7 @@ mod tests {
 
     use netdb::Name;
     use netnode_plan::{
-        planner::WayOut,
+        host::planner::WayOut,
         records::{Aliases, Backend, LinkName, Mac},
     };
 

@@ -11,8 +11,7 @@ use std::{
 
 use netdb::{EventsError, Member, NodeEvent, NodeId};
 use netnode_plan::{
-    host_setup::HostSetup,
-    planner::ETHERNET_MTU,
+    host::{planner::ETHERNET_MTU, policy::HostSetup},
     records::{LinkName, NetworkId},
 };
 use tokio::{

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, io, net::IpAddr};
 
 use ipnet::IpNet;
 use netnode_plan::{
-    catalog::Listed,
     records::{LinkName, Mac, NetworkId},
+    tables::catalog::Listed,
 };
 use tokio::task;
 

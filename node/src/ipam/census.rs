@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use netdb::{MemberState, NetDb, NodeId, ServeError, Stopped};
-use netnode_plan::{
-    ring::Ring,
+use netnode_plan::numbers::{
+    ring::{Report, Ring},
     spaces::SpaceId,
-    usage::{self, MAX_ASKED, Report, Standing},
+    usage::{self, MAX_ASKED, Standing},
 };
 use tokio::task::JoinSet;
 

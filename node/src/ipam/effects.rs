@@ -1,7 +1,7 @@
 //! Writes rows, in order, and asks other nodes, as the allocator says. Results come back in any order.
 
 use netdb::{NetDb, NodeId, Request, Table};
-use netnode_plan::allocator::{RANGES, Ticket};
+use netnode_plan::numbers::allocator::{RANGES, Ticket};
 use tokio::{sync::oneshot, task::JoinSet};
 
 use super::task::Command;

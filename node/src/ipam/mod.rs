@@ -9,7 +9,7 @@
 //! | `lost` | nodes that are down for good |
 //! | `replace` | a host that was installed anew, until it has the ranges of its old node |
 //!
-//! All decisions are those of [`netnode_plan::allocator`].
+//! All decisions are those of [`netnode_plan::numbers::allocator`].
 
 mod census;
 mod effects;
@@ -22,8 +22,8 @@ mod what;
 use std::{fmt, time::Duration};
 
 use netdb::{ClusterId, NameError, NetDb, NodeId, ServeError, Stopped, WatchError};
-pub(crate) use netnode_plan::allocator::{Role, Source, Takeover};
-use netnode_plan::{
+pub(crate) use netnode_plan::numbers::allocator::{Role, Source, Takeover};
+use netnode_plan::numbers::{
     ring::{Config, Refusal, Space, Wish},
     spaces::SpaceId,
 };
@@ -197,7 +197,10 @@ mod tests {
     use std::collections::BTreeMap;
 
     use netdb::Name;
-    use netnode_plan::{records::NetworkId, ring::Ring, spaces::addresses};
+    use netnode_plan::{
+        numbers::{ring::Ring, spaces::addresses},
+        records::NetworkId,
+    };
 
     use super::*;
 

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use netdb::{CLUSTER_NETWORK, Lifetime, MemberInfo, MemberState, Network, NodeId, Stopped};
 use netnode_plan::{
-    allocator::Takeover,
+    numbers::{
+        allocator::Takeover,
+        ring::{Heir, TakeoverError},
+    },
     records::{DEPARTING, DEPARTING_KEY},
-    ring::{Heir, TakeoverError},
 };
 use tokio::time::{Instant, sleep};
 

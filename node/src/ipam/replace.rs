@@ -9,7 +9,7 @@ use std::{
 };
 
 use netdb::{MemberInfo, NetDb, NodeId, Stopped};
-use netnode_plan::ring::{Heir, TakeoverError};
+use netnode_plan::numbers::ring::{Heir, TakeoverError};
 use tokio::time::sleep;
 
 use super::{Ipam, ReclaimError};

@@ -14,11 +14,13 @@ use netdb::{
     NodeId, Request, Requests, Stopped, Table, Watch, WatchError,
 };
 use netnode_plan::{
-    allocator::{Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role},
+    numbers::{
+        allocator::{Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role},
+        ring::{Config, Space, Time, Wish},
+        spaces::SpaceId,
+        usage::percent,
+    },
     records::{ABSENT, DEPARTING, DEPARTING_KEY},
-    ring::{Config, Space, Time, Wish},
-    spaces::SpaceId,
-    usage::percent,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},

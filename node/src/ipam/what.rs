@@ -4,7 +4,7 @@ use std::fmt;
 
 use ipnet::IpNet;
 use netdb::Name;
-use netnode_plan::{records::NetworkId, spaces::Pool};
+use netnode_plan::records::{NetworkId, Pool};
 
 /// The name of a space.
 #[derive(Clone, Debug)]

@@ -6,10 +6,13 @@ use std::{
 };
 
 use netnode_plan::{
-    firewall::{Family, SeenFirewall},
-    host::{Action, Model, Place, Seen, SeenLink},
-    policy,
-    records::LinkName,
+    host::{
+        firewall::SeenFirewall,
+        links::{Place, Seen, SeenLink},
+        policy,
+        reconcile::{Action, Model},
+    },
+    records::{Family, LinkName},
 };
 
 use super::{Failure, Kernel, KernelError};

@@ -1,7 +1,7 @@
 //! The only code that touches the host: namespaces, links, forwarding and neighbour entries, settings in `/proc/sys`,
 //! the packet filter, policy routing.
 //!
-//! Drivers describe the wanted state with the types of [`netnode_plan::host`]; this trait reads the present state and
+//! Drivers describe the wanted state with the types of [`netnode_plan::host::links`]; this trait reads the present state and
 //! changes it. [`Linux`] is the real kernel, [`Fake`] the one for tests.
 
 mod fake;
@@ -14,10 +14,13 @@ use std::{
 };
 
 use netnode_plan::{
-    firewall::{Family, SeenFirewall},
-    host::{Action, Kind, Place, Seen, SeenLink},
-    policy,
-    records::LinkName,
+    host::{
+        firewall::SeenFirewall,
+        links::{Kind, Place, Seen, SeenLink},
+        policy,
+        reconcile::Action,
+    },
+    records::{Family, LinkName},
 };
 
 pub use fake::Fake;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use netdb::{Info, KeysInfo, MemberInfo, NetDb, NetworkInfo, Stats, Stopped};
 use netnode_api::metrics::Kind;
-use netnode_plan::{paths::Cause, usage::Level};
+use netnode_plan::{host::paths::Cause, numbers::usage::Level};
 
 pub(crate) use page::page;
 pub(crate) use text::{CONTENT_TYPE, text};

@@ -4,7 +4,7 @@
 //! names of networks, of which a node has few: never those of members, tables or keys.
 
 use netdb::{MemberState, RotationStep, StorageState, Tallies, Tally};
-use netnode_plan::usage::Level;
+use netnode_plan::numbers::usage::Level;
 
 use super::{Figure, Kind, Labelled, Metric, Read, Snapshot};
 

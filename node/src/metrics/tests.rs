@@ -8,7 +8,7 @@ use netdb::{
     RotationStep, StorageState, StorageStats, Tallies, Times, TransportStats,
 };
 use netnode_api::metrics::{self, Sample};
-use netnode_plan::paths::Cause;
+use netnode_plan::host::paths::Cause;
 
 use super::{table::METRICS, *};
 

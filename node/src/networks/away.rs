@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::{CLUSTER_NETWORK, Dot, Filter, Lifetime, MemberState, Name, NodeId};
 use netnode_plan::{
-    catalog::{Listed, Scope},
+    numbers::{ring::Ring, spaces::SpaceId},
     records::{ATTACHMENTS, NetworkId},
-    ring::Ring,
-    spaces::SpaceId,
+    tables::catalog::{Listed, Scope},
 };
 
 use super::Networks;

@@ -2,9 +2,11 @@
 
 use netdb::Stopped;
 use netnode_plan::{
-    catalog::{Catalog, Claim, Displaced, Scope, claimed_numbers},
-    claims::Claim as _,
     records::{NetworkId, NetworkRecord},
+    tables::{
+        catalog::{Catalog, Claim, Displaced, Scope, claimed_numbers},
+        claims::Claim as _,
+    },
 };
 
 use super::{CreateError, Networks};

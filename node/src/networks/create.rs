@@ -8,14 +8,17 @@ use std::time::Duration;
 use ipnet::IpNet;
 use netdb::{Name, Stopped, WriteError};
 use netnode_plan::{
-    catalog::{Claim, Listed, Overlap, Scope},
-    host_nets::{HostNets, OwnLan},
-    local::{self, LocalError, SubnetPools},
-    mesh::INGRESS,
-    records::{self, NetworkId, NetworkRecord, Subnet},
-    request::{NetworkRequest, RequestError},
-    ring::{SpaceError, Wish},
-    spaces::{self, NoRoom, Pool, SpaceId},
+    numbers::{
+        ring::{SpaceError, Wish},
+        spaces::{self, NoRoom, SpaceId},
+    },
+    records::{self, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
+    tables::{
+        catalog::{Claim, Listed, Overlap, Scope},
+        host_nets::{HostNets, OwnLan},
+        own_networks::{self, LocalError, SubnetPools},
+        request::{NetworkRequest, RequestError},
+    },
 };
 
 use tokio::time::timeout;
@@ -112,7 +115,8 @@ impl Networks {
         let (created_us, networks) = (self.db.cluster_time().await?.0, self.clone());
         let create = move |own: &mut Own| -> Result<_, CreateError> {
             let pools = SubnetPools { v4, v6, host };
-            let record = local::record(request, ipv6, &pools, &networks.catalog(), created_us)?;
+            let record =
+                own_networks::record(request, ipv6, &pools, &networks.catalog(), created_us)?;
             for subnet in &record.subnets {
                 spaces::addresses(subnet)?;
             }

@@ -28,12 +28,16 @@ use netdb::{
     WatchError, WriteError, WriteRefused,
 };
 use netnode_plan::{
-    catalog::{Catalog, Claim, FindError, Listed, Scope, claimed_numbers},
-    host_nets::OwnLan,
-    records::{NETWORKS, NetworkId, NetworkRecord, ROUTES},
-    ring::{Ring, SpaceError},
-    spaces::{PoolError, SpaceId, vnis},
-    usage::percent,
+    numbers::{
+        ring::{Ring, SpaceError},
+        spaces::{SpaceId, vnis},
+        usage::percent,
+    },
+    records::{NETWORKS, NetworkId, NetworkRecord, PoolError, ROUTES},
+    tables::{
+        catalog::{Catalog, Claim, FindError, Listed, Scope, claimed_numbers},
+        host_nets::OwnLan,
+    },
 };
 use tokio::sync::{Mutex, watch};
 

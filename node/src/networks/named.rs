@@ -1,9 +1,9 @@
 //! The allocator's spaces, listed with their names.
 
 use netnode_plan::{
-    catalog::Catalog,
-    records::NetworkId,
-    spaces::{Pools, SpaceId},
+    numbers::spaces::SpaceId,
+    records::{NetworkId, Pools},
+    tables::catalog::Catalog,
 };
 
 use crate::ipam::What;

@@ -6,8 +6,8 @@ use std::{net::Ipv4Addr, time::Duration};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netdb::{ClusterId, Entry, Lifetime, Network, NodeId, Table, WriteError, WriteRefused};
 use netnode_plan::{
-    records::{self, POOL4_KEY, POOL6_KEY, POOLS},
-    spaces::{Pool, PoolError, Pools, SpaceId},
+    numbers::spaces::SpaceId,
+    records::{self, POOL4_KEY, POOL6_KEY, POOLS, Pool, PoolError, Pools},
 };
 use tokio::{sync::watch, time::sleep};
 

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use netdb::{Event, NetDb, NodeId, Stopped, Table, Watch};
 use netnode_plan::{
-    host_nets::HostNets,
     records::{ROUTES_KEY, RoutesRecord, decode, encode},
+    tables::host_nets::HostNets,
 };
 use tokio::{
     sync::watch,

@@ -8,10 +8,12 @@ use netdb::{
     Stopped,
 };
 use netnode_plan::{
-    backends::{self, Serving},
     records::{ATTACHMENTS, NetworkId, ServiceRecord},
-    services::Tally,
-    tables::Rows,
+    tables::{
+        Rows,
+        backends::{self, Serving},
+        services::Tally,
+    },
 };
 use tokio::task::JoinSet;
 

@@ -6,14 +6,16 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use netdb::{Name, NameError, Stopped, WriteError};
 use netnode_plan::{
-    catalog::Scope,
-    mesh::{self, INGRESS},
+    host::mesh,
     records::{
-        self, Driver, ExternalTraffic, NetworkId, NetworkRecord, Protocol, PublishMode,
+        self, Driver, ExternalTraffic, INGRESS, NetworkId, NetworkRecord, Protocol, PublishMode,
         PublishedPort, Record, ServiceError, ServiceId, ServiceMode, ServiceRecord,
     },
-    request::NetworkRequest,
-    services::{Conflict, FindError, Listed},
+    tables::{
+        catalog::Scope,
+        request::NetworkRequest,
+        services::{Conflict, FindError, Listed},
+    },
 };
 
 use tokio::time::{Instant, timeout, timeout_at};

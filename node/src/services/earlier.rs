@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use netdb::{MemberState, NodeId, Stopped};
 use netnode_plan::{
-    mesh,
+    host::mesh,
     records::{PublishedPort, ServiceId, ServiceRecord},
 };
 
@@ -93,7 +93,8 @@ impl Services {
             return Ok(Vec::new());
         };
         let tables = self.networks.tables().latest().await?;
-        let peers = tables.of(ingress).map(|rows| rows.mesh(self.db.id())).unwrap_or_default();
+        let peers =
+            tables.of(ingress).map(|rows| mesh::peers(rows, self.db.id())).unwrap_or_default();
         let live = peers.iter().filter(|(_, peer)| peer.state != netdb::OwnerState::Failed);
         Ok(live.filter(|(_, peer)| peer.is_earlier()).map(|(node, _)| *node).collect())
     }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use netdb::{CLUSTER_NETWORK, Lifetime, Name, NameError, NetDb, ServeError, Stopped, Table};
 use netnode_plan::{
     records::{SERVICES, ServiceId},
-    services::{FindError, Listed, Services as All},
+    tables::services::{FindError, Listed, Services as All},
 };
 use tokio::sync::{Mutex, watch};
 

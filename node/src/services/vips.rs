@@ -4,9 +4,11 @@ use std::{net::IpAddr, time::Duration};
 
 use netdb::Stopped;
 use netnode_plan::{
-    records::{EndpointRecord, NetworkId, NetworkRecord, ServiceId},
-    ring::{Refusal, Wish},
-    spaces::{SpaceId, address_in, number_in},
+    numbers::{
+        ring::{Refusal, Wish},
+        spaces::SpaceId,
+    },
+    records::{EndpointRecord, NetworkId, NetworkRecord, ServiceId, address_in, number_in},
     tables::Rows,
 };
 use tokio::time::timeout;

@@ -27,7 +27,10 @@ use std::{
 };
 
 use netdb::{InvalidConfig, Name};
-use netnode_plan::{dns::DEFAULT_DOMAIN, overlay, ring};
+use netnode_plan::{
+    host::{dns::DEFAULT_DOMAIN, overlay},
+    numbers::ring,
+};
 
 pub use error::{Problem, SettingsError};
 pub use further::Further;

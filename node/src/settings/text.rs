@@ -9,7 +9,7 @@ use std::{
 };
 
 use netdb::Name;
-use netnode_plan::spaces::{ParsePoolError, Pool};
+use netnode_plan::records::{ParsePoolError, Pool};
 use tracing_subscriber::EnvFilter;
 
 /// A value that can be written in a flag, a variable or a file.

@@ -1,6 +1,6 @@
 //! Networks: what `docker network` users know, on every node of the cluster.
 
-use netnode_plan::spaces::FIRST_VNI;
+use netnode_plan::numbers::spaces::FIRST_VNI;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 

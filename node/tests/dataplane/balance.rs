@@ -22,10 +22,13 @@ use netnode_api::{
 };
 use netnode_plan::{
     cow_map::CowMap,
-    desired::Desired,
-    firewall::Firewall,
-    host::{Action, Place},
-    lb::{Balance, Spread},
+    host::{
+        desired::Desired,
+        firewall::Firewall,
+        lb::{Balance, Spread},
+        links::Place,
+        reconcile::Action,
+    },
     records::NetworkId,
 };
 

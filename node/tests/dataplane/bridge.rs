@@ -4,12 +4,14 @@ use std::path::Path;
 
 use netdb_gossip_core::identity::Name;
 use netnode_plan::{
-    bridge::{Endpoint, Network, bridge_name, desired, plug},
     cow_map::CowMap,
-    desired::Desired,
-    firewall::Firewall,
-    host::{Attached, Interface, Place, Wanted},
-    lb::Kept,
+    host::{
+        bridge::{Endpoint, Network, bridge_name, desired, plug},
+        desired::Desired,
+        firewall::Firewall,
+        lb::Kept,
+        links::{Attached, Interface, Place, Wanted},
+    },
     records::{Driver, EndpointId, Mac, NetworkId, NetworkOptions, NetworkRecord, Subnet},
 };
 

@@ -13,9 +13,11 @@ use netdb_tests::skips;
 use netnode::{drivers::reconciler, kernel::Kernel};
 use netnode_plan::{
     cow_map::CowMap,
-    desired::Desired,
-    firewall::{Backs, Bind, Blocked, Bridge, Egress, Firewall, Front, Protocol},
-    host::{Kind, Link, Mark, Place, Port, Route, Setting},
+    host::{
+        desired::Desired,
+        firewall::{Backs, Bind, Blocked, Bridge, Egress, Firewall, Front, Protocol},
+        links::{Kind, Link, Mark, Place, Port, Route, Setting},
+    },
     records::{EndpointId, NetworkId},
 };
 
@@ -317,7 +319,8 @@ fn an_edit_of_a_changed_ruleset_fails_and_is_planned_again() {
     let seen = site.lab.hosts[0].kernel.firewall(&Place::Host).unwrap();
     let seen = [(Place::Host, seen)].into();
     let links = [(Place::Host, BTreeMap::new())].into();
-    let actions = netnode_plan::firewall::plan(&site.wanted.firewalls, &seen, &links);
+    let actions =
+        netnode_plan::host::reconcile::plan_filters(&site.wanted.firewalls, &seen, &links);
     site.nft("add table inet theirs");
     let failures = site.lab.hosts[0].kernel.act(&actions);
     assert_eq!(failures.len(), 1, "{failures:?}");

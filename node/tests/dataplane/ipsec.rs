@@ -6,7 +6,7 @@ use std::{net::IpAddr, path::Path};
 use netdb_tests::skips;
 use netnode::kernel::has_ipsec;
 use netnode_api::{endpoints::Endpoint, networks::CreateNetwork};
-use netnode_plan::firewall::Family;
+use netnode_plan::records::Family;
 
 use crate::{
     daemon::{Daemon, addresses, members, members_over, until, until_known},

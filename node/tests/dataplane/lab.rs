@@ -26,14 +26,17 @@ use netnode::{
 };
 use netnode_plan::{
     cow_map::CowMap,
-    desired::Desired,
-    host::{Attached, Kind, Link, Mark, Place, Port, Wanted},
-    overlay::{self, Outcome, Row},
+    host::{
+        desired::Desired,
+        links::{Attached, Kind, Link, Mark, Place, Port, Wanted},
+        overlay::{self, Outcome},
+        tunnels::Tunnels,
+    },
     records::{
         Driver, EndpointId, EndpointRecord, LinkName, Mac, NetworkId, NetworkOptions,
         NetworkRecord, Subnet,
     },
-    tunnels::Tunnels,
+    tables::Row,
 };
 
 /// MTU of the wires between hosts.

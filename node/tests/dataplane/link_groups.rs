@@ -4,7 +4,10 @@ use std::path::Path;
 
 use netnode::kernel::Kernel;
 use netnode_plan::{
-    host::{Action, Mark, Place},
+    host::{
+        links::{Mark, Place},
+        reconcile::Action,
+    },
     records::NetworkId,
 };
 

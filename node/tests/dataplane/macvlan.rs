@@ -8,13 +8,14 @@ use netnode::kernel::{EGRESS, has_ipsec, has_v6, missing_features};
 use netnode_api::networks::CreateNetwork;
 use netnode_plan::{
     cow_map::CowMap,
-    desired::Desired,
-    firewall::Family,
-    host::{Attached, Interface, Place, Wanted},
-    macvlan::{Network, desired, mtu, plug},
+    host::{
+        desired::Desired,
+        links::{Attached, Interface, Place, Wanted},
+        macvlan::{Network, desired, mtu, plug},
+    },
     records::{
-        Driver, EndpointId, Mac, MacvlanMode, NetworkId, NetworkOptions, NetworkRecord, Parent,
-        Subnet,
+        Driver, EndpointId, Family, Mac, MacvlanMode, NetworkId, NetworkOptions, NetworkRecord,
+        Parent, Subnet,
     },
 };
 

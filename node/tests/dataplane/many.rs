@@ -9,9 +9,11 @@ use std::{
 
 use netnode::{drivers::reconcile::Comparer, kernel::Kernel};
 use netnode_plan::{
-    desired::Desired,
-    firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Protocol},
-    host::Place,
+    host::{
+        desired::Desired,
+        firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Protocol},
+        links::Place,
+    },
     records::Mac,
 };
 
@@ -47,7 +49,7 @@ fn endpoints_elsewhere(test: &str, count: u32) {
     let kernel = &mut lab.hosts[0].kernel;
     let seen = kernel.look(&[sandbox.to_str().unwrap().to_owned()].into()).unwrap();
     let started = Instant::now();
-    let plan = netnode_plan::host::plan(&wanted, &seen);
+    let plan = netnode_plan::host::reconcile::plan(&wanted, &seen);
     let planned = started.elapsed();
     // Three entries for each endpoint, and a single announcement of all neighbours.
     assert_eq!(plan.actions.len(), 3 * usize::try_from(count).unwrap() + 1);

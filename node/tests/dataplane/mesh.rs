@@ -13,11 +13,14 @@ use netnode::{
     kernel::{EGRESS, has_v6, missing_features},
 };
 use netnode_plan::{
-    desired::Desired,
-    firewall::{Family, Firewall, Mesh},
-    host::{Action, Kind, Link, Mark, Place},
-    policy::Policy,
-    records::{Mac, NetworkId},
+    host::{
+        desired::Desired,
+        firewall::{Firewall, Mesh},
+        links::{Kind, Link, Mark, Place},
+        policy::Policy,
+        reconcile::Action,
+    },
+    records::{Family, Mac, NetworkId},
 };
 use tokio::sync::watch;
 

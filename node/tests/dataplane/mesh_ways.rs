@@ -11,9 +11,11 @@ use std::{
 
 use netnode::kernel::has_v6;
 use netnode_plan::{
-    desired::Desired,
-    firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Mesh, Protocol},
-    host::{Place, Setting},
+    host::{
+        desired::Desired,
+        firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Mesh, Protocol},
+        links::{Place, Setting},
+    },
     records::Mac,
 };
 use nix::sys::socket::{getsockopt, sockopt};

@@ -4,7 +4,7 @@ use std::{net::IpAddr, path::Path};
 
 use netnode_plan::{
     cow_map::CowMap,
-    host::{Place, Wanted},
+    host::links::{Place, Wanted},
     records::Mac,
 };
 

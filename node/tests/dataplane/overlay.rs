@@ -7,7 +7,10 @@ use std::{
 
 use netnode::kernel::Kernel;
 use netnode_plan::{
-    host::{Action, Change, Place},
+    host::{
+        links::Place,
+        reconcile::{Action, Change},
+    },
     records::{Mac, NetworkId},
 };
 use nix::mount::{MntFlags, umount2};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use netdb_tests::skips;
 use netnode::kernel::has_ipsec;
-use netnode_plan::firewall::Family;
+use netnode_plan::records::Family;
 
 use crate::{
     daemon::{Daemon, addresses, members_with, until},

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use netdb_gossip_core::time::Time;
-use netnode_plan::ring::{Ring, Space, State};
+use netnode_plan::numbers::ring::{Ring, Space, State};
 
 use super::{Check, Verdict};
 use crate::world::World;

@@ -8,16 +8,16 @@ use std::{
 
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    catalog::Catalog,
-    lb::Balance,
-    overlay::DEFAULT_PORT,
-    planner::{Busy, ETHERNET_MTU, Host, Local, Locals, Plan, Planner},
+    host::{
+        lb::Balance,
+        overlay::DEFAULT_PORT,
+        planner::{Busy, ETHERNET_MTU, Host, Local, Locals, Plan, Planner},
+        tunnels::Tunnels,
+    },
     records::{
         Driver, EndpointRecord, LinkName, NetworkId, NetworkOptions, NetworkRecord, ServiceRecord,
     },
-    services::Services,
-    tables::{Change, Held},
-    tunnels::Tunnels,
+    tables::{Change, Held, catalog::Catalog, services::Services},
 };
 
 use super::rows::{Endpoint, Rows};

@@ -7,11 +7,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netnode_plan::{
-    firewall::{
-        Ct, Expr, Family, Field, Header, Hook, Kind, LINK_NAME, Layer, Meta, Register, Rule, Table,
-        Tables, Target, Verdict, state, status,
+    host::firewall::{
+        Ct, Expr, Field, Header, Hook, Kind, LINK_NAME, Layer, Meta, Register, Rule, Table, Tables,
+        Target, Verdict, state, status,
     },
-    records::{LinkName, Mac},
+    records::{Family, LinkName, Mac},
 };
 
 /// Nested jumps that the kernel allows (`NFT_JUMP_STACK_SIZE`).

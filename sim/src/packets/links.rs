@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use netnode_plan::{
-    host::{Kind, Place, SeenLink},
+    host::links::{Kind, Place, SeenLink},
     records::{LinkName, Mac},
 };
 

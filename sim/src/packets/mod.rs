@@ -12,8 +12,7 @@ mod links;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use netnode_plan::{
-    firewall::Hook,
-    host::{Model, Place},
+    host::{firewall::Hook, links::Place, reconcile::Model},
     records::{LinkName, Mac},
 };
 

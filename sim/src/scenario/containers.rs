@@ -18,7 +18,7 @@ use netdb_core::{
 };
 use netdb_gossip_core::identity::NodeId;
 use netnode_plan::{
-    host::HOST,
+    host::links::HOST,
     records::{
         self, Driver, Protocol, PublishMode, PublishedPort, SERVICES, ServiceId, ServiceMode,
         ServiceRecord,

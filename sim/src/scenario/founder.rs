@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use netnode_plan::ring::{Space, Wish};
+use netnode_plan::numbers::ring::{Space, Wish};
 
 use super::{Scenario, untuned};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use netnode_plan::ring::Wish;
+use netnode_plan::numbers::ring::Wish;
 
 use super::{Scenario, addresses};
 use crate::{

@@ -10,13 +10,16 @@ use std::{
 use netdb_core::view::{Filter, OwnerState};
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    host::{Attached, Place},
-    overlay::{self, Holder, Row, moved_away},
+    host::{
+        links::{Attached, Place},
+        overlay::{self, moved_away},
+        tunnels::Tunnels,
+    },
     records::{
         Driver, EndpointId, EndpointRecord, LinkName, Mac, NetworkId, NetworkOptions,
         NetworkRecord, Subnet,
     },
-    tunnels::Tunnels,
+    tables::{Holder, Row},
 };
 
 use super::Scenario;

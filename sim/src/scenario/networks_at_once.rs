@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use netdb_core::node::CLUSTER_NETWORK;
 use netnode_plan::{
-    catalog::Catalog,
     records::{Driver, NetworkId, NetworkOptions, NetworkRecord, Subnet},
+    tables::catalog::Catalog,
 };
 
 use super::{Scenario, untuned};

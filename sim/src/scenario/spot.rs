@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use netdb_core::{node::CLUSTER_NETWORK, records::SEALED_KEYS, view::Filter};
-use netnode_plan::ring::{Ring, Space, Wish};
+use netnode_plan::numbers::ring::{Ring, Space, Wish};
 
 use super::Scenario;
 use crate::{

@@ -12,7 +12,7 @@ use netdb_gossip_core::{
     packet::Agreed,
     time::Now,
 };
-use netnode_plan::ring::Ring;
+use netnode_plan::numbers::ring::Ring;
 
 use super::{
     content::Content,

@@ -13,13 +13,15 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 use netnode_plan::{
-    allocator::{
-        Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role, Source, Ticket, question_in,
+    numbers::{
+        allocator::{
+            Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role, Source, Ticket, question_in,
+        },
+        ring::{Ask, Config, Heir, Refusal, Ring, Space, Wish},
+        spaces::SpaceId,
+        used::{Changes, UsedNumbers},
     },
     records::{LOST, NetworkId},
-    ring::{Ask, Config, Heir, Refusal, Ring, Space, Wish},
-    spaces::SpaceId,
-    used_numbers::{Changes, UsedNumbers},
 };
 
 use super::{Sabotage, World};

@@ -15,7 +15,7 @@ use netdb_gossip_core::{
     time::{Now, Time},
     token::Token,
 };
-use netnode_plan::allocator::Role;
+use netnode_plan::numbers::allocator::Role;
 
 use super::{Protocol, World};
 use crate::{broken::Outcome, check::replay::View, ledger::Issued};

@@ -7,8 +7,15 @@ use crate::{
     tree::{files, none},
 };
 
-/// The source folders of the crates that are checked.
-const FOLDERS: &[&str] = &["netdb/core/src/", "node/src/"];
+/// The folders whose modules are checked.
+const FOLDERS: &[&str] = &[
+    "netdb/core/src/",
+    "node/src/",
+    "node/plan/src/",
+    "node/plan/src/host/",
+    "node/plan/src/numbers/",
+    "node/plan/src/tables/",
+];
 
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
@@ -24,16 +31,19 @@ fn modules_use_each_other_one_way() {
     none(&faults);
 }
 
-/// For each module of a crate, the other modules that it uses.
+/// For each module in a folder, the other modules there that it uses.
 fn uses_in(folder: &str) -> Uses {
+    let parent = folder.split_once("src/").map_or("", |(_, parent)| parent).replace('/', "::");
     let mut uses = Uses::new();
     for file in files(&["rs"]) {
         let Some(module) = file.path.strip_prefix(folder).map(module_of) else { continue };
-        if !matches!(module, "lib" | "main") {
-            uses.entry(module.to_owned())
-                .or_default()
-                .extend(used(&source::without_tests(&source::code(&file.text))));
+        if matches!(module, "lib" | "main" | "mod") {
+            continue;
         }
+        let code = if file.is_test() { String::new() } else { source::code(&file.text) };
+        let paths = used(&source::without_tests(&code));
+        let inside = paths.iter().filter_map(|path| path.strip_prefix(&parent));
+        uses.entry(module.to_owned()).or_default().extend(inside.map(word));
     }
     let modules: BTreeSet<String> = uses.keys().cloned().collect();
     for (module, of) in &mut uses {
@@ -48,19 +58,24 @@ fn module_of(path: &str) -> &str {
     path.split(['/', '.']).next().unwrap_or(path)
 }
 
-/// The modules that a text names behind `crate::`, alone or in braces.
+/// The paths that a text names behind `crate::`, with braces spelt out.
 fn used(text: &str) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    for rest in text.split("crate::").skip(1) {
-        match rest.strip_prefix('{') {
-            Some(list) => found.extend(listed(list)),
-            None => drop(found.insert(word(rest))),
-        }
-    }
-    found
+    text.split("crate::").skip(1).flat_map(paths).collect()
 }
 
-/// The first word of each item of a list, up to the brace that ends it.
+/// The paths of the `use` tree that a text begins with.
+fn paths(text: &str) -> Vec<String> {
+    if let Some(list) = text.strip_prefix('{') {
+        return listed(list).iter().flat_map(|item| paths(item.trim_start())).collect();
+    }
+    let first = word(text);
+    match text.strip_prefix(&format!("{first}::")) {
+        Some(rest) => paths(rest).iter().map(|rest| format!("{first}::{rest}")).collect(),
+        None => vec![first],
+    }
+}
+
+/// The items of a list, up to the brace that ends it.
 fn listed(list: &str) -> Vec<String> {
     let (mut depth, mut items, mut item) = (0_usize, Vec::new(), String::new());
     for letter in list.chars() {
@@ -76,7 +91,7 @@ fn listed(list: &str) -> Vec<String> {
         };
     }
     items.push(item);
-    items.iter().map(|item| word(item.trim_start())).collect()
+    items
 }
 
 fn word(text: &str) -> String {
@@ -104,7 +119,7 @@ fn circle(mut uses: Uses) -> BTreeSet<String> {
 #[test]
 fn modules_are_found_and_circles_told_from_chains() {
     let text = "use crate::{a::{b, c}, d}; let x = crate::e::f();";
-    assert_eq!(used(text), ["a", "d", "e"].map(str::to_owned).into());
+    assert_eq!(used(text), ["a::b", "a::c", "d", "e::f"].map(str::to_owned).into());
     let uses = |all: &[(&str, &str)]| -> Uses {
         let of = |to: &str| to.split_whitespace().map(str::to_owned).collect();
         all.iter().map(|(from, to)| ((*from).to_owned(), of(to))).collect()

@@ -6,10 +6,10 @@
 //! | [`ENDPOINTS`] | the network | owner | endpoint id | [`EndpointRecord`] |
 //! | [`ENDPOINT_ALIASES`] | the network | owner | endpoint id, part | [`AliasesRecord`] |
 //! | [`SERVICES`] | cluster network | cluster | service id | [`ServiceRecord`] |
-//! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`](crate::spaces::Pool) |
+//! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`] |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
 //! | [`LOST`] | cluster network | cluster | node id | the node's name |
-//! | [`BORROWED`](crate::allocator::BORROWED) | cluster network | cluster | space, number, node id | nothing |
+//! | [`BORROWED`](crate::numbers::allocator::BORROWED) | cluster network | cluster | space, number, node id | nothing |
 //! | [`DEPARTING`] | cluster network | owner | [`DEPARTING_KEY`] | nothing |
 //! | [`PEERS`] | the network | owner | [`PEER_KEY`] | [`PeerRecord`] |
 //! | [`MESH`] | the ingress network | owner | service id | [`MeshRecord`] |
@@ -24,12 +24,14 @@ mod backend;
 mod driver;
 mod endpoint;
 mod external;
+mod family;
 mod id;
 mod link_name;
 mod mac;
 mod mesh;
 mod network;
 mod peer;
+mod pool;
 mod port_range;
 mod routes;
 mod service;
@@ -42,7 +44,6 @@ use alloc::vec::Vec;
 use netdb_gossip_core::codec;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::spaces::PoolError;
 pub(crate) use aliases::parse_aliases_key;
 pub use aliases::{
     Alias, AliasError, Aliases, AliasesRecord, MAX_ALIAS_LEN, MAX_ALIAS_PARTS, MAX_ALL_ALIASES,
@@ -55,6 +56,7 @@ pub use driver::Driver;
 pub(crate) use endpoint::latest;
 pub use endpoint::{EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX};
 pub use external::{ExternalTraffic, ParseExternalTrafficError};
+pub use family::Family;
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
 pub use link_name::{LinkName, LinkNameError};
 pub use mac::{Mac, ParseMacError};
@@ -64,10 +66,11 @@ pub use mesh::{
 };
 pub use netdb_core::records::{ABSENT, ATTACHMENTS};
 pub use network::{
-    MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6, MacvlanMode,
-    NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,
+    GATEWAY, INGRESS, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6,
+    MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,
 };
 pub use peer::{MAX_TUNNELS, PeerError, PeerRecord};
+pub use pool::{ParsePoolError, Pool, PoolError, Pools, address_in, number_in};
 pub use port_range::{MAX_RANGE, MAX_SHIFTED, PortRange, RANGE_LABEL, RangeError};
 pub use routes::{MAX_ROUTES, RoutesError, RoutesRecord};
 pub use service::{
@@ -96,7 +99,7 @@ pub const INGRESS_HOSTS: &str = "ingress-hosts";
 pub const ANNOUNCES: ServiceId = ServiceId([0; 16]);
 /// Table of [`ServiceRecord`]s.
 pub const SERVICES: &str = "services";
-/// Table of the [`Pool`](crate::spaces::Pool)s that subnets come from.
+/// Table of the [`Pool`]s that subnets come from.
 pub const POOLS: &str = "pools";
 /// Key of the pool of IPv4.
 pub const POOL4_KEY: &[u8] = b"v4";

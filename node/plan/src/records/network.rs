@@ -13,6 +13,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Driver, LinkName, Record, Subnet, SubnetError};
 
+/// Name of the network that gives endpoints of overlays access to the outside, as Docker's `docker_gwbridge` does.
+/// Create it yourself beforehand to configure it.
+pub const GATEWAY: &str = "netnode_gwbridge";
+/// Name of the network on which nodes hand each other connections from outside, as in Docker.
+pub const INGRESS: &str = "ingress";
 /// The label with the name of the program that is a network's driver; those of its options begin so.
 pub const PROGRAM_LABEL: &str = "netnode.program";
 /// The most subnets of a network.

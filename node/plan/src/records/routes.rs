@@ -6,8 +6,7 @@ use core::cmp::Reverse;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::Record;
-use crate::spaces::Pool;
+use super::{Pool, Record};
 
 /// The most routes that a node publishes: if there are more, those to the largest networks.
 pub const MAX_ROUTES: usize = 256;

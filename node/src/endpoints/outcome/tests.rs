@@ -2,7 +2,7 @@
 
 use netdb::Name;
 use netnode_plan::{
-    host::Mark,
+    host::links::Mark,
     records::{Mac, MacvlanMode},
 };
 

@@ -9,9 +9,12 @@ use std::{
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::{
-    host::{Action, Change, Kind, Link, Place},
-    overlay::VXLAN,
-    policy,
+    host::{
+        links::{Kind, Link, Place},
+        overlay::VXLAN,
+        policy,
+        reconcile::{Action, Change},
+    },
     records::LinkName,
 };
 use nix::errno::Errno;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs::File, io, os::fd::AsRawFd, thread, time::Duration};
 
 use netnode_plan::{
-    host::{Neighbour, frame},
+    host::reconcile::{Neighbour, frame},
     records::LinkName,
 };
 use nix::{

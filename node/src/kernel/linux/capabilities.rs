@@ -9,9 +9,12 @@ use std::{
 };
 
 use netnode_plan::{
-    firewall::{Base, Edit, Family, Hook, Kind as ChainKind, Layer},
-    host::{Action, Kind, Link, Mark, Place},
-    records::{LinkName, LinkNameError, MacvlanMode, NetworkId},
+    host::{
+        firewall::{Base, Edit, Hook, Kind as ChainKind, Layer},
+        links::{Kind, Link, Mark, Place},
+        reconcile::Action,
+    },
+    records::{Family, LinkName, LinkNameError, MacvlanMode, NetworkId},
 };
 use nix::{
     errno::Errno,
@@ -88,7 +91,7 @@ const BRIDGE_FILTER: MissingFeature = MissingFeature {
     option: "CONFIG_NF_TABLES_BRIDGE",
     without: "with br_netfilter, containers on overlays get no answer from published ports that lead to their own host",
 };
-/// A [`Mesh`](netnode_plan::firewall::Mesh) needs it if it names nodes.
+/// A [`Mesh`](netnode_plan::host::firewall::Mesh) needs it if it names nodes.
 pub const EGRESS: MissingFeature = MissingFeature {
     what: "packet filter for frames that leave",
     option: "CONFIG_NETFILTER_EGRESS",

@@ -12,7 +12,7 @@ use netlink_packet_route::{
     RouteNetlinkMessage,
     address::{AddressAttribute, AddressMessage},
 };
-use netnode_plan::firewall::Flow;
+use netnode_plan::host::firewall::Flow;
 use nix::errno::Errno;
 
 use super::{

@@ -9,7 +9,10 @@ use std::{
     fs, io,
 };
 
-use netnode_plan::{firewall::Family, host::SeenLink, records::LinkName};
+use netnode_plan::{
+    host::links::SeenLink,
+    records::{Family, LinkName},
+};
 
 use super::{nets, read, socket::Socket};
 

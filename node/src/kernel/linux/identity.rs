@@ -13,7 +13,7 @@ use std::{
     sync::OnceLock,
 };
 
-use netnode_plan::host::{HOST, Identity};
+use netnode_plan::host::links::{HOST, Identity};
 use nix::{
     getsockopt_impl,
     libc::{self, c_int},

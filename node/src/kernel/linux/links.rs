@@ -7,7 +7,7 @@ use std::io;
 
 use netlink_packet_core::{NLM_F_REQUEST, Parseable};
 use netlink_packet_route::link::LinkMessage;
-use netnode_plan::{host::Mark, records::LinkName};
+use netnode_plan::{host::links::Mark, records::LinkName};
 use nix::libc::{
     IFF_UP, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_EXT_MASK, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
     IFLA_LINK, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_OPERSTATE, RTM_GETLINK,

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, os::fd::OwnedFd};
 
-use netnode_plan::host::Change;
+use netnode_plan::host::reconcile::Change;
 use socket2::{Domain, Type};
 
 use super::{

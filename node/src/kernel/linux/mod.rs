@@ -53,10 +53,13 @@ use netlink_packet_route::{
     route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric},
 };
 use netnode_plan::{
-    firewall::{Edit, Family, SeenFirewall},
-    host::{Action, Place, Seen, SeenLink},
-    policy::Seen as SeenPolicy,
-    records::LinkName,
+    host::{
+        firewall::{Edit, SeenFirewall},
+        links::{Place, Seen, SeenLink},
+        policy::Seen as SeenPolicy,
+        reconcile::Action,
+    },
+    records::{Family, LinkName},
 };
 
 pub use capabilities::{

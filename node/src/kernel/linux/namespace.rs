@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use netnode_plan::{host::Place, records::NetworkId};
+use netnode_plan::{host::links::Place, records::NetworkId};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, setns, unshare},

@@ -14,7 +14,7 @@ use netlink_packet_route::{
     link::{LinkAttribute, LinkMessage},
     route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType, RouteVia},
 };
-use netnode_plan::{host::Mark, host_nets::HostNets, records::LinkName};
+use netnode_plan::{host::links::Mark, records::LinkName, tables::host_nets::HostNets};
 
 use super::{
     GROUP, KernelError, PROTOCOL, identity::Namespace, namespace::inside, read, socket::Socket,

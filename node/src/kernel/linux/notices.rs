@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use netnode_plan::host::Place;
+use netnode_plan::host::links::Place;
 use nix::{
     errno::Errno,
     sys::{

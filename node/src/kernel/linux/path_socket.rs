@@ -12,9 +12,11 @@ use std::{
 };
 
 use netnode_plan::{
-    host::Place,
-    overlay::{BRIDGE, VXLAN},
-    paths::{Frame, Packet, SUM_AT, SUM_FROM},
+    host::{
+        links::Place,
+        overlay::{BRIDGE, VXLAN},
+        paths::{Frame, Packet, SUM_AT, SUM_FROM},
+    },
     records::NetworkId,
 };
 use nix::{

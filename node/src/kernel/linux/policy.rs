@@ -10,10 +10,11 @@ use netlink_packet_route::{
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 use netnode_plan::{
-    firewall::Family,
-    host::SeenLink,
-    policy::{Change, Rule, Seen, TableRoute},
-    records::LinkName,
+    host::{
+        links::SeenLink,
+        policy::{Change, Rule, Seen, TableRoute},
+    },
+    records::{Family, LinkName},
 };
 
 use super::{

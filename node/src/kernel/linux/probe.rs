@@ -20,7 +20,10 @@ use netlink_packet_route::{
     neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage},
 };
 use netnode_plan::{
-    host::{Change, Kind, Link, Mark, Setting},
+    host::{
+        links::{Kind, Link, Mark, Setting},
+        reconcile::Change,
+    },
     records::{LinkName, Mac, MacvlanMode, NetworkId},
 };
 use nix::{

@@ -21,9 +21,11 @@ use netlink_packet_route::{
     route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
 };
 use netnode_plan::{
-    firewall::{Family, SOURCE_PORTS},
-    host::{Implied, Kind, Mark, Port, Route, SeenLink, Setting},
-    records::{LinkName, Mac, MacvlanMode},
+    host::{
+        firewall::SOURCE_PORTS,
+        links::{Implied, Kind, Mark, Port, Route, SeenLink, Setting},
+    },
+    records::{Family, LinkName, Mac, MacvlanMode},
 };
 
 use super::{

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netnode_plan::host::HOST;
+use netnode_plan::host::links::HOST;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, getrlimit, pidfd_open, setrlimit};
 use tokio::io::{Interest, unix::AsyncFd};

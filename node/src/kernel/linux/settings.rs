@@ -7,7 +7,7 @@ use netlink_packet_route::{
     link::{AfSpecInet, AfSpecInet6, AfSpecUnspec, LinkAttribute},
     neighbour_table::{NeighbourTableAttribute, NeighbourTableMessage, NeighbourTableParameter},
 };
-use netnode_plan::{host::Setting, records::LinkName};
+use netnode_plan::{host::links::Setting, records::LinkName};
 
 use super::socket::Socket;
 

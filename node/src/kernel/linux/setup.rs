@@ -9,7 +9,8 @@ use netlink_packet_route::{
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
 use netnode_plan::{
-    firewall::Family, host_setup::HostSetup, policy::ForeignRule, records::LinkName,
+    host::policy::{ForeignRule, HostSetup},
+    records::{Family, LinkName},
 };
 
 use super::{

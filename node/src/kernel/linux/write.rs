@@ -21,8 +21,11 @@ use netlink_packet_route::{
     route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType},
 };
 use netnode_plan::{
-    firewall::SOURCE_PORTS,
-    host::{Change, Implied, Kind, Link, Port, Route},
+    host::{
+        firewall::SOURCE_PORTS,
+        links::{Implied, Kind, Link, Port, Route},
+        reconcile::Change,
+    },
     records::{LinkName, Mac, MacvlanMode},
 };
 

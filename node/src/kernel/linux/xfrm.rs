@@ -18,8 +18,11 @@ use netlink_packet_xfrm::{
     policy, state,
 };
 use netnode_plan::{
-    firewall::{Family, Protocol, SOURCE_MASK, SOURCE_PORTS},
-    ipsec::{Association, Change, Key, MIN_SPI, Made, Policy, REQUEST_ID, Seen, Senders},
+    host::{
+        firewall::{Protocol, SOURCE_MASK, SOURCE_PORTS},
+        ipsec::{Association, Change, Key, MIN_SPI, Made, Policy, REQUEST_ID, Seen, Senders},
+    },
+    records::Family,
 };
 use nix::{
     errno::Errno,

@@ -7,8 +7,8 @@ use std::{
 
 use netdb_core::view::Event;
 use netnode_plan::{
-    dns::{DEFAULT_DOMAIN, Family, Seat, Verdict, View, Zone, Zones},
-    records::{Backend, EndpointRecord, NetworkId, ServiceMode, ServiceRecord},
+    host::dns::{DEFAULT_DOMAIN, Seat, Verdict, View, Zone, Zones},
+    records::{Backend, EndpointRecord, Family, NetworkId, ServiceMode, ServiceRecord},
     tables::Change,
 };
 

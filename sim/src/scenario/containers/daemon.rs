@@ -15,23 +15,23 @@ use netdb_core::{
 };
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    bridge::GATEWAY,
-    catalog::Catalog,
-    firewall::{self, SeenFirewall},
-    host::{self, Action, HOST, Model, Place, SeenLink},
-    lb::Remembered,
-    mesh::{self, INGRESS},
-    overlay::DEFAULT_PORT,
-    planner::{self, Busy, ETHERNET_MTU, Host, Local, Locals, Planner, WayOut},
-    policy,
-    records::{
-        self, ANNOUNCES, Backend, Driver, ENDPOINTS, EndpointId, INGRESS_PORTS, IngressRecord,
-        LinkName, MESH, Mac, NetworkId, NetworkOptions, NetworkRecord, PEER_KEY, PEERS, PeerRecord,
-        Subnet,
+    host::{
+        firewall::{self, SeenFirewall},
+        lb::Remembered,
+        links::{HOST, Place, SeenLink},
+        mesh,
+        overlay::DEFAULT_PORT,
+        planner::{self, Busy, ETHERNET_MTU, Host, Local, Locals, Planner, WayOut},
+        policy,
+        reconcile::{self, Action, Model, plan_filters},
+        tunnels::Tunnels,
     },
-    services::Services,
-    tables::Change,
-    tunnels::Tunnels,
+    records::{
+        self, ANNOUNCES, Backend, Driver, ENDPOINTS, EndpointId, GATEWAY, INGRESS, INGRESS_PORTS,
+        IngressRecord, LinkName, MESH, Mac, NetworkId, NetworkOptions, NetworkRecord, PEER_KEY,
+        PEERS, PeerRecord, Subnet,
+    },
+    tables::{Change, catalog::Catalog, services::Services},
 };
 
 use crate::{broken::Outcome, packets::WIRE, world::World};
@@ -266,8 +266,8 @@ impl Daemon {
         let mut last = None;
         for _ in 0..ROUNDS {
             let seen = &self.kernel.seen;
-            let mut steps = firewall::plan(&wanted.firewalls, &self.kernel.firewalls, seen);
-            steps.extend(host::plan(&wanted.links, seen).actions);
+            let mut steps = plan_filters(&wanted.firewalls, &self.kernel.firewalls, seen);
+            steps.extend(reconcile::plan(&wanted.links, seen).actions);
             let links = seen.get(&Place::Host).cloned().unwrap_or_default();
             let rules =
                 policy::plan(wanted.policy.as_ref(), &wanted.routing, &self.kernel.policy, &links);

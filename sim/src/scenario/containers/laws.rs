@@ -3,8 +3,11 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use netnode_plan::{
-    host::{HOST, Model, Place as Namespace, Route, SeenLink},
-    planner::Local,
+    host::{
+        links::{HOST, Place as Namespace, Route, SeenLink},
+        planner::Local,
+        reconcile::Model,
+    },
     records::LinkName,
 };
 

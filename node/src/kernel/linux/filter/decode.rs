@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use netnode_plan::{
-    firewall::{
-        Base, Ct, Elements, Expr, Family, Field, Header, Hook, Kind, Meta, Refusal, Register, Rule,
-        Set, Target, Verdict,
+    host::firewall::{
+        Base, Ct, Elements, Expr, Field, Header, Hook, Kind, Meta, Refusal, Register, Rule, Set,
+        Target, Verdict,
     },
-    records::LinkName,
+    records::{Family, LinkName},
 };
 
 use super::{

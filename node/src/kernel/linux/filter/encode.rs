@@ -1,9 +1,12 @@
 //! Encodes edits of our tables as messages of `nf_tables`.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
-use netnode_plan::firewall::{
-    Base, Ct, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, Edit, Elements, Expr, Family, Field, Header,
-    Hook, Kind, Layer, Meta, Refusal, Register, Rule, Scope, Set, TABLE, Target, Verdict,
+use netnode_plan::{
+    host::firewall::{
+        Base, Ct, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, Edit, Elements, Expr, Field, Header,
+        Hook, Kind, Layer, Meta, Refusal, Register, Rule, Scope, Set, TABLE, Target, Verdict,
+    },
+    records::Family,
 };
 
 use super::{

@@ -12,7 +12,10 @@ use std::{
 };
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
-use netnode_plan::{host::Place, overlay::VXLAN, records::NetworkId};
+use netnode_plan::{
+    host::{links::Place, overlay::VXLAN},
+    records::NetworkId,
+};
 
 use super::{
     batch, body, message,

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, io};
 
-use netnode_plan::firewall::{
+use netnode_plan::host::firewall::{
     Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, Hook, Other, Scope, TABLE, Table, UserChain,
 };
 

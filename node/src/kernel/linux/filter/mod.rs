@@ -22,7 +22,7 @@ mod tests;
 use std::{fs::File, io};
 
 use netlink_packet_core::NLM_F_REQUEST;
-use netnode_plan::firewall::{
+use netnode_plan::host::firewall::{
     Chain, ENGINE_USER, Edits, Hook, Layer, Other, SeenFirewall, Set, TABLE, Table, Tables,
 };
 

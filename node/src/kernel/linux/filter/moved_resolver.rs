@@ -10,7 +10,9 @@
 use std::io;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
-use netnode_plan::firewall::{Expr, Header, Meta, Protocol, ROUTED_QUERIES, Register, Verdict};
+use netnode_plan::host::firewall::{
+    Expr, Header, Meta, Protocol, ROUTED_QUERIES, Register, Verdict,
+};
 
 use super::{
     batch,

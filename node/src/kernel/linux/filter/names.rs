@@ -17,7 +17,7 @@ use std::{
 };
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
-use netnode_plan::firewall::{Expr, Header, Meta, Protocol, Register};
+use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
 
 use super::{
     batch,

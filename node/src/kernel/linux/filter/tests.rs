@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use netnode_plan::{
-    firewall::{
-        Backs, Bind, Bridge, Edit, Egress, Elements, Firewall, Front, Layer, Mesh, Protocol, Set,
-        Table,
+    host::{
+        firewall::{
+            Backs, Bind, Bridge, Edit, Egress, Elements, Firewall, Front, Layer, Mesh, Protocol,
+            Set, Table,
+        },
+        lb::{Balance, Spread},
+        links::{Mark, SeenLink},
     },
-    host::{Mark, SeenLink},
-    lb::{Balance, Spread},
     records::{Mac, NetworkId},
 };
 

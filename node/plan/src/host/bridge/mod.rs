@@ -1,0 +1,176 @@
+//! The pure half of the bridge driver: a bridge in the host's own namespace for each network, which is the gateway of
+//! its endpoints.
+//!
+//! It comes with the first endpoint and goes with the last. As on an overlay nothing is learnt: all forwarding
+//! entries are set by us.
+
+#[cfg(test)]
+mod tests;
+
+use alloc::{format, vec::Vec};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::{
+    host::{
+        desired::Desired,
+        firewall::{self, Egress, Firewall},
+        lb::Kept,
+        links::{
+            Interface, Kind, Link, Mark, Place, Plug, Port, Setting, default_routes, port_name,
+        },
+        publish::Published,
+    },
+    records::{GATEWAY, LinkName, Mac, NetworkId, NetworkRecord},
+};
+
+/// The input from which the wanted state of one network follows.
+#[derive(Clone, Debug)]
+pub struct Network<'a> {
+    /// Its id.
+    pub id: NetworkId,
+    /// Its definition.
+    pub record: &'a NetworkRecord,
+    /// MTU of the host's uplink, in bytes.
+    pub uplink_mtu: u32,
+    /// Whether the host has `br_netfilter`.
+    pub filters_bridges: bool,
+}
+
+/// An endpoint of such a network.
+#[derive(Clone, Debug)]
+pub struct Endpoint {
+    /// Its interface.
+    pub interface: Interface,
+    /// Ports of the host that lead to its container alone.
+    pub published: Vec<Published>,
+    /// The addresses of the container that they lead to.
+    pub reached: Vec<IpNet>,
+    /// Whether ports of the host that have several backends lead to it, too.
+    pub shares_ports: bool,
+    /// Which connections through published ports it keeps; none if not set.
+    pub kept: Option<Kept>,
+}
+
+impl Endpoint {
+    fn is_led_to(&self) -> bool {
+        self.shares_ports || !self.published.is_empty()
+    }
+}
+
+/// The name of a network's bridge, as Docker makes it: `br-` and the first twelve digits of the id.
+pub fn bridge_name(network: NetworkId) -> Option<LinkName> {
+    LinkName::new(format!("br-{network}").get(..LinkName::MAX_LEN)?).ok()
+}
+
+/// MTU of a network, in bytes: the configured one, or that of the uplink.
+pub fn mtu(record: &NetworkRecord, uplink_mtu: u32) -> u32 {
+    record.options.mtu.unwrap_or(uplink_mtu)
+}
+
+/// The wanted state of a network, without the links of its endpoints: see [`plug`].
+pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
+    let mut desired = Desired::default();
+    let Some(name) = bridge_name(network.id).filter(|_| !endpoints.is_empty()) else {
+        return desired;
+    };
+    let publishes = endpoints.iter().any(|endpoint| endpoint.is_led_to());
+    desired.add_link(Place::Host, name.clone(), bridge(network, publishes));
+    desired.firewalls.insert(Place::Host, firewall(network, name, endpoints, publishes));
+    desired
+}
+
+/// The links of one endpoint.
+pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
+    let mut desired = Desired::default();
+    let (record, interface) = (network.record, &endpoint.interface);
+    let (Some(bridge), Some(name)) = (bridge_name(network.id), port_name(interface.id)) else {
+        return desired;
+    };
+    let isolated = network.isolates() && !network.isolates_by_filter(endpoint);
+    let port = Port { isolated, hairpin: endpoint.is_led_to(), ..Port::STATIC };
+    let (mtu, v6) = (mtu(record, network.uplink_mtu), record.has_v6());
+    let plug = Plug { network: network.id, interface, bridge: &bridge, mtu, v6, port };
+    let (made, mut end) = plug.ends();
+    let Interface { attached, addresses, .. } = interface;
+    if attached.default_route && !record.options.internal {
+        end.routes = default_routes(record, addresses, attached);
+    }
+    desired.add_link(Place::Host, name, made);
+    desired.add_link(Place::of_sandbox(&attached.sandbox), attached.interface.clone(), end);
+    desired
+}
+
+impl Network<'_> {
+    /// Sandboxes of different overlays meet on the gateway.
+    fn isolates(&self) -> bool {
+        self.record.name.as_str() == GATEWAY
+    }
+
+    /// With `br_netfilter`, the packet filter isolates the bridge ports that published ports lead to. The bridge would drop
+    /// connections from endpoints beside them.
+    fn isolates_by_filter(&self, endpoint: &Endpoint) -> bool {
+        self.filters_bridges && endpoint.is_led_to() && self.isolates()
+    }
+}
+
+/// The bridge, with the gateways' addresses. Its hardware address follows from the network's id. Otherwise it would
+/// take one of its ports' addresses and change as ports come and go, while neighbours keep the old one.
+fn bridge(network: &Network<'_>, publishes: bool) -> Link {
+    let (record, mtu) = (network.record, mtu(network.record, network.uplink_mtu));
+    let egress = u32::from(!record.options.internal);
+    let mut link = Link::new(Mark::network(network.id), Kind::Bridge, mtu)
+        .with(Setting::DisableV6, u32::from(!record.has_v6()))
+        .with(Setting::AcceptRa, 0)
+        .with(Setting::Forwarding, egress)
+        // For replies to the host's own requests from 127.0.0.1 to a published port.
+        .with(Setting::RouteLocalnet, u32::from(publishes));
+    if record.has_v6() {
+        link = link.with(Setting::ForwardingV6, egress);
+    }
+    link.mac = network.id.0.first_chunk().copied().map(Mac::random);
+    let gateways = record
+        .subnets
+        .iter()
+        .filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok());
+    link.addresses = gateways.collect();
+    link
+}
+
+fn firewall(
+    network: &Network<'_>,
+    name: LinkName,
+    endpoints: &[&Endpoint],
+    publishes: bool,
+) -> Firewall {
+    let record = network.record;
+    let egress = if record.options.internal { Egress::Closed } else { Egress::Masqueraded };
+    let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect();
+    let mut firewall = Firewall::default();
+    if publishes {
+        firewall.localhost_via = record.subnets.iter().find_map(|subnet| match subnet.gateway? {
+            IpAddr::V6(gateway) => Some(gateway),
+            IpAddr::V4(_) => None,
+        });
+    }
+    if network.isolates() {
+        firewall.isolating.insert(name.clone());
+    }
+    firewall.bridges.insert(name, firewall::Bridge { subnets, egress });
+    for endpoint in endpoints.iter().filter(|endpoint| endpoint.is_led_to()) {
+        let ports = endpoint.published.iter();
+        firewall.published.extend(ports.filter_map(|port| port.lead_to(&endpoint.reached)));
+        if network.isolates_by_filter(endpoint) {
+            firewall.isolated_ports.extend(port_name(endpoint.interface.id));
+        }
+    }
+    let addresses = endpoints.iter().flat_map(|endpoint| {
+        endpoint.interface.addresses.iter().map(|net| (net.addr(), endpoint.kept))
+    });
+    let mut addresses: Vec<(IpAddr, Option<Kept>)> = addresses.collect();
+    addresses.sort_unstable();
+    firewall.attached = addresses.iter().map(|(address, _)| *address).collect();
+    firewall.endpoints = addresses.into_iter().filter_map(|(at, kept)| Some((at, kept?))).collect();
+    firewall
+}

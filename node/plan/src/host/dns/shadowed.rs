@@ -1,0 +1,85 @@
+//! Names of services that DNS answers with another service: aliases that two have, and names that differ in case alone.
+//!
+//! Must agree with [`Zone`](super::Zone): a name goes before an alias, an alias to a service with backends first, and of
+//! equals the oldest service has it.
+
+use alloc::{
+    collections::BTreeMap,
+    string::{String, ToString},
+    vec::Vec,
+};
+
+use crate::{
+    records::{NetworkId, ServiceId, ServiceRecord},
+    tables::services::Listed,
+};
+
+/// The services that lose a name or an alias, each with these and the services that have them in DNS.
+pub type Shadowed = BTreeMap<ServiceId, Vec<(String, ServiceId)>>;
+
+/// Finds them among all services of one network or more. Two with the very same name are a conflict of their claims.
+pub fn shadowed<'a>(
+    services: impl IntoIterator<Item = (ServiceId, &'a Listed)>,
+    is_empty: impl Fn(&ServiceRecord) -> bool,
+) -> Shadowed {
+    let mut claims: BTreeMap<(NetworkId, String), Vec<_>> = BTreeMap::new();
+    for (id, Listed { record, .. }) in services {
+        let aliases = record.aliases().map(|alias| (true, alias));
+        for (is_alias, name) in [(false, record.name.as_str())].into_iter().chain(aliases) {
+            let of_name = claims.entry((record.network, name.to_ascii_lowercase())).or_default();
+            of_name.push((is_alias, is_alias && is_empty(record), record.created_us, id, name));
+        }
+    }
+    let mut shadowed = Shadowed::new();
+    for of_name in claims.into_values() {
+        let Some((.., holder, held)) = of_name.iter().min().copied() else { continue };
+        for (is_alias, .., id, name) in of_name {
+            if id != holder && (is_alias || name != held) {
+                shadowed.entry(id).or_default().push((name.to_string(), holder));
+            }
+        }
+    }
+    shadowed
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use super::*;
+    use crate::{
+        records::{ALIASES, ServiceMode},
+        tables::services::Services,
+    };
+
+    #[test]
+    fn a_name_goes_before_an_alias_and_the_older_before_the_younger() {
+        let id = |n| ServiceId([n; 16]);
+        let service = |n: u8, name: &str, network, aliases: &str| {
+            let plain = ServiceRecord::new(
+                name.parse().unwrap(),
+                NetworkId([network; 16]),
+                ServiceMode::DnsRr,
+            );
+            let labels = [(ALIASES.into(), aliases.into())].into();
+            (id(n), ServiceRecord { labels, created_us: n.into(), ..plain })
+        };
+        let all = Services::new([
+            service(1, "web", 1, "WEB,db,www"),
+            service(2, "Web", 1, ""),
+            service(3, "DB", 1, "WWW"),
+            service(4, "WEB", 2, "www"),
+            service(5, "web", 1, ""),
+        ]);
+        let lost = |n, name: &str, to| (id(n), vec![(name.into(), id(to))]);
+        assert_eq!(
+            shadowed(all.iter(), |_| false),
+            [lost(1, "db", 3), lost(2, "Web", 1), lost(3, "WWW", 1)].into()
+        );
+        let without_web = shadowed(all.iter(), |record| record.name.as_str() == "web");
+        assert_eq!(without_web[&id(1)], [("db".into(), id(3)), ("www".into(), id(3))]);
+        // An existing pair goes on, each with its own backends and ports.
+        let younger = all.named(&"Web".parse().unwrap()).unwrap();
+        assert!(younger.0 == id(2) && younger.1.conflicts.is_empty());
+    }
+}

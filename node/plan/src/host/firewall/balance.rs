@@ -1,0 +1,263 @@
+//! Load balancing in our table: translates virtual addresses to those of backends.
+//!
+//! | set or chain | purpose |
+//! | --- | --- |
+//! | `services-v4-N` | virtual addresses with N slots |
+//! | `backends-v4` | maps a virtual address and a slot to the backend |
+//! | `unserved-v4` | virtual addresses without a backend |
+//! | `balance-in`, `balance-out` | send new connections to `balance-v4` or `balance-v6` |
+//! | `balance-v4` | for each N, translates an address with N slots to the backend of a random slot |
+//! | `refuse-out`, `refuse-through` | reject packets for addresses without a backend |
+//! | `resets` | see `invalid.rs` |
+//!
+//! All protocols and ports are balanced alike, and ports stay as they are. There is a rule for each number of slots,
+//! and no more for ten thousand addresses than for one. A verdict map from addresses to chains would need one rule in
+//! all; but whenever an element of such a map changes, the kernel validates the whole map again.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec,
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use super::{
+    Chain, Edit, Edits, Elements, Expr, Family, Field, Firewall, Hook, Kind, Layer, Refusal,
+    Register, Rule, SeenFirewall, Set, Table, Verdict, invalid,
+    render::{
+        DSTNAT, FILTER, FIRST, address, address_field, after, chain, equals, family, load, number,
+        protocol,
+    },
+};
+use crate::{
+    host::lb::{Balance, Spread},
+    records::Protocol,
+};
+
+/// The sets used for balancing.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Sets {
+    /// Addresses with this number of slots.
+    Services(usize),
+    Backends,
+    Unserved,
+}
+
+impl Sets {
+    fn name(self, family: Family) -> String {
+        let family = suffix(family);
+        match self {
+            Self::Services(slots) => format!("services-{family}-{slots}"),
+            Self::Backends => format!("backends-{family}"),
+            Self::Unserved => format!("unserved-{family}"),
+        }
+    }
+
+    fn empty(self, family: Family) -> Set {
+        let at = address_field(family);
+        match self {
+            Self::Services(_) | Self::Unserved => Set::new(&[at], &[]),
+            Self::Backends => Set::new(&[at, Field::Mark], &[at]),
+        }
+    }
+}
+
+fn suffix(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "v4",
+        Family::V6 => "v6",
+    }
+}
+
+fn chain_name(family: Family) -> String {
+    format!("balance-{}", suffix(family))
+}
+
+/// Keys and values for one set.
+type Added = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// Adds load balancing to a table.
+pub(super) fn render(firewall: &Firewall, table: &mut Table) {
+    let tiers = tiers(firewall);
+    for family in Family::BOTH {
+        for kind in [Sets::Backends, Sets::Unserved] {
+            table.sets.insert(kind.name(family), kind.empty(family));
+        }
+        let rules = rules(&tiers, family);
+        table.chains.insert(chain_name(family), Chain { base: None, rules });
+    }
+    for (family, slots) in tiers {
+        let kind = Sets::Services(slots);
+        table.sets.insert(kind.name(family), kind.empty(family));
+    }
+    // There may be a hundred thousand, and a map is made faster of all at once than one by one.
+    let mut all: BTreeMap<(Sets, Family), Added> = BTreeMap::new();
+    for (vip, spread) in firewall.balances.values().flat_map(Balance::iter) {
+        for (kind, key, value) in elements(vip, spread) {
+            all.entry((kind, Family::of(vip))).or_default().push((key, value));
+        }
+    }
+    for ((kind, family), elements) in all {
+        if let Some(set) = table.sets.get_mut(&kind.name(family)) {
+            set.elements = elements.into_iter().collect();
+        }
+    }
+    let balance: Vec<Rule> = Family::BOTH.map(go_on).into();
+    let refuse: Vec<Rule> = Family::BOTH.map(refuse).into_iter().flatten().collect();
+    let chains = [
+        ("balance-in", chain(Kind::Nat, Hook::Prerouting, DSTNAT, balance.clone())),
+        ("balance-out", chain(Kind::Nat, Hook::Output, DSTNAT, balance)),
+        ("refuse-out", chain(Kind::Filter, Hook::Output, FILTER, refuse.clone())),
+        ("refuse-through", chain(Kind::Filter, Hook::Forward, FILTER, refuse)),
+    ];
+    table.chains.extend(chains.map(|(name, chain)| (name.into(), chain)));
+    table.chains.extend([invalid::resets()]);
+}
+
+/// The edits that turn the balance wanted `before` into that wanted `now`, by looking only at what moved. `None` if
+/// anything else differs.
+pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
+    let balances = |firewall: &Firewall| !firewall.balances.values().all(Balance::is_empty);
+    let apart = before.bridges != now.bridges
+        || before.own_links != now.own_links
+        || before.published != now.published
+        || before.tunnels != now.tunnels
+        || before.sealed != now.sealed
+        || before.limits != now.limits
+        || before.mesh != now.mesh
+        || before.names != now.names
+        || before.own_addresses != now.own_addresses
+        || !balances(before)
+        || !balances(now)
+        || !before.balances.keys().eq(now.balances.keys());
+    if apart {
+        return None;
+    }
+    // Elements to remove and to add.
+    let mut changes: BTreeMap<(Sets, Family), (Elements, Elements)> = BTreeMap::new();
+    for (network, balance) in &now.balances {
+        let others = || now.balances.iter().chain(&before.balances).filter(|(n, _)| *n != network);
+        for (vip, old, new) in balance.moved(before.balances.get(network)?) {
+            // If the subnets of two networks overlap, only a full comparison tells which of them has the address.
+            if others().any(|(_, other)| other.get(vip).is_some()) {
+                return None;
+            }
+            let of = |spread: Option<&Spread>| -> BTreeSet<_> {
+                spread.map(|spread| elements(vip, spread)).unwrap_or_default().into_iter().collect()
+            };
+            let (old, new) = (of(old), of(new));
+            for (kind, key, value) in old.difference(&new).cloned() {
+                changes.entry((kind, Family::of(vip))).or_default().0.insert(key, value);
+            }
+            for (kind, key, value) in new.difference(&old).cloned() {
+                changes.entry((kind, Family::of(vip))).or_default().1.insert(key, value);
+            }
+        }
+    }
+    let (old, new) = (tiers(before), tiers(now));
+    let mut edits = Vec::new();
+    for (family, slots) in new.difference(&old).copied() {
+        let kind = Sets::Services(slots);
+        edits.push(Edit::AddSet(kind.name(family), kind.empty(family)));
+    }
+    for ((kind, family), (gone, come)) in changes {
+        // Removals first: a key must be free before it can get another value.
+        edits.push(Edit::RemoveElements(kind.name(family), gone));
+        edits.push(Edit::AddElements(kind.name(family), come));
+    }
+    // The kernel refuses an empty list.
+    edits.retain(|edit| edit.elements() > 0 || matches!(edit, Edit::AddSet(..)));
+    let anew: BTreeSet<Family> = old.symmetric_difference(&new).map(|(of, _)| *of).collect();
+    edits.extend(anew.into_iter().map(|of| Edit::SetRules(chain_name(of), rules(&new, of))));
+    let stale = old.difference(&new).copied();
+    edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(Sets::Services(slots).name(of))));
+    Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect())
+}
+
+/// The slots in a table that was read back: a virtual address, and the backend that a slot of it leads to.
+pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
+    let Some(table) = there.ours.get(&Layer::Packets) else { return Vec::new() };
+    let of = |family: Family| {
+        let elements = table.sets.get(&Sets::Backends.name(family)).map(|set| &set.elements);
+        elements.into_iter().flatten().filter_map(move |(key, to)| {
+            // The number of the slot comes after the address.
+            Some((read(family, key.get(..to.len())?)?, read(family, to)?))
+        })
+    };
+    Family::BOTH.into_iter().flat_map(of).collect()
+}
+
+fn read(family: Family, bytes: &[u8]) -> Option<IpAddr> {
+    match family {
+        Family::V4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
+        Family::V6 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
+    }
+}
+
+/// The virtual addresses in a table that was read back.
+pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
+    let Some(table) = there.ours.get(&Layer::Packets) else { return BTreeSet::new() };
+    let is_one = |name: &str| name.starts_with("services-") || name.starts_with("unserved-");
+    let sets = table.sets.iter().filter(|(name, _)| is_one(name));
+    let address = |key: &Vec<u8>| Family::BOTH.into_iter().find_map(|family| read(family, key));
+    sets.flat_map(|(_, set)| set.elements.keys().filter_map(address)).collect()
+}
+
+/// All numbers of slots in use.
+fn tiers(firewall: &Firewall) -> BTreeSet<(Family, usize)> {
+    firewall.balances.values().flat_map(Balance::tiers).collect()
+}
+
+/// The set elements of a virtual address.
+fn elements(vip: IpAddr, spread: &Spread) -> Vec<(Sets, Vec<u8>, Vec<u8>)> {
+    let slots = spread.slots();
+    if slots.is_empty() {
+        return vec![(Sets::Unserved, address(vip), Vec::new())];
+    }
+    let service = address(vip);
+    let backend = |(slot, to): (usize, &IpAddr)| {
+        (Sets::Backends, [service.as_slice(), &number(slot)].concat(), address(*to))
+    };
+    let backends = slots.iter().enumerate().map(backend);
+    let service = (Sets::Services(slots.len()), service.clone(), Vec::new());
+    core::iter::once(service).chain(backends).collect()
+}
+
+fn go_on(of: Family) -> Rule {
+    [family(of), vec![Expr::Verdict(Verdict::Goto(chain_name(of)))]].concat()
+}
+
+fn rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
+    let tiers = tiers.iter().filter(|(family, _)| *family == of);
+    tiers.map(|(_, slots)| spread(of, *slots)).collect()
+}
+
+/// `ip daddr @services-v4-N dnat ip to ip daddr . numgen random mod N map @backends-v4`
+fn spread(of: Family, slots: usize) -> Rule {
+    let at = address_field(of);
+    let slot: Register = after(FIRST, at);
+    let modulus = u32::try_from(slots).unwrap_or(u32::MAX);
+    vec![
+        load(at, FIRST),
+        Expr::Lookup { set: Sets::Services(slots).name(of), key: FIRST, into: None },
+        load(at, FIRST),
+        Expr::Random { modulus, into: slot },
+        Expr::Lookup { set: Sets::Backends.name(of), key: FIRST, into: Some(FIRST) },
+        Expr::Dnat { family: of, address: FIRST, port: None },
+    ]
+}
+
+/// Rejects packets for addresses without a backend, as a closed port would.
+fn refuse(of: Family) -> [Rule; 2] {
+    let mut unserved = family(of);
+    unserved.push(load(address_field(of), FIRST));
+    unserved.push(Expr::Lookup { set: Sets::Unserved.name(of), key: FIRST, into: None });
+    let mut tcp = unserved.clone();
+    tcp.push(protocol(FIRST));
+    tcp.push(equals(vec![Protocol::Tcp.number()]));
+    tcp.push(Expr::Reject(Refusal::Reset));
+    unserved.push(Expr::Reject(Refusal::Unreachable));
+    [tcp, unserved]
+}

@@ -1,0 +1,83 @@
+//! Bandwidth limits of a sandbox: packets beyond them are dropped, and TCP slows down.
+//!
+//! | chain | table | purpose |
+//! | --- | --- | --- |
+//! | `limits-in` | `inet` | sends what comes in by a limited link to the chain of its endpoint |
+//! | `leaves-LINK` | `netdev` | the same for what leaves by one |
+//! | `limit-LINK` | both | the token bucket of an endpoint, which its link on the gateway shares |
+//!
+//! Egress packets are dropped at the link: in the `inet` table their sender would get `EPERM`.
+
+use alloc::{collections::BTreeMap, format, string::String, vec, vec::Vec};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Chain, Expr, Firewall, Hook, Kind, Meta, Table, Verdict,
+    render::{FILTER, FIRST, RAW, chain, equals, link},
+};
+use crate::{host::links::SeenLink, records::LinkName};
+
+/// Limits of an endpoint, in bits per second; `None`: no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bandwidth {
+    /// For what its container receives.
+    pub ingress_bps: Option<u64>,
+    /// For what its container sends.
+    pub egress_bps: Option<u64>,
+}
+
+/// The limits of one endpoint, and the links that share them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limited {
+    /// Its limits.
+    pub bandwidth: Bandwidth,
+    /// Its links in the sandbox.
+    pub links: Vec<LinkName>,
+}
+
+impl Bandwidth {
+    /// Whether nothing is limited.
+    pub fn is_unlimited(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Adds the limits for what comes in to the `inet` table.
+pub(super) fn render_ingress(firewall: &Firewall, table: &mut Table) {
+    let mut rules = Vec::new();
+    for (interface, Limited { bandwidth, links }) in &firewall.limits {
+        let Some(bps) = bandwidth.ingress_bps else { continue };
+        let jump = add_bucket(table, interface, bps);
+        let came = |name| vec![Expr::Meta(Meta::InLink, FIRST), equals(link(name)), jump.clone()];
+        rules.extend(links.iter().map(came));
+    }
+    if !rules.is_empty() {
+        table.chains.insert("limits-in".into(), chain(Kind::Filter, Hook::Prerouting, RAW, rules));
+    }
+}
+
+/// Adds the limits for what leaves to the `netdev` table, for the links that are `there`.
+pub(super) fn render_egress(
+    firewall: &Firewall,
+    there: &BTreeMap<LinkName, SeenLink>,
+    table: &mut Table,
+) {
+    for (interface, Limited { bandwidth, links }) in &firewall.limits {
+        let Some(bps) = bandwidth.egress_bps else { continue };
+        for name in links.iter().filter(|name| there.get(*name).is_some_and(|it| it.mark.is_some()))
+        {
+            let rules = vec![vec![add_bucket(table, interface, bps)]];
+            let leaves = chain(Kind::Filter, Hook::Egress(name.clone()), FILTER, rules);
+            table.chains.insert(format!("leaves-{name}"), leaves);
+        }
+    }
+}
+
+/// Adds the chain that drops what is over a rate, and returns the jump there.
+fn add_bucket(table: &mut Table, interface: &LinkName, bps: u64) -> Expr {
+    let name: String = format!("limit-{interface}");
+    let rule = vec![Expr::OverRate(bps.div_ceil(8)), Expr::Verdict(Verdict::Drop)];
+    table.chains.insert(name.clone(), Chain { base: None, rules: vec![rule] });
+    Expr::Verdict(Verdict::Jump(name))
+}

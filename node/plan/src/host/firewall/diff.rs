@@ -1,0 +1,168 @@
+//! Compares our tables with the wanted ones, and lists the edits between.
+//!
+//! All edits of a namespace are one transaction: packets meet the old rules or the new ones, and nothing in between.
+//! Elements, sets, chains and rules are changed in place; a set whose fields change needs a new table.
+//!
+//! The chain [`USER`] is the administrator's. Its rules are never changed, and it stays as long as it has any.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    vec::Vec,
+};
+
+use super::{
+    Base, Chain, Elements, Firewall, Layer, Other, Rule, Scope, SeenFirewall, Set, Table, Tables,
+    USER, engine,
+};
+use crate::{host::links::SeenLink, records::LinkName};
+
+/// A transaction: the edits of each of our tables, in this order.
+pub type Edits = BTreeMap<Layer, Vec<Edit>>;
+
+/// An edit of one table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Edit {
+    /// Removes the table with everything in it.
+    RemoveTable,
+    /// Creates the table.
+    AddTable,
+    /// Creates a set without elements.
+    AddSet(String, Set),
+    /// Creates a chain without rules.
+    AddChain(String, Option<Base>),
+    /// Removes a chain that has no rules and that no rule jumps to.
+    RemoveChain(String),
+    /// Removes a set that no rule uses.
+    RemoveSet(String),
+    /// Replaces the rules of a chain.
+    SetRules(String, Vec<Rule>),
+    /// Adds elements to a set.
+    AddElements(String, Elements),
+    /// Removes elements from a set.
+    RemoveElements(String, Elements),
+    /// Adds our rule to the chain that Docker's engine has for others, before the rule with this handle or as the last.
+    AddPass(Scope, Option<u64>),
+    /// Removes a rule from that chain, by its handle.
+    RemovePass(Scope, u64),
+}
+
+impl Edit {
+    /// The number of elements that it adds or removes.
+    pub fn elements(&self) -> usize {
+        match self {
+            Self::AddElements(_, elements) | Self::RemoveElements(_, elements) => elements.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// The edits for one namespace, which has these links.
+pub fn edits(
+    wanted: &Firewall,
+    there: &SeenFirewall,
+    links: &BTreeMap<LinkName, SeenLink>,
+) -> Edits {
+    let pass = engine::edits(wanted, &there.others);
+    let mut wanted = tables(wanted, &there.others, links);
+    let layers: BTreeSet<Layer> = wanted.keys().chain(there.ours.keys()).copied().collect();
+    let edits = |layer| (layer, of_table(wanted.remove(&layer), there.ours.get(&layer)));
+    let edits: Edits =
+        layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect();
+    // In a transaction of its own: a kernel that refuses it has our table all the same.
+    if edits.is_empty() && !pass.is_empty() {
+        return [(Layer::Packets, pass)].into();
+    }
+    edits
+}
+
+fn tables(wanted: &Firewall, others: &[Other], links: &BTreeMap<LinkName, SeenLink>) -> Tables {
+    let mut tables = wanted.tables(links);
+    if let Some(table) = tables.get_mut(&Layer::Packets) {
+        engine::render(wanted, others, table);
+    }
+    tables
+}
+
+/// Takes the wanted table by value: it may have a hundred thousand elements, which are not copied.
+fn of_table(wanted: Option<Table>, there: Option<&Table>) -> Vec<Edit> {
+    let has_theirs = |there: &Table| there.chains.get(USER).is_some_and(|c| !c.rules.is_empty());
+    match (wanted, there) {
+        (None, None) => Vec::new(),
+        (None, Some(there)) if has_theirs(there) => {
+            let chains = [(USER.into(), Chain::default())].into();
+            changed(Table { chains, ..Table::default() }, there)
+        }
+        (None, Some(_)) => [Edit::RemoveTable].into(),
+        (Some(wanted), Some(there)) if is_like(&wanted, there) => changed(wanted, there),
+        (Some(wanted), there) => {
+            let mut edits: Vec<Edit> = there.map(|_| Edit::RemoveTable).into_iter().collect();
+            edits.push(Edit::AddTable);
+            edits.extend(changed(wanted, &Table::default()));
+            edits
+        }
+    }
+}
+
+/// Whether the table can be changed in place. One without chains may be dormant.
+fn is_like(wanted: &Table, there: &Table) -> bool {
+    let like =
+        |(name, set): (&String, &Set)| there.sets.get(name).is_none_or(|there| set.is_like(there));
+    !there.chains.is_empty() && wanted.sets.iter().all(like)
+}
+
+/// The edits that turn one table into another.
+fn changed(wanted: Table, there: &Table) -> Vec<Edit> {
+    let Table { sets, chains } = wanted;
+    let mut edits = Vec::new();
+    // A chain can't move to another hook: it is created again.
+    let moved = |name: &&String| {
+        let bases = [&chains, &there.chains].map(|of| of.get(*name).map(|chain| &chain.base));
+        matches!(bases, [Some(one), Some(other)] if one != other) && *name != USER
+    };
+    let moved: BTreeSet<&String> = there.chains.keys().filter(moved).collect();
+    for name in &moved {
+        edits.push(Edit::SetRules((*name).clone(), Vec::new()));
+        edits.push(Edit::RemoveChain((*name).clone()));
+    }
+    let stays = |name: &String| there.chains.contains_key(name) && !moved.contains(name);
+    let new = chains.iter().filter(|(name, _)| !stays(name));
+    edits.extend(new.map(|(name, chain)| Edit::AddChain(name.clone(), chain.base.clone())));
+    let stale_sets = there.sets.keys().filter(|name| !sets.contains_key(*name));
+    let stale_sets: Vec<&String> = stale_sets.collect();
+    fill(&mut edits, sets, there);
+    for (name, chain) in chains.iter().filter(|(name, _)| *name != USER) {
+        let rules = there.chains.get(name).filter(|_| stays(name)).map(|chain| &chain.rules);
+        if rules.map_or(!chain.rules.is_empty(), |rules| *rules != chain.rules) {
+            edits.push(Edit::SetRules(name.clone(), chain.rules.clone()));
+        }
+    }
+    // Stale chains may jump to each other, so all are emptied before the first is removed.
+    let stale = there.chains.keys().filter(|name| !chains.contains_key(*name));
+    let stale: Vec<&String> = stale.filter(|name| *name != USER).collect();
+    edits.extend(stale.iter().map(|name| Edit::SetRules((*name).clone(), Vec::new())));
+    edits.extend(stale.iter().map(|name| Edit::RemoveChain((*name).clone())));
+    edits.extend(stale_sets.into_iter().map(|name| Edit::RemoveSet(name.clone())));
+    edits
+}
+
+/// Adds the sets that are missing, and makes the elements of all what is wanted.
+fn fill(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &Table) {
+    for (name, Set { key, value, elements: mut new, .. }) in wanted {
+        let mut gone = Elements::new();
+        if let Some(Set { elements: there, .. }) = there.sets.get(&name) {
+            let stale = there.iter().filter(|(key, value)| new.get(*key) != Some(*value));
+            gone.extend(stale.map(|(key, value)| (key.clone(), value.clone())));
+            new.retain(|key, value| there.get(key) != Some(value));
+        } else {
+            edits.push(Edit::AddSet(name.clone(), Set::new(&key, &value)));
+        }
+        // Removals first: a key must be free before it can get another value.
+        if !gone.is_empty() {
+            edits.push(Edit::RemoveElements(name.clone(), gone));
+        }
+        if !new.is_empty() {
+            edits.push(Edit::AddElements(name, new));
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Expressions of the kernel's `nf_tables`, as far as we write or evaluate them.
+//!
+//! They mirror what the kernel holds and not what `nft` prints, so that what was written equals what is read back.
+
+use crate::records::Family;
+use alloc::{string::String, vec::Vec};
+
+/// Expressions, evaluated in their order until one does not match.
+pub type Rule = Vec<Expr>;
+
+/// A register, by its first 32-bit word: 0 to 15.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Register(pub u8);
+
+/// An expression.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Expr {
+    /// Loads packet metadata.
+    Meta(Meta, Register),
+    /// Loads conntrack metadata.
+    Ct(Ct, Register),
+    /// Matches these conntrack states, as `iptables` writes it.
+    States(u32),
+    /// Loads the type that the routing tables give the destination address (`RTN_LOCAL` and so on).
+    DestinationType(Register),
+    /// Loads bytes of the packet.
+    Payload {
+        /// The header that the offset counts from.
+        base: Header,
+        /// The first byte.
+        offset: u32,
+        /// The number of bytes.
+        length: u32,
+        /// The register they go to.
+        into: Register,
+    },
+    /// Clears all bits of a register that are not set here.
+    Mask(Register, Vec<u8>),
+    /// Sets these bits of a register.
+    SetBits(Register, Vec<u8>),
+    /// Compares the beginning of a register with these bytes.
+    Compare {
+        /// The register.
+        from: Register,
+        /// Whether it matches if they are equal, or else if they differ.
+        equal: bool,
+        /// The bytes.
+        value: Vec<u8>,
+    },
+    /// Matches if the port in a register is in a range.
+    Between {
+        /// The register, with the port in network byte order.
+        from: Register,
+        /// The lowest port that matches.
+        first: u16,
+        /// The highest.
+        last: u16,
+    },
+    /// Matches if the key is in a set. Of a map it loads the value.
+    Lookup {
+        /// The set's name.
+        set: String,
+        /// The register with the key.
+        key: Register,
+        /// The register for the value.
+        into: Option<Register>,
+    },
+    /// Looks up the verdict in a map. The next rule follows if the key is missing.
+    VerdictMap {
+        /// The map's name.
+        map: String,
+        /// The register with the key.
+        key: Register,
+    },
+    /// Translates the connection's destination.
+    Dnat {
+        /// IP version of the packets.
+        family: Family,
+        /// The register with the new address.
+        address: Register,
+        /// The register with the new port; `None` keeps the port.
+        port: Option<Register>,
+    },
+    /// Translates the connection's source to the address of the outgoing link.
+    Masquerade,
+    /// Translates the connection's source to this IPv4 address.
+    SnatV4(Register),
+    /// Overwrites an address in the IPv4 header, and corrects all checksums.
+    WriteV4 {
+        /// The first byte.
+        offset: u32,
+        /// The register with the new address.
+        from: Register,
+    },
+    /// Matches packets beyond this many bytes per second.
+    OverRate(u64),
+    /// Exempts the packet from connection tracking.
+    Untracked,
+    /// Decides about the packet.
+    Verdict(Verdict),
+    /// Counters and logs, which neither match nor decide.
+    Aside(String),
+    /// Drops the packet and tells its sender.
+    Reject(Refusal),
+    /// Loads a random number.
+    Random {
+        /// The number is below this.
+        modulus: u32,
+        /// The register it goes to.
+        into: Register,
+    },
+    /// Replaces the bytes in a register with a number that is a hash of them (`jhash`).
+    Hash {
+        /// The register.
+        at: Register,
+        /// The number of bytes.
+        length: u32,
+        /// The number is below this.
+        modulus: u32,
+        /// The same bytes and seed give the same number.
+        seed: u32,
+    },
+    /// Loads constant bytes.
+    Immediate(Vec<u8>, Register),
+    /// Sets a property of the packet or its connection.
+    Put(Target, Register),
+    /// Overwrites bytes of the packet.
+    Write {
+        /// The header that the offset counts from.
+        base: Header,
+        /// The first byte.
+        offset: u32,
+        /// The number of bytes.
+        length: u32,
+        /// The register with the new bytes.
+        from: Register,
+        /// Whether to correct the checksum of TCP, UDP and `ICMPv6`, which covers addresses.
+        summed: bool,
+    },
+    /// Loads whether the packet's route leads through IPsec, one byte.
+    RouteSecured(Register),
+    /// Loads the maximum segment size of TCP on the packet's route, 16 bits.
+    RouteSegment(Register),
+    /// Converts a 16-bit number to network byte order.
+    ToNetwork(Register),
+    /// Lowers TCP's option "maximum segment size" to this. Matches packets with that option.
+    WriteSegment(Register),
+    /// An expression that we never write, by its name.
+    Other(String),
+}
+
+/// What [`Expr::Put`] sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The packet's mark, 32 bits.
+    Mark,
+    /// The connection's mark, 32 bits.
+    ConnectionMark,
+    /// The conntrack zone of the original direction, 16 bits. Replies have none.
+    OriginalZone,
+}
+
+/// How a packet is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// By a TCP reset.
+    Reset,
+    /// By ICMP, as port unreachable.
+    Unreachable,
+    /// In a way that we never use.
+    Other,
+}
+
+/// Packet metadata.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Meta {
+    /// Name of the input interface, padded with zeros to 16 bytes.
+    InLink,
+    /// Name of the output interface.
+    OutLink,
+    /// IP version, one byte ([`Family::number`]).
+    Family,
+    /// Transport protocol, one byte.
+    Protocol,
+    /// Mark, 32 bits.
+    Mark,
+    /// Type of the input interface (`ARPHRD_*`), 16 bits.
+    InType,
+    /// Whether the packet came in by IPsec, one byte.
+    Secured,
+    /// User id of the socket that sent the packet, 32 bits. Nothing matches without a socket of the same namespace.
+    SocketUser,
+    /// The kind of hardware address that the frame was sent to (`PACKET_*`), one byte.
+    PacketType,
+}
+
+/// Conntrack metadata.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ct {
+    /// State of the connection: bits of [`state`].
+    State,
+    /// Status of the connection: bits of [`status`].
+    Status,
+    /// Mark of the connection, 32 bits.
+    Mark,
+    /// Direction of the packet, one byte: 0 is original, 1 is reply.
+    Direction,
+    /// The address that the connection was made to, before any translation.
+    Destination(Family),
+}
+
+/// A header of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Header {
+    /// Ethernet.
+    Link,
+    /// IPv4 or IPv6.
+    Network,
+    /// TCP, UDP and so on.
+    Transport,
+}
+
+/// The fate of a packet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Ends this base chain. Later chains may still drop the packet.
+    Accept,
+    /// Drops the packet.
+    Drop,
+    /// Goes on with the next rule.
+    Continue,
+    /// Goes back to the chain that jumped here.
+    Return,
+    /// Evaluates a chain, then goes on with the next rule.
+    Jump(String),
+    /// Evaluates a chain in place of the rest of this one.
+    Goto(String),
+    /// A verdict that we never write.
+    Other,
+}
+
+/// Bits of [`Ct::State`] (`NF_CT_STATE_BIT`).
+pub mod state {
+    /// Conntrack can't place the packet: it passes, but nothing about it is translated.
+    pub const INVALID: u32 = 1;
+    /// Packets were seen in both directions.
+    pub const ESTABLISHED: u32 = 1 << 1;
+    /// Belongs to another connection, as an ICMP error does.
+    pub const RELATED: u32 = 1 << 2;
+    /// The first packet of a connection.
+    pub const NEW: u32 = 1 << 3;
+    /// Connection tracking doesn't look at the packet.
+    pub const UNTRACKED: u32 = 1 << 6;
+}
+
+/// Bits of [`Ct::Status`] (`IPS_*`).
+pub mod status {
+    /// Its destination was translated.
+    pub const DNAT: u32 = 1 << 5;
+}
+
+/// `RTN_LOCAL`: an address of this host.
+pub(super) const LOCAL: u32 = 2;
+/// Length of an interface name where one is compared (`IFNAMSIZ`).
+pub const LINK_NAME: usize = 16;

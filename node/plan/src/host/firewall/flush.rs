@@ -1,0 +1,329 @@
+//! Conntrack entries that contradict the published ports, and are flushed. A client that never pauses, as with UDP,
+//! would stay with an endpoint that is gone, or with none if it began before the port had a backend, and never reach
+//! the present one.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use core::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use ipnet::IpNet;
+
+use super::{Bind, Egress, Firewall, Flow, Front, Protocol};
+use crate::host::lb::Kept;
+
+/// A protocol number, a published port, the host address that it is bound to if it is, a backend of it, and the
+/// number of ports: 1 unless both begin a range.
+pub type PortBackend = (u8, u16, Option<IpAddr>, SocketAddr, u16);
+
+/// Other nodes that published ports lead to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RemoteBackends {
+    /// Their subnets.
+    pub subnets: BTreeSet<IpNet>,
+    /// Backends whose connections are kept, though they may get no new ones. For connections to other addresses
+    /// there, [`Firewall::endpoints`] decides.
+    pub leads: BTreeSet<PortBackend>,
+}
+
+/// Which connections through published ports are kept. All others are flushed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConntrackFlush {
+    /// Subnets of endpoints, past ones included.
+    subnets: BTreeSet<IpNet>,
+    endpoints: BTreeMap<IpAddr, Kept>,
+    leads: BTreeSet<PortBackend>,
+    /// Those of them that are ranges, which can't be looked up by a port.
+    ranges: BTreeSet<PortBackend>,
+    /// Subnets whose endpoints leave with the host's address.
+    masqueraded: BTreeSet<IpNet>,
+    yielded: BTreeSet<Front>,
+    attached: BTreeSet<IpAddr>,
+    /// Endpoints that have just gone. The next one with the address must not get answers to their connections.
+    gone: BTreeSet<IpAddr>,
+}
+
+impl ConntrackFlush {
+    /// Follows from what is wanted of a host's packet filter.
+    pub fn of(wanted: &Firewall) -> Self {
+        let subnets = wanted.bridges.values().flat_map(|bridge| bridge.subnets.iter().copied());
+        let subnets = subnets.chain(wanted.away.subnets.iter().copied());
+        let mut leads = wanted.away.leads.clone();
+        for (front, backs) in &wanted.published {
+            let at = match front.bind {
+                Bind::Address(at) => Some(at),
+                Bind::Link(_) | Bind::Any => None,
+            };
+            let lead = |to| (front.protocol.number(), front.port, at, to, front.count);
+            leads.extend(backs.iter().map(lead));
+        }
+        let out = wanted.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
+        let masqueraded = out.flat_map(|bridge| bridge.subnets.iter().copied()).collect();
+        let endpoints = wanted.endpoints.clone();
+        Self {
+            subnets: subnets.collect(),
+            endpoints,
+            ranges: leads.iter().filter(|lead| lead.4 > 1).copied().collect(),
+            leads,
+            masqueraded,
+            yielded: wanted.yielded.clone(),
+            attached: wanted.attached.clone(),
+            gone: BTreeSet::new(),
+        }
+    }
+
+    /// The flush after rules were missing for a while: only connections that should be translated and are not.
+    pub fn untranslated(&self) -> Option<Self> {
+        let is_needed = !self.leads.is_empty() || !self.masqueraded.is_empty();
+        is_needed.then(|| Self { subnets: BTreeSet::new(), ..self.clone() })
+    }
+
+    /// The flush after a change from `before`; `None` if there is nothing to flush. Past subnets count, and so do
+    /// connections that came before their port had a backend.
+    pub fn ends_of(&self, before: &Self) -> Option<Self> {
+        let falls =
+            |(at, kept): (&IpAddr, &Kept)| self.endpoints.get(at).is_none_or(|now| now < kept);
+        let gone = &before.attached - &self.attached;
+        let ends = before.endpoints.iter().any(falls)
+            || !gone.is_empty()
+            || before.leads != self.leads
+            || !self.yielded.is_subset(&before.yielded);
+        ends.then(|| {
+            let subnets = self.subnets.union(&before.subnets).copied().collect();
+            Self { subnets, gone, ..self.clone() }
+        })
+    }
+
+    /// Whether a connection is kept. `is_own` tells the host's own addresses.
+    pub fn keeps(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
+        if self.gone.contains(&flow.from) {
+            return false;
+        }
+        if flow.front.ip() != flow.to.ip() {
+            return self.keeps_led(flow, is_own);
+        }
+        let is_led = || self.leads_by(flow).next().is_some() && is_own(flow.front.ip());
+        flow.is_connection() || !(self.shows_own_address(flow, &is_own) || is_led())
+    }
+
+    /// A connection to an endpoint is kept while the port leads there, or while the endpoint keeps its connections.
+    /// Any other connection is kept.
+    fn keeps_led(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
+        let to = flow.to;
+        let is_led = || self.leads_by(flow).any(|lead| lead == to);
+        if !self.subnets.iter().any(|subnet| subnet.contains(&to.ip())) {
+            return true;
+        }
+        if self.is_yielded(flow) && is_own(flow.front.ip()) {
+            return false;
+        }
+        if is_led() {
+            return true;
+        }
+        let is_tcp = flow.protocol == Protocol::Tcp.number();
+        match self.endpoints.get(&to.ip()) {
+            // UDP moves if the port now leads to another service, or to another port of the same endpoint.
+            Some(Kept::All) => {
+                let mut now = self.leads_by(flow);
+                is_tcp || !(is_own(flow.front.ip()) && now.any(|l| l.is_ipv4() == to.is_ipv4()))
+            }
+            Some(Kept::Connections) => is_tcp,
+            None => false,
+        }
+    }
+
+    /// Whether a flow came by UDP to a port that a program of the host has now.
+    fn is_yielded(&self, flow: &Flow) -> bool {
+        let at = flow.front.ip();
+        let has_address = |front: &Front| match front.bind {
+            Bind::Address(all) if all.is_unspecified() => all.is_ipv4() == at.is_ipv4(),
+            Bind::Address(own) => own == at,
+            Bind::Link(_) | Bind::Any => true,
+        };
+        let has_port = |front: &Front| {
+            front.protocol == Protocol::Udp && front.numbers().contains(flow.front.port())
+        };
+        flow.protocol == Protocol::Udp.number()
+            && self.yielded.iter().any(|is| has_port(is) && has_address(is))
+    }
+
+    /// The present backends of the port that a connection came to.
+    fn leads_by(&self, flow: &Flow) -> impl Iterator<Item = SocketAddr> {
+        let by = (flow.protocol, flow.front.port());
+        let first = (by.0, by.1, None, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0), 0);
+        let all = move || {
+            let same = self.leads.range(first..).take_while(move |lead| (lead.0, lead.1) == by);
+            let within = self.ranges.iter().filter_map(move |&(protocol, port, at, to, count)| {
+                let offset = by.1.checked_sub(port).filter(|offset| *offset < count)?;
+                let to = SocketAddr::new(to.ip(), to.port().checked_add(offset)?);
+                (protocol == by.0).then_some((at, to))
+            });
+            same.filter(|lead| lead.4 == 1).map(|lead| (lead.2, lead.3)).chain(within)
+        };
+        // A port of one address goes before that of all.
+        let own = Some(flow.front.ip());
+        let at = own.filter(|_| all().any(|(bound, _)| bound == own));
+        all().filter(move |(bound, _)| *bound == at).map(|(_, to)| to)
+    }
+
+    /// Whether a connection shows an endpoint's own address to the outside, because it began while there were no
+    /// rules.
+    fn shows_own_address(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
+        let to = flow.to.ip();
+        let leaves = |subnet: &IpNet| subnet.contains(&flow.from) && !subnet.contains(&to);
+        flow.from == flow.back
+            && self.masqueraded.iter().any(leaves)
+            && !is_own(to)
+            && !to.is_multicast()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::firewall::{Backs, Bind, Bridge, Egress, Front};
+
+    fn host(endpoints: &[(&str, Kept)], leads_to: &str) -> ConntrackFlush {
+        let mut firewall = Firewall::default();
+        let subnets = [IpNet::V4("10.1.0.0/24".parse().unwrap())].into();
+        let bridge = Bridge { subnets, egress: Egress::Masqueraded };
+        firewall.bridges.insert("br1".parse().unwrap(), bridge);
+        let endpoints = endpoints.iter().map(|(at, kept)| (at.parse().unwrap(), *kept));
+        firewall.endpoints = endpoints.collect();
+        firewall.attached = firewall.endpoints.keys().copied().collect();
+        let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 53, count: 1 };
+        let backs =
+            Backs { v4: [leads_to.parse().unwrap()].into(), v6: [].into(), hash_seed: None };
+        firewall.published.insert(front, backs);
+        ConntrackFlush::of(&firewall)
+    }
+
+    fn flow(protocol: Protocol, front: &str, to: &str) -> Flow {
+        Flow {
+            protocol: protocol.number(),
+            from: [198, 51, 100, 1].into(),
+            front: front.parse().unwrap(),
+            to: to.parse().unwrap(),
+            back: [198, 51, 100, 1].into(),
+            is_answered: true,
+        }
+    }
+
+    /// On a host with the address 192.0.2.1.
+    fn keeps(flush: &ConntrackFlush, flow: &Flow) -> bool {
+        flush.keeps(flow, |address| address == IpAddr::from([192, 0, 2, 1]))
+    }
+
+    const FRONT: &str = "192.0.2.1:53";
+    const ONE: &str = "10.1.0.2:5353";
+    const TWO: &str = "10.1.0.3:5353";
+
+    #[test]
+    fn only_connections_to_an_endpoint_that_is_gone_are_flushed() {
+        let udp = |to| flow(Protocol::Udp, FRONT, to);
+        let tcp = |to| flow(Protocol::Tcp, FRONT, to);
+        let both = |kept| host(&[("10.1.0.2", kept), ("10.1.0.3", Kept::All)], ONE);
+        let before = both(Kept::All);
+        assert_eq!(before.ends_of(&before), None);
+        let gone = host(&[("10.1.0.3", Kept::All)], TWO);
+        let ends = gone.ends_of(&before).unwrap();
+        assert!(!keeps(&ends, &udp(ONE)) && !keeps(&ends, &tcp(ONE)));
+        assert!(keeps(&ends, &udp(TWO)) && keeps(&ends, &udp("10.2.0.2:5353")));
+        // Its bridge may be gone as well.
+        let ends = ConntrackFlush::default().ends_of(&before).unwrap();
+        assert!(!keeps(&ends, &udp(ONE)) && keeps(&ends, &udp("10.2.0.2:5353")));
+        // An endpoint that doesn't answer keeps its TCP connections, and UDP while the port leads there.
+        let silent = both(Kept::Connections);
+        let ends = silent.ends_of(&before).unwrap();
+        assert!(keeps(&ends, &tcp(ONE)) && keeps(&ends, &udp(ONE)));
+        let passed = host(&[("10.1.0.2", Kept::Connections), ("10.1.0.3", Kept::All)], TWO);
+        let ends = passed.ends_of(&silent).unwrap();
+        assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
+        // Another service has the port now.
+        let mut other = host(&[("10.1.0.2", Kept::All), ("10.1.0.3", Kept::All)], TWO);
+        let ends = other.ends_of(&before).unwrap();
+        assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
+        // A backend that drains keeps its connections.
+        other.leads.insert((Protocol::Udp.number(), 53, None, ONE.parse().unwrap(), 1));
+        let ends = other.ends_of(&before).unwrap();
+        assert!(keeps(&ends, &tcp(ONE)) && keeps(&ends, &udp(ONE)));
+        // Unless the port now leads to another port of the same endpoint: UDP moves there.
+        let other = host(&[("10.1.0.2", Kept::All)], "10.1.0.2:53");
+        let ends = other.ends_of(&before).unwrap();
+        assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
+    }
+
+    #[test]
+    fn each_port_of_a_range_leads_to_its_own_port_of_the_backend() {
+        let mut firewall = Firewall::default();
+        firewall.away.subnets = ["10.1.0.0/24".parse().unwrap()].into();
+        let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 50, count: 10 };
+        let backs = Backs { v4: [ONE.parse().unwrap()].into(), ..Backs::default() };
+        firewall.published.insert(front, backs);
+        let ends = ConntrackFlush::of(&firewall).ends_of(&ConntrackFlush::default()).unwrap();
+        let is_kept = |front, to| keeps(&ends, &flow(Protocol::Udp, front, to));
+        assert!(is_kept("192.0.2.1:50", ONE) && is_kept("192.0.2.1:59", "10.1.0.2:5362"));
+        assert!(!is_kept("192.0.2.1:59", ONE) && !is_kept("192.0.2.1:60", "10.1.0.2:5363"));
+        // Flows from before the range was published.
+        assert!(!is_kept(FRONT, FRONT) && is_kept("192.0.2.1:60", "192.0.2.1:60"));
+    }
+
+    #[test]
+    fn outgoing_connections_end_with_their_endpoint() {
+        let before = host(&[("10.1.0.2", Kept::All), ("10.1.0.3", Kept::All)], TWO);
+        let ends = host(&[("10.1.0.3", Kept::All)], TWO).ends_of(&before).unwrap();
+        let out = flow(Protocol::Udp, "203.0.113.1:514", "203.0.113.1:514");
+        let from = |last| Flow { from: [10, 1, 0, last].into(), ..out };
+        assert!(!keeps(&ends, &from(2)) && keeps(&ends, &from(3)));
+        // A backend that is disabled loses its clients only.
+        let disabled = ConntrackFlush { endpoints: BTreeMap::new(), ..before.clone() };
+        assert!(keeps(&disabled.ends_of(&before).unwrap(), &from(2)));
+    }
+
+    #[test]
+    fn a_port_of_another_address_is_another_port() {
+        let at = |first: &str, second: &str| {
+            let mut firewall = Firewall::default();
+            for (n, to) in [(1, first), (2, second)] {
+                let bind = Bind::Address([192, 0, 2, n].into());
+                let front = Front { bind, protocol: Protocol::Udp, port: 53, count: 1 };
+                let backs =
+                    Backs { v4: [to.parse().unwrap()].into(), v6: [].into(), hash_seed: None };
+                firewall.published.insert(front, backs);
+            }
+            let subnets = ["10.1.0.0/24".parse().unwrap()].into();
+            firewall.away.subnets = subnets;
+            ConntrackFlush::of(&firewall)
+        };
+        let ends = at(TWO, ONE).ends_of(&at(ONE, TWO)).unwrap();
+        let udp = |to| flow(Protocol::Udp, FRONT, to);
+        assert!(keeps(&ends, &udp(TWO)) && !keeps(&ends, &udp(ONE)));
+    }
+
+    #[test]
+    fn connections_from_before_the_port_had_a_backend_are_flushed() {
+        let now = host(&[("10.1.0.2", Kept::All)], ONE);
+        let nothing = host(&[("10.1.0.2", Kept::All)], "10.1.0.9:1");
+        let nothing = ConntrackFlush { leads: BTreeSet::new(), ..nothing };
+        for ends in [now.ends_of(&nothing).unwrap(), now.untranslated().unwrap()] {
+            assert!(!keeps(&ends, &flow(Protocol::Udp, FRONT, FRONT)));
+            let others = ["192.0.2.1:54", "203.0.113.1:53"];
+            assert!(others.iter().all(|to| keeps(&ends, &flow(Protocol::Udp, to, to))));
+            // TCP connections to the host itself, from before the port was published, are kept.
+            assert!(keeps(&ends, &flow(Protocol::Tcp, FRONT, FRONT)));
+            assert!(flow(Protocol::Sctp, FRONT, FRONT).is_connection());
+        }
+        // The endpoint may not be known yet.
+        assert!(keeps(&now.untranslated().unwrap(), &flow(Protocol::Udp, FRONT, "10.1.0.7:53")));
+        assert_eq!(ConntrackFlush::default().untranslated(), None);
+    }
+
+    #[test]
+    fn an_endpoint_that_shows_its_own_address_elsewhere_begins_anew() {
+        let ends = host(&[("10.1.0.2", Kept::All)], ONE).untranslated().unwrap();
+        let own = IpAddr::from([10, 1, 0, 2]);
+        let to = |to| Flow { from: own, back: own, ..flow(Protocol::Udp, to, to) };
+        assert!(!keeps(&ends, &to("203.0.113.1:514")));
+        let masqueraded = Flow { back: [192, 0, 2, 1].into(), ..to("203.0.113.1:514") };
+        assert!(keeps(&ends, &masqueraded));
+        assert!(keeps(&ends, &to("10.1.0.3:514")) && keeps(&ends, &to("192.0.2.1:514")));
+    }
+}

@@ -1,0 +1,351 @@
+//! The routing mesh in our tables: connections to a published port may go on to a backend on another node, by a link
+//! that all nodes have. They keep the client's address, and replies go back through the node that the client chose.
+//!
+//! | chain or map | hook, priority | purpose |
+//! | --- | --- | --- |
+//! | `guard` | prerouting, raw + 5 | a conntrack zone for each node, as a client that comes by two of them from one port has two connections (`mesh-zones`); drops what comes to this host's address on the link by another one |
+//! | `mesh-publish` | prerouting, dstnat - 5 | sends connections that came by the link to `publish`, before a port of the same number that somebody else of this host leads on |
+//! | `mesh-in` | prerouting, mangle + 5 | marks connections with the node that they came by (`mesh-marks`), and their replies with the same |
+//! | `mesh-out` | output, mangle + 5 | marks replies that this host sends itself, such as errors |
+//! | `mesh-own` | input, filter + 5 | rejects connections by the link to this host's own ports |
+//! | `forward` | filter + 5 | lowers TCP's maximum segment size to what fits the link; only connections to published ports go by it, and only these come by it |
+//! | `postrouting` | srcnat + 5 | masquerades what this host sends by the link, connections that are led back to the host they came from (`mesh-hosts-v4`, `mesh-hosts-v6`) and, if asked to, all to published ports |
+//! | `mesh-back` | egress of the link, in the `netdev` table | sends marked frames to the hardware address of their node (`mesh-macs`) |
+//!
+//! A frame's source hardware address tells the node that it comes from. A routing rule leads marked replies to the
+//! link: see [`crate::host::policy`].
+
+#[cfg(test)]
+mod tests;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    vec,
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use super::{
+    Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Rule,
+    SeenFirewall, Set, Table, Target, Verdict,
+    render::{
+        BRIDGES, FILTER, FIRST, address, address_field, after, chain, ct_has, equals, family, link,
+        link_called, load, protocol, to_this_host,
+    },
+    state, status,
+};
+use crate::{
+    host::links::{LOOPBACK, SeenLink},
+    records::{LinkName, Mac},
+};
+
+const ZONES: &str = "mesh-zones";
+const MARKS: &str = "mesh-marks";
+const MACS: &str = "mesh-macs";
+const PUBLISH: &str = "mesh-publish";
+
+/// Just after the priority that `nft` calls `mangle` (`NF_IP_PRI_MANGLE`).
+const MANGLE: i32 = -145;
+/// Just before the priority that `nft` calls `dstnat` (`NF_IP_PRI_NAT_DST`), at which container engines lead ports on.
+const FIRST_NAT: i32 = -105;
+/// The priority that `nft` calls `filter` in a `netdev` table.
+const FRAMES: i32 = 0;
+/// `ARPHRD_ETHER`.
+const ETHERNET: u16 = 1;
+/// TCP's flag SYN.
+const SYN: u8 = 2;
+
+/// Packet marks. Other software has marks, too: only the upper 8 bits say that one is ours.
+pub mod mark {
+    /// The bits that tell the kind of mark.
+    pub const KIND: u32 = 0xff00_0000;
+    /// A reply that goes back by the mesh. The other bits are the number of its node.
+    pub const BACK: u32 = 0x4d00_0000;
+    /// A packet that came by the mesh, with a source address that is routed elsewhere.
+    pub const CAME: u32 = 0x4e00_0000;
+    /// A packet of a connection to an address that the host routes by source.
+    pub const UPLINK: u32 = 0x8000_0000;
+    /// The bits of such a mark that tell which rules apply. Lower bits would match rules of others.
+    pub const UPLINK_NUMBER: u32 = 0x1f00_0000;
+}
+
+/// The link to backends on other nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mesh {
+    /// The link that connects the nodes.
+    pub link: LinkName,
+    /// This node's addresses on it: nobody else may use the ports there, which lead to backends whatever address their
+    /// services are published at.
+    pub addresses: BTreeSet<IpAddr>,
+    /// Hardware addresses of the other nodes on the link, each with a number on this host, 1 to 0xffffff. Nodes whose
+    /// numbers have the same lower 16 bits share a conntrack zone: a client that comes by both from one port is mixed
+    /// up. Empty if this host's kernel can't send replies back ([`Hook::Egress`]).
+    pub nodes: BTreeMap<Mac, u32>,
+    /// Each address of another node's host with one of its addresses on the link. A host drops packets with its own
+    /// address as the source: if its request is led back to it, this node's address takes that place.
+    pub hosts: BTreeSet<(IpAddr, IpAddr)>,
+    /// Whether connections to other nodes get this node's address. Their replies need no mark.
+    pub masquerades: bool,
+}
+
+impl Mesh {
+    /// The `netdev` table, which can exist only while the link does.
+    pub(super) fn frames(&self, links: &BTreeMap<LinkName, SeenLink>) -> Option<Table> {
+        let is_there = links.get(&self.link).is_some_and(|link| link.mark.is_some());
+        if !is_there || self.nodes.is_empty() {
+            return None;
+        }
+        let macs = self.map(&[Field::Mark], &[Field::Mac], |mac, number| {
+            (back_to(number).to_ne_bytes().into(), mac.0.into())
+        });
+        let hook = Hook::Egress(self.link.clone());
+        let back = chain(Kind::Filter, hook, FRAMES, vec![to_its_node(), unmarked()]);
+        Some(Table {
+            sets: [(MACS.into(), macs)].into(),
+            chains: [("mesh-back".into(), back)].into(),
+        })
+    }
+
+    fn map(
+        &self,
+        key: &[Field],
+        value: &[Field],
+        element: impl Fn(Mac, u32) -> (Vec<u8>, Vec<u8>),
+    ) -> Set {
+        let mut map = Set::new(key, value);
+        map.elements.extend(self.nodes.iter().map(|(mac, number)| element(*mac, *number)));
+        map
+    }
+
+    fn came(&self) -> Vec<Expr> {
+        vec![Expr::Meta(Meta::InLink, FIRST), equals(link(&self.link))]
+    }
+
+    fn leaves(&self) -> Vec<Expr> {
+        vec![Expr::Meta(Meta::OutLink, FIRST), equals(link(&self.link))]
+    }
+
+    /// `ether saddr map @MAP`
+    fn sender(map: &str) -> Vec<Expr> {
+        let mut sender: Vec<Expr> = is_ethernet().into();
+        sender.extend([load(Field::Mac, FIRST), looked_up(map)]);
+        sender
+    }
+
+    /// `iifname != { link, lo } ip daddr ADDRESS drop`
+    fn reserved(&self, address: IpAddr) -> Rule {
+        let of = Family::of(address);
+        let not = |name| Expr::Compare { from: FIRST, equal: false, value: link_called(name) };
+        let mut rule =
+            vec![Expr::Meta(Meta::InLink, FIRST), not(self.link.as_str()), not(LOOPBACK)];
+        rule.extend(family(of));
+        rule.push(load(address_field(of), FIRST));
+        rule.push(equals(super::render::address(address)));
+        rule.push(Expr::Verdict(Verdict::Drop));
+        rule
+    }
+
+    /// Comes after the rules that let connections pass to backends.
+    fn goes_no_further(&self) -> Rule {
+        let new = ct_has(Ct::State, state::NEW);
+        [self.came(), new, vec![Expr::Verdict(Verdict::Drop)]].concat()
+    }
+
+    /// `ct original zone set ether saddr map @mesh-zones`. Replies need no zone: they come in by links that set none.
+    fn apart(&self) -> Rule {
+        let mut rule = self.came();
+        rule.extend(Self::sender(ZONES));
+        rule.push(Expr::Put(Target::OriginalZone, FIRST));
+        rule
+    }
+
+    fn remembered(&self) -> Rule {
+        let mut rule = self.came();
+        rule.extend(ct_has(Ct::State, state::NEW));
+        rule.extend(Self::sender(MARKS));
+        rule.push(Expr::Put(Target::ConnectionMark, FIRST));
+        rule
+    }
+
+    /// Has `rp_filter` look up the source with this mark: otherwise it drops packets whose sender is routed by
+    /// another link.
+    fn expected(&self) -> Rule {
+        let mut rule = self.came();
+        rule.extend(family(Family::V4));
+        rule.extend(direction(0));
+        rule.push(Expr::Immediate(mark::CAME.to_ne_bytes().into(), FIRST));
+        rule.push(Expr::Put(Target::Mark, FIRST));
+        rule
+    }
+
+    /// Lowers TCP's maximum segment size to what fits (`rt mtu`): the client's network may take larger packets than
+    /// the link.
+    fn fitting(&self) -> Rule {
+        let mut rule = self.leaves();
+        rule.push(protocol(FIRST));
+        rule.push(equals(vec![Protocol::Tcp.number()]));
+        let flags = Expr::Payload { base: Header::Transport, offset: 13, length: 1, into: FIRST };
+        rule.push(flags);
+        rule.push(Expr::Mask(FIRST, vec![SYN]));
+        rule.push(Expr::Compare { from: FIRST, equal: false, value: vec![0] });
+        rule.extend([Expr::RouteSegment(FIRST), Expr::ToNetwork(FIRST), Expr::WriteSegment(FIRST)]);
+        rule
+    }
+
+    /// Rejects new connections to this host itself: their port has no backend at the moment.
+    fn refused(&self) -> [Rule; 2] {
+        let refuse = |kind: Protocol, refusal| {
+            let mut rule = self.came();
+            rule.extend(ct_has(Ct::State, state::NEW));
+            rule.extend([protocol(FIRST), equals(vec![kind.number()]), Expr::Reject(refusal)]);
+            rule
+        };
+        [refuse(Protocol::Tcp, Refusal::Reset), refuse(Protocol::Udp, Refusal::Unreachable)]
+    }
+
+    /// `ip saddr . ip daddr @mesh-hosts masquerade`
+    fn led_back(&self, of: Family) -> Rule {
+        let field = address_field(of);
+        let (offset, length) = if of == Family::V4 { (12, 4) } else { (8, 16) };
+        let mut rule = [self.leaves(), family(of)].concat();
+        rule.push(Expr::Payload { base: Header::Network, offset, length, into: FIRST });
+        rule.push(load(field, after(FIRST, field)));
+        rule.push(Expr::Lookup { set: hosts_name(of), key: FIRST, into: None });
+        rule.push(Expr::Masquerade);
+        rule
+    }
+
+    fn hosts(&self, of: Family) -> Set {
+        let field = address_field(of);
+        let mut hosts = Set::new(&[field, field], &[]);
+        let both = self
+            .hosts
+            .iter()
+            .filter(|(host, node)| Family::of(*host) == of && Family::of(*node) == of);
+        let keys = both.map(|(host, node)| [address(*host), address(*node)].concat());
+        hosts.elements.extend(keys.map(|key| (key, Vec::new())));
+        hosts
+    }
+
+    fn masqueraded(&self) -> Vec<Rule> {
+        // A packet of this host has no input interface.
+        let nowhere = vec![Expr::Meta(Meta::InLink, FIRST), equals(link_called(""))];
+        let own = [nowhere, self.leaves(), vec![Expr::Masquerade]].concat();
+        let published = ct_has(Ct::Status, status::DNAT);
+        let all = [self.leaves(), published, vec![Expr::Masquerade]].concat();
+        core::iter::once(own).chain(self.masquerades.then_some(all)).collect()
+    }
+}
+
+/// Whether a host takes connections at ports of its own on the link. After a reboot, or an earlier release, it does not.
+pub fn has_entrances(host: &SeenFirewall) -> bool {
+    host.ours.get(&Layer::Packets).is_some_and(|table| table.chains.contains_key(PUBLISH))
+}
+
+/// Adds the mesh to the `inet` table, in which the chains for published ports are already.
+pub(super) fn render(mesh: &Mesh, table: &mut Table) {
+    let mut add = |name: &str, first: bool, rules: Vec<Rule>| {
+        if let Some(chain) = table.chains.get_mut(name) {
+            let at = if first { 0 } else { chain.rules.len() };
+            chain.rules.splice(at..at, rules);
+        }
+    };
+    add("forward", true, vec![mesh.fitting()]);
+    add("forward", false, vec![mesh.goes_no_further()]);
+    add("guard", false, mesh.addresses.iter().map(|at| mesh.reserved(*at)).collect());
+    add("postrouting", false, mesh.masqueraded());
+    let own = chain(Kind::Filter, Hook::Input, FILTER, mesh.refused().into());
+    table.chains.insert("mesh-own".into(), own);
+    let publish = [mesh.came(), to_this_host()].concat();
+    let publish = chain(Kind::Nat, Hook::Prerouting, FIRST_NAT, vec![publish]);
+    table.chains.insert(PUBLISH.into(), publish);
+    // As by a bridge, only replies and connections to published ports go out by the link.
+    if let Some(bridges) = table.sets.get_mut(BRIDGES) {
+        bridges.elements.insert(link(&mesh.link), Vec::new());
+    }
+    if mesh.nodes.is_empty() {
+        return;
+    }
+    if let Some(guard) = table.chains.get_mut("guard") {
+        guard.rules.push(mesh.apart());
+    }
+    for of in [Family::V4, Family::V6] {
+        if let Some(postrouting) = table.chains.get_mut("postrouting") {
+            postrouting.rules.push(mesh.led_back(of));
+        }
+        table.sets.insert(hosts_name(of), mesh.hosts(of));
+    }
+    let comes = vec![mesh.remembered(), answers(), mesh.expected()];
+    let chains = [
+        ("mesh-in", chain(Kind::Filter, Hook::Prerouting, MANGLE, comes)),
+        ("mesh-out", chain(Kind::Route, Hook::Output, MANGLE, vec![answers()])),
+    ];
+    table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
+    // The kernel reads a zone as a 16-bit number at the start of the register.
+    let zones = mesh.map(&[Field::Mac], &[Field::Mark], |mac, number| {
+        let [_, _, high, low] = number.to_be_bytes();
+        let [first, second] = u16::from_be_bytes([high, low]).to_ne_bytes();
+        (mac.0.into(), vec![first, second, 0, 0])
+    });
+    let marks = mesh.map(&[Field::Mac], &[Field::Mark], |mac, number| {
+        (mac.0.into(), back_to(number).to_ne_bytes().into())
+    });
+    table.sets.extend([(ZONES, zones), (MARKS, marks)].map(|(name, set)| (name.into(), set)));
+}
+
+fn hosts_name(of: Family) -> String {
+    match of {
+        Family::V4 => "mesh-hosts-v4".into(),
+        Family::V6 => "mesh-hosts-v6".into(),
+    }
+}
+
+/// Checks the type of the link, as `nft` does before it looks at a frame's addresses.
+fn is_ethernet() -> [Expr; 2] {
+    [Expr::Meta(Meta::InType, FIRST), equals(ETHERNET.to_ne_bytes().into())]
+}
+
+fn back_to(number: u32) -> u32 {
+    mark::BACK | number & !mark::KIND
+}
+
+fn looked_up(map: &str) -> Expr {
+    Expr::Lookup { set: map.into(), key: FIRST, into: Some(FIRST) }
+}
+
+pub(super) fn direction(which: u8) -> [Expr; 2] {
+    [Expr::Ct(Ct::Direction, FIRST), equals(vec![which])]
+}
+
+/// Matches a loaded mark of the kind `mark::BACK`.
+fn leads_back(at: Register) -> [Expr; 2] {
+    [Expr::Mask(at, mark::KIND.to_ne_bytes().into()), equals(mark::BACK.to_ne_bytes().into())]
+}
+
+/// `ct direction reply ct mark & KIND == BACK meta mark set ct mark`
+fn answers() -> Rule {
+    let mut rule: Rule = direction(1).into();
+    rule.push(Expr::Ct(Ct::Mark, FIRST));
+    rule.extend(leads_back(FIRST));
+    rule.extend([Expr::Ct(Ct::Mark, FIRST), Expr::Put(Target::Mark, FIRST)]);
+    rule
+}
+
+/// `meta mark & KIND == BACK ether daddr set meta mark map @mesh-macs`
+fn to_its_node() -> Rule {
+    let mut rule = vec![Expr::Meta(Meta::Mark, FIRST)];
+    rule.extend(leads_back(FIRST));
+    rule.extend(is_ethernet());
+    rule.extend([
+        Expr::Meta(Meta::Mark, FIRST),
+        looked_up(MACS),
+        Expr::Write { base: Header::Link, offset: 0, length: 6, from: FIRST, summed: false },
+    ]);
+    rule
+}
+
+/// Clears the mark, which has a meaning on this host alone: the link may lead to another of its namespaces.
+pub(super) fn unmarked() -> Rule {
+    vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]
+}

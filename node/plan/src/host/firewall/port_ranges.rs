@@ -1,0 +1,132 @@
+//! Ranges of published ports in our table.
+//!
+//! A range that keeps its port numbers is one rule for each IP version, whatever its length: it translates the address
+//! alone. With several slots it has a map of its own from slots to addresses, such as `ports-v4-range-0`.
+//!
+//! nftables can't add to a port number. So a shifted range, such as `8000-8009:9000-9009`, becomes single ports, of which
+//! there are [`MAX_SHIFTED`](crate::records::MAX_SHIFTED) at most for a service or an endpoint.
+
+use alloc::{collections::BTreeMap, vec};
+use core::net::{Ipv6Addr, SocketAddr};
+
+use super::{
+    Backs, Bind, Expr, Family, Field, Front, Rule, Set, Verdict,
+    ports::Choice,
+    render::{FIRST, address, address_field, equals, family, link, load, number, protocol},
+};
+
+/// `udp dport 30000-39999 dnat ip to numgen random mod N map @NAME`, and that map if the rule needs it.
+pub(super) fn rule(
+    front: &Front,
+    of: Family,
+    slots: &[SocketAddr],
+    choice: Choice,
+    name: &str,
+) -> (Rule, Option<Set>) {
+    let mut rule = family(of);
+    match &front.bind {
+        Bind::Address(at) => rule.extend([load(address_field(of), FIRST), equals(address(*at))]),
+        Bind::Link(by) => rule.extend([load(Field::Link, FIRST), equals(link(by))]),
+        Bind::Any if front.skips_loopback() => rule.extend(not_loopback(of)),
+        Bind::Any => {}
+    }
+    rule.extend([protocol(FIRST), equals(vec![front.protocol.number()])]);
+    let (first, last) = (front.port, front.numbers().last());
+    rule.extend([load(Field::Port, FIRST), Expr::Between { from: FIRST, first, last }]);
+    let translate = Expr::Dnat { family: of, address: FIRST, port: None };
+    match slots {
+        [] => rule.push(Expr::Verdict(Verdict::Accept)),
+        [to] => rule.extend([Expr::Immediate(address(to.ip()), FIRST), translate]),
+        _ => {
+            rule.extend(choice.load(of, FIRST));
+            rule.extend([
+                Expr::Lookup { set: name.into(), key: FIRST, into: Some(FIRST) },
+                translate,
+            ]);
+            let mut map = Set::new(&[Field::Mark], &[address_field(of)]);
+            let slots = slots.iter().enumerate();
+            map.elements.extend(slots.map(|(slot, to)| (number(slot).into(), address(to.ip()))));
+            return (rule, Some(map));
+        }
+    }
+    (rule, None)
+}
+
+/// `ip daddr != 127.0.0.0/8`, or `ip6 daddr != ::1`.
+fn not_loopback(of: Family) -> Rule {
+    let to = load(address_field(of), FIRST);
+    let differs = |value| Expr::Compare { from: FIRST, equal: false, value };
+    match of {
+        Family::V4 => vec![to, Expr::Mask(FIRST, vec![255, 0, 0, 0]), differs(vec![127, 0, 0, 0])],
+        Family::V6 => vec![to, differs(Ipv6Addr::LOCALHOST.octets().into())],
+    }
+}
+
+/// Whether a range leads to other port numbers.
+pub(super) fn is_shifted(front: &Front, backs: &Backs) -> bool {
+    front.is_range() && backs.iter().any(|to| to.port() != front.port)
+}
+
+/// The single ports of all shifted ranges, but for those that are published by themselves.
+pub(super) fn shifted(published: &BTreeMap<Front, Backs>) -> BTreeMap<Front, Backs> {
+    let mut singles: BTreeMap<Front, Backs> = BTreeMap::new();
+    for (front, backs) in published.iter().filter(|(front, backs)| is_shifted(front, backs)) {
+        for offset in 0..front.count {
+            let shift = |port: u16| port.saturating_add(offset);
+            let mut backs = backs.clone();
+            backs.v4.iter_mut().for_each(|to| to.set_port(shift(to.port())));
+            backs.v6.iter_mut().for_each(|to| to.set_port(shift(to.port())));
+            let single = Front { port: shift(front.port), count: 1, ..front.clone() };
+            singles.entry(single).or_default().absorb(backs);
+        }
+    }
+    // A port of the same number may be open in the other IP version.
+    for (front, backs) in &mut singles {
+        if let Some(own) = published.get(front) {
+            backs.v4.retain(|_| own.v4.is_empty());
+            backs.v6.retain(|_| own.v6.is_empty());
+        }
+    }
+    singles.retain(|_, backs| backs.iter().next().is_some());
+    singles
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec::Vec;
+
+    use super::*;
+    use crate::host::firewall::{Protocol, ports::render};
+
+    fn range(count: u16, to: &[&str]) -> BTreeMap<Front, Backs> {
+        let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 30_000, count };
+        let v4 = to.iter().map(|to| to.parse().unwrap()).collect();
+        [(front, Backs { v4, ..Backs::default() })].into()
+    }
+
+    /// The number of rules, and of elements.
+    fn size(published: &BTreeMap<Front, Backs>) -> (usize, usize) {
+        let (rules, sets) = render(published);
+        (rules.len(), sets.values().map(|set| set.elements.len()).sum())
+    }
+
+    #[test]
+    fn a_range_is_one_rule_whatever_its_length() {
+        for count in [2, 10_000] {
+            assert_eq!(size(&range(count, &["10.1.0.2:30000"])), (1, 0));
+            assert_eq!(size(&range(count, &["10.1.0.2:30000", "10.1.0.3:30000"])), (1, 2));
+        }
+    }
+
+    #[test]
+    fn a_shifted_range_is_single_ports() {
+        let mut published = range(3, &["10.1.0.2:9000"]);
+        let ends = |published: &BTreeMap<Front, Backs>| -> Vec<(u16, u16)> {
+            shifted(published).iter().map(|(front, to)| (front.port, to.v4[0].port())).collect()
+        };
+        assert_eq!(ends(&published), [(30_000, 9000), (30_001, 9001), (30_002, 9002)]);
+        assert_eq!(size(&published), (1, 6));
+        published.append(&mut range(1, &["10.1.0.3:80"]));
+        assert_eq!(ends(&published), [(30_001, 9001), (30_002, 9002)]);
+    }
+}

@@ -1,0 +1,396 @@
+//! The `inet` table of a namespace.
+//!
+//! | chain | hook, priority | purpose |
+//! | --- | --- | --- |
+//! | `guard` | prerouting, raw + 5 | keeps others from the host's loopback addresses, and tunnels out of conntrack |
+//! | `leaving` | output, raw + 5 | keeps tunnels out of conntrack |
+//! | `clear-in` | prerouting, raw + 5 | drops packets that should have come by IPsec and did not |
+//! | `clear-out` | output, raw + 5 | drops packets that should leave by IPsec and would not |
+//! | `prerouting` | prerouting, dstnat + 5 | sends connections to this host's addresses to `publish` |
+//! | `output` | output, dstnat + 5 | the same for connections from this host |
+//! | `publish` | – | translates published ports |
+//! | `user` | – | an administrator's rules, which `forward` evaluates first |
+//! | `forward` | forward, filter + 5 | keeps networks apart, and ports closed that are not published |
+//! | `postrouting` | postrouting, srcnat + 5 | masquerades what leaves a network |
+//!
+//! Other files have chains of their own: frames of overlays (`frames.rs`), load balancing (`balance.rs`), the routing
+//! mesh (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`) and invalid packets (`invalid.rs`).
+//! `bandwidth.rs` has limits, `ports.rs` the backends of published ports, and `uplinks.rs` marks for their replies.
+//!
+//! Each chain comes just after the priority at which administrators have their own rules by custom: their address
+//! translation goes before ours.
+
+use alloc::{string::String, vec, vec::Vec};
+use core::net::{IpAddr, Ipv6Addr, SocketAddr};
+
+use ipnet::IpNet;
+
+use super::{
+    Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
+    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::LOCAL, frames,
+    invalid, localhost, mesh, names, ports, state, status, uplinks,
+};
+use crate::{
+    host::{lb::Balance, links::LOOPBACK as LOOPBACK_LINK},
+    records::LinkName,
+};
+
+/// All bridges, and the host's own links on networks.
+pub(super) const BRIDGES: &str = "bridges";
+/// Bridges and links of internal networks.
+const CLOSED: &str = "closed";
+/// Pairs of each bridge with itself, if its endpoints may reach each other.
+const WITHIN: &str = "within";
+const PUBLISH: &str = "publish";
+
+/// Just after the priorities that `nft` has names for (`NF_IP_PRI_*`): -300, -100, 0 and 100.
+pub(super) const RAW: i32 = -295;
+pub(super) const DSTNAT: i32 = -95;
+pub(super) const FILTER: i32 = 5;
+pub(super) const SRCNAT: i32 = 105;
+
+/// The only register that most rules need.
+pub(super) const FIRST: Register = Register(0);
+
+impl Firewall {
+    /// The `inet` table; `None` if nothing is wanted.
+    pub fn table(&self) -> Option<Table> {
+        if self.is_empty() {
+            return None;
+        }
+        let mut table = Table::default();
+        if self.guards() {
+            self.render_guards(&mut table);
+        }
+        if !self.sealed.is_empty() {
+            self.render_seals(&mut table);
+        }
+        if !self.frames.is_empty() {
+            frames::render(self, &mut table);
+        }
+        if let Some(mesh) = &self.mesh {
+            mesh::render(mesh, &mut table);
+        }
+        if !self.balances.values().all(Balance::is_empty) {
+            balance::render(self, &mut table);
+        }
+        if !self.names.is_empty() {
+            names::render(self, &mut table);
+        }
+        bandwidth::render_ingress(self, &mut table);
+        Some(table)
+    }
+
+    /// Adds the chains for bridges, published ports and tunnels.
+    fn render_guards(&self, table: &mut Table) {
+        let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
+        let nat = |hook, priority, rules| chain(Kind::Nat, hook, priority, rules);
+        let (publish, port_sets) = ports::render(&self.published);
+        let chains = [
+            ("guard", filter(Hook::Prerouting, RAW, self.guard())),
+            ("leaving", filter(Hook::Output, RAW, self.leaving())),
+            ("prerouting", nat(Hook::Prerouting, DSTNAT, vec![to_this_host()])),
+            ("output", nat(Hook::Output, DSTNAT, vec![to_this_host()])),
+            (PUBLISH, Chain { base: None, rules: publish }),
+            (USER, Chain::default()),
+            ("forward", filter(Hook::Forward, FILTER, forward())),
+            ("postrouting", nat(Hook::Postrouting, SRCNAT, self.postrouting())),
+        ];
+        table.chains.extend(named(chains));
+        table.chains.extend([invalid::resets()]);
+        table.chains.extend(self.localhost_via.into_iter().flat_map(localhost::chains));
+        table.sets.extend(named(self.bridge_sets()));
+        table.sets.extend(port_sets);
+        uplinks::render(&self.uplinks, table);
+    }
+
+    /// Drops what lacks IPsec. The policies of IPsec do so, too, but only once they are there and until somebody
+    /// removes them.
+    fn render_seals(&self, table: &mut Table) {
+        let rules = |secured: Expr| {
+            let drop = [secured, equals(vec![0]), Expr::Verdict(Verdict::Drop)];
+            self.sealed.iter().map(|port| [for_port(*port), drop.to_vec()].concat()).collect()
+        };
+        let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
+        table.chains.extend(named([
+            ("clear-in", filter(Hook::Prerouting, rules(Expr::Meta(Meta::Secured, FIRST)))),
+            ("clear-out", filter(Hook::Output, rules(Expr::RouteSecured(FIRST)))),
+        ]));
+    }
+
+    fn bridge_sets(&self) -> [(&'static str, Set); 3] {
+        let mut bridges = Set::new(&[Field::Link], &[]);
+        let mut closed = bridges.clone();
+        let mut within = Set::new(&[Field::Link, Field::Link], &[]);
+        for (name, bridge) in &self.bridges {
+            if !self.isolating.contains(name) {
+                within.elements.insert(link(name).repeat(2), Vec::new());
+            }
+            let name = link(name);
+            if bridge.egress == Egress::Closed {
+                closed.elements.insert(name.clone(), Vec::new());
+            }
+            bridges.elements.insert(name, Vec::new());
+        }
+        for (name, egress) in &self.own_links {
+            if *egress == Egress::Closed {
+                closed.elements.insert(link(name), Vec::new());
+            }
+            bridges.elements.insert(link(name), Vec::new());
+        }
+        [(BRIDGES, bridges), (CLOSED, closed), (WITHIN, within)]
+    }
+
+    fn guard(&self) -> Vec<Rule> {
+        let arriving = |port| [for_this_host(), untracked(port)].concat();
+        core::iter::once(loopback_alone())
+            .chain(self.tunnels.iter().copied().map(arriving))
+            .collect()
+    }
+
+    fn leaving(&self) -> Vec<Rule> {
+        self.tunnels.iter().copied().map(untracked).collect()
+    }
+
+    /// Masquerades what leaves a network. The same goes for connections back into a network through its own published
+    /// port, and for the host's own from a loopback address: their replies must pass here.
+    fn postrouting(&self) -> Vec<Rule> {
+        let mut loopback = family(Family::V4);
+        loopback.extend(source(&LOOPBACK));
+        loopback.extend(known(Meta::OutLink, BRIDGES));
+        loopback.push(Expr::Masquerade);
+        let mut rules = vec![loopback];
+        rules.extend(self.localhost_via.map(|_| localhost::masqueraded()));
+        for (name, bridge) in &self.bridges {
+            for subnet in &bridge.subnets {
+                let out = |equal| {
+                    let mut rule = family(family_of(subnet));
+                    rule.extend(source(subnet));
+                    rule.push(Expr::Meta(Meta::OutLink, FIRST));
+                    rule.push(Expr::Compare { from: FIRST, equal, value: link(name) });
+                    rule
+                };
+                if bridge.egress == Egress::Masqueraded {
+                    rules.push([out(false), vec![Expr::Masquerade]].concat());
+                }
+                let published = ct_has(Ct::Status, status::DNAT);
+                rules.push([out(true), published, vec![Expr::Masquerade]].concat());
+            }
+        }
+        rules
+    }
+}
+
+/// The host's IPv4 loopback addresses. Ports can be published on them where a bridge has `route_localnet`. For `::1`
+/// see `localhost.rs`.
+const LOOPBACK: IpNet =
+    IpNet::V4(ipnet::Ipv4Net::new_assert(core::net::Ipv4Addr::new(127, 0, 0, 0), 8));
+
+/// Keeps everybody but the host from its loopback addresses. Translation comes before the kernel's own check, so a
+/// port on 127.0.0.1 would be open to every neighbour on a link.
+fn loopback_alone() -> Rule {
+    let value = link_called(LOOPBACK_LINK);
+    let mut rule =
+        vec![Expr::Meta(Meta::InLink, FIRST), Expr::Compare { from: FIRST, equal: false, value }];
+    rule.extend(family(Family::V4));
+    rule.extend(address_in(&LOOPBACK, load(Field::V4, FIRST)));
+    rule.push(Expr::Verdict(Verdict::Drop));
+    rule
+}
+
+pub(super) fn to_this_host() -> Rule {
+    [for_this_host(), vec![Expr::Verdict(Verdict::Jump(PUBLISH.into()))]].concat()
+}
+
+pub(super) fn for_this_host() -> Rule {
+    vec![Expr::DestinationType(FIRST), equals(LOCAL.to_ne_bytes().into())]
+}
+
+fn untracked(port: u16) -> Rule {
+    [for_port(port), vec![Expr::Untracked]].concat()
+}
+
+/// Matches datagrams for this port.
+pub(super) fn for_port(port: u16) -> Rule {
+    vec![
+        protocol(FIRST),
+        equals(vec![Protocol::Udp.number()]),
+        load(Field::Port, FIRST),
+        equals(port.to_be_bytes().into()),
+    ]
+}
+
+pub(super) fn protocol(into: Register) -> Expr {
+    Expr::Meta(Meta::Protocol, into)
+}
+
+/// Compares the first register with a value.
+pub(super) fn equals(value: Vec<u8>) -> Expr {
+    Expr::Compare { from: FIRST, equal: true, value }
+}
+
+fn forward() -> Vec<Rule> {
+    let then = |matches: Vec<Expr>, verdict| [matches, vec![Expr::Verdict(verdict)]].concat();
+    // Frames between two ports of one bridge come here where `br_netfilter` is loaded.
+    let (first, second) = (FIRST, after(FIRST, Field::Link));
+    let within = vec![
+        Expr::Meta(Meta::InLink, first),
+        Expr::Meta(Meta::OutLink, second),
+        Expr::Lookup { set: WITHIN.into(), key: first, into: None },
+    ];
+    let published = [known(Meta::OutLink, BRIDGES), ct_has(Ct::Status, status::DNAT)].concat();
+    vec![
+        vec![Expr::Verdict(Verdict::Jump(USER.into()))],
+        then(within, Verdict::Accept),
+        then([invalid::is_invalid(), known(Meta::InLink, BRIDGES)].concat(), Verdict::Drop),
+        then(known(Meta::InLink, CLOSED), Verdict::Drop),
+        then(known(Meta::OutLink, CLOSED), Verdict::Drop),
+        then(ct_has(Ct::State, state::ESTABLISHED | state::RELATED), Verdict::Accept),
+        then(published, Verdict::Accept),
+        then(known(Meta::OutLink, BRIDGES), Verdict::Drop),
+    ]
+}
+
+pub(super) fn load(field: Field, into: Register) -> Expr {
+    let network = |offset, length| Expr::Payload { base: Header::Network, offset, length, into };
+    match field {
+        Field::V4 => network(16, 4),
+        Field::V6 => network(24, 16),
+        Field::Link => Expr::Meta(Meta::InLink, into),
+        Field::Protocol => protocol(into),
+        Field::Mac => Expr::Payload { base: Header::Link, offset: 6, length: 6, into },
+        Field::Port | Field::Mark | Field::Other => {
+            Expr::Payload { base: Header::Transport, offset: 2, length: 2, into }
+        }
+    }
+}
+
+/// Loads these fields for packets of one IP version. Returns the next free register, too.
+pub(super) fn keyed(of: Family, key: &[Field]) -> (Rule, Register) {
+    let (mut rule, mut at) = (family(of), FIRST);
+    for field in key {
+        rule.push(load(*field, at));
+        at = after(at, *field);
+    }
+    (rule, at)
+}
+
+/// Looks up an [`end`] in a map and translates to it.
+pub(super) fn translated(map: String, of: Family) -> [Expr; 2] {
+    let port = Some(after(FIRST, address_field(of)));
+    [
+        Expr::Lookup { set: map, key: FIRST, into: Some(FIRST) },
+        Expr::Dnat { family: of, address: FIRST, port },
+    ]
+}
+
+/// A translated destination, as a map's value.
+pub(super) fn end(to: SocketAddr) -> Vec<u8> {
+    [address(to.ip()), port(to.port())].concat()
+}
+
+/// The next register after a field.
+pub(super) fn after(Register(word): Register, field: Field) -> Register {
+    match field {
+        Field::V6 | Field::Link => Register(word.saturating_add(4)),
+        Field::Mac => Register(word.saturating_add(2)),
+        Field::V4 | Field::Protocol | Field::Port | Field::Mark | Field::Other => {
+            Register(word.saturating_add(1))
+        }
+    }
+}
+
+pub(super) fn known(meta: Meta, set: &str) -> Vec<Expr> {
+    vec![Expr::Meta(meta, FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
+}
+
+pub(super) fn ct_has(what: Ct, bits: u32) -> Vec<Expr> {
+    vec![
+        Expr::Ct(what, FIRST),
+        Expr::Mask(FIRST, bits.to_ne_bytes().into()),
+        Expr::Compare { from: FIRST, equal: false, value: vec![0; 4] },
+    ]
+}
+
+pub(super) fn family(family: Family) -> Vec<Expr> {
+    vec![Expr::Meta(Meta::Family, FIRST), equals(vec![family.number()])]
+}
+
+/// Loads the source address of packets of one IP version.
+pub(super) fn sender(of: Family) -> Expr {
+    sender_into(of, FIRST)
+}
+
+pub(super) fn sender_into(of: Family, into: Register) -> Expr {
+    let (offset, length) = if of == Family::V4 { (12, 4) } else { (8, 16) };
+    Expr::Payload { base: Header::Network, offset, length, into }
+}
+
+/// Matches source addresses in a subnet.
+pub(super) fn source(subnet: &IpNet) -> Vec<Expr> {
+    address_in(subnet, sender(family_of(subnet)))
+}
+
+/// Matches a source address.
+pub(super) fn source_v6(address: Ipv6Addr) -> [Expr; 2] {
+    let bytes = address.octets().into();
+    [sender(Family::V6), equals(bytes)]
+}
+
+pub(super) fn address_in(subnet: &IpNet, loaded: Expr) -> Vec<Expr> {
+    let (network, mask) = (address(subnet.network()), address(subnet.netmask()));
+    vec![loaded, Expr::Mask(FIRST, mask), equals(network)]
+}
+
+fn family_of(subnet: &IpNet) -> Family {
+    Family::of(subnet.addr())
+}
+
+pub(super) fn address_field(family: Family) -> Field {
+    match family {
+        Family::V4 => Field::V4,
+        Family::V6 => Field::V6,
+    }
+}
+
+pub(super) fn address(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}
+
+/// A protocol, as a key has it.
+pub(super) fn protocol_number(protocol: Protocol) -> Vec<u8> {
+    vec![protocol.number(), 0, 0, 0]
+}
+
+/// A port, as a key has it.
+pub(super) fn port(port: u16) -> Vec<u8> {
+    let [high, low] = port.to_be_bytes();
+    vec![high, low, 0, 0]
+}
+
+/// A 32-bit number, as the kernel keeps marks.
+pub(super) fn number(number: usize) -> [u8; 4] {
+    u32::try_from(number).unwrap_or(u32::MAX).to_ne_bytes()
+}
+
+/// An interface name, as rules compare it.
+pub(super) fn link(name: &LinkName) -> Vec<u8> {
+    link_called(name.as_str())
+}
+
+pub(super) fn link_called(name: &str) -> Vec<u8> {
+    let mut bytes: Vec<u8> = name.bytes().collect();
+    bytes.resize(LINK_NAME, 0);
+    bytes
+}
+
+pub(super) fn chain(kind: Kind, hook: Hook, priority: i32, rules: Vec<Rule>) -> Chain {
+    Chain { base: Some(Base { kind, hook, priority, drops: false }), rules }
+}
+
+fn named<T, const N: usize>(things: [(&str, T); N]) -> alloc::collections::BTreeMap<String, T> {
+    things.into_iter().map(|(name, thing)| (name.into(), thing)).collect()
+}

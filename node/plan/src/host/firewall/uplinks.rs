@@ -1,0 +1,104 @@
+//! Marks for connections to published ports at addresses that the host routes by source.
+//!
+//! A reply is routed while it still has the backend's address, so the host's rules for its own address miss it. It
+//! gets a mark that stands for the address, and [`crate::host::policy`] has the same rules for that mark.
+//!
+//! | map or chain | hook, priority | purpose |
+//! | --- | --- | --- |
+//! | `uplinks-v4`, `uplinks-v6` | – | the mark of each such address |
+//! | `uplink-in` | prerouting, dstnat + 10 | sends replies of backends to `uplink-mark`, and for `rp_filter` requests |
+//! | `uplink-out` | output, dstnat + 10 | the same for errors that this host sends to clients |
+//! | `uplink-mark` | – | sets the mark |
+//! | `uplink-unmark` | postrouting, filter + 5 | clears it: an uplink that is a tunnel would route its own packets by it |
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    vec,
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::{
+    Chain, Ct, Expr, Family, Field, Hook, Kind, Meta, Rule, Set, Table, Target, Verdict, mark,
+    mesh::{direction, unmarked},
+    render::{
+        BRIDGES, DSTNAT, FILTER, FIRST, address, address_field, address_in, chain, ct_has, equals,
+        family, known, load, source,
+    },
+    state, status,
+};
+
+const MARK: &str = "uplink-mark";
+const TRANSLATED: i32 = DSTNAT + 5;
+
+/// The connections that are marked.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Uplinks {
+    /// Addresses of the host that have routing rules of their own, each with its mark.
+    pub marks: BTreeMap<IpAddr, u32>,
+    /// The subnets of our links on the host.
+    pub ours: BTreeSet<IpNet>,
+    /// The host's subnets without such an address, as those of Docker. Their clients are answered directly.
+    pub direct: BTreeSet<IpNet>,
+}
+
+/// Adds maps and chains to a table that has the set of bridges.
+pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
+    if uplinks.marks.is_empty() {
+        return;
+    }
+    let mut rules: Vec<Rule> = uplinks.direct.iter().flat_map(exempt).collect();
+    for (of, name) in [(Family::V4, "uplinks-v4"), (Family::V6, "uplinks-v6")] {
+        let mut map = Set::new(&[address_field(of)], &[Field::Mark]);
+        let marks = uplinks.marks.iter().filter(|(at, _)| Family::of(**at) == of);
+        map.elements.extend(marks.map(|(at, mark)| (address(*at), mark.to_ne_bytes().into())));
+        table.sets.insert(name.into(), map);
+        let marked = vec![
+            Expr::Ct(Ct::Destination(of), FIRST),
+            Expr::Lookup { set: name.into(), key: FIRST, into: Some(FIRST) },
+            Expr::Put(Target::Mark, FIRST),
+        ];
+        rules.push([family(of), marked].concat());
+    }
+    let mut arriving = vec![published(1, known(Meta::InLink, BRIDGES))];
+    let v4 = uplinks.ours.iter().filter(|net| net.addr().is_ipv4());
+    arriving.extend(v4.map(|net| published(0, to(net))));
+    let errors = published(1, ct_has(Ct::State, state::RELATED));
+    let is_ours = vec![
+        Expr::Meta(Meta::Mark, FIRST),
+        Expr::Mask(FIRST, (!mark::UPLINK_NUMBER).to_ne_bytes().into()),
+        equals(mark::UPLINK.to_ne_bytes().into()),
+    ];
+    let clear = [is_ours, unmarked()].concat();
+    let chains = [
+        (MARK, Chain { base: None, rules }),
+        ("uplink-in", chain(Kind::Filter, Hook::Prerouting, TRANSLATED, arriving)),
+        ("uplink-out", chain(Kind::Route, Hook::Output, TRANSLATED, vec![errors])),
+        ("uplink-unmark", chain(Kind::Filter, Hook::Postrouting, FILTER, vec![clear])),
+    ];
+    table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
+}
+
+/// Has packets of translated connections marked, unless the routing mesh or an administrator has done so.
+fn published(way: u8, matches: Vec<Expr>) -> Rule {
+    let mut rule = [ct_has(Ct::Status, status::DNAT), direction(way).into(), matches].concat();
+    rule.extend([Expr::Meta(Meta::Mark, FIRST), equals(vec![0; 4])]);
+    rule.push(Expr::Verdict(Verdict::Jump(MARK.into())));
+    rule
+}
+
+/// Leaves requests and replies of clients in a subnet without a mark.
+fn exempt(clients: &IpNet) -> [Rule; 2] {
+    let from = [family(Family::of(clients.addr())), source(clients)].concat();
+    [(0, from), (1, to(clients))].map(|(way, matches)| {
+        [direction(way).into(), matches, vec![Expr::Verdict(Verdict::Return)]].concat()
+    })
+}
+
+fn to(subnet: &IpNet) -> Vec<Expr> {
+    let of = Family::of(subnet.addr());
+    [family(of), address_in(subnet, load(address_field(of), FIRST))].concat()
+}

@@ -1,0 +1,390 @@
+//! Each network's virtual addresses with their backends, kept up with the rows of endpoints and services.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+use netdb_core::view::OwnerState;
+use netdb_gossip_core::identity::{Name, NodeId};
+
+use super::{
+    Balance, Remembered, Spread,
+    chosen::{Choice, Idle, kept},
+};
+use crate::{
+    records::{
+        Backend, EndpointId, EndpointRecord, Family, NetworkId, ServiceId, ServiceMode, latest,
+    },
+    tables::{
+        Holder, precedence,
+        services::{Claim, Listed, Services},
+    },
+};
+
+/// An endpoint, as the row of one node describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Member {
+    name: Name,
+    addresses: Vec<IpAddr>,
+    moves: u32,
+    state: OwnerState,
+    backend: Option<Backend>,
+}
+
+/// A service with virtual addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Front {
+    network: NetworkId,
+    name: Name,
+    vips: Vec<IpAddr>,
+    prefers_local: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Network {
+    members: BTreeMap<EndpointId, BTreeMap<NodeId, Member>>,
+    /// The endpoints with an address: more than one only by mistake.
+    claimants: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
+    /// The backends of each service.
+    serving: BTreeMap<Name, BTreeSet<EndpointId>>,
+    /// Services by their name. Two may have the same; both go on working.
+    fronts: BTreeMap<Name, BTreeSet<ServiceId>>,
+    balance: Balance,
+    /// Backends of other nodes from before the start.
+    remembered: Remembered,
+}
+
+/// The virtual addresses of all networks, as one node sees them.
+#[derive(Clone, Debug)]
+pub struct Balances {
+    node: NodeId,
+    networks: BTreeMap<NetworkId, Network>,
+    services: Services,
+}
+
+/// A virtual address and what its backends get.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Explained {
+    /// The address.
+    pub vip: IpAddr,
+    /// Its backends, sorted by their names.
+    pub shares: Vec<Share>,
+}
+
+/// What one backend gets of the new connections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Share {
+    /// Its endpoint.
+    pub id: EndpointId,
+    /// The endpoint's name.
+    pub endpoint: Name,
+    /// The endpoint's node.
+    pub node: NodeId,
+    /// The state of the node.
+    pub state: OwnerState,
+    /// The endpoint's part in the service.
+    pub backend: Backend,
+    /// The address that packets for it go to.
+    pub address: Option<IpAddr>,
+    /// Its number of slots, and that of all backends.
+    pub slots: (usize, usize),
+    /// The reason why it has none.
+    pub idle: Option<Idle>,
+}
+
+impl Balances {
+    /// As this node sees them. There are none yet.
+    pub fn new(node: NodeId) -> Self {
+        Self { node, networks: BTreeMap::new(), services: Services::default() }
+    }
+
+    /// The virtual addresses of a network.
+    pub fn of(&self, network: NetworkId) -> Balance {
+        self.networks.get(&network).map(|network| network.balance.clone()).unwrap_or_default()
+    }
+
+    /// Handles an endpoint's new row, or `None` when it is gone.
+    pub fn put_endpoint(
+        &mut self,
+        network: NetworkId,
+        node: NodeId,
+        id: EndpointId,
+        row: Option<(&EndpointRecord, OwnerState)>,
+    ) {
+        let on = self.networks.entry(network).or_default();
+        let before = on.current_copy(id);
+        let rows = on.members.entry(id).or_default();
+        match row {
+            Some((record, state)) => drop(rows.insert(node, Member::new(record, state))),
+            None => drop(rows.remove(&node)),
+        }
+        if rows.is_empty() {
+            on.members.remove(&id);
+        }
+        let after = on.current_copy(id);
+        if before == after {
+            return self.drop_if_empty(network);
+        }
+        let addresses = |of: &Option<(NodeId, Member)>| {
+            of.as_ref().map(|(_, member)| member.addresses.clone()).unwrap_or_default()
+        };
+        let beside = on.claim(id, &addresses(&before), &addresses(&after));
+        let name =
+            |of: &Option<(NodeId, Member)>| Some(of.as_ref()?.1.backend.as_ref()?.service.clone());
+        let (before, after) = (name(&before), name(&after));
+        if let Some(name) = &before
+            && let Some(ids) = on.serving.get_mut(name)
+        {
+            ids.remove(&id);
+            if ids.is_empty() {
+                on.serving.remove(name);
+            }
+        }
+        if let Some(name) = &after {
+            on.serving.entry(name.clone()).or_default().insert(id);
+        }
+        let concerned = [before, after].into_iter().flatten().chain(beside);
+        for name in concerned.collect::<BTreeSet<Name>>() {
+            self.settle(network, &name);
+        }
+        self.drop_if_empty(network);
+    }
+
+    fn drop_if_empty(&mut self, network: NetworkId) {
+        let is_empty = |on: &Network| {
+            on.members.is_empty() && on.fronts.is_empty() && on.remembered.is_empty()
+        };
+        if self.networks.get(&network).is_some_and(is_empty) {
+            self.networks.remove(&network);
+        }
+    }
+
+    /// Handles all services that there are now. That costs what has changed since the last time.
+    pub fn put_services(&mut self, all: &Services) {
+        let before = core::mem::replace(&mut self.services, all.clone());
+        let changes = all.changes_since(&before);
+        let changes = changes.map(|(id, old, new)| (id, old.and_then(front), new.and_then(front)));
+        let changes: Vec<_> = changes.filter(|(_, old, new)| old != new).collect();
+        for (id, old) in changes.iter().filter_map(|(id, old, _)| Some((id, old.as_ref()?))) {
+            let Some(on) = self.networks.get_mut(&old.network) else { continue };
+            old.vips.iter().for_each(|vip| on.balance.put(*vip, None));
+            if let Some(ids) = on.fronts.get_mut(&old.name) {
+                ids.remove(id);
+                if ids.is_empty() {
+                    on.fronts.remove(&old.name);
+                }
+            }
+        }
+        let new = || changes.iter().filter_map(|(id, _, new)| Some((id, new.as_ref()?)));
+        for (id, new) in new() {
+            let on = self.networks.entry(new.network).or_default();
+            on.fronts.entry(new.name.clone()).or_default().insert(*id);
+        }
+        for (_, new) in new() {
+            self.settle(new.network, &new.name);
+        }
+        for old in changes.iter().filter_map(|(_, old, _)| old.as_ref()) {
+            self.drop_if_empty(old.network);
+        }
+    }
+
+    /// Takes the backends of other nodes from before the start: they count until [`Self::forget`].
+    pub fn remember(&mut self, network: NetworkId, remembered: Remembered) {
+        self.networks.entry(network).or_default().remembered = remembered;
+        self.settle_all(network);
+    }
+
+    /// The nodes of remembered backends don't answer.
+    pub fn fail_remembered(&mut self) {
+        self.change_remembered(Remembered::fail);
+    }
+
+    /// From now on the rows alone say which backends there are.
+    pub fn forget(&mut self) {
+        self.change_remembered(|remembered| *remembered = Remembered::default());
+    }
+
+    fn change_remembered(&mut self, change: impl Fn(&mut Remembered)) {
+        let some = self.networks.iter_mut().filter(|(_, on)| !on.remembered.is_empty());
+        let some: Vec<NetworkId> = some
+            .map(|(network, on)| {
+                change(&mut on.remembered);
+                *network
+            })
+            .collect();
+        for network in some {
+            self.settle_all(network);
+        }
+    }
+
+    /// Forgets the endpoints of all other networks.
+    pub fn retain(&mut self, stays: impl Fn(NetworkId) -> bool) {
+        self.networks.retain(|id, network| stays(*id) || !network.fronts.is_empty());
+    }
+
+    /// What the backends of each of a service's addresses get, and why.
+    pub fn explain(&self, service: ServiceId) -> Vec<Explained> {
+        let Some(front) = self.front(service) else { return Vec::new() };
+        let Some(on) = self.networks.get(&front.network) else { return Vec::new() };
+        let explain = |vip: &IpAddr| {
+            let spread = on.balance.get(*vip).cloned().unwrap_or_default();
+            let choice = on.choice(&front, self.node);
+            let share = |(id, node, member, backend): (_, _, &Member, &Backend)| {
+                let address = on.address((node, id), member, Family::of(*vip));
+                let idle = choice.idle(node, member.state, backend);
+                Share {
+                    id,
+                    endpoint: member.name.clone(),
+                    node,
+                    state: member.state,
+                    backend: backend.clone(),
+                    address,
+                    slots: (address.map_or(0, |to| spread.count(to)), spread.slots().len()),
+                    idle: idle.or(address.is_none().then_some(Idle::NoAddress)),
+                }
+            };
+            let mut shares: Vec<Share> = on.backends(&front.name).map(share).collect();
+            shares.sort_by(|one, other| one.endpoint.cmp(&other.endpoint));
+            Explained { vip: *vip, shares }
+        };
+        front.vips.iter().map(explain).collect()
+    }
+
+    fn front(&self, service: ServiceId) -> Option<Front> {
+        self.services.get(service).and_then(front)
+    }
+
+    fn settle_all(&mut self, network: NetworkId) {
+        let names = self.networks.get(&network).map(|on| on.fronts.keys().cloned().collect());
+        let names: Vec<Name> = names.unwrap_or_default();
+        for name in &names {
+            self.settle(network, name);
+        }
+    }
+
+    /// Chooses backends anew for the addresses of the services with this name.
+    fn settle(&mut self, network: NetworkId, name: &Name) {
+        let ids = self.networks.get(&network).and_then(|on| on.fronts.get(name));
+        let fronts: Vec<Front> =
+            ids.into_iter().flatten().filter_map(|id| self.front(*id)).collect();
+        let Some(on) = self.networks.get_mut(&network) else { return };
+        for front in &fronts {
+            for vip in &front.vips {
+                let spread = on.spread(front, *vip, self.node);
+                on.balance.put(*vip, Some(spread));
+            }
+        }
+    }
+}
+
+/// The part of a service that matters here; `None` if it has no virtual address, or an older service has it.
+fn front(listed: &Listed) -> Option<Front> {
+    let record = &listed.record;
+    let lost = |vip: &IpAddr| {
+        listed
+            .conflicts
+            .iter()
+            .any(|conflict| matches!(&conflict.claim, Claim::Vip(_, lost) if lost == vip))
+    };
+    let vips: Vec<IpAddr> = record.vips.iter().filter(|vip| !lost(vip)).copied().collect();
+    let balanced = record.mode == ServiceMode::Vip && !vips.is_empty();
+    let (network, name) = (record.network, record.name.clone());
+    balanced.then_some(Front { network, name, vips, prefers_local: record.prefers_local })
+}
+
+impl Member {
+    fn new(record: &EndpointRecord, state: OwnerState) -> Self {
+        Self {
+            name: record.name.clone(),
+            addresses: record.addresses.iter().map(IpNet::addr).collect(),
+            moves: record.moves,
+            state,
+            backend: record.backend.clone(),
+        }
+    }
+}
+
+impl Network {
+    /// The row of an endpoint that holds: that of the node it moved to last.
+    fn current(&self, id: EndpointId) -> Option<(NodeId, &Member)> {
+        latest(self.members.get(&id)?, |member| member.moves)
+    }
+
+    fn current_copy(&self, id: EndpointId) -> Option<(NodeId, Member)> {
+        self.current(id).map(|(node, member)| (node, member.clone()))
+    }
+
+    /// Notes the addresses of an endpoint. The services of other endpoints that have one of them.
+    fn claim(&mut self, id: EndpointId, before: &[IpAddr], after: &[IpAddr]) -> Vec<Name> {
+        for address in before {
+            if let Some(claimants) = self.claimants.get_mut(address) {
+                claimants.remove(&id);
+                if claimants.is_empty() {
+                    self.claimants.remove(address);
+                }
+            }
+        }
+        for address in after {
+            self.claimants.entry(*address).or_default().insert(id);
+        }
+        let others = before.iter().chain(after).filter_map(|address| self.claimants.get(address));
+        let others = others.flatten().filter(|other| **other != id);
+        let service =
+            |other: &EndpointId| Some(self.current(*other)?.1.backend.as_ref()?.service.clone());
+        others.filter_map(service).collect()
+    }
+
+    /// The address that packets for a backend go to. Of two endpoints with the same address only the first gets any: those
+    /// for the other would reach the wrong one.
+    fn address(&self, place: Holder, member: &Member, family: Family) -> Option<IpAddr> {
+        let rank = |place: Holder, member: &Member| {
+            precedence(place, member.state != OwnerState::Failed, member.moves)
+        };
+        let rank_here = rank(place, member);
+        let is_first = |address: &&IpAddr| {
+            let claimants = self.claimants.get(*address).into_iter().flatten();
+            let mut others = claimants.filter(|other| **other != place.1);
+            others.all(|other| {
+                self.current(*other)
+                    .is_none_or(|(node, there)| rank((node, *other), there) < rank_here)
+            })
+        };
+        let mut own = member.addresses.iter().filter(|address| Family::of(**address) == family);
+        own.find(is_first).copied()
+    }
+
+    fn backends(
+        &self,
+        service: &Name,
+    ) -> impl Iterator<Item = (EndpointId, NodeId, &Member, &Backend)> {
+        self.serving.get(service).into_iter().flatten().filter_map(|id| {
+            let (node, member) = self.current(*id)?;
+            Some((*id, node, member, member.backend.as_ref()?))
+        })
+    }
+
+    fn choice(&self, front: &Front, node: NodeId) -> Choice {
+        let all = self.backends(&front.name).map(|(_, node, m, backend)| (node, m.state, backend));
+        Choice::among(all, front.prefers_local.then_some(node))
+    }
+
+    fn spread(&self, front: &Front, vip: IpAddr, node: NodeId) -> Spread {
+        let choice = self.choice(front, node);
+        let (mut weights, mut keeps) = (BTreeMap::new(), BTreeMap::new());
+        for (id, node, member, backend) in self.backends(&front.name) {
+            let Some(address) = self.address((node, id), member, Family::of(vip)) else { continue };
+            if choice.idle(node, member.state, backend).is_none() {
+                weights.insert(address, backend.weight);
+            }
+            if let Some(kept) = kept(member.state, backend) {
+                keeps.insert(address, kept);
+            }
+        }
+        let is_described = |to: &IpAddr| self.claimants.contains_key(to);
+        self.remembered.add((vip, choice.stays_here()), is_described, &mut weights, &mut keeps);
+        Spread::new(self.balance.get(vip), &weights, keeps)
+    }
+}

@@ -1,0 +1,84 @@
+//! The pure half of the macvlan driver: endpoints with hardware addresses of their own on a link of the host.
+//!
+//! A parent such as `eth0.41` that doesn't exist is created as a VLAN device on `eth0`, and goes with the last
+//! endpoint. One that exists belongs to somebody else and is only used.
+
+#[cfg(test)]
+mod tests;
+
+use crate::{
+    host::{
+        desired::Desired,
+        links::{Interface, Kind, Link, Mark, Place, Setting, default_routes},
+    },
+    records::{NetworkId, NetworkRecord, Parent},
+};
+
+/// The input from which the wanted state of one network follows.
+#[derive(Clone, Debug)]
+pub struct Network<'a> {
+    /// Its id.
+    pub id: NetworkId,
+    /// Its definition.
+    pub record: &'a NetworkRecord,
+    /// Whether the host has a foreign link with the parent's name.
+    pub parent_is_there: bool,
+    /// MTU of the parent, in bytes.
+    pub parent_mtu: u32,
+}
+
+/// Why a network doesn't work here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    /// No parent is configured.
+    #[error("the network has no parent: create it with `-o parent=INTERFACE`")]
+    NoParent,
+}
+
+/// MTU of a network, in bytes: the configured one, and no more than that of the parent.
+pub fn mtu(record: &NetworkRecord, parent_mtu: u32) -> u32 {
+    record.options.mtu.map_or(parent_mtu, |mtu| mtu.min(parent_mtu))
+}
+
+/// The wanted state of a network, without the links of its endpoints: see [`plug`].
+///
+/// # Errors
+/// The network's definition is incomplete.
+pub fn desired(network: &Network<'_>) -> Result<Desired, Fault> {
+    let parent = network.record.options.parent.as_ref().ok_or(Fault::NoParent)?;
+    let mut desired = Desired::default();
+    if let (Parent { name, vlan: Some((below, id)) }, false) = (parent, network.parent_is_there) {
+        let kind = Kind::Vlan { parent: below.clone(), id: *id };
+        // The host itself takes no part in the VLAN.
+        let link = Link::new(Mark::network(network.id), kind, network.parent_mtu)
+            .with(Setting::DisableV6, 1)
+            .with(Setting::AcceptRa, 0);
+        desired.add_link(Place::Host, name.clone(), link);
+    }
+    Ok(desired)
+}
+
+/// The link of one endpoint.
+pub fn plug(
+    (network, record): (NetworkId, &NetworkRecord),
+    mtu: u32,
+    interface: &Interface,
+) -> Desired {
+    let mut desired = Desired::default();
+    let (Interface { id, attached, mac, addresses }, options) = (interface, &record.options);
+    // Nothing has to wait on the host for a container runtime: we plug the sandbox ourselves once it is there.
+    let Some(parent) = options.parent.as_ref().filter(|_| !attached.is_waiting()) else {
+        return desired;
+    };
+    let kind = Kind::Macvlan { parent: parent.name.clone(), mode: options.mode };
+    let mut link = Link::new(Mark::endpoint(network, *id), kind, mtu)
+        .with(Setting::DisableV6, u32::from(!record.has_v6()))
+        .with(Setting::AcceptRa, 0);
+    link.mac = Some(*mac);
+    link.addresses = addresses.iter().copied().collect();
+    if attached.default_route && !options.internal {
+        link.routes = default_routes(record, addresses, attached);
+    }
+    desired.add_link(Place::of_sandbox(&attached.sandbox), attached.interface.clone(), link);
+    desired
+}

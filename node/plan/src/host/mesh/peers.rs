@@ -1,0 +1,32 @@
+//! The nodes of the routing mesh, by the rows of its network.
+
+use alloc::collections::BTreeMap;
+
+use netdb_gossip_core::identity::NodeId;
+
+use super::{Peer, Rows};
+use crate::tables;
+
+/// What a node has told the others of its backends.
+pub fn published_by(rows: &tables::Rows, node: NodeId) -> Rows {
+    Rows {
+        shares: rows.shares(node),
+        announced: rows.entrances(node).map(|(id, record)| (id, record.clone())).collect(),
+        host: rows.host(node).cloned().unwrap_or_default(),
+    }
+}
+
+/// The other nodes. Of its own, node `own` knows more than it said.
+pub fn peers(rows: &tables::Rows, own: NodeId) -> BTreeMap<NodeId, Peer<'_>> {
+    let mut peers = BTreeMap::new();
+    for ((node, _), endpoint, state) in rows.with_states().filter(|((node, _), ..)| *node != own) {
+        peers.entry(node).or_insert_with(|| Peer {
+            state,
+            endpoint,
+            host: rows.host(node).map_or(&[], |host| &host.addresses),
+            shares: rows.shares(node),
+            announced: rows.entrances(node).collect(),
+        });
+    }
+    peers
+}

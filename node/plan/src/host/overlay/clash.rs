@@ -1,0 +1,157 @@
+//! Settles which endpoint has an address when rows disagree.
+//!
+//! An endpoint that moves has two rows for a moment, the old node's and the new one's: the higher move counter wins,
+//! then the higher node id. Two endpoints have one address only if the allocator was misled, by an old copy of a disk
+//! or by a host that came back after others took over its addresses. Then the endpoint of a live node wins over that
+//! of a failed node, and of two live ones the older wins. All of that is in the rows, so every node decides alike.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+use netdb_gossip_core::identity::NodeId;
+
+use crate::{
+    host::links::Interface,
+    records::{EndpointId, EndpointRecord, Mac},
+    tables::{Holder, Precedence, Row, precedence},
+};
+
+/// Something that only one endpoint can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Claim {
+    /// An address.
+    Address(IpAddr),
+    /// A hardware address.
+    Mac(Mac),
+    /// The endpoint itself, which two nodes took over at the same moment.
+    Place,
+    /// A name. Both work, and lookups return the addresses of both.
+    Name,
+}
+
+/// Two live endpoints claim something that only one can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Clash {
+    /// The address, endpoint or name that both claim.
+    pub claim: Claim,
+    /// The endpoint that has it.
+    pub winner: Holder,
+    /// The endpoint that does without.
+    pub loser: Holder,
+}
+
+/// The outcome: which endpoint has what.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settled {
+    /// The endpoint that has an IP address.
+    pub addresses: BTreeMap<IpAddr, Holder>,
+    /// The endpoint that has a hardware address.
+    pub macs: BTreeMap<Mac, Holder>,
+    /// Conflicts, in order.
+    pub clashes: Vec<Clash>,
+}
+
+/// Addresses and hardware addresses that endpoints have lost to others. An endpoint must not use them, or neighbours on
+/// its own host would reach it in place of the winner (RFC 5227, section 2.4: cease using the address).
+pub type Lost = BTreeSet<(EndpointId, Claim)>;
+
+/// An interface without the IP addresses that its endpoint has lost.
+pub fn without_lost(mut interface: Interface, lost: &Lost) -> Interface {
+    let id = interface.id;
+    interface.addresses.retain(|net| !lost.contains(&(id, Claim::Address(net.addr()))));
+    interface
+}
+
+impl Settled {
+    /// The claims that endpoints of `node` have lost.
+    pub fn lost(&self, node: NodeId, rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Lost {
+        let mut lost = Lost::new();
+        for (holder, row) in rows.iter().filter(|((owner, _), _)| *owner == node) {
+            let addresses = row.record.addresses.iter().map(IpNet::addr);
+            let addresses = addresses.filter(|address| self.addresses.get(address) != Some(holder));
+            let mac = Some(row.record.mac).filter(|mac| self.macs.get(mac) != Some(holder));
+            let claims = addresses.map(Claim::Address).chain(mac.map(Claim::Mac));
+            lost.extend(claims.map(|claim| (holder.1, claim)));
+        }
+        lost
+    }
+}
+
+/// Settles all claims. The outcome is the same on every node that has the same rows.
+pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
+    let mut settled = Settled::default();
+    // First which node has an endpoint, then which endpoint has an address.
+    let mut places: BTreeMap<EndpointId, (NodeId, &Row<'_, EndpointRecord>)> = BTreeMap::new();
+    for ((owner, id), row) in rows {
+        let Some((other, there)) = places.get(id).copied() else {
+            places.insert(*id, (*owner, row));
+            continue;
+        };
+        let wins = (row.record.moves, *owner) > (there.record.moves, other);
+        let (winner, loser) = if wins { (*owner, other) } else { (other, *owner) };
+        if row.record.moves == there.record.moves && row.live && there.live {
+            let (winner, loser) = ((winner, *id), (loser, *id));
+            settled.clashes.push(Clash { claim: Claim::Place, winner, loser });
+        }
+        if wins {
+            places.insert(*id, (*owner, row));
+        }
+    }
+    for (id, (owner, row)) in &places {
+        let place = (*owner, *id);
+        for net in &row.record.addresses {
+            let claim = Claim::Address(net.addr());
+            let clash = give(rows, &mut settled.addresses, net.addr(), place);
+            settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
+        }
+        let claim = Claim::Mac(row.record.mac);
+        let clash = give(rows, &mut settled.macs, row.record.mac, place);
+        settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
+    }
+    settled.clashes.sort();
+    settled
+}
+
+/// Endpoints that `node` had and that moved on, each with its present node. `own` are the move counters of the
+/// endpoints of `node`.
+pub fn moved_away<'a>(
+    rows: impl IntoIterator<Item = (&'a Holder, &'a EndpointRecord)>,
+    node: NodeId,
+    own: &BTreeMap<EndpointId, u32>,
+) -> BTreeMap<EndpointId, NodeId> {
+    let mut latest: BTreeMap<EndpointId, (u32, NodeId)> = BTreeMap::new();
+    for ((owner, id), record) in rows.into_iter().filter(|((owner, _), _)| *owner != node) {
+        let later = own.get(id).is_some_and(|moves| record.moves > *moves);
+        if later && latest.get(id).is_none_or(|known| (record.moves, *owner) > *known) {
+            latest.insert(*id, (record.moves, *owner));
+        }
+    }
+    latest.into_iter().map(|(id, (_, owner))| (id, owner)).collect()
+}
+
+pub(super) fn rank(place: Holder, row: &Row<'_, EndpointRecord>) -> Precedence {
+    precedence(place, row.live, row.record.moves)
+}
+
+/// Gives something to a further claimant, or leaves it to its holder. Returns winner and loser if both are live.
+fn give<K: Ord>(
+    rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
+    holders: &mut BTreeMap<K, Holder>,
+    what: K,
+    place: Holder,
+) -> Option<(Holder, Holder)> {
+    let Some(holder) = holders.get(&what).copied() else {
+        holders.insert(what, place);
+        return None;
+    };
+    let rank = |place: Holder| rows.get(&place).map(|row| rank(place, row));
+    let live = |place: Holder| rows.get(&place).is_some_and(|row| row.live);
+    let (winner, loser) =
+        if rank(place) > rank(holder) { (place, holder) } else { (holder, place) };
+    holders.insert(what, winner);
+    (live(winner) && live(loser)).then_some((winner, loser))
+}

@@ -1,0 +1,311 @@
+//! The pure half of the overlay driver: what one node's kernel needs for one overlay network.
+//!
+//! The network has a namespace of its own, with a bridge for this node's endpoints and a VXLAN device for those of
+//! other nodes (RFC 7348). Nothing is learnt and nothing is flooded: forwarding and neighbour entries follow from the
+//! rows of the endpoints. Rows of failed nodes count as well, since a dead netnode is not a dead host.
+
+mod clash;
+mod rivals;
+#[cfg(test)]
+mod tests;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use netdb_gossip_core::identity::NodeId;
+
+pub use clash::{Claim, Clash, Lost, Settled, moved_away, settle, without_lost};
+pub use rivals::{Rival, namesakes, unnamed_host, winners};
+
+use crate::{
+    host::{
+        desired::Desired,
+        firewall::{Egress, Firewall},
+        ipsec,
+        links::{
+            Attached, HOST, Interface, Kind, Link, Links, Mark, Place, Plug, Port, Setting,
+            port_name,
+        },
+        paths::{Path, Way, mac_of},
+        tunnels::Tunnels,
+    },
+    records::{
+        EndpointId, EndpointRecord, LinkName, MIN_MTU, MIN_MTU_V6, NetworkId, NetworkRecord,
+        PeerRecord,
+    },
+    tables::Row,
+};
+
+/// Bytes around an inner IP packet over IPv4: outer IPv4 20, UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348).
+pub const OVERHEAD_V4: u32 = 50;
+/// The same over IPv6, whose header has 40 bytes.
+pub const OVERHEAD_V6: u32 = 70;
+/// IANA's UDP port for VXLAN.
+pub const DEFAULT_PORT: u16 = 4789;
+
+/// Number of ARP requests and neighbour solicitations by an endpoint, and the time between two, in milliseconds. Its
+/// host answers them for all remote endpoints, at once or as soon as their row is here. With the kernel's default of
+/// a second, a client that connects a moment too early would wait that long. 60 ms are whole ticks at every rate that
+/// a kernel can be built for (100, 250, 300 and 1,000 Hz), so that the value is read back as it was written.
+const MCAST_SOLICIT: u32 = 16;
+const RETRANS_TIME_MS: u32 = 60;
+
+/// The bridge of an overlay. It is alone in its namespace with the tunnel, so a plain name does.
+pub const BRIDGE: &str = "br0";
+/// The VXLAN device of an overlay.
+pub const VXLAN: &str = "vxlan0";
+
+/// The input from which the wanted state of one network follows.
+#[derive(Clone, Debug)]
+pub struct Network<'a> {
+    /// Its id.
+    pub id: NetworkId,
+    /// Its definition.
+    pub record: &'a NetworkRecord,
+    /// This node.
+    pub node: NodeId,
+    /// The ends of this node's tunnels.
+    pub tunnels: &'a Tunnels,
+    /// UDP port of the tunnels.
+    pub port: u16,
+    /// UDP port of the tunnels of encrypted networks, inside of IPsec.
+    pub sealed_port: u16,
+    /// MTU of the underlay's route, in bytes.
+    pub underlay_mtu: u32,
+    /// Nodes that take part.
+    pub peers: Vec<Row<'a, PeerRecord>>,
+    /// All endpoints, including those of this node.
+    pub endpoints: BTreeMap<(NodeId, EndpointId), Row<'a, EndpointRecord>>,
+    /// Sandboxes of this node's endpoints.
+    pub attached: BTreeMap<EndpointId, Attached>,
+    /// Whether the rows of all nodes are here: only then is an entry without a row stale.
+    pub heard: bool,
+}
+
+/// The wanted state of a network, and what is wrong with its rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// Namespaces, links and the host's packet filter.
+    pub wanted: Desired,
+    /// The network's MTU on this node, in bytes.
+    pub mtu: u32,
+    /// Conflicts between endpoints or nodes.
+    pub clashes: Vec<Clash>,
+    /// Addresses that endpoints of this node must do without.
+    pub lost: Lost,
+    /// Faults of the whole network or of single endpoints.
+    pub faults: Vec<Fault>,
+}
+
+/// Why a network or an endpoint doesn't work.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    /// None is allocated yet.
+    #[error("the network has no VNI yet")]
+    NoVni,
+    /// Its node has no tunnel address of this node's IP version.
+    #[error("endpoint {name} can't be reached: its node has no tunnel address of {local}'s family")]
+    NoTunnel {
+        /// The endpoint.
+        name: String,
+        /// This node's tunnel address.
+        local: IpAddr,
+    },
+}
+
+/// The MTU inside of a node's tunnels, which it publishes as a peer, in bytes.
+pub fn mtu_over(local: IpAddr, underlay_mtu: u32) -> u32 {
+    underlay_mtu.saturating_sub(overhead(local))
+}
+
+fn overhead(local: IpAddr) -> u32 {
+    if local.is_ipv4() { OVERHEAD_V4 } else { OVERHEAD_V6 }
+}
+
+/// The wanted state of a network, without the links of its endpoints: see [`plug`].
+pub fn desired(network: &Network<'_>) -> Outcome {
+    let mut outcome = Outcome { mtu: mtu(network), ..Outcome::default() };
+    let place = Place::Network(network.id);
+    let (Some(vni), Ok(bridge), Ok(vxlan)) =
+        (network.record.options.vni, LinkName::new(BRIDGE), LinkName::new(VXLAN))
+    else {
+        outcome.faults.push(Fault::NoVni);
+        return outcome;
+    };
+    if network.attached.is_empty() {
+        // The last endpoint is gone, and with it the namespace and our interfaces in sandboxes.
+        return outcome;
+    }
+    let mark = Mark::network(network.id);
+    let mut links = Links::new();
+    links.insert(bridge.clone(), inner_bridge(mark, outcome.mtu, network.node));
+    let encrypted = network.record.options.encrypted;
+    let port = if encrypted { network.sealed_port } else { network.port };
+    // What the host itself sends into its tunnel still has a socket of the host, as forged frames do. And IPsec tells
+    // tunnels from users by their ports alone.
+    let low_ports = encrypted || network.attached.values().any(|attached| attached.sandbox == HOST);
+    let kind = Kind::Vxlan { vni, port, local: network.tunnels.source(), low_ports };
+    // Without IPv6 on the device, the kernel keeps no IPv6 neighbours for it and answers no solicitations.
+    let mut tunnel = quiet(Link::new(mark, kind, outcome.mtu))
+        .with(Setting::AddrGenMode, 1)
+        .with(Setting::DisableV6, u32::from(!network.record.has_v6()));
+    tunnel.port_of = Some((bridge.clone(), Port::STATIC));
+    tunnel.partial = !network.heard;
+    let settled = settle(&network.endpoints);
+    remote(network, &settled, &mut tunnel, &mut outcome);
+    links.insert(vxlan, tunnel);
+    outcome.lost = settled.lost(network.node, &network.endpoints);
+    outcome.clashes = settled.clashes;
+    outcome.wanted.links.insert(place, links);
+    let tunnels = [port].into();
+    let sealed = encrypted.then_some(port).into_iter().collect();
+    let frames = [(vni, network.heard.then(|| hosts(network)))].into();
+    let own_links = own_links(network);
+    let firewall = Firewall { own_links, tunnels, frames, sealed, ..Firewall::default() };
+    outcome.wanted.firewalls.insert(Place::Host, firewall);
+    outcome
+}
+
+/// The same with the links of all attached endpoints, in one step.
+pub fn desired_with_endpoints(network: &Network<'_>) -> Outcome {
+    let mut outcome = desired(network);
+    if outcome.faults.contains(&Fault::NoVni) {
+        return outcome;
+    }
+    for (id, attached) in &network.attached {
+        let Some(row) = network.endpoints.get(&(network.node, *id)) else { continue };
+        let (mac, addresses) = (row.record.mac, row.record.addresses.clone());
+        let interface = Interface { id: *id, attached: attached.clone(), mac, addresses };
+        let links = plug((network.id, network.record), outcome.mtu, interface, &outcome.lost);
+        outcome.wanted.absorb(&links);
+    }
+    outcome
+}
+
+/// The links of one endpoint. It does without the addresses that it has `lost`.
+pub fn plug(
+    (network, record): (NetworkId, &NetworkRecord),
+    mtu: u32,
+    interface: Interface,
+    lost: &Lost,
+) -> Desired {
+    let interface = &without_lost(interface, lost);
+    let mut desired = Desired::default();
+    let (Ok(bridge), Some(port)) = (LinkName::new(BRIDGE), port_name(interface.id)) else {
+        return desired;
+    };
+    let v6 = record.has_v6();
+    let plug = Plug { network, interface, bridge: &bridge, mtu, v6, port: Port::STATIC };
+    let (mut made, end) = plug.ends();
+    if lost.contains(&(interface.id, Claim::Mac(interface.mac))) {
+        // A bridge has one forwarding entry for a hardware address: that of the endpoint which won it.
+        made.fdb_local.clear();
+    }
+    let end = end
+        .with(Setting::RetransTime, RETRANS_TIME_MS)
+        .with(Setting::RetransTimeV6, RETRANS_TIME_MS)
+        .with(Setting::McastSolicit, MCAST_SOLICIT)
+        .with(Setting::McastSolicitV6, MCAST_SOLICIT);
+    let Attached { sandbox, interface, .. } = &interface.attached;
+    desired.add_link(Place::Network(network), port, made);
+    desired.add_link(Place::of_sandbox(sandbox), interface.clone(), end);
+    desired
+}
+
+/// The links by which the host itself takes part. One that waits for a container runtime has no address yet.
+fn own_links(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
+    let internal = network.record.options.internal;
+    let egress = if internal { Egress::Closed } else { Egress::Masqueraded };
+    let of_host = network.attached.values().filter(|at| at.sandbox == HOST && !at.is_waiting());
+    of_host.map(|attached| (attached.interface.clone(), egress)).collect()
+}
+
+impl Network<'_> {
+    /// The other hosts on the network, each with its tunnel address of this host's IP version.
+    fn others(&self) -> impl Iterator<Item = (&Row<'_, PeerRecord>, IpAddr)> {
+        let others = self.peers.iter().filter(|row| row.owner != self.node);
+        others.filter_map(|row| Some((row, self.tunnels.to(row.owner, &row.record.tunnels)?)))
+    }
+
+    /// How the tunnels to the other hosts that are up are tested, with this MTU in the network.
+    pub fn ways(&self, mtu: u32) -> impl Iterator<Item = (Path, Way)> {
+        let (network, encrypted) = (self.id, self.record.options.encrypted);
+        let plain = overhead(self.tunnels.local);
+        let overhead = if encrypted { plain + ipsec::OVERHEAD } else { plain };
+        let size = |bytes: u32| u16::try_from(bytes).unwrap_or(u16::MAX);
+        let (mtu, overhead) = (size(mtu), size(overhead));
+        let live = self.others().filter(|(row, _)| row.live);
+        live.map(move |(row, tunnel)| {
+            let path = Path { node: row.owner, encrypted };
+            (path, Way { network, tunnel, mtu, overhead })
+        })
+    }
+}
+
+/// The tunnel addresses of the other hosts on the network.
+fn hosts(network: &Network<'_>) -> BTreeSet<IpAddr> {
+    let peers = network.peers.iter().map(|row| (row.owner, &row.record.tunnels));
+    let endpoints = network.endpoints.values().map(|row| (row.owner, &row.record.tunnels));
+    let others = peers.chain(endpoints).filter(|(owner, _)| *owner != network.node);
+    let all = others.flat_map(|(_, tunnels)| tunnels).copied();
+    all.filter(|tunnel| network.tunnels.reaches(tunnel)).collect()
+}
+
+/// A link of the network's own namespace, which sends nothing by itself.
+fn quiet(link: Link) -> Link {
+    link.with(Setting::DisableV6, 1).with(Setting::AcceptRa, 0)
+}
+
+/// The bridge. There is no packet filter in its namespace, and calling one would cost every frame time.
+fn inner_bridge(mark: Mark, mtu: u32, node: NodeId) -> Link {
+    // Test packets of other hosts are for the bridge itself.
+    let link = Link { mac: Some(mac_of(node)), ..Link::new(mark, Kind::Bridge, mtu) };
+    quiet(link)
+        .with(Setting::BridgeFilter, 0)
+        .with(Setting::BridgeFilterV6, 0)
+        .with(Setting::BridgeFilterArp, 0)
+}
+
+/// The least MTU that any node's tunnels let through, and no more than was configured.
+fn mtu(network: &Network<'_>) -> u32 {
+    let own = mtu_over(network.tunnels.local, network.underlay_mtu);
+    let plain = network.peers.iter().map(|row| row.record.mtu).fold(own, Ord::min);
+    let through = if network.record.options.encrypted { ipsec::mtu_of(plain) } else { plain };
+    let least = network.record.options.mtu.map_or(through, |set| set.min(through));
+    // A faulty peer can't lower the MTU below what IP needs.
+    least.max(least_mtu(network.record))
+}
+
+fn least_mtu(record: &NetworkRecord) -> u32 {
+    if record.has_v6() { MIN_MTU_V6 } else { MIN_MTU }
+}
+
+/// Adds forwarding and neighbour entries for endpoints on other nodes, and for the bridges there, which get test packets.
+fn remote(network: &Network<'_>, settled: &Settled, link: &mut Link, outcome: &mut Outcome) {
+    link.fdb_remote.extend(network.others().map(|(row, at)| (mac_of(row.owner), at)));
+    for (address, (owner, id)) in settled.addresses.iter().map(|(to, holder)| (*to, *holder)) {
+        let Some(row) = network.endpoints.get(&(owner, id)) else { continue };
+        if owner == network.node {
+            continue;
+        }
+        let Some(tunnel) = network.tunnels.to(owner, &row.record.tunnels) else {
+            let (name, local) = (format!("{}", row.record.name), network.tunnels.local);
+            let fault = Fault::NoTunnel { name, local };
+            if !outcome.faults.contains(&fault) {
+                outcome.faults.push(fault);
+            }
+            continue;
+        };
+        link.neighbours.insert(address, row.record.mac);
+        // Another endpoint may have won the same hardware address.
+        if settled.macs.get(&row.record.mac) == Some(&(owner, id)) {
+            link.fdb_remote.insert(row.record.mac, tunnel);
+            link.fdb_local.insert(row.record.mac);
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Conflicts between endpoints as users are told of them: with which endpoint, on which host, and what can be done.
+
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+use core::cmp::Ordering;
+
+use netdb_gossip_core::identity::{Name, NodeId};
+
+use super::clash::{Claim, Clash, rank};
+use crate::{
+    records::{EndpointId, EndpointRecord},
+    tables::{Holder, Row},
+};
+
+/// Another live endpoint that claims the same as one of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rival {
+    /// The address, endpoint or name that both claim.
+    pub claim: Claim,
+    /// The other endpoint's node.
+    pub node: NodeId,
+    /// The other endpoint's name.
+    pub name: Name,
+    /// Whether the other endpoint wins, being older.
+    pub wins: bool,
+}
+
+impl Rival {
+    /// The message for users. `host` is the name of the other endpoint's host.
+    pub fn told(&self, host: &str) -> String {
+        let Self { claim, name, wins, .. } = self;
+        let of = |what: String| {
+            format!(
+                "{what} belongs to endpoint {name} on {host}, which is older: detach this one and attach it \
+                 again, and it gets another"
+            )
+        };
+        match claim {
+            Claim::Address(address) => of(address.to_string()),
+            Claim::Mac(mac) => of(format!("hardware address {mac}")),
+            Claim::Place => {
+                format!(
+                    "{host} took this endpoint over at the same moment and has it: detach it here"
+                )
+            }
+            Claim::Name => {
+                let age = if *wins { "an older" } else { "a younger" };
+                format!(
+                    "{host} has {age} endpoint {name}, and lookups return both: rename one, or share the name \
+                     by --alias or --service"
+                )
+            }
+        }
+    }
+}
+
+/// Stands for the name of a host that is not known.
+pub fn unnamed_host(node: NodeId) -> String {
+    format!("the host of node {node}")
+}
+
+/// Endpoints of `node` that lost something to another, each with one of the winners.
+pub fn winners(
+    node: NodeId,
+    clashes: &[Clash],
+    rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
+) -> BTreeMap<EndpointId, Rival> {
+    // If both addresses conflict, the IP address is reported.
+    let lost = clashes.iter().rev().filter(|clash| clash.loser.0 == node);
+    let rivals = lost.filter_map(|Clash { claim, winner, loser }| {
+        let name = rows.get(winner)?.record.name.clone();
+        Some((loser.1, Rival { claim: *claim, node: winner.0, name, wins: true }))
+    });
+    rivals.collect()
+}
+
+/// Endpoints of `node` that share their name with another live endpoint of the network, each with the oldest of
+/// those. Replicas of a service may have one name, and aliases are there to be shared.
+pub fn namesakes(
+    node: NodeId,
+    rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
+) -> BTreeMap<EndpointId, Rival> {
+    let mut own: BTreeMap<NoCase<'_>, Vec<(Holder, &Row<'_, EndpointRecord>)>> = BTreeMap::new();
+    for (place, row) in rows.iter().filter(|((owner, _), _)| *owner == node) {
+        own.entry(NoCase(row.record.name.as_str())).or_default().push((*place, row));
+    }
+    let mut found = BTreeMap::new();
+    for (place, row) in rows.iter().filter(|(_, row)| row.live) {
+        let (there, name) = (rank(*place, row), &row.record.name);
+        for (at, here) in own.get(&NoCase(name.as_str())).into_iter().flatten() {
+            // An endpoint that moves has a row on both nodes.
+            let is_other = at.1 != place.1 && !is_replica(here.record, row.record);
+            if is_other && found.get(&at.1).is_none_or(|(known, _)| there > *known) {
+                let (node, wins) = (place.0, there > rank(*at, here));
+                found.insert(
+                    at.1,
+                    (there, Rival { claim: Claim::Name, node, name: name.clone(), wins }),
+                );
+            }
+        }
+    }
+    found.into_iter().map(|(id, (_, rival))| (id, rival)).collect()
+}
+
+fn is_replica(one: &EndpointRecord, other: &EndpointRecord) -> bool {
+    let services = one.backend.as_ref().zip(other.backend.as_ref());
+    services.is_some_and(|(one, other)| {
+        one.service.as_str().eq_ignore_ascii_case(other.service.as_str())
+    })
+}
+
+/// A name as lookups compare it (RFC 4343).
+#[derive(Clone, Copy, Debug)]
+struct NoCase<'a>(&'a str);
+
+impl NoCase<'_> {
+    fn letters(self) -> impl Iterator<Item = u8> {
+        self.0.bytes().map(|byte| byte.to_ascii_lowercase())
+    }
+}
+
+impl Ord for NoCase<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.letters().cmp(other.letters())
+    }
+}
+
+impl PartialOrd for NoCase<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for NoCase<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for NoCase<'_> {}

@@ -1,0 +1,530 @@
+//! Tests of the paths between hosts: whether packets get through the tunnels of overlays, in both directions.
+//!
+//! Hosts that hear each other's gossip may still not get each other's tunnel packets: a firewall drops them, only
+//! smaller ones get through, or a network card writes wrong checksums. So each host sends [packets](Packet) through the
+//! tunnels to every other one that it shares an overlay with, and gets them back. If some don't come back, it asks by
+//! gossip what has arrived there. That tells the direction.
+//!
+//! New paths are tested soon, one after the other; then one path is tested in each [`PERIOD`]. So what a host spends
+//! does not grow with the cluster.
+
+mod packet;
+#[cfg(test)]
+mod tests;
+mod trouble;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    vec::Vec,
+};
+use core::{net::IpAddr, time::Duration};
+
+use netdb_core::records;
+use netdb_gossip_core::{identity::NodeId, time::Time};
+use serde::{Deserialize, Serialize};
+
+pub use packet::{Frame, Packet, SUM_AT, SUM_FROM, mac_of};
+pub use trouble::{Advice, Arrived, Cause, End, Remedy, Side, Trouble, Troubles};
+
+use crate::{host::firewall::Barrier, records::NetworkId};
+
+/// Time between the starts of two tests that are due at once.
+const SPACING: Duration = Duration::from_millis(50);
+/// How long two hosts may take to make their tunnels.
+const SETTLING: Duration = Duration::from_secs(1);
+/// How long packets may take to come back.
+const WAIT: Duration = Duration::from_millis(200);
+/// How often packets are sent before the other host is asked.
+const ROUNDS: u32 = 3;
+/// How long the other host may take to answer, at most.
+const ANSWER: Duration = Duration::from_secs(4);
+/// In each such time one path is tested, and one of those that don't work.
+pub const PERIOD: Duration = Duration::from_secs(10);
+/// Paths that are tested out of turn when one stops working: others may have the same trouble.
+const HURRIED: usize = 4;
+/// The most tests of other hosts that are remembered.
+const MAX_HEARD: usize = 1024;
+/// The most packets that are returned in a second.
+const MAX_RETURNED: u32 = 500;
+/// The most sizes in a question.
+const MAX_SIZES: usize = 32;
+/// MTUs that are common between hosts, to find out which size gets through.
+const COMMON: [u16; 16] = [
+    8951, 4000, 1492, 1480, 1476, 1460, 1450, 1440, 1430, 1420, 1412, 1400, 1380, 1350, 1300, 1280,
+];
+
+/// The tunnels to another host: those of plain overlays, or those of encrypted ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Path {
+    /// The host's node.
+    pub node: NodeId,
+    /// Whether they are protected by IPsec.
+    pub encrypted: bool,
+}
+
+/// How a path is tested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Way {
+    /// An overlay that both hosts are on.
+    pub network: NetworkId,
+    /// The other host's tunnel address.
+    pub tunnel: IpAddr,
+    /// The network's MTU in bytes.
+    pub mtu: u16,
+    /// Bytes that the tunnel adds to an IP packet.
+    pub overhead: u16,
+}
+
+/// Something to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// Send a frame through the tunnels of a network.
+    Send(NetworkId, Frame),
+    /// Ask a node, and hand in its answer.
+    Ask(Path, Vec<u8>),
+}
+
+/// The state of a path that does not work.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fault {
+    /// The faults of both directions.
+    pub troubles: Troubles,
+    /// The other host's end, as that host says.
+    pub there: End,
+}
+
+/// A question about a test: which network, which test, which sizes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Question {
+    network: NetworkId,
+    nonce: u64,
+    encrypted: bool,
+    sizes: Vec<u16>,
+}
+
+/// The answer: what arrived, and what keeps the rest out. An [`End`] follows it, which earlier releases pass over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Answer {
+    arrived: Arrived,
+    barrier: Option<Barrier>,
+}
+
+#[derive(Clone, Debug)]
+struct Tested {
+    way: Way,
+    /// When something is to be done next; if nothing is, when its last test ended.
+    due: Time,
+    running: Option<Running>,
+    /// Faults that the last test found, until the next one confirms them.
+    suspected: Troubles,
+    fault: Option<Fault>,
+}
+
+#[derive(Clone, Debug)]
+struct Running {
+    nonce: u64,
+    sizes: Vec<u16>,
+    /// How often they were sent.
+    rounds: u32,
+    back: Arrived,
+    asked: bool,
+    answer: Option<(Arrived, End)>,
+}
+
+/// The tests of one host.
+///
+/// After every call that takes `&mut self` the owner drains [`poll_output`](Self::poll_output), and then asks
+/// [`poll_timeout`](Self::poll_timeout) when to call [`handle_timeout`](Self::handle_timeout).
+#[derive(Debug)]
+pub struct Paths {
+    me: NodeId,
+    tested: BTreeMap<Path, Tested>,
+    due: BTreeSet<(Time, Path)>,
+    /// Paths that wait for their turn, the one that was tested longest ago first: those that work, and the others.
+    idle: [BTreeSet<(Time, Path)>; 2],
+    /// When it is the turn of the next ones.
+    turn: Time,
+    /// When the next test may start that is due at once.
+    slot: Time,
+    /// Packets that arrived in tests of other hosts.
+    heard: BTreeMap<(NodeId, u64), Arrived>,
+    /// These tests, the latest last.
+    latest: VecDeque<(NodeId, u64)>,
+    /// The present second, and the packets that were returned in it.
+    returned: (Time, u32),
+    outputs: VecDeque<Output>,
+    /// Whether [`Paths::faults`] changed since it was asked last.
+    changed: bool,
+}
+
+impl Paths {
+    /// Without paths.
+    pub fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            tested: BTreeMap::new(),
+            due: BTreeSet::new(),
+            idle: Default::default(),
+            turn: Time::default(),
+            slot: Time::default(),
+            heard: BTreeMap::new(),
+            latest: VecDeque::new(),
+            returned: (Time::default(), 0),
+            outputs: VecDeque::new(),
+            changed: false,
+        }
+    }
+
+    /// The next thing to do; `None` if there is nothing more.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// When to call [`handle_timeout`](Self::handle_timeout); `None` if there is nothing to test.
+    pub fn poll_timeout(&self) -> Option<Time> {
+        let waits = self.idle.iter().any(|idle| !idle.is_empty());
+        let due = self.due.first().map(|(due, _)| *due);
+        due.into_iter().chain(waits.then_some(self.turn)).min()
+    }
+
+    /// Whether other paths work or don't since the last call.
+    pub fn take_changed(&mut self) -> bool {
+        core::mem::take(&mut self.changed)
+    }
+
+    /// The paths that don't work.
+    pub fn faults(&self) -> impl Iterator<Item = (Path, &Fault)> {
+        self.tested.iter().filter_map(|(path, tested)| Some((*path, tested.fault.as_ref()?)))
+    }
+
+    /// These paths are to be tested from now on.
+    pub fn handle_ways(&mut self, now: Time, ways: &BTreeMap<Path, Way>) {
+        let gone: Vec<Path> =
+            self.tested.keys().filter(|path| !ways.contains_key(path)).copied().collect();
+        for path in gone {
+            if let Some(tested) = self.tested.remove(&path) {
+                self.unplan(&(tested.due, path));
+                self.changed |= tested.fault.is_some();
+            }
+        }
+        // Each host begins with the next one after itself, or all would test the first one at the same time.
+        let me = Path { node: self.me, encrypted: false };
+        for (path, way) in ways.range(me..).chain(ways.range(..me)) {
+            match self.tested.get_mut(path) {
+                Some(tested) if tested.way == *way => continue,
+                Some(tested) => (tested.way, tested.running) = (*way, None),
+                None => {
+                    let tested = Tested {
+                        way: *way,
+                        due: now,
+                        running: None,
+                        suspected: Troubles::default(),
+                        fault: None,
+                    };
+                    self.tested.insert(*path, tested);
+                }
+            }
+            // The other host hears of this one a moment later.
+            self.test_soon(now + SETTLING, *path);
+        }
+    }
+
+    /// Tests all paths again, the ones that don't work first.
+    pub fn test_all(&mut self, now: Time) {
+        let mut all: Vec<Path> = self.tested.keys().copied().collect();
+        all.sort_by_key(|path| self.tested.get(path).is_none_or(|tested| tested.fault.is_none()));
+        for path in all {
+            self.test_soon(now, path);
+        }
+    }
+
+    /// This host's own packets are no longer damaged, as far as it can help: tests again, and forgets that they were.
+    pub fn handle_mended(&mut self, now: Time) {
+        let is_damaged = |fault: &Fault| fault.troubles.to == Some(Trouble::Damaged);
+        let damaged: Vec<Path> =
+            self.faults().filter(|(_, f)| is_damaged(f)).map(|(p, _)| p).collect();
+        for path in damaged {
+            if let Some(tested) = self.tested.get_mut(&path) {
+                (tested.fault, tested.suspected) = (None, Troubles::default());
+            }
+            self.test_soon(now, path);
+        }
+    }
+
+    /// Does what is due. `random`: nobody can guess it, so no container can return packets in place of a host.
+    pub fn handle_timeout(&mut self, now: Time, random: u64) {
+        if self.turn <= now {
+            self.turn = now + PERIOD;
+            let next = self.idle.iter().filter_map(|idle| idle.first()).map(|(_, path)| *path);
+            next.collect::<Vec<_>>().into_iter().for_each(|path| self.set_due(path, now));
+        }
+        let due: Vec<Path> =
+            self.due.iter().take_while(|(due, _)| *due <= now).map(|(_, path)| *path).collect();
+        for (count, path) in (0_u64..).zip(due) {
+            let nonce = random.wrapping_add(count.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+            self.step(now, path, nonce);
+        }
+    }
+
+    fn step(&mut self, now: Time, path: Path, nonce: u64) {
+        let Some(tested) = self.tested.get_mut(&path) else { return };
+        let way = tested.way;
+        let sizes = tested.sizes();
+        let running = tested.running.get_or_insert_with(|| Running {
+            nonce,
+            sizes,
+            rounds: 0,
+            back: Arrived::default(),
+            asked: false,
+            answer: None,
+        });
+        if running.rounds < ROUNDS {
+            running.rounds += 1;
+            let (nonce, sizes) = (running.nonce, running.sizes.clone());
+            self.send(way.network, path.node, nonce, &sizes, false);
+            self.set_due(path, now + WAIT);
+        } else if !running.asked {
+            running.asked = true;
+            let (nonce, sizes) = (running.nonce, running.sizes.clone());
+            let question =
+                Question { network: way.network, nonce, encrypted: path.encrypted, sizes };
+            self.outputs.push_back(Output::Ask(path, records::encode(&question)));
+            self.set_due(path, now + ANSWER);
+        } else {
+            let found = running.answer.take().map(|(arrived, there)| {
+                let judge = |arrived| Trouble::of(&running.sizes, arrived, way.overhead);
+                let troubles = Troubles { from: judge(&running.back), to: judge(&arrived) };
+                Fault { troubles, there }
+            });
+            self.conclude(now, path, found);
+        }
+    }
+
+    /// Handles the end of a test. Without a finding nothing is known: the other node is down, or of a release that
+    /// returns no packets.
+    fn conclude(&mut self, now: Time, path: Path, found: Option<Fault>) {
+        let Some(tested) = self.tested.get_mut(&path) else { return };
+        tested.running = None;
+        let Some(found) = found else { return self.rest(now, path) };
+        let had = tested.fault.as_ref().map(|fault| fault.troubles).unwrap_or_default();
+        if found.troubles.is_none() {
+            tested.suspected = Troubles::default();
+            self.changed |= tested.fault.take().is_some();
+            return self.rest(now, path);
+        }
+        // Packets also get lost by chance, or while a host is starved.
+        let is_certain = found.troubles.are_like(had) || found.troubles.are_like(tested.suspected);
+        tested.suspected = found.troubles;
+        if !is_certain {
+            return self.test_soon(now, path);
+        }
+        let is_new = !found.troubles.are_like(had);
+        if tested.fault.as_ref() != Some(&found) {
+            tested.fault = Some(found);
+            self.changed = true;
+        }
+        self.rest(now, path);
+        if is_new {
+            self.hurry(now);
+        }
+    }
+
+    /// Tests a few others soon, which may have the same trouble.
+    fn hurry(&mut self, now: Time) {
+        let [working, _] = &self.idle;
+        for (_, path) in working.iter().take(HURRIED).copied().collect::<Vec<_>>() {
+            self.test_soon(now, path);
+        }
+    }
+
+    fn test_soon(&mut self, now: Time, path: Path) {
+        if self.tested.get(&path).is_none_or(|tested| tested.running.is_some()) {
+            return;
+        }
+        let at = self.slot.max(now);
+        self.slot = at + SPACING;
+        self.set_due(path, at);
+    }
+
+    fn set_due(&mut self, path: Path, at: Time) {
+        let Some(tested) = self.tested.get_mut(&path) else { return };
+        let before = core::mem::replace(&mut tested.due, at);
+        self.unplan(&(before, path));
+        self.due.insert((at, path));
+    }
+
+    /// Lets a path wait for its turn.
+    fn rest(&mut self, now: Time, path: Path) {
+        let Some(tested) = self.tested.get_mut(&path) else { return };
+        let before = core::mem::replace(&mut tested.due, now);
+        let [working, others] = &mut self.idle;
+        let idle = if tested.fault.is_none() { working } else { others };
+        idle.insert((now, path));
+        self.due.remove(&(before, path));
+    }
+
+    fn unplan(&mut self, at: &(Time, Path)) {
+        self.due.remove(at);
+        for idle in &mut self.idle {
+            idle.remove(at);
+        }
+    }
+
+    fn send(&mut self, network: NetworkId, to: NodeId, nonce: u64, sizes: &[u16], is_back: bool) {
+        for size in sizes {
+            let packet = Packet { is_back, from: self.me, nonce, size: *size };
+            self.outputs.push_back(Output::Send(network, packet.encode(to)));
+        }
+    }
+
+    /// Handles a frame that came through the tunnels of a network. `is_intact`: its checksum was right.
+    pub fn handle_packet(
+        &mut self,
+        now: Time,
+        network: NetworkId,
+        packet: Packet,
+        is_intact: bool,
+    ) {
+        let Packet { is_back, from, nonce, size } = packet;
+        if is_back {
+            self.handle_return(now, packet, is_intact);
+            return;
+        }
+        // Containers of the network could send such packets as well, in anybody's name.
+        if !self.is_peer(from) {
+            return;
+        }
+        let arrived = self.heard_of(from, nonce);
+        arrived.note(size, is_intact);
+        if now.since(self.returned.0) >= Duration::from_secs(1) {
+            self.returned = (now, 0);
+        }
+        if is_intact && self.returned.1 < MAX_RETURNED {
+            self.returned.1 += 1;
+            self.send(network, from, nonce, &[size], true);
+        }
+    }
+
+    fn is_peer(&self, node: NodeId) -> bool {
+        [false, true]
+            .iter()
+            .any(|encrypted| self.tested.contains_key(&Path { node, encrypted: *encrypted }))
+    }
+
+    fn handle_return(&mut self, now: Time, packet: Packet, is_intact: bool) {
+        let ways = [false, true].map(|encrypted| Path { node: packet.from, encrypted });
+        for path in ways {
+            let Some(tested) = self.tested.get_mut(&path) else { continue };
+            let Some(running) = tested.running.as_mut().filter(|r| r.nonce == packet.nonce) else {
+                continue;
+            };
+            running.back.note(packet.size, is_intact);
+            // After a question the other host sends them without having got any.
+            let is_whole = running.sizes.iter().all(|size| running.back.intact.contains(size));
+            if is_whole && !running.asked {
+                let fault = Fault { troubles: Troubles::default(), there: End::default() };
+                self.conclude(now, path, Some(fault));
+            }
+        }
+    }
+
+    /// What arrived of a test of another host.
+    fn heard_of(&mut self, from: NodeId, nonce: u64) -> &mut Arrived {
+        let test = (from, nonce);
+        if !self.heard.contains_key(&test) {
+            self.latest.push_back(test);
+            if self.latest.len() > MAX_HEARD
+                && let Some(oldest) = self.latest.pop_front()
+            {
+                self.heard.remove(&oldest);
+            }
+        }
+        self.heard.entry(test).or_default()
+    }
+
+    /// The network that a question is about. Without a tunnel there, this host can say nothing.
+    pub fn network_asked(question: &[u8]) -> Option<NetworkId> {
+        records::decode::<Question>(question).ok().map(|question| question.network)
+    }
+
+    /// Handles a question about a test of another host. Sends its packets once more in return, since what did not arrive
+    /// was not returned. Returns whether it is about encrypted tunnels, and whether something is missing: then the answer
+    /// should say what keeps it out here.
+    pub fn handle_question(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        question: &[u8],
+    ) -> Option<(bool, bool)> {
+        let question: Question = records::decode(question).ok()?;
+        let path = Path { node: from, encrypted: question.encrypted };
+        let mtu = self.tested.get(&path)?.way.mtu;
+        if question.sizes.len() > MAX_SIZES {
+            return None;
+        }
+        let mut sizes = question.sizes.clone();
+        sizes.retain(|size| *size <= mtu);
+        self.send(question.network, from, question.nonce, &sizes, true);
+        let arrived = self.heard_of(from, question.nonce);
+        let is_missing = question.sizes.iter().any(|size| !arrived.intact.contains(size));
+        // Something is wrong with this path, which concerns both hosts.
+        let is_news = |tested: &Tested| tested.fault.is_none() && tested.suspected.is_none();
+        if self.tested.get(&path).is_some_and(is_news) {
+            self.test_soon(now, path);
+        }
+        Some((question.encrypted, is_missing))
+    }
+
+    /// The answer to such a question, a moment later: packets may be on their way.
+    pub fn answer(&mut self, from: NodeId, question: &[u8], end: &End) -> Vec<u8> {
+        let Ok(question) = records::decode::<Question>(question) else { return Vec::new() };
+        let arrived = self.heard_of(from, question.nonce).clone();
+        records::encode_with(&Answer { arrived, barrier: end.barriers.first().cloned() }, end)
+    }
+
+    /// Handles the answer of a node; `None` if it gave none.
+    pub fn handle_answer(&mut self, now: Time, path: Path, answer: Option<&[u8]>) {
+        let answer = answer.and_then(|bytes| records::decode_with::<Answer, End>(bytes).ok());
+        let answer = answer.map(|(Answer { arrived, barrier }, end)| {
+            (
+                arrived,
+                end.unwrap_or_else(|| End {
+                    barriers: barrier.into_iter().collect(),
+                    ..End::default()
+                }),
+            )
+        });
+        let Some(tested) = self.tested.get_mut(&path) else { return };
+        let Some(running) = tested.running.as_mut().filter(|running| running.asked) else { return };
+        running.answer =
+            answer.filter(|(arrived, end)| arrived.intact.len() <= MAX_SIZES && end.is_sound());
+        if running.answer.is_some() {
+            self.set_due(path, now + WAIT);
+        } else {
+            self.conclude(now, path, None);
+        }
+    }
+}
+
+impl Arrived {
+    fn note(&mut self, size: u16, is_intact: bool) {
+        if !is_intact {
+            self.damaged = true;
+        } else if self.intact.len() < MAX_SIZES {
+            self.intact.insert(size);
+        }
+    }
+}
+
+impl Tested {
+    /// Two small packets, of which one needs nothing from the network card, and the largest; between them more if large
+    /// ones got lost.
+    fn sizes(&self) -> Vec<u16> {
+        let Way { mtu, overhead, .. } = self.way;
+        let had = self.fault.as_ref().is_some_and(|fault| fault.troubles.is_narrow());
+        let between = COMMON.iter().filter(|_| had || self.suspected.is_narrow());
+        let between = between.map(|size| size.saturating_sub(overhead));
+        let between = between.filter(|size| (packet::SMALLEST + 2..mtu).contains(size));
+        [packet::SMALLEST, packet::SMALLEST + 1, mtu].into_iter().chain(between).collect()
+    }
+}

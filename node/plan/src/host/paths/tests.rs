@@ -1,0 +1,289 @@
+//! Hosts that test each other over an underlay that loses, cuts and damages packets.
+
+use alloc::{
+    string::{String, ToString},
+    vec,
+};
+
+use super::*;
+use crate::host::firewall::Opening;
+
+const NETWORK: NetworkId = NetworkId([1; 16]);
+const OVERHEAD: u16 = 50;
+const MTU: u16 = 1450;
+
+/// What happens to a packet of this size between two hosts.
+type Underlay = fn(usize, usize, u16) -> Fate;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    Arrives,
+    Lost,
+    Damaged,
+}
+
+/// Hosts that all share a network, with the time that packets and requests take.
+struct Net {
+    hosts: Vec<Paths>,
+    now: Time,
+    underlay: Underlay,
+    /// Those that know nothing of tests.
+    old: BTreeSet<usize>,
+    /// Packets and questions that each host sent.
+    sent: Vec<(usize, usize)>,
+}
+
+fn id(host: usize) -> NodeId {
+    let mut id = [3; 16];
+    id[..8].copy_from_slice(&host.to_be_bytes());
+    NodeId(id)
+}
+
+fn place(of: NodeId) -> usize {
+    usize::from_be_bytes(*of.0.first_chunk().unwrap())
+}
+
+fn path(host: usize) -> Path {
+    Path { node: id(host), encrypted: false }
+}
+
+impl Net {
+    fn new(count: usize, underlay: Underlay) -> Self {
+        let tunnel = IpAddr::from([192, 0, 2, 1]);
+        let way = Way { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };
+        let mut net = Self {
+            hosts: (0..count).map(|host| Paths::new(id(host))).collect(),
+            now: Time::default(),
+            underlay,
+            old: BTreeSet::new(),
+            sent: vec![(0, 0); count],
+        };
+        for host in 0..count {
+            let others = (0..count).filter(|other| *other != host);
+            let ways = others.map(|other| (path(other), way)).collect();
+            net.hosts[host].handle_ways(Time::default(), &ways);
+        }
+        net
+    }
+
+    fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        loop {
+            let next = self.hosts.iter().filter_map(Paths::poll_timeout).min().unwrap_or(end);
+            if next > end {
+                self.now = end;
+                return;
+            }
+            self.now = next.max(self.now);
+            for host in 0..self.hosts.len() {
+                self.hosts[host].handle_timeout(self.now, 0x1234 + self.now.0);
+                self.drain(host);
+            }
+        }
+    }
+
+    fn drain(&mut self, host: usize) {
+        while let Some(output) = self.hosts[host].poll_output() {
+            match output {
+                Output::Send(network, frame) => {
+                    self.sent[host].0 += 1;
+                    let frame = frame.bytes;
+                    let (packet, _) = Packet::decode(&frame).unwrap();
+                    let to = (0..self.hosts.len()).find(|to| frame.starts_with(&mac_of(id(*to)).0));
+                    let to = to.unwrap();
+                    let fate = (self.underlay)(host, to, packet.size + OVERHEAD);
+                    if fate != Fate::Lost && !self.old.contains(&to) {
+                        let is_intact = fate == Fate::Arrives;
+                        self.hosts[to].handle_packet(self.now, network, packet, is_intact);
+                        self.drain(to);
+                    }
+                }
+                Output::Ask(path, question) => {
+                    self.sent[host].1 += 1;
+                    let to = place(path.node);
+                    if self.old.contains(&to) {
+                        self.hosts[host].handle_answer(self.now, path, None);
+                        continue;
+                    }
+                    let other = &mut self.hosts[to];
+                    let asked = other.handle_question(self.now, id(host), &question);
+                    let (_, is_missing) = asked.unwrap();
+                    let end = behind(is_missing.then_some(Barrier::Ufw).as_slice());
+                    let answer = other.answer(id(host), &question, &end);
+                    self.drain(to);
+                    self.hosts[host].handle_answer(self.now, path, Some(&answer));
+                }
+            }
+        }
+    }
+
+    fn found(&self, host: usize) -> Vec<(usize, Troubles)> {
+        self.hosts[host].faults().map(|(path, fault)| (place(path.node), fault.troubles)).collect()
+    }
+}
+
+#[test]
+fn each_direction_shows_at_both_ends() {
+    let cases: [(Underlay, Trouble); 4] = [
+        (
+            |from, to, _| if (from, to) == (0, 1) { Fate::Lost } else { Fate::Arrives },
+            Trouble::Silent,
+        ),
+        (
+            |from, to, size| {
+                if (from, to) == (0, 1) && size > 1400 { Fate::Lost } else { Fate::Arrives }
+            },
+            Trouble::Narrow(1400),
+        ),
+        (
+            |from, to, _| if (from, to) == (0, 1) { Fate::Damaged } else { Fate::Arrives },
+            Trouble::Damaged,
+        ),
+        // The receiver's kernel drops what has a wrong checksum.
+        (
+            |from, to, size| {
+                let is_offloaded = size > packet::SMALLEST + OVERHEAD;
+                if (from, to) == (0, 1) && is_offloaded { Fate::Lost } else { Fate::Arrives }
+            },
+            Trouble::Damaged,
+        ),
+    ];
+    for (underlay, trouble) in cases {
+        let mut net = Net::new(3, underlay);
+        net.run(Duration::from_secs(30));
+        assert_eq!(net.found(0), [(1, Troubles { from: None, to: Some(trouble) })]);
+        assert_eq!(net.found(1), [(0, Troubles { from: Some(trouble), to: None })]);
+        assert_eq!(net.found(2), []);
+        let (_, fault) = net.hosts[0].faults().next().unwrap();
+        assert_eq!(fault.there.barriers, [Barrier::Ufw]);
+        net.underlay = |_, _, _| Fate::Arrives;
+        net.run(Duration::from_secs(30));
+        assert!(net.found(0).is_empty() && net.found(1).is_empty());
+    }
+}
+
+#[test]
+fn a_path_that_stops_working_is_found_within_a_turn() {
+    let mut net = Net::new(2, |_, _, _| Fate::Arrives);
+    net.run(Duration::from_mins(1));
+    assert_eq!(net.found(1), []);
+    net.underlay = |_, to, _| if to == 1 { Fate::Lost } else { Fate::Arrives };
+    net.run(PERIOD + Duration::from_secs(3));
+    assert_eq!(net.found(1), [(0, Troubles { from: Some(Trouble::Silent), to: None })]);
+    assert_eq!(net.found(0), [(1, Troubles { from: None, to: Some(Trouble::Silent) })]);
+}
+
+#[test]
+fn nothing_is_said_of_a_host_that_returns_no_packets() {
+    let mut net = Net::new(2, |_, _, _| Fate::Arrives);
+    net.old.insert(1);
+    net.run(Duration::from_mins(5));
+    assert_eq!(net.found(0), []);
+}
+
+/// What the README of the tests says: a host's share does not grow with the cluster.
+#[test]
+fn what_tests_cost_a_host_does_not_grow_with_the_cluster() {
+    let cost = |count: usize| {
+        let mut net = Net::new(count, |_, _, _| Fate::Arrives);
+        // All new paths first.
+        net.run(Duration::from_secs(5) + SPACING * u32::try_from(count).unwrap());
+        net.sent.fill((0, 0));
+        net.run(Duration::from_mins(10));
+        assert!(net.sent.iter().all(|(_, questions)| *questions == 0));
+        let packets: usize = net.sent.iter().map(|(packets, _)| packets).sum();
+        packets / count
+    };
+    let [few, many] = [cost(10), cost(100)];
+    assert!(many <= few + few / 4, "{few} packets of each of 10 hosts, {many} of each of 100");
+}
+
+#[test]
+fn a_host_that_hears_nobody_finds_out_about_all() {
+    let mut net = Net::new(20, |_, _, _| Fate::Arrives);
+    net.run(Duration::from_mins(1));
+    net.underlay = |_, to, _| if to == 0 { Fate::Lost } else { Fate::Arrives };
+    net.run(PERIOD * 3);
+    assert_eq!(net.found(0).len(), 19);
+    assert!((1..20).all(|host| net.found(host).len() == 1));
+}
+
+#[test]
+fn what_others_send_is_bounded() {
+    let mut paths = Paths::new(id(0));
+    let tunnel = IpAddr::from([192, 0, 2, 1]);
+    let way = Way { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };
+    paths.handle_ways(Time::default(), &[(path(1), way)].into());
+    let stranger = Packet { is_back: false, from: id(2), nonce: 1, size: 1400 };
+    paths.handle_packet(Time::default(), NETWORK, stranger, true);
+    assert!(paths.heard.is_empty() && paths.poll_output().is_none());
+    for nonce in 0..5000 {
+        let packet = Packet { is_back: false, from: id(1), nonce, size: 1400 };
+        paths.handle_packet(Time::default(), NETWORK, packet, true);
+    }
+    assert_eq!(paths.heard.len(), MAX_HEARD);
+    assert_eq!(paths.latest.len(), MAX_HEARD);
+    let returned = core::iter::from_fn(|| paths.poll_output()).count();
+    assert_eq!(returned, usize::try_from(MAX_RETURNED).unwrap());
+    let question = Question { network: NETWORK, nonce: 1, encrypted: false, sizes: vec![1; 100] };
+    let question = records::encode(&question);
+    assert_eq!(paths.handle_question(Time::default(), id(1), &question), None);
+    assert_eq!(paths.handle_question(Time::default(), id(1), b"?"), None);
+    assert!(paths.poll_output().is_none());
+}
+
+fn behind(barriers: &[Barrier]) -> End {
+    End { barriers: barriers.to_vec(), ..End::default() }
+}
+
+fn told(troubles: [Option<Trouble>; 2], by: &[Opening], here: &End, there: &End) -> String {
+    let [from, to] = troubles;
+    let advice = Troubles { from, to }.advice("host b", by, here, there);
+    advice.iter().map(Advice::to_string).collect::<Vec<_>>().join(" | ")
+}
+
+#[test]
+fn a_trouble_is_told_with_what_to_do() {
+    let (plain, sealed) = ([Opening::Udp(4789)], [Opening::Esp, Opening::Udp(4790)]);
+    let (silent, open) = (Some(Trouble::Silent), End::default());
+    let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
+    assert_eq!(
+        told([silent, None], &plain, &behind(&[nft, Barrier::Ufw]), &open),
+        "nothing comes from host b by UDP port 4789: inet fw/input and ufw drop it; run `nft insert rule inet fw input udp \
+         dport 4789 accept && ufw prepend allow 4789/udp`"
+    );
+    assert_eq!(
+        told([None, silent], &sealed, &open, &behind(&[Barrier::Ufw])),
+        "nothing gets to host b by IPsec (IP protocol 50): ufw drops it there; there, run `ufw prepend allow proto esp from any \
+         && ufw prepend allow 4790/udp`"
+    );
+    let unsure = End { is_guess: true, ..behind(&[Barrier::Ufw]) };
+    assert!(told([silent, None], &plain, &unsure, &open).contains("ufw may drop it, or else"));
+    assert!(told([silent, None], &plain, &open, &open).contains("between the hosts"));
+    assert_eq!(told([None, None], &plain, &open, &open), "");
+    let [here, there] = [4789, 4799].map(|port| End { port: Some(port), ..End::default() });
+    assert!(
+        told([silent, silent], &plain, &here, &there)
+            .starts_with("vxlan_port is 4799 on host b, and 4789 here")
+    );
+}
+
+#[test]
+fn commands_name_the_link_of_each_host() {
+    let on = |link: &str| End { link: link.parse().ok(), ..End::default() };
+    let narrow =
+        |here, there| told([Some(Trouble::Narrow(1400)), None], &[], &on(here), &on(there));
+    assert_eq!(
+        narrow("eth0", "eth0"),
+        "packets of more than 1400 bytes get lost on the way from host b; on both hosts, run `ip link set dev eth0 mtu \
+         1400`"
+    );
+    let both = narrow("eth0", "ens3");
+    assert!(
+        both.contains("; run `ip link set dev eth0 ")
+            && both.contains("there, run `ip link set dev ens3 ")
+    );
+    assert!(narrow("eth0", "$(reboot)").contains("there, run `ip link set dev LINK "));
+    let damaged = told([Some(Trouble::Damaged), None], &[], &on("eth0"), &on("ens3"));
+    assert!(damaged.ends_with("there, run `ethtool --offload ens3 tx off`"), "{damaged}");
+}

@@ -1,0 +1,178 @@
+//! Each container of this host: the links of its endpoints, and its packet filter. They are kept until the container is
+//! outdated. The host's own namespace counts as a container.
+
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use core::mem;
+
+use super::{Local, Locals, Plan, Planner, egress::Exits};
+use crate::{
+    host::{
+        bridge,
+        desired::Desired,
+        firewall::{Firewall, Limited, routers},
+        lb::Balance,
+        links::{HOST, Interface, Links, Place},
+        macvlan,
+        overlay::{self, without_lost},
+    },
+    records::{Driver, EndpointId, LinkName, NetworkId},
+};
+
+/// The plans of all containers.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Containers {
+    /// Their links and packet filters.
+    pub(super) desired: Desired,
+    /// By sandbox.
+    parts: BTreeMap<String, Part>,
+    /// The balance of each network, as the packet filters have it.
+    balances: BTreeMap<NetworkId, Balance>,
+}
+
+/// The share of one container in the plan.
+#[derive(Clone, Debug, Default)]
+struct Part {
+    links: Vec<(Place, LinkName)>,
+    on_bridges: Vec<(NetworkId, bridge::Endpoint)>,
+}
+
+impl Containers {
+    /// The endpoints on a network of the bridge driver.
+    pub(super) fn on_bridge(&self, network: NetworkId) -> Vec<&bridge::Endpoint> {
+        let all = self.parts.values().flat_map(|part| &part.on_bridges);
+        all.filter(|(on, _)| *on == network).map(|(_, endpoint)| endpoint).collect()
+    }
+
+    fn insert(
+        &mut self,
+        sandbox: &str,
+        desired: &Desired,
+        on_bridges: Vec<(NetworkId, bridge::Endpoint)>,
+    ) {
+        let links = desired.links.iter();
+        let links =
+            links.flat_map(|(at, links)| links.keys().map(|name| (at.clone(), name.clone())));
+        self.parts.insert(sandbox.into(), Part { links: links.collect(), on_bridges });
+        self.desired.absorb(desired);
+    }
+
+    fn remove(&mut self, sandbox: &str) {
+        let Some(part) = self.parts.remove(sandbox) else { return };
+        self.desired.firewalls.remove(&Place::of_sandbox(sandbox));
+        for (at, name) in part.links {
+            self.desired.links.get_mut(&at).and_then(|links| links.remove(&name));
+            if self.desired.links.get(&at).is_some_and(Links::is_empty) {
+                self.desired.links.remove(&at);
+            }
+        }
+    }
+}
+
+impl Planner {
+    /// Plans the containers that are outdated, or have other ports in this plan than in the last.
+    pub(super) fn update_containers(&mut self, plan: &Plan) {
+        let (before, now) = (&self.plan.ports.given, &plan.ports.given);
+        let given = before.keys().chain(now.keys()).filter(|id| before.get(id) != now.get(id));
+        for id in given.chain(self.plan.mesh.led_to.symmetric_difference(&plan.mesh.led_to)) {
+            self.outdated.note_container_of(*id, &self.locals);
+        }
+        let (all, outdated) = (self.outdated.all, &self.outdated.containers);
+        let mut containers = mem::take(&mut self.containers);
+        if all {
+            containers = Containers::default();
+        }
+        // First, since a link may have gone from one to another.
+        outdated.iter().for_each(|sandbox| containers.remove(sandbox));
+        self.update_balances(&mut containers);
+        let mut by_sandbox: BTreeMap<&str, Locals> = BTreeMap::new();
+        for (id, local) in
+            self.locals.iter().filter(|(_, it)| all || outdated.contains(&it.sandbox))
+        {
+            by_sandbox.entry(&local.sandbox).or_default().insert(*id, local.clone());
+        }
+        for (sandbox, locals) in by_sandbox {
+            let (desired, on_bridges) = self.plan_container(&locals, plan);
+            containers.insert(sandbox, &desired, on_bridges);
+        }
+        self.containers = containers;
+    }
+
+    /// Gives packet filters the balances that have changed.
+    fn update_balances(&self, containers: &mut Containers) {
+        containers.balances.retain(|network, _| self.networks.contains_key(network));
+        for network in self.networks.keys() {
+            let balance = self.balances.of(*network);
+            if containers.balances.get(network) == Some(&balance) {
+                continue;
+            }
+            for local in
+                self.locals.values().filter(|it| it.network == *network && !it.is_waiting())
+            {
+                let place = Place::of_sandbox(&local.sandbox);
+                if let Some(firewall) = containers.desired.firewalls.get_mut(&place) {
+                    firewall.balances.insert(*network, balance.clone());
+                }
+            }
+            containers.balances.insert(*network, balance);
+        }
+    }
+
+    /// The plan of a container with these endpoints, and its endpoints on bridges.
+    fn plan_container(
+        &self,
+        locals: &Locals,
+        plan: &Plan,
+    ) -> (Desired, Vec<(NetworkId, bridge::Endpoint)>) {
+        let exits = Exits::new(locals, &self.catalog);
+        let (mut desired, mut on_bridges) = (Desired::default(), Vec::new());
+        let is_led_to = |endpoint| plan.mesh.led_to.contains(&endpoint);
+        for (id, local) in locals {
+            desired.absorb(&self.plug(*id, local).unwrap_or_default());
+            for network in local.networks().filter_map(|network| self.bridge(network)) {
+                let endpoint = exits.on_bridge(network.id, (*id, local), &plan.ports, is_led_to);
+                let Some(endpoint) = endpoint else { continue };
+                desired.absorb(&bridge::plug(&network, &endpoint));
+                on_bridges.push((network.id, endpoint));
+            }
+            if !local.is_waiting() {
+                desired.add_firewall(Place::of_sandbox(&local.sandbox), self.firewall(local));
+            }
+        }
+        self.plan_second_routes(&exits, &mut desired);
+        (desired, on_bridges)
+    }
+
+    /// The links of an endpoint on its own network, unless that is a bridge.
+    fn plug(&self, id: EndpointId, local: &Local) -> Option<Desired> {
+        let plan = self.networks.get(&local.network)?;
+        let (record, mtu) = (&self.catalog.get(local.network)?.record, plan.link_mtu()?);
+        let addresses = local.addresses.clone();
+        let interface = Interface { id, attached: local.attached(), mac: local.mac, addresses };
+        let network = (local.network, record);
+        match record.driver {
+            Driver::Overlay => Some(overlay::plug(network, mtu, interface, &plan.lost)),
+            Driver::Macvlan => {
+                Some(macvlan::plug(network, mtu, &without_lost(interface, &plan.lost)))
+            }
+            Driver::Bridge | Driver::Program | Driver::Host | Driver::None => None,
+        }
+    }
+
+    /// An endpoint's part of its container's packet filter: the services of its network, its bandwidth limits, and the
+    /// routers that are asked for names.
+    fn firewall(&self, local: &Local) -> Firewall {
+        let mut firewall = Firewall::default();
+        firewall.balances.insert(local.network, self.balances.of(local.network));
+        if !local.bandwidth.is_unlimited() {
+            let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());
+            firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });
+        }
+        // The host itself is not answered: it may have a resolver of its own at its bridges.
+        if let Some(at) = self.host.names_at.filter(|_| local.sandbox != HOST) {
+            let networks = local.networks().filter_map(|network| self.catalog.get(network));
+            firewall.names.extend(networks.flat_map(|listed| routers(&listed.record, at)));
+            firewall.own_addresses.extend(local.all_addresses().map(|(_, net)| net));
+        }
+        firewall
+    }
+}

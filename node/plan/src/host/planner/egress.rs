@@ -1,0 +1,343 @@
+//! Egress of containers: the default route, the link on the host's gateway, and where ports of the host reach them.
+//!
+//! These belong to a container, and not to one of its endpoints. On disk its endpoints keep them: one has the default
+//! route, and that one has the link on the gateway as well if its network is an overlay. [`settle`] decides it anew
+//! whenever an endpoint comes or goes, so that both are stored in one step.
+
+#[cfg(test)]
+mod tests;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    vec::Vec,
+};
+use core::cmp::Reverse;
+
+use ipnet::IpNet;
+use netdb_core::view::OwnerState;
+
+use super::{Local, Locals, Plan, Planner, State, WayOut};
+use crate::{
+    host::{
+        bridge,
+        desired::Desired,
+        host_ports::{HostPorts, NoWay},
+        lb::{Kept, kept},
+        links::{Attached, HOST, Interface, Place, default_routes},
+        publish::Published,
+    },
+    records::{EndpointId, LinkName, NetworkId, NetworkRecord},
+    tables::catalog::Catalog,
+};
+
+/// Gives a container's default route and its link on the gateway to the endpoints that are to have them. `spare` are links
+/// that no endpoint has, each with the endpoint that had it. Returns those that are not needed: their addresses can be
+/// given back.
+///
+/// Of the endpoints that lead out, the one with the highest priority has the default route; of equals the one that has it
+/// already, then the first by the name of its interface.
+pub fn settle(
+    locals: &mut Locals,
+    sandbox: &str,
+    catalog: &Catalog,
+    spare: impl IntoIterator<Item = (EndpointId, WayOut)>,
+) -> Vec<WayOut> {
+    let spare = spare.into_iter();
+    if sandbox == HOST {
+        return spare.map(|(_, link)| link).collect();
+    }
+    let there: Vec<EndpointId> = in_sandbox(locals, sandbox).map(|(id, _)| id).collect();
+    let turns = in_sandbox(locals, sandbox)
+        .filter_map(|(id, local)| Some((turn(local, catalog)?, id, is_on_overlay(local, catalog))));
+    let leading = turns.min().map(|(_, id, on_overlay)| (id, on_overlay));
+    let runtimes = || {
+        let mut all = in_sandbox(locals, sandbox);
+        all.find(|(_, local)| local.handed_over && is_on_overlay(local, catalog)).map(|(id, _)| id)
+    };
+    let keeper = leading.filter(|(_, on_overlay)| *on_overlay).map(|(id, _)| id).or_else(runtimes);
+    let mut links: Vec<(bool, EndpointId, WayOut)> = Vec::new();
+    for id in there {
+        let Some(local) = locals.get_mut(&id) else { continue };
+        // That of the present default route comes first: connections go through it.
+        links.extend(local.way_out.take().map(|link| (!local.default_route, id, link)));
+        local.default_route = leading.is_some_and(|(leading, _)| leading == id);
+    }
+    links.sort_by_key(|(is_new, id, _)| (*is_new, *id));
+    let mut links = links.into_iter().map(|(_, id, link)| (id, link)).chain(spare);
+    if let Some(local) = keeper.and_then(|id| locals.get_mut(&id))
+        && let Some((from, link)) = links.next()
+    {
+        let id = link.id.or_else(|| (Some(from) != keeper).then_some(from));
+        local.way_out = Some(WayOut { id, ..link });
+    }
+    links.map(|(_, link)| link).collect()
+}
+
+/// Whether a container's default route leads over this endpoint, which is on an overlay and has no link on the gateway yet.
+pub fn lacks_link(local: &Local, catalog: &Catalog) -> bool {
+    local.default_route && local.way_out.is_none() && is_on_overlay(local, catalog)
+}
+
+/// A port that an endpoint publishes by itself, and that can't lead to its container; with the reason, if it is not that
+/// there is no address of the port's family.
+pub fn unreached(
+    locals: &Locals,
+    catalog: &Catalog,
+) -> Option<(EndpointId, Published, Option<NoWay>)> {
+    let exits = Exits::new(locals, catalog);
+    locals.iter().find_map(|(id, local)| {
+        let first = local.published.first()?;
+        let reached = catalog.get(local.network).map(|on| exits.reached(local, &on.record))?;
+        let (port, why) = match reached {
+            Err(why) => (first, Some(why)),
+            Ok(at) => (local.published.iter().find(|port| port.lead_to(at).is_none())?, None),
+        };
+        Some((*id, port.clone(), why))
+    })
+}
+
+/// All endpoints of the containers that ports of the host may lead to.
+pub(super) fn with_ports(locals: &Locals) -> Locals {
+    let sandboxes = locals.values().filter(|local| local.may_have_ports());
+    let sandboxes: BTreeSet<&str> = sandboxes.map(|local| &*local.sandbox).collect();
+    locals.filtered(|_, local| sandboxes.contains(&*local.sandbox))
+}
+
+fn in_sandbox<'a>(
+    locals: &'a Locals,
+    sandbox: &'a str,
+) -> impl Iterator<Item = (EndpointId, &'a Local)> {
+    let there = locals.iter().filter(move |(_, local)| local.sandbox == sandbox);
+    there.map(|(id, local)| (*id, local))
+}
+
+/// The place of an endpoint among those that could have the default route; `None` if it can't.
+fn turn(local: &Local, catalog: &Catalog) -> Option<(bool, Reverse<i32>, bool, LinkName)> {
+    let record = catalog.get(local.network).map(|listed| &listed.record);
+    // A container runtime sets the routes of the interfaces that it takes. A macvlan it leaves to us.
+    let is_ours = !local.handed_over || record.is_some_and(|on| on.driver.is_on_wire());
+    let leads_out = match record {
+        Some(record) => is_ours && !record.options.internal,
+        // Its network was removed, or is not known yet.
+        None => local.default_route,
+    };
+    leads_out.then(|| {
+        let priority = Reverse(local.gw_priority);
+        (record.is_none(), priority, !local.default_route, local.interface.clone())
+    })
+}
+
+/// Whether only a link on the gateway leads out of its network. One whose network is not known keeps what it has.
+fn is_on_overlay(local: &Local, catalog: &Catalog) -> bool {
+    match catalog.get(local.network).map(|listed| &listed.record) {
+        Some(record) => record.driver.is_tunnelled() && !record.options.internal,
+        None => local.way_out.is_some(),
+    }
+}
+
+/// The interface that ports of the host lead to: the one that the container's default route leads over, so that answers
+/// take the way back that requests came.
+#[derive(Clone, Debug)]
+struct Exit {
+    of: EndpointId,
+    on: NetworkId,
+    addresses: Vec<IpNet>,
+    /// Another endpoint that has the default route of the IP version which this one's network lacks.
+    second: Option<EndpointId>,
+}
+
+/// The exits of some containers of a host.
+#[derive(Clone, Debug)]
+pub(super) struct Exits<'a> {
+    /// All endpoints of these containers.
+    pub(super) locals: &'a Locals,
+    of: BTreeMap<&'a str, Exit>,
+    /// The endpoints of each container.
+    containers: BTreeMap<&'a str, Vec<(EndpointId, &'a Local)>>,
+}
+
+impl<'a> Exits<'a> {
+    pub(super) fn new(locals: &'a Locals, catalog: &Catalog) -> Self {
+        let mut exits = Self { locals, of: BTreeMap::new(), containers: BTreeMap::new() };
+        for (id, local) in locals.iter().filter(|(_, local)| local.sandbox != HOST) {
+            exits.containers.entry(&local.sandbox).or_default().push((*id, local));
+            let (second, of) = (None, *id);
+            let exit = match &local.way_out {
+                Some(out) => Exit { of, on: out.network, addresses: out.addresses.clone(), second },
+                None if local.default_route && is_on_bridge(local, catalog) => {
+                    Exit { of, on: local.network, addresses: local.addresses.clone(), second }
+                }
+                None => continue,
+            };
+            exits.of.insert(&local.sandbox, exit);
+        }
+        for (path, exit) in &mut exits.of {
+            let there = exits.containers.get(path).map_or(&[][..], Vec::as_slice);
+            if let Some((id, local, is_v4)) = second(there, &exit.addresses, catalog)
+                && is_on_bridge(local, catalog)
+            {
+                let more = local.addresses.iter().filter(|net| net.addr().is_ipv4() == is_v4);
+                exit.addresses.extend(more);
+                exit.second = Some(id);
+            }
+        }
+        exits
+    }
+
+    /// The addresses at which ports of the host reach an endpoint's container.
+    ///
+    /// # Errors
+    /// They don't.
+    pub(super) fn reached<'b>(
+        &'b self,
+        local: &'b Local,
+        network: &NetworkRecord,
+    ) -> Result<&'b [IpNet], NoWay> {
+        let exit = self.of.get(&*local.sandbox).map(|exit| exit.addresses.as_slice());
+        match network.driver {
+            _ if network.options.internal => Err(NoWay::Internal),
+            driver if driver.is_routed() => Ok(exit.unwrap_or(&local.addresses)),
+            driver if driver.is_tunnelled() => exit.ok_or(NoWay::Elsewhere),
+            driver => Err(NoWay::Driver(driver)),
+        }
+    }
+
+    /// An endpoint's part in a network of the bridge driver, if it is on that: its own, or the gateway's. `ports` are
+    /// those of services that were given to endpoints, and `is_led_to` tells those that the routing mesh leads to.
+    pub(super) fn on_bridge(
+        &self,
+        network: NetworkId,
+        (id, local): (EndpointId, &Local),
+        ports: &HostPorts,
+        is_led_to: impl Fn(EndpointId) -> bool,
+    ) -> Option<bridge::Endpoint> {
+        let out = local.way_out.as_ref().filter(|out| out.network == network);
+        let (link, attached, mac, addresses) = match out {
+            _ if local.network == network => (id, local.attached(), local.mac, &local.addresses),
+            None => return None,
+            Some(out) => {
+                let (sandbox, interface) = (local.sandbox.clone(), out.interface.clone());
+                let attached = Attached {
+                    sandbox,
+                    interface,
+                    default_route: true,
+                    handed_over: false,
+                    // The runtime may set a default route of its own at any time, too.
+                    beside_docker: local.beside_docker || local.handed_over,
+                };
+                (out.id.unwrap_or(id), attached, out.mac, &out.addresses)
+            }
+        };
+        let own = [(id, local)];
+        // Ports lead to a container by one of its interfaces.
+        let exit = self.of.get(&*local.sandbox);
+        let of = match exit {
+            None => &own[..],
+            Some(exit) if (exit.of, exit.on) == (id, network) => {
+                self.containers.get(&*local.sandbox).map_or(&own[..], Vec::as_slice)
+            }
+            Some(_) => &[],
+        };
+        let given = |id| ports.given.get(&id).into_iter().flatten();
+        let published = of.iter().flat_map(|(id, of)| of.published.iter().chain(given(*id)));
+        let is_second = exit.is_some_and(|exit| exit.second == Some(id));
+        Some(bridge::Endpoint {
+            interface: Interface { id: link, attached, mac, addresses: addresses.clone() },
+            published: published.cloned().collect(),
+            reached: exit.map_or(addresses, |exit| &exit.addresses).clone(),
+            shares_ports: is_second || of.iter().any(|(id, _)| is_led_to(*id)),
+            kept: kept_by(if of.is_empty() { &own } else { of }),
+        })
+    }
+
+    /// Ports that endpoints publish by themselves, and that can't lead to their containers.
+    fn lost(&self) -> impl Iterator<Item = (EndpointId, &'a Published)> {
+        let all = self.containers.iter().filter_map(|(path, of)| Some((of, self.of.get(path)?)));
+        all.flat_map(|(of, exit)| {
+            let ports = of
+                .iter()
+                .flat_map(|(id, local)| local.published.iter().map(move |port| (*id, port)));
+            ports.filter(|(_, port)| port.lead_to(&exit.addresses).is_none())
+        })
+    }
+}
+
+impl Planner {
+    /// Where the network of a container's default route lacks an IP version, the next one has the default route for that.
+    pub(super) fn plan_second_routes(&self, exits: &Exits<'_>, wanted: &mut Desired) {
+        for there in exits.containers.values() {
+            let Some((_, leading)) = there.iter().find(|(_, local)| local.default_route) else {
+                continue;
+            };
+            let link = leading.way_out.as_ref().map_or(&leading.addresses, |out| &out.addresses);
+            let second = second(there, link, &self.catalog);
+            let Some((_, local, is_v4)) = second else { continue };
+            let place = Place::of_sandbox(&local.sandbox);
+            if let Some(link) = wanted.link_mut(&place, &local.interface)
+                && let Some(on) = self.catalog.get(local.network)
+            {
+                let routes = default_routes(&on.record, &local.addresses, &local.attached());
+                let routes = routes.into_iter().filter(|route| route.to.addr().is_ipv4() == is_v4);
+                link.routes.extend(routes);
+            }
+        }
+    }
+
+    /// Tells the endpoints whose containers don't get out, or are not reached by all ports.
+    pub(super) fn plan_egress(&self, exits: &Exits<'_>, plan: &mut Plan) {
+        for (id, port) in exits.lost() {
+            let why = format!(
+                "{port} can't lead to it: the network of its container's default route has no address of that family"
+            );
+            plan.faults.insert(id, State::Error(why));
+        }
+        let lacking = self.locals.iter().filter(|(_, local)| lacks_link(local, &self.catalog));
+        for (id, local) in lacking {
+            let state = match self.shut_in.get(&local.sandbox) {
+                Some(why) => {
+                    State::Error(format!("its container has no access to the outside: {why}"))
+                }
+                None => State::Pending("its container has no access to the outside yet".into()),
+            };
+            plan.faults.insert(*id, state);
+        }
+    }
+}
+
+fn is_on_bridge(local: &Local, catalog: &Catalog) -> bool {
+    catalog.get(local.network).is_some_and(|listed| listed.record.driver.is_routed())
+}
+
+/// Of a container whose default route leads over `addresses` of one IP version alone: the endpoint that leads out in the
+/// other one, and whether that is IPv4.
+fn second<'a>(
+    there: &[(EndpointId, &'a Local)],
+    addresses: &[IpNet],
+    catalog: &Catalog,
+) -> Option<(EndpointId, &'a Local, bool)> {
+    let is_v4 = !addresses.first()?.addr().is_ipv4();
+    if there.len() < 2 || addresses.iter().any(|net| net.addr().is_ipv4() == is_v4) {
+        return None;
+    }
+    let leads_out = |local: &&Local| {
+        let Some(listed) = catalog.get(local.network) else { return false };
+        let subnets = &listed.record.subnets;
+        let mut gateways = subnets.iter().filter_map(|subnet| subnet.gateway);
+        !listed.record.driver.is_tunnelled() && gateways.any(|at| at.is_ipv4() == is_v4)
+    };
+    let able = there.iter().filter(|(_, local)| !local.default_route && leads_out(local));
+    let turns = able.filter_map(|(id, local)| Some((turn(local, catalog)?, *id, *local)));
+    let first = turns.min_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
+    first.map(|(_, id, local)| (id, local, is_v4))
+}
+
+/// The connections that a container with these endpoints keeps. One that serves nothing keeps all.
+fn kept_by(endpoints: &[(EndpointId, &Local)]) -> Option<Kept> {
+    let backends = endpoints.iter().filter_map(|(_, local)| local.backend.as_ref());
+    let publishes = endpoints.iter().any(|(_, l)| l.backend.is_none() && !l.published.is_empty());
+    if publishes || backends.clone().next().is_none() {
+        return Some(Kept::All);
+    }
+    backends.filter_map(|backend| kept(OwnerState::Alive, backend)).max()
+}

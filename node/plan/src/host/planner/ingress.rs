@@ -1,0 +1,148 @@
+//! This node's part in the routing mesh: its link on the network where nodes meet, and where published ports lead.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
+
+use ipnet::IpNet;
+use netdb_core::view::OwnerState;
+use netdb_gossip_core::identity::NodeId;
+
+use super::{
+    Local, Locals, Plan, Planner,
+    egress::{Exits, with_ports},
+    seen_as,
+};
+use crate::{
+    host::{
+        firewall::{self, Firewall, RemoteBackends},
+        links::{Place, Setting},
+        mesh::{self, ByNumber, IngressPorts, Own, Peer},
+        policy::Policy,
+    },
+    records::{Family, MeshRecord, PublishedPort, ServiceId},
+    tables::{Rows, catalog::Catalog, services::Services},
+};
+
+/// How much the backends of this host weigh, of each service that has ports in the mesh.
+pub fn shares(
+    services: &Services,
+    catalog: &Catalog,
+    locals: &Locals,
+) -> BTreeMap<ServiceId, MeshRecord> {
+    mesh::shares(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)))
+}
+
+/// What the other nodes are told of this host's backends, of each service that has ports in the mesh.
+pub fn mesh_rows(
+    services: &Services,
+    catalog: &Catalog,
+    locals: &Locals,
+    entrances: &IngressPorts,
+) -> mesh::Rows {
+    mesh::rows(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)), entrances)
+}
+
+/// The endpoints of this host that serve.
+fn own<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
+    let own = exits.locals.values().filter_map(|local| {
+        let listed = catalog.get(local.network)?;
+        let (network, backend) = (local.network, local.backend.as_ref()?);
+        Some(Own { network, backend, reached: exits.reached(local, &listed.record) })
+    });
+    own.collect()
+}
+
+impl Planner {
+    /// Leads the ports of the mesh to backends here and to other nodes.
+    pub(super) fn plan_ingress(&self, exits: &Exits<'_>, plan: &mut Plan) {
+        let own = own(&self.catalog, exits);
+        let (ingress, network) = mesh::network(&self.catalog).unzip();
+        let here = self.locals.values().find(|local| Some(local.network) == ingress);
+        let records = ingress.map(|id| self.own_records(id)).unwrap_or_default();
+        let none = Rows::default();
+        let rows = ingress.and_then(|id| self.tables.of(id)).unwrap_or(&none);
+        let mut peers: BTreeMap<NodeId, Peer<'_>> = BTreeMap::new();
+        // Without an endpoint there, nobody is reached by it.
+        if let Some(endpoint) = records.values().next() {
+            peers = mesh::peers(rows, self.host.node);
+            for (node, peer) in &mut peers {
+                peer.state = seen_as(&self.cut_off, *node, peer.state);
+            }
+            self.note_misled(&peers, plan);
+            let (state, shares, announced) = (OwnerState::Alive, BTreeMap::new(), BTreeMap::new());
+            peers.insert(self.host.node, Peer { state, endpoint, host: &[], shares, announced });
+        }
+        plan.mesh.entrances = mesh::choose(&self.services, &own, &self.plan.mesh.entrances);
+        let closed = plan.mesh.closed.keys().chain(&plan.mesh.elsewhere);
+        let closed: BTreeSet<PublishedPort> = closed.copied().collect();
+        let entrances = &plan.mesh.entrances;
+        let mesh = mesh::settle(self.host.node, &self.services, &own, &peers, &closed, entrances);
+        let addresses = here.map(|local| &*local.addresses).unwrap_or_default();
+        let mut leads = mesh::going_on_here(&self.services, &own, addresses, entrances);
+        leads.extend(mesh.leads);
+        let wanted = Arc::make_mut(&mut plan.desired);
+        let Some(local) = here else {
+            let away = RemoteBackends { leads, ..RemoteBackends::default() };
+            let published = mesh.published;
+            return wanted
+                .add_firewall(Place::Host, Firewall { published, away, ..Firewall::default() });
+        };
+        // What comes with the address of the node that led it here needs no other way back.
+        let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
+        let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect();
+        let policy = Policy { link: local.interface.clone(), families };
+        if let Some(link) = wanted.link_mut(&Place::Host, &local.interface) {
+            link.settings.extend(settings(local));
+            link.neighbours.extend(policy.neighbours());
+            // The kernel would ask for them by an address that it needs a second or two to have.
+            link.neighbours.extend(mesh.neighbours);
+        }
+        wanted.policy = (!masquerades).then_some(policy);
+        let nodes = if masquerades { BTreeMap::new() } else { mesh.peers };
+        let link = local.interface.clone();
+        let addresses = local.addresses.iter().map(IpNet::addr).collect();
+        let link = Some(firewall::Mesh { link, addresses, nodes, hosts: mesh.hosts, masquerades });
+        let subnets = local.addresses.iter().map(IpNet::trunc).collect();
+        // The mesh has rules of its own for its link.
+        wanted.firewalls.update(Place::Host, |host| host.own_links.remove(&local.interface));
+        let firewall = Firewall {
+            published: mesh.published,
+            mesh: link,
+            endpoints: mesh.kept,
+            away: RemoteBackends { subnets, leads },
+            ..Firewall::default()
+        };
+        wanted.add_firewall(Place::Host, firewall);
+    }
+
+    /// Notes ports that nodes of earlier releases lead to other services.
+    fn note_misled(&self, peers: &BTreeMap<NodeId, Peer<'_>>, plan: &mut Plan) {
+        let earlier = peers.iter().filter(|(_, peer)| peer.is_earlier());
+        plan.mesh.earlier = earlier.map(|(node, _)| *node).collect();
+        if plan.mesh.earlier.is_empty() {
+            return;
+        }
+        let numbers = ByNumber::new(&self.services);
+        for (service, _, port) in mesh::open(&self.services) {
+            if let Some(target) = numbers.target(&port).filter(|to| to.service != service) {
+                plan.mesh.misled.insert(port, target.service);
+            }
+        }
+    }
+}
+
+/// Clients anywhere come by the link, and the host's own by 127.0.0.1 are answered by it.
+fn settings(local: &Local) -> impl Iterator<Item = (Setting, u32)> {
+    let v6 = local.addresses.iter().any(|net| net.addr().is_ipv6());
+    let v4 = [
+        (Setting::Forwarding, 1),
+        // Loose, which overrides a strict filter of the host: a connection that is passed on leaves by the same link.
+        (Setting::RpFilter, 2),
+        (Setting::SrcValidMark, 1),
+        (Setting::RouteLocalnet, 1),
+    ];
+    v4.into_iter().chain(v6.then_some((Setting::ForwardingV6, 1)))
+}

@@ -1,0 +1,286 @@
+//! Each network that an endpoint of this host is on: what its endpoints here share, and endpoints elsewhere that are in
+//! conflict with them.
+//!
+//! That takes all rows of the network, so it is kept until one of them changes, or an endpoint here that is in conflict.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::{String, ToString},
+    sync::Arc,
+    vec::Vec,
+};
+
+use netdb_gossip_core::identity::{Name, NodeId};
+
+use super::{Local, Locals, Plan, Planner, State};
+use crate::{
+    host::{
+        bridge,
+        desired::Desired,
+        ipsec,
+        links::{Kind, Place},
+        macvlan,
+        overlay::{self, Clash, Lost, Rival},
+        paths::{Path, Way},
+    },
+    records::{Driver, EndpointId, EndpointRecord, Mac, NetworkId, NetworkRecord, Parent},
+    tables::{Holder, Row, Rows},
+};
+
+/// MTU of a link that is not there yet: that of Ethernet.
+pub const ETHERNET_MTU: u32 = 1500;
+
+/// The plan of one network, without the links of its endpoints.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NetworkPlan {
+    desired: Desired,
+    /// In bytes.
+    mtu: Option<u32>,
+    /// Whether we make links for its endpoints.
+    has_links: bool,
+    pub(super) lost: Lost,
+    /// Of single endpoints.
+    faults: BTreeMap<EndpointId, State>,
+    /// Of all its endpoints.
+    fault: Option<State>,
+    rivals: BTreeMap<EndpointId, Vec<Rival>>,
+    moved: BTreeMap<EndpointId, NodeId>,
+    ways: Vec<(Path, Way)>,
+    sealed: Option<ipsec::Peers>,
+}
+
+impl NetworkPlan {
+    /// The MTU of its endpoints' links in bytes, if they have any.
+    pub(super) fn link_mtu(&self) -> Option<u32> {
+        self.mtu.filter(|_| self.has_links)
+    }
+}
+
+impl Planner {
+    /// Plans the networks that are new here or outdated, and notes the containers that this concerns.
+    pub(super) fn update_networks(&mut self) {
+        let mut used = BTreeSet::new();
+        used.extend(self.locals.values().flat_map(Local::networks));
+        self.networks.retain(|network, _| used.contains(network));
+        for network in used {
+            let is_outdated = self.outdated.all || self.outdated.networks.contains(&network);
+            if self.networks.contains_key(&network) && !is_outdated {
+                continue;
+            }
+            let now = self.plan_network(network);
+            let before = self.networks.remove(&network).unwrap_or_default();
+            if before.link_mtu() != now.link_mtu() {
+                self.outdated.note_containers_on(network, &self.locals);
+            }
+            for (id, _) in before.lost.symmetric_difference(&now.lost) {
+                self.outdated.note_container_of(*id, &self.locals);
+            }
+            self.networks.insert(network, now);
+        }
+    }
+
+    /// Adds the plans of all networks to that of the host.
+    pub(super) fn add_networks(&self, plan: &mut Plan) {
+        for (id, network) in &self.networks {
+            let wanted = Arc::make_mut(&mut plan.desired);
+            wanted.absorb(&network.desired);
+            if let Some(bridge) = self.bridge(*id) {
+                wanted.absorb(&bridge::desired(&bridge, &self.containers.on_bridge(*id)));
+            }
+            plan.mtus.extend(network.mtu.map(|mtu| (*id, mtu)));
+            plan.faults.extend(network.faults.clone());
+            if let Some(fault) = &network.fault {
+                plan.faults.extend(self.on(*id).map(|(endpoint, _)| (endpoint, fault.clone())));
+            }
+            plan.rivals.extend(network.rivals.clone());
+            plan.moved.extend(&network.moved);
+            // Of several networks that two hosts share, the first will do.
+            for (path, way) in &network.ways {
+                plan.ways.entry(*path).or_insert(*way);
+            }
+            plan.sealed.extend(network.sealed.clone().map(|peers| (*id, peers)));
+        }
+    }
+
+    /// Whether an endpoint among these of this host claims what another one claims, here or elsewhere. If not, it comes
+    /// and goes without a change to the plan of its network.
+    pub(super) fn is_contested(&self, locals: &Locals, id: EndpointId, local: &Local) -> bool {
+        let claims = |name: &Name, mac: Mac, addresses: &[ipnet::IpNet]| {
+            mac == local.mac
+                || name.as_str().eq_ignore_ascii_case(local.name.as_str())
+                || addresses.iter().any(|net| local.has_address(net.addr()))
+        };
+        let mut here = locals.iter().filter(|(of, it)| **of != id && it.network == local.network);
+        let rows = self.tables.of(local.network).into_iter().flat_map(Rows::records);
+        let mut elsewhere = rows.filter(|((node, _), _)| *node != self.host.node);
+        here.any(|(_, other)| claims(&other.name, other.mac, &other.addresses))
+            || elsewhere
+                .any(|((_, of), row)| *of == id || claims(&row.name, row.mac, &row.addresses))
+    }
+
+    fn plan_network(&self, id: NetworkId) -> NetworkPlan {
+        let mut plan = NetworkPlan { moved: self.moved(id), ..NetworkPlan::default() };
+        let Some(listed) = self.catalog.get(id) else {
+            plan.fault = Some(State::Error("a network of it was removed: detach it".into()));
+            return plan;
+        };
+        let (record, own) = (&listed.record, self.own_records(id));
+        let rows = self.endpoints_on(id, &own);
+        match record.driver {
+            Driver::Overlay => self.plan_overlay((id, record), rows, &mut plan),
+            Driver::Macvlan => self.plan_macvlan((id, record), &rows, &mut plan),
+            Driver::Program => {
+                plan.mtu = Some(record.options.mtu.unwrap_or(ETHERNET_MTU));
+                self.note_rivals(&overlay::settle(&rows).clashes, &rows, &mut plan);
+            }
+            Driver::Bridge => {
+                (plan.mtu, plan.has_links) =
+                    (Some(bridge::mtu(record, self.host.uplink_mtu)), true);
+                // Names may differ in case alone.
+                self.note_rivals(&[], &rows, &mut plan);
+            }
+            Driver::Host | Driver::None => {}
+        }
+        plan
+    }
+
+    /// The endpoints of this host on a network.
+    fn on(&self, network: NetworkId) -> impl Iterator<Item = (EndpointId, &Local)> {
+        let on = self.locals.iter().filter(move |(_, local)| local.is_on(network));
+        on.map(|(id, local)| (*id, local))
+    }
+
+    /// The rows of this host's endpoints on a network, as they are to be published.
+    pub(super) fn own_records(&self, network: NetworkId) -> BTreeMap<EndpointId, EndpointRecord> {
+        let (tunnels, mtu) = (self.host.tunnels.told(), self.host.tunnel_mtu());
+        // Links on the gateway have no names, and no rows.
+        let own = self.on(network).filter(|(_, local)| local.network == network);
+        own.map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
+    }
+
+    /// The rows of a network's endpoints. This host knows its own without them: their rows come a moment later.
+    fn endpoints_on<'a>(
+        &'a self,
+        network: NetworkId,
+        own: &'a BTreeMap<EndpointId, EndpointRecord>,
+    ) -> BTreeMap<Holder, Row<'a, EndpointRecord>> {
+        let node = self.host.node;
+        let mut endpoints = self.tables.of(network).map(Rows::endpoints).unwrap_or_default();
+        for (id, record) in own {
+            endpoints.insert((node, *id), Row { owner: node, live: true, record });
+        }
+        endpoints.retain(|(owner, id), _| *owner != node || own.contains_key(id));
+        endpoints
+    }
+
+    fn plan_overlay(
+        &self,
+        (id, record): (NetworkId, &NetworkRecord),
+        endpoints: BTreeMap<Holder, Row<'_, EndpointRecord>>,
+        plan: &mut NetworkPlan,
+    ) {
+        let network = overlay::Network {
+            id,
+            record,
+            node: self.host.node,
+            tunnels: &self.host.tunnels,
+            port: self.host.vxlan_port,
+            sealed_port: self.host.sealed_port,
+            underlay_mtu: self.host.uplink_mtu,
+            peers: self.tables.of(id).map(Rows::peers).unwrap_or_default(),
+            endpoints,
+            attached: self.on(id).map(|(id, local)| (id, local.attached())).collect(),
+            heard: self.heard,
+        };
+        let outcome = overlay::desired(&network);
+        self.note_rivals(&outcome.clashes, &network.endpoints, plan);
+        (plan.desired, plan.mtu, plan.lost) = (outcome.wanted, Some(outcome.mtu), outcome.lost);
+        plan.has_links = !outcome.faults.contains(&overlay::Fault::NoVni);
+        if !plan.has_links {
+            plan.fault = Some(State::Pending(overlay::Fault::NoVni.to_string()));
+        }
+        if let Some(displaced) = self.catalog.displaced(id) {
+            plan.fault = Some(State::Conflict(displaced.to_string()));
+            return remove_tunnel(id, &mut plan.desired);
+        }
+        plan.ways = network.ways(outcome.mtu).collect();
+        if record.options.encrypted {
+            plan.sealed = Some(ipsec::peers(self.host.node, &self.host.tunnels, network.peers));
+        }
+    }
+
+    /// A network of the bridge driver; `None` if it is another.
+    pub(super) fn bridge(&self, id: NetworkId) -> Option<bridge::Network<'_>> {
+        let record = &self.catalog.get(id)?.record;
+        let (uplink_mtu, filters_bridges) = (self.host.uplink_mtu, self.setup.filters_bridges);
+        let network = bridge::Network { id, record, uplink_mtu, filters_bridges };
+        (record.driver == Driver::Bridge).then_some(network)
+    }
+
+    fn plan_macvlan(
+        &self,
+        (id, record): (NetworkId, &NetworkRecord),
+        rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
+        plan: &mut NetworkPlan,
+    ) {
+        let parent = record.options.parent.as_ref();
+        let parent_is_there = parent.is_some_and(|p| self.host.links.contains_key(&p.name));
+        let parent_mtu = self.parent_mtu(record);
+        match macvlan::desired(&macvlan::Network { id, record, parent_is_there, parent_mtu }) {
+            Ok(desired) => plan.desired = desired,
+            Err(fault) => return plan.fault = Some(State::Error(fault.to_string())),
+        }
+        let settled = overlay::settle(rows);
+        self.note_rivals(&settled.clashes, rows, plan);
+        plan.lost = settled.lost(self.host.node, rows);
+        (plan.mtu, plan.has_links) = (Some(macvlan::mtu(record, parent_mtu)), true);
+    }
+
+    /// MTU of a macvlan's parent, or of the link below a VLAN that is still to be made.
+    fn parent_mtu(&self, record: &NetworkRecord) -> u32 {
+        let Some(Parent { name, vlan }) = &record.options.parent else { return ETHERNET_MTU };
+        let links = &self.host.links;
+        let below = || links.get(&vlan.as_ref()?.0);
+        links.get(name).or_else(below).copied().unwrap_or(ETHERNET_MTU)
+    }
+
+    /// Notes endpoints of other hosts that have what endpoints here claim, or their name.
+    fn note_rivals(
+        &self,
+        clashes: &[Clash],
+        rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
+        plan: &mut NetworkPlan,
+    ) {
+        let node = self.host.node;
+        for (id, rival) in overlay::winners(node, clashes, rows) {
+            plan.faults.insert(id, State::Conflict(self.told(&rival)));
+            plan.rivals.entry(id).or_default().push(rival);
+        }
+        for (id, rival) in overlay::namesakes(node, rows) {
+            plan.rivals.entry(id).or_default().push(rival);
+        }
+    }
+
+    /// The text for people about a conflict.
+    pub fn told(&self, rival: &Rival) -> String {
+        match self.host.names.get(&rival.node) {
+            Some(host) => rival.told(host),
+            None => rival.told(&overlay::unnamed_host(rival.node)),
+        }
+    }
+
+    /// Endpoints of this host that another node has by now.
+    fn moved(&self, network: NetworkId) -> BTreeMap<EndpointId, NodeId> {
+        let own = self.on(network).map(|(id, local)| (id, local.moves)).collect();
+        let rows = self.tables.of(network).into_iter().flat_map(Rows::records);
+        overlay::moved_away(rows, self.host.node, &own)
+    }
+}
+
+/// Leaves a VNI to the network that has it. Containers keep their interfaces, and reach those of this host.
+fn remove_tunnel(network: NetworkId, wanted: &mut Desired) {
+    if let Some(links) = wanted.links.get_mut(&Place::Network(network)) {
+        *links = links.filtered(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));
+    }
+    wanted.firewalls.values_mut().for_each(|firewall| firewall.frames.clear());
+}

@@ -1,0 +1,36 @@
+//! Fits a plan in with the host's own routing rules.
+
+use alloc::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::{Plan, Planner};
+use crate::host::{
+    links::{Links, Place},
+    policy::{Fit, HostSetup},
+};
+
+impl Planner {
+    /// The host is set up like this from now on.
+    pub fn handle_setup(&mut self, setup: HostSetup) {
+        self.outdated.all |= self.setup.filters_bridges != setup.filters_bridges;
+        self.stale |= *self.setup != setup;
+        self.setup = Arc::new(setup);
+    }
+
+    /// The host's setup as it was described last.
+    pub fn setup(&self) -> &Arc<HostSetup> {
+        &self.setup
+    }
+
+    /// Comes last, when all links are planned.
+    pub(super) fn plan_setup(&self, plan: &mut Plan) {
+        let wanted = Arc::make_mut(&mut plan.desired);
+        let links = wanted.links.get(&Place::Host).into_iter().flat_map(Links::values);
+        let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc).collect();
+        let fit = Fit::new(&self.setup, &ours);
+        wanted.routing = fit.routing.clone();
+        wanted.firewalls.update(Place::Host, |host| host.uplinks = fit.uplinks.clone());
+        plan.fit = Arc::new(fit);
+    }
+}

@@ -1,0 +1,434 @@
+//! A plan follows from what is there, however that came about.
+
+mod incremental;
+
+use alloc::{format, vec};
+use core::net::IpAddr;
+
+use netdb_core::view::OwnerState;
+use netdb_gossip_core::identity::Name;
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    host::{
+        links::{self, Kind},
+        reconcile,
+    },
+    records::{
+        Backend, Driver, EndpointRecord, Mac, NetworkOptions, NetworkRecord, PeerRecord, Protocol,
+        PublishMode, PublishedPort, ServiceMode, ServiceRecord, Subnet,
+    },
+    tables::Held,
+};
+
+const ME: NodeId = NodeId([1; 16]);
+const WEB: NetworkId = NetworkId([1; 16]);
+const SEALED: NetworkId = NetworkId([2; 16]);
+const HOSTED: NetworkId = NetworkId([3; 16]);
+
+fn name(text: &str) -> Name {
+    Name::new(text).unwrap()
+}
+
+fn id(n: u8) -> EndpointId {
+    EndpointId([n; 16])
+}
+
+fn network(text: &str, driver: Driver, subnet: &str, vni: Option<u32>) -> NetworkRecord {
+    NetworkRecord {
+        name: name(text),
+        driver,
+        subnets: vec![Subnet::of(subnet.parse().unwrap())],
+        options: NetworkOptions { vni, encrypted: text == "sealed", ..NetworkOptions::default() },
+        created_us: 1,
+    }
+}
+
+fn catalog() -> Arc<Catalog> {
+    let shared = [
+        (WEB, network("web", Driver::Overlay, "10.0.0.0/24", Some(5000))),
+        (SEALED, network("sealed", Driver::Overlay, "10.0.1.0/24", Some(5001))),
+    ];
+    let own = [(HOSTED, network("hosted", Driver::Bridge, "172.18.0.0/24", None))];
+    Arc::new(Catalog::new(shared, own))
+}
+
+fn services() -> Arc<Services> {
+    let port = |published, mode| PublishedPort {
+        protocol: Protocol::Tcp,
+        published,
+        target: 80,
+        mode,
+        bind: None,
+        count: 1,
+    };
+    let record = ServiceRecord {
+        vips: vec!["10.0.0.200".parse().unwrap()],
+        ports: vec![port(8080, PublishMode::Host), port(8081, PublishMode::Ingress)],
+        ..ServiceRecord::new(name("api"), WEB, ServiceMode::Vip)
+    };
+    Arc::new(Services::new([(ServiceId([1; 16]), record)]))
+}
+
+fn host() -> Host {
+    Host {
+        node: ME,
+        vxlan_port: 4789,
+        sealed_port: 4790,
+        names_at: Some("127.0.0.11:53".parse().unwrap()),
+        labels: BTreeMap::new(),
+        tunnels: Tunnels::at("192.0.2.1".parse().unwrap()),
+        uplink_mtu: 1500,
+        links: BTreeMap::new(),
+        names: BTreeMap::new(),
+    }
+}
+
+fn planner() -> Planner {
+    let mut planner = Planner::new(host(), Arc::default());
+    planner.handle_catalog(catalog());
+    planner.handle_services(services());
+    planner
+}
+
+/// An endpoint here, of a sandbox of its own.
+fn local(network: NetworkId, n: u8) -> Local {
+    let subnet = if network == WEB { "10.0.0" } else { "10.0.1" };
+    Local {
+        default_route: true,
+        way_out: Some(WayOut {
+            network: HOSTED,
+            interface: LinkName::new("gw0").unwrap(),
+            addresses: vec![format!("172.18.0.{n}/24").parse().unwrap()],
+            mac: Mac([2, 0, 0, 0, 1, n]),
+            id: None,
+        }),
+        backend: n.is_multiple_of(2).then(|| Backend::new(name("api"), name(&format!("api-{n}")))),
+        ..Local::new(
+            network,
+            name(&format!("here-{n}")),
+            format!("/run/netns/{n}"),
+            LinkName::new("eth0").unwrap(),
+            vec![format!("{subnet}.{n}/24").parse().unwrap()],
+            Mac([2, 0, 0, 0, 0, n]),
+        )
+    }
+}
+
+fn record(network: NetworkId, node: u8, n: u8, address: u8, moves: u32) -> EndpointRecord {
+    let of = local(network, n);
+    EndpointRecord {
+        addresses: vec![format!("10.0.0.{address}/24").parse().unwrap()],
+        name: name(&format!("there-{n}")),
+        moves,
+        ..of.record(&[format!("192.0.2.{node}").parse().unwrap()], 1400)
+    }
+}
+
+/// Something that happens.
+#[derive(Clone, Debug)]
+enum Step {
+    Endpoint { network: NetworkId, node: u8, n: u8, row: Option<(u8, u32, OwnerState)> },
+    Peer { network: NetworkId, node: u8, mtu: Option<u32> },
+    Local { network: NetworkId, n: u8, is_there: bool },
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    proptest::collection::vec(step(), 0..40)
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let network = || prop_oneof![Just(WEB), Just(SEALED)];
+    let state =
+        prop_oneof![Just(OwnerState::Alive), Just(OwnerState::Suspect), Just(OwnerState::Failed)];
+    let row = proptest::option::of((1..9_u8, 0..3_u32, state));
+    let endpoint = (network(), 2..5_u8, 10..16_u8, row)
+        .prop_map(|(network, node, n, row)| Step::Endpoint { network, node, n, row });
+    let peer = (network(), 2..5_u8, proptest::option::of(1280..1500_u32))
+        .prop_map(|(network, node, mtu)| Step::Peer { network, node, mtu });
+    let local = (network(), 1..7_u8, any::<bool>())
+        .prop_map(|(network, n, is_there)| Step::Local { network, n, is_there });
+    prop_oneof![3 => endpoint, 1 => peer, 2 => local]
+}
+
+impl Step {
+    /// What it is about: a later step about the same replaces it.
+    fn place(&self) -> (u8, NetworkId, u8, u8) {
+        match self {
+            Self::Endpoint { network, node, n, .. } => (0, *network, *node, *n),
+            Self::Peer { network, node, .. } => (1, *network, *node, 0),
+            // An endpoint is on one network.
+            Self::Local { n, .. } => (2, WEB, 0, *n),
+        }
+    }
+
+    fn happen(&self, planner: &mut Planner) {
+        match self.clone() {
+            Self::Endpoint { network, node, n, row } => {
+                let row = row.map(|(address, moves, state)| Held {
+                    state,
+                    record: Arc::new(record(network, node, n, address, moves)),
+                });
+                let place = (NodeId([node; 16]), id(n));
+                planner.handle_change(Change::Endpoint(network, place, row));
+            }
+            Self::Peer { network, node, mtu } => {
+                let tunnels = vec![format!("192.0.2.{node}").parse().unwrap()];
+                let row = mtu.map(|mtu| Held {
+                    state: OwnerState::Alive,
+                    record: Arc::new(PeerRecord { tunnels, mtu }),
+                });
+                planner.handle_change(Change::Peer(network, NodeId([node; 16]), row));
+            }
+            Self::Local { network, n, is_there } => {
+                let mut locals = Locals::clone(planner.locals());
+                locals.remove(&id(n));
+                if is_there {
+                    locals.insert(id(n), local(network, n));
+                }
+                planner.handle_locals(Arc::new(locals));
+            }
+        }
+    }
+}
+
+/// The share of each backend of a virtual address.
+type Shares = BTreeMap<(Place, IpAddr), BTreeMap<IpAddr, usize>>;
+
+/// A plan without what depends on its history: which of several equal slots a backend has, and ports of the mesh that wait
+/// for another one.
+fn comparable(planner: &mut Planner) -> (Plan, Shares) {
+    let mut plan = planner.plan(&Busy::new()).clone();
+    let mut shares = Shares::new();
+    plan.mesh.entrances.clear();
+    let firewalls = &mut Arc::make_mut(&mut plan.desired).firewalls;
+    let places: Vec<Place> = firewalls.keys().cloned().collect();
+    for (place, firewall) in places.iter().zip(firewalls.values_mut()) {
+        for (vip, spread) in firewall.balances.values().flat_map(Balance::iter) {
+            let of = shares.entry((place.clone(), vip)).or_default();
+            spread.slots().iter().for_each(|slot| *of.entry(*slot).or_default() += 1);
+        }
+        firewall.balances.clear();
+        for backs in firewall.published.values_mut() {
+            backs.v4.sort();
+        }
+    }
+    (plan, shares)
+}
+
+proptest! {
+    /// Step by step with a plan after each, or all at once in another order.
+    #[test]
+    fn a_plan_follows_from_what_is_there(steps in steps()) {
+        let mut slow = planner();
+        let mut last = BTreeMap::new();
+        for step in &steps {
+            step.happen(&mut slow);
+            slow.plan(&Busy::new());
+            last.insert(step.place(), step.clone());
+        }
+        slow.handle_settled();
+        let mut quick = planner();
+        last.values().rev().for_each(|step| step.happen(&mut quick));
+        quick.handle_settled();
+        // A port of the host stays with the endpoint that had it: with one candidate there is nothing to remember.
+        let serving = quick.locals().values().filter(|l| l.backend.is_some() && l.network == WEB);
+        if serving.count() > 1 {
+            for planner in [&mut slow, &mut quick] {
+                planner.handle_services(Arc::default());
+                planner.plan(&Busy::new());
+            }
+        }
+        prop_assert_eq!(comparable(&mut slow), comparable(&mut quick));
+    }
+}
+
+proptest! {
+    /// The kernel is told what changed, and becomes what a look at everything would make of it.
+    #[test]
+    fn a_change_is_compared_by_itself(steps in steps()) {
+        let (mut planner, mut before) = (planner(), links::Wanted::new());
+        let mut model = reconcile::Model::default();
+        model.seen.insert(Place::Host, BTreeMap::new());
+        for n in 1..7 {
+            let lo = (LinkName::new("lo").unwrap(), links::SeenLink::default());
+            model.seen.insert(Place::Sandbox(format!("/run/netns/{n}")), [lo].into());
+        }
+        for step in steps {
+            step.happen(&mut planner);
+            let now = planner.plan(&Busy::new()).desired.links.clone();
+            let plan = reconcile::Part::new(&before, &now).plan(&model.seen);
+            prop_assert_eq!(&plan, &reconcile::plan(&now, &model.seen));
+            plan.actions.iter().for_each(|action| model.apply(action).unwrap());
+            prop_assert_eq!(reconcile::plan(&now, &model.seen), reconcile::Plan::default());
+            planner.handle_settled();
+            before = now;
+        }
+    }
+}
+
+#[test]
+fn an_endpoint_has_links_balances_and_a_port() {
+    let mut planner = planner();
+    planner.handle_locals(Arc::new([(id(2), local(WEB, 2))].into()));
+    let port = |text: &str| text.parse::<crate::host::publish::Published>().unwrap();
+    assert_eq!(planner.ports_to_try(), [port("8080:80"), port("8081:80")].into());
+    let plan = planner.plan(&Busy::new());
+    let sandbox = Place::Sandbox("/run/netns/2".into());
+    assert_eq!(plan.desired.links[&sandbox].len(), 2, "its own interface and the one for egress");
+    let tunnels = plan.desired.links[&Place::Network(WEB)].values();
+    assert!(tunnels.into_iter().any(|link| matches!(link.kind, Kind::Vxlan { vni: 5000, .. })));
+    assert_eq!(plan.desired.firewalls[&sandbox].balances[&WEB].len(), 1);
+    assert_eq!(plan.ports.given[&id(2)], [port("8080:80")]);
+    assert_eq!((plan.mesh.open.len(), &plan.faults), (1, &BTreeMap::new()));
+    assert_eq!(planner.ports_to_try(), BTreeSet::new(), "it has them");
+}
+
+#[test]
+fn a_port_of_another_process_is_not_taken() {
+    let mut planner = planner();
+    planner.handle_locals(Arc::new([(id(2), local(WEB, 2))].into()));
+    let in_use = || Hindrance::InUse("in use".into());
+    let busy: Busy = planner.ports_to_try().into_iter().map(|port| (port, in_use())).collect();
+    let plan = planner.plan(&busy);
+    assert!(plan.ports.given.values().all(Vec::is_empty), "{:?}", plan.ports);
+    assert!(matches!(&plan.faults[&id(2)], State::Conflict(why) if why.contains("in use")));
+    assert_eq!((plan.mesh.open.len(), plan.mesh.closed.len()), (0, 1));
+    // Once it is free, the next plan has it.
+    assert_eq!(planner.ports_to_try().len(), 2);
+    assert_eq!(planner.plan(&Busy::new()).faults, BTreeMap::new());
+}
+
+#[test]
+fn a_sandbox_that_is_left_is_cleared_until_nothing_is_there() {
+    let mut planner = planner();
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
+    planner.plan(&Busy::new());
+    planner.handle_locals(Arc::default());
+    let sandbox = Place::Sandbox("/run/netns/1".into());
+    assert_eq!(planner.plan(&Busy::new()).desired.links[&sandbox], Links::new());
+    planner.handle_settled();
+    assert_eq!(planner.plan(&Busy::new()).desired.links.get(&sandbox), None);
+}
+
+#[test]
+fn endpoints_that_claim_the_same_are_told_apart() {
+    let planner = {
+        let mut planner = planner();
+        planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
+        planner
+    };
+    let other = Local { sandbox: "/run/netns/other".into(), ..local(WEB, 1) };
+    assert!(matches!(planner.check(planner.locals(), id(3), &other), Err(Taken::Name { .. })));
+    assert_eq!(planner.check(planner.locals(), id(1), &other), Ok(()), "it is what it was");
+    let beside = Local { name: name("beside"), ..local(SEALED, 1) };
+    assert!(matches!(
+        planner.check(planner.locals(), id(3), &beside),
+        Err(Taken::Interface { .. })
+    ));
+}
+
+#[test]
+fn new_connections_prefer_hosts_that_packets_get_to() {
+    let mut planner = planner();
+    let vip = "10.0.0.200".parse().unwrap();
+    for node in [2, 3] {
+        let row = Held {
+            state: OwnerState::Alive,
+            record: Arc::new(record(WEB, node, node * 2, node, 0)),
+        };
+        planner.handle_change(Change::Endpoint(WEB, (NodeId([node; 16]), id(node * 2)), Some(row)));
+    }
+    let shares = |planner: &Planner| {
+        let spread = planner.balance(WEB).get(vip).cloned().unwrap();
+        ["10.0.0.2", "10.0.0.3"].map(|to| spread.count(to.parse().unwrap()) > 0)
+    };
+    assert_eq!(shares(&planner), [true, true]);
+    let cut_off = |nodes: &[u8]| nodes.iter().map(|node| NodeId([*node; 16])).collect();
+    planner.handle_cut_off(cut_off(&[3]));
+    assert_eq!(shares(&planner), [true, false]);
+    planner.handle_cut_off(cut_off(&[2, 3]));
+    assert_eq!(shares(&planner), [true, true], "nobody is better than another");
+    planner.handle_cut_off(cut_off(&[]));
+    assert_eq!(shares(&planner), [true, true]);
+}
+
+const TUNNEL: [u8; 4] = [192, 0, 2, 1];
+
+/// Writes a row of this host as it should be.
+fn publish(planner: &mut Planner, row: OwnRow) {
+    let (tunnels, mtu) = ([IpAddr::from(TUNNEL)], planner.host().tunnel_mtu());
+    let locals = Arc::clone(planner.locals());
+    let on = |network| locals.values().any(|local| local.network == network);
+    let state = OwnerState::Alive;
+    match row {
+        OwnRow::Endpoint(network, id) => {
+            let local = locals.get(&id).filter(|local| local.network == network);
+            let row = local.map(|l| Held { state, record: Arc::new(l.record(&tunnels, mtu)) });
+            planner.handle_change(Change::Endpoint(network, (ME, id), row));
+        }
+        OwnRow::Peer(network) => {
+            let record = Arc::new(PeerRecord { tunnels: tunnels.to_vec(), mtu });
+            let row = on(network).then_some(Held { state, record });
+            planner.handle_change(Change::Peer(network, ME, row));
+        }
+        OwnRow::Shares(network) => {
+            let entrances = &planner.latest().mesh.entrances;
+            let rows = mesh_rows(&planner.services, planner.catalog(), &locals, entrances);
+            for (id, record) in rows.shares {
+                let row = Held { state, record: Arc::new(record) };
+                planner.handle_change(Change::Share(network, (ME, id), Some(row)));
+            }
+            for (id, record) in rows.announced {
+                let row = Held { state, record: Arc::new(record) };
+                planner.handle_change(Change::IngressPorts(network, (ME, id), Some(row)));
+            }
+        }
+    }
+}
+
+proptest! {
+    /// Whatever got lost or is left over: once the rows that differ are written, none does.
+    #[test]
+    fn rows_of_this_host_become_what_it_has(
+        steps in steps(),
+        lost in proptest::collection::vec(any::<bool>(), 20),
+    ) {
+        let mut planner = planner();
+        let tunnels = [IpAddr::from(TUNNEL)];
+        for (step, lost) in steps.iter().zip(lost.into_iter().cycle()) {
+            step.happen(&mut planner);
+            if !lost {
+                let differing = planner.differing_rows(&tunnels);
+                for row in differing {
+                    publish(&mut planner, row);
+                }
+                prop_assert_eq!(planner.differing_rows(&tunnels), BTreeSet::new());
+            }
+        }
+    }
+}
+
+#[test]
+fn weights_in_the_mesh_are_compared_where_this_host_takes_part() {
+    let ingress = NetworkId([4; 16]);
+    let mut planner = planner();
+    let all = catalog();
+    let shared = [WEB, SEALED].map(|id| (id, all.get(id).unwrap().record.clone()));
+    let mesh = (ingress, network("ingress", Driver::Overlay, "10.0.2.0/24", Some(5002)));
+    let own = (HOSTED, all.get(HOSTED).unwrap().record.clone());
+    planner.handle_catalog(Arc::new(Catalog::new(shared.into_iter().chain([mesh]), [own])));
+    let link = Local { network: ingress, sandbox: HOST.into(), ..local(WEB, 9) };
+    planner.handle_locals(Arc::new([(id(2), local(WEB, 2)), (id(9), link)].into()));
+    let tunnels = [IpAddr::from(TUNNEL)];
+    let differing = planner.differing_rows(&tunnels);
+    assert!(differing.contains(&OwnRow::Shares(ingress)), "{differing:?}");
+    assert_eq!(differing.len(), 5, "two endpoints on two networks, and the weights");
+    for row in differing {
+        publish(&mut planner, row);
+    }
+    assert_eq!(planner.differing_rows(&tunnels), BTreeSet::new());
+    // It has moved to another address.
+    assert_eq!(planner.differing_rows(&[[192, 0, 2, 9].into()]).len(), 4);
+}

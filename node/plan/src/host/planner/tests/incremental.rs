@@ -1,0 +1,140 @@
+//! Planning only what changed gives the plan that planning everything would.
+
+use super::*;
+use crate::records::Parent;
+
+const LAN: NetworkId = NetworkId([5; 16]);
+
+/// Ids, names, addresses and sandboxes are few, so that they collide.
+#[derive(Clone, Debug)]
+enum Input {
+    Other(Step),
+    Row { network: NetworkId, n: u8, claims: [u8; 3], moves: u32, is_there: bool },
+    Local { network: NetworkId, n: u8, claims: [u8; 3], sandbox: u8, publishes: bool },
+    Catalog { web_vni: Option<u32>, has_gateway: bool },
+    Services(bool),
+    Mtu(u32),
+    FiltersBridges(bool),
+    Heard,
+    Settled,
+}
+
+fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
+    let network = || proptest::sample::select(&[WEB, WEB, SEALED, HOSTED, LAN][..]);
+    let (claims, bool) = (|| [1..7_u8, 1..7, 1..7], any::<bool>);
+    let input = prop_oneof![
+        3 => step().prop_map(Input::Other),
+        3 => (network(), 1..9_u8, claims(), 0..2_u32, bool()).prop_map(
+            |(network, n, claims, moves, is_there)| Input::Row { network, n, claims, moves, is_there }
+        ),
+        6 => (network(), 1..7_u8, claims(), 0..5_u8, bool()).prop_map(
+            |(network, n, claims, sandbox, publishes)| Input::Local { network, n, claims, sandbox, publishes }
+        ),
+        1 => (proptest::option::of(5000..5002_u32), bool())
+            .prop_map(|(web_vni, has_gateway)| Input::Catalog { web_vni, has_gateway }),
+        1 => prop_oneof![
+            bool().prop_map(Input::Services),
+            (1400..1402_u32).prop_map(Input::Mtu),
+            bool().prop_map(Input::FiltersBridges),
+            Just(Input::Heard),
+            Just(Input::Settled),
+        ],
+    ];
+    proptest::collection::vec((input, proptest::bool::weighted(0.8)), 0..50)
+}
+
+/// An endpoint with the name, the address and the hardware address that have these numbers.
+fn claiming(network: NetworkId, n: u8, [called, address, mac]: [u8; 3]) -> Local {
+    let plain = local(network, n);
+    let way_out = plain.way_out.clone().filter(|_| [WEB, SEALED].contains(&network));
+    Local {
+        name: name(&format!("name-{called}")),
+        addresses: vec![format!("10.0.0.{address}/24").parse().unwrap()],
+        mac: Mac([2, 0, 0, 0, 0, mac]),
+        interface: format!("eth{n}").parse().unwrap(),
+        way_out: way_out.map(|out| WayOut { interface: format!("gw{n}").parse().unwrap(), ..out }),
+        ..plain
+    }
+}
+
+fn catalog_with(web_vni: Option<u32>, has_gateway: bool) -> Arc<Catalog> {
+    let mut lan = network("lan", Driver::Macvlan, "10.9.0.0/24", None);
+    lan.options.parent = Some(Parent::new("eth0.41").unwrap());
+    let sealed = network("sealed", Driver::Overlay, "10.0.1.0/24", Some(5001));
+    let shared = [
+        (WEB, network("web", Driver::Overlay, "10.0.0.0/24", web_vni)),
+        (SEALED, NetworkRecord { created_us: 0, ..sealed }),
+        (LAN, lan),
+    ];
+    let own = network(crate::records::GATEWAY, Driver::Bridge, "172.18.0.0/24", None);
+    Arc::new(Catalog::new(shared, has_gateway.then_some((HOSTED, own))))
+}
+
+impl Input {
+    fn happen(self, planner: &mut Planner) {
+        match self {
+            Self::Other(step) => step.happen(planner),
+            Self::Row { network, n, claims, moves, is_there } => {
+                let local = Local { moves, ..claiming(network, n, claims) };
+                let record = Arc::new(local.record(&["192.0.2.2".parse().unwrap()], 1400));
+                let row = is_there.then_some(Held { state: OwnerState::Alive, record });
+                planner.handle_change(Change::Endpoint(network, (NodeId([2; 16]), id(n)), row));
+            }
+            Self::Local { network, n, claims, sandbox, publishes } => {
+                let mut locals = Locals::clone(planner.locals());
+                let sandbox =
+                    if sandbox == 0 { HOST.into() } else { format!("/run/netns/{sandbox}") };
+                let published = publishes.then(|| format!("900{n}:80").parse().unwrap());
+                let published = published.into_iter().collect();
+                locals.insert(id(n), Local { sandbox, published, ..claiming(network, n, claims) });
+                planner.handle_locals(Arc::new(locals));
+            }
+            Self::Catalog { web_vni, has_gateway } => {
+                planner.handle_catalog(catalog_with(web_vni, has_gateway));
+            }
+            Self::Services(any) => {
+                planner.handle_services(if any { services() } else { Arc::default() })
+            }
+            Self::Mtu(uplink_mtu) => planner.handle_host(Host { uplink_mtu, ..host() }),
+            Self::FiltersBridges(filters_bridges) => {
+                planner.handle_setup(HostSetup { filters_bridges, ..HostSetup::default() });
+            }
+            Self::Heard => planner.handle_heard(),
+            Self::Settled => planner.handle_settled(),
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_plan_is_the_plan_from_nothing(inputs in inputs()) {
+        let mut planner = planner();
+        planner.heard = false;
+        planner.handle_catalog(catalog_with(Some(5000), true));
+        for (input, plans) in inputs {
+            input.happen(&mut planner);
+            if plans {
+                let mut from_nothing = planner.clone();
+                (from_nothing.networks, from_nothing.containers) = Default::default();
+                from_nothing.outdated.all = true;
+                prop_assert_eq!(planner.plan(&Busy::new()), from_nothing.plan(&Busy::new()));
+            }
+        }
+    }
+}
+
+/// The reconciler looks only at what two plans don't share.
+#[test]
+fn one_more_endpoint_leaves_the_plans_of_all_others_shared() {
+    let mut planner = planner();
+    let plain = |n| (id(n), Local { backend: None, ..local(WEB, n) });
+    planner.handle_locals(Arc::new((1..200).map(plain).collect()));
+    let before = Arc::clone(&planner.plan(&Busy::new()).desired);
+    planner.handle_locals(Arc::new((1..=200).map(plain).collect()));
+    let now = &planner.plan(&Busy::new()).desired;
+    let links = now.links.changes_since(&before.links).into_iter();
+    let none = Links::new();
+    let links = links.flat_map(|(_, was, is)| is.unwrap().changes_since(was.unwrap_or(&none)));
+    assert_eq!(links.count(), 5, "two veth pairs, and the gateway's bridge");
+    assert_eq!(now.firewalls.changes_since(&before.firewalls).len(), 2, "its own, and the host's");
+}

@@ -1,0 +1,250 @@
+//! Routing rules of others, and the rules of ours that keep networks working beside them.
+//!
+//! A rule before the main table, as VPNs have it, also takes packets for our links. So rules for our subnets and for
+//! the routing mesh come right before the first one. They have no fixed place, since `ip rule add` and wg-quick put
+//! theirs before all others.
+//!
+//! A rule for one of the host's addresses as the source is repeated for the mark that replies from published ports at
+//! that address have.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::{MAIN, PRIORITY, Rule};
+use crate::{
+    host::{
+        firewall::{Uplinks, mark},
+        policy::HostSetup,
+    },
+    records::Family,
+};
+
+/// The local table (`RT_TABLE_LOCAL`).
+const LOCAL: u32 = 255;
+/// Priority of the kernel's rule for the main table.
+const MAIN_PRIORITY: u32 = 32_766;
+/// Priorities that the rules of the routing mesh take.
+const ROOM: u32 = 3;
+/// The lowest bit of [`mark::UPLINK_NUMBER`].
+const SHIFT: u32 = mark::UPLINK_NUMBER.trailing_zeros();
+
+/// A rule of another program that looks up a table, or refuses packets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForeignRule {
+    /// IP version of the packets.
+    pub family: Family,
+    /// Rules with lower priorities come first.
+    pub priority: u32,
+    /// The sources that it is for.
+    pub from: Option<IpNet>,
+    /// The destinations that it is for.
+    pub to: Option<IpNet>,
+    /// Whether it has further conditions, such as a mark or a user.
+    pub is_selective: bool,
+    /// Whether it is `prohibit`, `unreachable` or `blackhole`, and has no table.
+    pub refuses: bool,
+    /// The table.
+    pub table: u32,
+    /// Routes with a prefix of up to this length don't count.
+    pub suppress: Option<u8>,
+}
+
+impl ForeignRule {
+    /// A rule for all packets.
+    pub fn new(family: Family, priority: u32, table: u32) -> Self {
+        Self {
+            family,
+            priority,
+            from: None,
+            to: None,
+            is_selective: false,
+            refuses: false,
+            table,
+            suppress: None,
+        }
+    }
+
+    /// Whether a refusing rule is about clients of containers. Others are kill switches, for the host's own packets.
+    fn bans(&self, setup: &HostSetup, ours: &BTreeSet<IpNet>) -> bool {
+        let is_ours = |net: IpNet| ours.iter().any(|own| own.contains(&net) || net.contains(own));
+        let is_hosts = |net| setup.addresses.iter().any(|own| IpNet::from(own.addr()) == net);
+        let from_others = self.from.is_some_and(|from| !is_hosts(from) && !ours.contains(&from));
+        self.to.map_or(from_others, is_ours)
+    }
+
+    fn is_for_all(&self) -> bool {
+        self.from.is_none() && self.to.is_none() && !self.is_selective
+    }
+}
+
+/// The routing that is wanted because of rules of others. Empty on a host without any.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Routing {
+    /// Priority of the first rule of the routing mesh, in place of [`PRIORITY`].
+    pub mesh: BTreeMap<Family, u32>,
+    /// Rules for our subnets, then those for marks.
+    pub rules: Vec<Rule>,
+}
+
+/// How our links fit in with a host's rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fit {
+    /// Our rules.
+    pub routing: Routing,
+    /// The marks that they need.
+    pub uplinks: Uplinks,
+    /// Rules for all packets that leave no room for ours in front, each with the first priority that would.
+    pub too_early: Vec<(ForeignRule, u32)>,
+    /// Rules that ban clients, and that ours would come before. There are none of ours for their IP version.
+    pub bans: Vec<ForeignRule>,
+    /// Addresses with rules of their own for which no mark is left.
+    pub unmarked: Vec<IpAddr>,
+}
+
+impl Fit {
+    /// For a host on which our links have these subnets.
+    pub fn new(setup: &HostSetup, ours: &BTreeSet<IpNet>) -> Self {
+        let mut fit = Self::default();
+        let families: BTreeSet<Family> = ours.iter().map(|net| Family::of(net.addr())).collect();
+        for family in families {
+            fit.add(setup, ours, family);
+        }
+        let Uplinks { marks, ours: subnets, direct } = &mut fit.uplinks;
+        if !marks.is_empty() {
+            let nets = setup.addresses.iter().filter(|net| net.prefix_len() < net.max_prefix_len());
+            direct.extend(
+                nets.filter(|net| !marks.keys().any(|at| net.contains(at))).map(IpNet::trunc),
+            );
+            subnets.clone_from(ours);
+        }
+        fit
+    }
+
+    fn add(&mut self, setup: &HostSetup, ours: &BTreeSet<IpNet>, family: Family) {
+        let all = || setup.rules.iter().filter(|rule| rule.family == family);
+        // Ours stay behind the local table, which has the addresses of gateways.
+        let local = all().find(|rule| rule.table == LOCAL && rule.is_for_all());
+        let local = local.map_or(0, |rule| rule.priority);
+        let lowest = local.saturating_add(1);
+        let between = |rule: &&ForeignRule| {
+            rule.table != LOCAL && (local..MAIN_PRIORITY).contains(&rule.priority)
+        };
+        let (refusing, theirs): (Vec<_>, Vec<_>) = all().filter(between).partition(|r| r.refuses);
+        let Some(first) = theirs.first().map(|rule| rule.priority) else { return };
+        if let Some(ban) = refusing.iter().find(|r| r.priority >= first && r.bans(setup, ours)) {
+            return self.bans.push((*ban).clone());
+        }
+        self.routing.mesh.insert(family, first.saturating_sub(ROOM).max(lowest).min(PRIORITY));
+        let priority = first.saturating_sub(1).max(lowest);
+        let subnets = ours.iter().filter(|net| Family::of(net.addr()) == family);
+        let to = |net: &IpNet| Rule { to: Some(*net), ..Rule::new(family, priority, MAIN) };
+        self.routing.rules.extend(subnets.map(to));
+        let free = lowest.saturating_add(ROOM);
+        let early = theirs.iter().filter(|rule| rule.priority < free && rule.is_for_all());
+        self.too_early.extend(early.map(|rule| ((*rule).clone(), free)));
+        self.repeat(setup, &theirs, priority.saturating_add(1));
+        if self.uplinks.marks.keys().any(|at| Family::of(*at) == family) {
+            // Specific routes of the main table still count, but not the two halves that stand for a default route.
+            let main = Rule { suppress: Some(1), ..Rule::new(family, priority, MAIN) };
+            self.routing.rules.push(Rule {
+                mark: mark::UPLINK,
+                mask: !mark::UPLINK_NUMBER,
+                ..main
+            });
+        }
+    }
+
+    /// Repeats the rules for the host's addresses, from a priority on. Addresses with equal rules share a mark.
+    fn repeat(&mut self, setup: &HostSetup, theirs: &[&ForeignRule], lowest: u32) {
+        let mut known: BTreeMap<Vec<Rule>, u32> = BTreeMap::new();
+        let mut free = (0..=mark::UPLINK_NUMBER >> SHIFT).map(|nth| mark::UPLINK | nth << SHIFT);
+        for address in setup.addresses.iter().map(IpNet::addr) {
+            let its = theirs.iter().filter(|rule| {
+                !rule.is_selective && rule.from.is_some_and(|from| from.contains(&address))
+            });
+            let rules = its.map(|rule| Rule {
+                to: rule.to,
+                suppress: rule.suppress,
+                ..Rule::new(rule.family, rule.priority.max(lowest), rule.table)
+            });
+            let rules: Vec<Rule> = rules.collect();
+            if rules.is_empty() {
+                continue;
+            }
+            let Some(mark) = known.get(&rules).copied().or_else(|| free.next()) else {
+                self.unmarked.push(address);
+                continue;
+            };
+            self.uplinks.marks.insert(address, mark);
+            known.insert(rules, mark);
+        }
+        for (rules, mark) in known {
+            let marked = rules.into_iter().map(|rule| Rule { mark, mask: u32::MAX, ..rule });
+            self.routing.rules.extend(marked);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{format, vec};
+
+    use super::*;
+
+    fn fit(addresses: u32, rules: Vec<ForeignRule>) -> Fit {
+        let addresses = (1..=addresses).map(|n| format!("192.0.2.{n}/24").parse().unwrap());
+        let setup = HostSetup { addresses: addresses.collect(), rules, filters_bridges: false };
+        Fit::new(&setup, &["10.1.0.0/24".parse().unwrap()].into())
+    }
+
+    fn all(priority: u32, table: u32) -> ForeignRule {
+        ForeignRule::new(Family::V4, priority, table)
+    }
+
+    #[test]
+    fn ours_come_between_the_local_table_and_the_first_rule_of_others() {
+        assert_eq!(fit(1, vec![all(0, LOCAL), all(MAIN_PRIORITY, MAIN)]), Fit::default());
+        // With VRFs the local table comes last.
+        assert_eq!(fit(1, vec![all(1000, 0), all(32_765, LOCAL)]), Fit::default());
+        for (local, theirs, expected) in [
+            (0, 5270, (5267, 5269, 0)),
+            (0, 32_765, (PRIORITY, 32_764, 0)),
+            (0, 4, (1, 3, 0)),
+            (0, 0, (1, 1, 1)),
+            (100, 102, (101, 101, 1)),
+        ] {
+            let Fit { routing, too_early, .. } = fit(1, vec![all(local, LOCAL), all(theirs, 52)]);
+            assert_eq!(
+                (routing.mesh[&Family::V4], routing.rules[0].priority, too_early.len()),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn ours_never_come_before_a_ban() {
+        for (priority, from, bans) in
+            [(200, "10.81.0.0/24", 1), (50, "10.81.0.0/24", 0), (200, "192.0.2.1/32", 0)]
+        {
+            let ban = ForeignRule { from: from.parse().ok(), refuses: true, ..all(priority, 0) };
+            let fit = fit(1, vec![all(100, 7), ban]);
+            assert_eq!((fit.bans.len(), fit.routing.rules.len()), (bans, 1 - bans));
+        }
+    }
+
+    #[test]
+    fn marks_are_shared_and_bounded() {
+        let from = |net: &str, table| ForeignRule { from: net.parse().ok(), ..all(100, table) };
+        let shared = fit(40, vec![from("192.0.2.0/24", 7), from("10.1.0.0/24", 8)]);
+        assert_eq!((shared.uplinks.marks.len(), shared.routing.rules.len()), (40, 3));
+        assert!(shared.routing.rules.iter().any(|rule| rule.suppress == Some(1)));
+        let each = fit(33, (1..=33).map(|n| from(&format!("192.0.2.{n}/32"), n)).collect());
+        assert_eq!(each.uplinks.marks.values().collect::<BTreeSet<_>>().len(), 32);
+        assert_eq!(each.unmarked, [IpAddr::from([192, 0, 2, 33])]);
+    }
+}

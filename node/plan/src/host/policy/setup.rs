@@ -1,0 +1,29 @@
+//! A host's own network setup, as far as plans have to fit in with it.
+
+use alloc::{collections::BTreeSet, vec::Vec};
+
+use ipnet::IpNet;
+
+use crate::{
+    host::policy::ForeignRule,
+    records::{AddressesRecord, MAX_HOST_ADDRESSES},
+};
+
+/// Settings of a host that others have made.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostSetup {
+    /// Addresses of links that are not ours, each with its prefix length.
+    pub addresses: BTreeSet<IpNet>,
+    /// Routing rules that are not ours, in the kernel's order.
+    pub rules: Vec<ForeignRule>,
+    /// Whether `br_netfilter` is on, in a kernel that has tables of the family `bridge`.
+    pub filters_bridges: bool,
+}
+
+impl HostSetup {
+    /// The addresses that the other nodes of the routing mesh are told.
+    pub fn record(&self) -> AddressesRecord {
+        let addresses = self.addresses.iter().map(IpNet::addr).take(MAX_HOST_ADDRESSES);
+        AddressesRecord { addresses: addresses.collect() }
+    }
+}

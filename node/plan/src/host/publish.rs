@@ -1,0 +1,299 @@
+//! A port of this host that leads to an endpoint, as users write it:
+//! `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]`. Both ports may be ranges `FIRST-LAST` of the same length.
+
+use alloc::string::{String, ToString};
+use core::{
+    fmt,
+    net::{IpAddr, SocketAddrV4, SocketAddrV6},
+    str::FromStr,
+};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    host::firewall::{Backs, Bind, Front, Protocol},
+    records::{LinkName, PortRange, PublishedPort, RangeError},
+};
+
+/// The most published ports of one endpoint. A range counts as one.
+pub const MAX_PUBLISHED: usize = 256;
+
+/// A published port.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Published {
+    /// The port on this host. `0.0.0.0` and `::` are all addresses of their family.
+    pub front: Front,
+    /// The endpoint's port; of a range, the first.
+    pub to: u16,
+}
+
+/// Not a [`Published`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PublishError {
+    /// The text has another form.
+    #[error("{0:?} is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]")]
+    Form(String),
+    /// No port has this number.
+    #[error("{0:?} is not a port in 1..=65535")]
+    Port(String),
+    /// The higher port comes first.
+    #[error("{0} ends before it begins")]
+    Backwards(String),
+    /// Each port of a range leads to one of the endpoint.
+    #[error("{0} and {1} are not the same number of ports")]
+    Lengths(PortRange, PortRange),
+    /// A range exceeds a limit.
+    #[error(transparent)]
+    Range(#[from] RangeError),
+    /// Unknown, or without ports.
+    #[error("{0:?} is not a protocol with ports: tcp, udp or sctp is expected")]
+    Protocol(String),
+    /// Neither an address nor an interface.
+    #[error("{0:?} is neither an address (of IPv6 in brackets) nor an interface")]
+    Bind(String),
+}
+
+impl FromStr for Published {
+    type Err = PublishError;
+
+    fn from_str(text: &str) -> Result<Self, PublishError> {
+        let form = || PublishError::Form(text.into());
+        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let protocol: Protocol =
+            protocol.parse().map_err(|_| PublishError::Protocol(protocol.into()))?;
+        let (front, to) = ports.rsplit_once(':').ok_or_else(form)?;
+        let (bind, host_port) = match front.rsplit_once(':') {
+            Some((bind, host_port)) => (self::bind(bind)?, host_port),
+            None => (Bind::Any, front),
+        };
+        let (numbers, to) = (range(host_port)?, range(to)?);
+        if numbers.count != to.count {
+            return Err(PublishError::Lengths(numbers, to));
+        }
+        PortRange::check_all([(numbers, to.first)])?;
+        let front = Front { bind, protocol, port: numbers.first, count: numbers.count };
+        Ok(Self { front, to: to.first })
+    }
+}
+
+fn range(text: &str) -> Result<PortRange, PublishError> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (port(first)?, port(last)?);
+    let more = last.checked_sub(first).ok_or_else(|| PublishError::Backwards(text.into()))?;
+    Ok(PortRange { first, count: more.saturating_add(1) })
+}
+
+fn port(text: &str) -> Result<u16, PublishError> {
+    let number = text.parse().ok().filter(|number| *number > 0);
+    number.ok_or_else(|| PublishError::Port(text.into()))
+}
+
+fn bind(text: &str) -> Result<Bind, PublishError> {
+    let bad = || PublishError::Bind(text.into());
+    if let Some(address) = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')) {
+        return Ok(Bind::Address(IpAddr::V6(address.parse().map_err(|_| bad())?)));
+    }
+    if let Ok(address) = text.parse() {
+        return Ok(Bind::Address(IpAddr::V4(address)));
+    }
+    Ok(Bind::Link(LinkName::new(text).map_err(|_| bad())?))
+}
+
+impl fmt::Display for Published {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Front { bind, protocol, count, .. } = &self.front;
+        match bind {
+            Bind::Any => {}
+            Bind::Address(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
+            Bind::Address(address) => write!(f, "{address}:")?,
+            Bind::Link(name) => write!(f, "{name}:")?,
+        }
+        let to = PortRange { first: self.to, count: *count };
+        write!(f, "{}:{to}/{protocol}", self.front.numbers())
+    }
+}
+
+impl TryFrom<String> for Published {
+    type Error = PublishError;
+
+    fn try_from(text: String) -> Result<Self, PublishError> {
+        text.parse()
+    }
+}
+
+impl From<Published> for String {
+    fn from(published: Published) -> Self {
+        published.to_string()
+    }
+}
+
+impl From<PublishedPort> for Published {
+    /// A service's port, as one host publishes it.
+    fn from(port: PublishedPort) -> Self {
+        let bind = port.bind.map_or(Bind::Any, Bind::Address);
+        let front =
+            Front { bind, protocol: port.protocol, port: port.published, count: port.count };
+        Self { front, to: port.target }
+    }
+}
+
+impl Published {
+    /// Whether some packet would match both.
+    pub fn clashes(&self, other: &Self) -> bool {
+        self.front.shares_number(&other.front) && overlap(&self.front.bind, &other.front.bind)
+    }
+
+    /// One port of a range by itself; `None` if the number is outside.
+    pub fn single(&self, port: u16) -> Option<Self> {
+        let offset = self.front.offset(port)?;
+        let front = Front { port, count: 1, ..self.front.clone() };
+        Some(Self { front, to: self.to.checked_add(offset)? })
+    }
+
+    /// The port and its backends, for an endpoint with these addresses; `None` if it has none of the family that the
+    /// port is bound to.
+    pub fn lead_to(&self, addresses: &[IpNet]) -> Option<(Front, Backs)> {
+        let mut front = self.front.clone();
+        let (mut v4, mut v6) = (true, true);
+        if let Bind::Address(bound) = front.bind {
+            (v4, v6) = (bound.is_ipv4(), bound.is_ipv6());
+            if bound.is_unspecified() {
+                front.bind = Bind::Any;
+            }
+        }
+        let of = |address: &IpNet| address.addr();
+        let v4 = addresses.iter().map(of).find_map(|address| match address {
+            IpAddr::V4(address) if v4 => Some((address, self.to)),
+            _ => None,
+        });
+        let v6 = addresses.iter().map(of).find_map(|address| match address {
+            IpAddr::V6(address) if v6 => Some((address, self.to)),
+            _ => None,
+        });
+        let v4 = v4.map(|(address, port)| SocketAddrV4::new(address, port));
+        let v6 = v6.map(|(address, port)| SocketAddrV6::new(address, port, 0, 0));
+        let backs =
+            Backs { v4: v4.into_iter().collect(), v6: v6.into_iter().collect(), hash_seed: None };
+        (backs != Backs::default()).then_some((front, backs))
+    }
+}
+
+/// The published ports of an endpoint on disk. Earlier releases don't start with one in `published` that they can't
+/// parse, so those are in a field that they pass over.
+pub(crate) mod stored {
+    use alloc::vec::Vec;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{Protocol, Published};
+
+    #[derive(Serialize, Deserialize)]
+    struct Fields {
+        #[serde(default)]
+        published: Vec<Published>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        more_published: Vec<Published>,
+    }
+
+    pub(crate) fn serialize<S: Serializer>(all: &[Published], to: S) -> Result<S::Ok, S::Error> {
+        let is_new =
+            |port: &Published| port.front.is_range() || port.front.protocol == Protocol::Sctp;
+        let (more_published, published) = all.iter().cloned().partition(is_new);
+        Fields { published, more_published }.serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Vec<Published>, D::Error> {
+        let Fields { published, more_published } = Fields::deserialize(from)?;
+        Ok([published, more_published].concat())
+    }
+}
+
+fn overlap(one: &Bind, other: &Bind) -> bool {
+    match (one, other) {
+        (Bind::Any | Bind::Link(_), Bind::Any)
+        | (Bind::Any, Bind::Link(_) | Bind::Address(_))
+        | (Bind::Address(_), Bind::Any | Bind::Link(_))
+        | (Bind::Link(_), Bind::Address(_)) => true,
+        (Bind::Link(one), Bind::Link(other)) => one == other,
+        (Bind::Address(one), Bind::Address(other)) => {
+            let all = one.is_unspecified() || other.is_unspecified();
+            one == other || (all && one.is_ipv4() == other.is_ipv4())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn published(text: &str) -> Published {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn ports_are_shown_as_they_are_written() {
+        for text in [
+            "8080:80/tcp",
+            "192.0.2.1:53:53/udp",
+            "[2001:db8::1]:443:8443/tcp",
+            "eth0.41:80:80/tcp",
+            "0.0.0.0:80:80/tcp",
+            "8080:80/sctp",
+            "30000-39999:30000-39999/udp",
+            "br-lan:8000-8009:9000-9009/tcp",
+        ] {
+            assert_eq!(published(text).to_string(), text);
+        }
+        assert_eq!(published("8080:80").to_string(), "8080:80/tcp");
+    }
+
+    #[test]
+    fn invalid_ports_are_refused() {
+        let told = |text: &str| text.parse::<Published>().unwrap_err().to_string();
+        assert_eq!(told("80"), "\"80\" is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]");
+        assert_eq!(told("0:80"), "\"0\" is not a port in 1..=65535");
+        assert_eq!(told("80:65536"), "\"65536\" is not a port in 1..=65535");
+        assert!(told("80:80/icmp").starts_with("\"icmp\" is not a protocol"));
+        assert_eq!(told("80-89:80"), "80-89 and 80 are not the same number of ports");
+        assert_eq!(told("89-80:89-80"), "89-80 ends before it begins");
+        assert!(told("1-65535:1-65535").contains("1 to 16384 are possible"));
+        assert!(told("1-1025:2-1026").contains("use the same numbers on both sides"));
+        for text in ["::1:80:80", ":80:80", "[192.0.2.1]:80:80", "a b:80:80"] {
+            assert!(told(text).contains("neither an address"), "{text}");
+        }
+    }
+
+    #[test]
+    fn ports_clash_where_a_packet_could_be_meant_for_both() {
+        let clash = |one, other| {
+            let clash = published(one).clashes(&published(other));
+            assert_eq!(published(other).clashes(&published(one)), clash);
+            clash
+        };
+        assert!(clash("80:1", "80:2"));
+        assert!(clash("80-89:80-89", "89:1") && !clash("80-89:80-89", "90-99:90-99"));
+        assert!(clash("80:1", "192.0.2.1:80:2") && clash("eth0:80:1", "192.0.2.1:80:2"));
+        assert!(clash("80:1", "eth0:80:1") && clash("0.0.0.0:80:1", "192.0.2.1:80:2"));
+        assert!(!clash("80:1", "81:1") && !clash("80:1", "80:1/udp"));
+        assert!(!clash("eth0:80:1", "eth1:80:1") && !clash("192.0.2.1:80:1", "192.0.2.2:80:1"));
+        assert!(!clash("0.0.0.0:80:1", "[::1]:80:1"));
+    }
+
+    #[test]
+    fn it_leads_to_addresses_of_its_family() {
+        let v4 = ["172.18.0.2/20".parse().unwrap()];
+        let both = [v4[0], "fd00::2/64".parse().unwrap()];
+        let back = |text, addresses: &[IpNet]| {
+            let (front, backs) = published(text).lead_to(addresses)?;
+            Some((front.bind, !backs.v4.is_empty(), !backs.v6.is_empty()))
+        };
+        assert_eq!(back("80:80", &both), Some((Bind::Any, true, true)));
+        assert_eq!(back("80:80", &v4), Some((Bind::Any, true, false)));
+        assert_eq!(back("[::]:80:80", &both), Some((Bind::Any, false, true)));
+        assert_eq!(back("[::1]:80:80", &v4), None);
+    }
+}

@@ -1,0 +1,211 @@
+//! One step towards the wanted kernel state. Each may be repeated without harm.
+
+use alloc::{boxed::Box, collections::BTreeSet, vec::Vec};
+use core::{fmt, net::IpAddr};
+
+use ipnet::IpNet;
+
+use super::Neighbour;
+use crate::{
+    host::{
+        firewall::{ConntrackFlush, Edits},
+        lb::Balance,
+        links::{Implied, Link, Mark, Place, Port, Route, Setting},
+        policy,
+    },
+    records::{LinkName, Mac, NetworkId},
+};
+
+/// A step towards the wanted state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Creates a network's namespace.
+    AddNamespace(NetworkId),
+    /// Removes a network's namespace with everything in it.
+    RemoveNamespace(NetworkId),
+    /// Creates a link, still down, with its hardware address and MTU. [`Action::Change`] sets the rest.
+    AddLink {
+        /// The namespace.
+        at: Place,
+        /// The link's name.
+        name: LinkName,
+        /// Its kind, and the properties it is created with.
+        link: Box<Link>,
+    },
+    /// Removes a link.
+    RemoveLink {
+        /// The namespace.
+        at: Place,
+        /// The link's name.
+        name: LinkName,
+    },
+    /// Changes one property or entry of a link.
+    Change {
+        /// The namespace.
+        at: Place,
+        /// The link's name.
+        name: LinkName,
+        /// The change.
+        change: Change,
+    },
+    /// Changes our nftables tables in one transaction.
+    Filter {
+        /// The namespace.
+        at: Place,
+        /// The ruleset generation that the edits were planned for.
+        generation: u32,
+        /// Edits of each table.
+        edits: Edits,
+    },
+    /// Changes the host's policy routing.
+    Policy(policy::Change),
+    /// Flushes conntrack entries of virtual addresses that lead to a backend which their balance no longer keeps, or
+    /// to none.
+    EndFlows {
+        /// The namespace.
+        at: Place,
+        /// The balance of each network.
+        balances: Vec<Balance>,
+        /// Addresses that are no longer balanced.
+        gone: BTreeSet<IpAddr>,
+    },
+    /// Flushes conntrack entries that contradict the host's published ports.
+    FlushConntrack {
+        /// The namespace.
+        at: Place,
+        /// Decides which entries stay.
+        flush: ConntrackFlush,
+    },
+}
+
+impl Action {
+    /// The path of the sandbox in which this step changes a link.
+    pub fn sandbox(&self) -> Option<&str> {
+        match self {
+            Self::AddLink { at: Place::Sandbox(path), .. }
+            | Self::RemoveLink { at: Place::Sandbox(path), .. }
+            | Self::Change { at: Place::Sandbox(path), .. } => Some(path),
+            _ => None,
+        }
+    }
+
+    /// Whether it removes a forwarding or neighbour entry.
+    pub fn is_removal(&self) -> bool {
+        let Self::Change { change, .. } = self else { return false };
+        matches!(
+            change,
+            Change::RemoveFdbRemote(_) | Change::RemoveFdbLocal(_) | Change::RemoveNeighbour(_)
+        )
+    }
+
+    /// Whether it concerns a forwarding or neighbour entry, here or in the neighbour caches of others.
+    pub fn is_entry(&self) -> bool {
+        let Self::Change { change, .. } = self else { return false };
+        matches!(
+            change,
+            Change::PutFdbRemote(..)
+                | Change::RemoveFdbRemote(..)
+                | Change::PutFdbLocal(..)
+                | Change::RemoveFdbLocal(..)
+                | Change::PutNeighbour(..)
+                | Change::RemoveNeighbour(..)
+                | Change::CorrectNeighbour(..)
+                | Change::Announce(_)
+        )
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AddNamespace(network) => write!(f, "making {}", Place::Network(*network)),
+            Self::RemoveNamespace(network) => write!(f, "removing {}", Place::Network(*network)),
+            Self::AddLink { at, name, .. } => write!(f, "making {name} in {at}"),
+            Self::RemoveLink { at, name } => write!(f, "removing {name} from {at}"),
+            Self::Change { at, name, change } => write!(f, "{change} of {name} in {at}"),
+            // There may be thousands of edits.
+            Self::Filter { at, .. } => write!(f, "changing the packet filter of {at}"),
+            Self::Policy(_) => f.write_str("changing the host's routing rules"),
+            Self::EndFlows { at, .. } => {
+                write!(f, "flushing connections to backends that are gone in {at}")
+            }
+            Self::FlushConntrack { at, .. } => {
+                write!(f, "flushing connections that contradict the published ports of {at}")
+            }
+        }
+    }
+}
+
+/// A change to a link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Its alias, which carries the mark.
+    Mark(Mark),
+    /// A kernel setting. Skipped if the kernel lacks it.
+    Setting(Setting, u32),
+    /// Its MTU, in bytes.
+    Mtu(u32),
+    /// Its hardware address.
+    Mac(Mac),
+    /// The bridge that it is a port of; `None` detaches it.
+    PortOf(Option<LinkName>),
+    /// Flags of the bridge port.
+    Port(Port),
+    /// Sets the link up.
+    Up,
+    /// Adds an address.
+    AddAddress(IpNet),
+    /// Removes an address.
+    RemoveAddress(IpNet),
+    /// Adds a route or an address again that the kernel had made.
+    Restore(Implied),
+    /// Adds a route.
+    PutRoute(Route),
+    /// Removes a route.
+    RemoveRoute(Route),
+    /// Sets the VXLAN forwarding entry of a hardware address: the remote host to tunnel to.
+    PutFdbRemote(Mac, IpAddr),
+    /// Removes the VXLAN forwarding entry of a hardware address.
+    RemoveFdbRemote(Mac),
+    /// Sets the bridge's forwarding entry of a hardware address to this port, also if it was at another.
+    PutFdbLocal(Mac),
+    /// Removes the bridge's forwarding entry of a hardware address.
+    RemoveFdbLocal(Mac),
+    /// Sets the neighbour entry of an IP address.
+    PutNeighbour(IpAddr, Mac),
+    /// Removes the neighbour entry of an IP address.
+    RemoveNeighbour(IpAddr),
+    /// Corrects the neighbour entry that the host learnt for an address, if there is one.
+    CorrectNeighbour(IpAddr, Mac),
+    /// Announces these addresses on the link, by ARP and neighbour advertisements.
+    Announce(Vec<Neighbour>),
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Mark(_) => f.write_str("setting the alias"),
+            Self::Setting(setting, value) => write!(f, "setting {setting:?} to {value}"),
+            Self::Mtu(mtu) => write!(f, "setting the MTU {mtu}"),
+            Self::Mac(mac) => write!(f, "setting the hardware address {mac}"),
+            Self::PortOf(Some(bridge)) => write!(f, "plugging into {bridge}"),
+            Self::PortOf(None) => f.write_str("unplugging"),
+            Self::Port(_) => f.write_str("setting the port"),
+            Self::Up => f.write_str("setting up"),
+            Self::AddAddress(net) => write!(f, "adding the address {net}"),
+            Self::RemoveAddress(net) => write!(f, "removing the address {net}"),
+            Self::Restore(lost) => write!(f, "restoring {lost}"),
+            Self::PutRoute(route) => write!(f, "adding the route to {}", route.to),
+            Self::RemoveRoute(route) => write!(f, "removing the route to {}", route.to),
+            Self::PutFdbRemote(mac, to) => write!(f, "setting the forwarding entry {mac} to {to}"),
+            Self::PutFdbLocal(mac) => write!(f, "adding the forwarding entry {mac}"),
+            Self::RemoveFdbRemote(mac) | Self::RemoveFdbLocal(mac) => {
+                write!(f, "removing the forwarding entry {mac}")
+            }
+            Self::PutNeighbour(address, _) => write!(f, "adding the neighbour {address}"),
+            Self::RemoveNeighbour(address) => write!(f, "removing the neighbour {address}"),
+            Self::CorrectNeighbour(address, _) => write!(f, "correcting the neighbour {address}"),
+            Self::Announce(_) => f.write_str("telling the neighbours"),
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Gratuitous ARP and unsolicited neighbour advertisements. When an address gets another hardware address, neighbours
+//! keep the old one for up to a minute, and what they send until then is lost.
+//!
+//! An interface announces its own addresses, and its bridge floods that to all other ports: Linux reports a conflict when
+//! it hears of its own address. Those of endpoints elsewhere the bridge announces.
+
+use alloc::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+use super::{Action, Change};
+use crate::{
+    host::links::{Kind, Link, Place, SeenLink},
+    records::{LinkName, Mac},
+};
+
+/// `ETH_P_ARP` and `ETH_P_IPV6`.
+const ARP: [u8; 2] = [0x08, 0x06];
+const IPV6: [u8; 2] = [0x86, 0xdd];
+/// All nodes on a link (RFC 4291, section 2.7.1), and the multicast hardware address for it (RFC 2464, section 7).
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
+const ICMPV6: u8 = 58;
+
+/// An IP address and its new hardware address.
+pub type Neighbour = (IpAddr, Mac);
+
+/// A wanted link beside its present state.
+pub(super) type Kept<'a> = (&'a Place, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
+
+/// The announcements that these changes make necessary.
+pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
+    let mut by_link: BTreeMap<(&Place, &LinkName), Vec<&Change>> = BTreeMap::new();
+    for action in changes {
+        let Action::Change { at, name, change } = action else { continue };
+        if matches!(change, Change::Mac(_) | Change::AddAddress(_) | Change::PutNeighbour(..)) {
+            by_link.entry((at, name)).or_default().push(change);
+        }
+    }
+    let mut actions = Vec::new();
+    if by_link.is_empty() {
+        return actions;
+    }
+    // On a new bridge nobody has a stale entry: the sandboxes are plugged in with it or later.
+    let bridges =
+        kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
+    let bridges: BTreeSet<_> = bridges.map(|(at, name, ..)| (*at, *name)).collect();
+    let ports = kept.iter().filter_map(|(at, _, link, _)| match (&link.kind, &link.port_of) {
+        (Kind::Veth { peer_at, peer }, Some((bridge, port))) => {
+            bridges.contains(&(*at, bridge)).then_some(((peer_at, peer), (*at, bridge, port)))
+        }
+        _ => None,
+    });
+    let ports: BTreeMap<_, _> = ports.collect();
+    let mut tell = |at: &Place, name: &LinkName, change| {
+        actions.push(Action::Change { at: at.clone(), name: name.clone(), change });
+    };
+    for (at, name, link, there) in kept {
+        let Some(changes) = by_link.get(&(*at, *name)) else { continue };
+        match (&link.kind, &link.port_of) {
+            (Kind::Vxlan { .. }, Some((bridge, _))) if there.mark.is_some() => {
+                let put = changes.iter().filter_map(|change| match change {
+                    Change::PutNeighbour(address, mac) => Some((*address, *mac)),
+                    _ => None,
+                });
+                let put: Vec<Neighbour> = put.collect();
+                if !put.is_empty() {
+                    tell(at, bridge, Change::Announce(put));
+                }
+            }
+            (Kind::Macvlan { .. }, _) => {
+                let own = own(link, changes);
+                if !own.is_empty() {
+                    tell(at, name, Change::Announce(own));
+                }
+            }
+            (Kind::VethEnd, _) => {
+                let Some((bridge_at, bridge, port)) = ports.get(&(*at, *name)) else { continue };
+                let own = own(link, changes);
+                for (address, mac) in own.iter().filter(|_| **bridge_at == Place::Host) {
+                    tell(bridge_at, bridge, Change::CorrectNeighbour(*address, *mac));
+                }
+                if !port.isolated && !own.is_empty() {
+                    tell(at, name, Change::Announce(own));
+                }
+            }
+            _ => {}
+        }
+    }
+    actions
+}
+
+/// The link's own addresses that are new, or all of them if its hardware address is new.
+fn own(link: &Link, changes: &[&Change]) -> Vec<Neighbour> {
+    let Some(mac) = link.mac else { return Vec::new() };
+    let all = changes.iter().any(|change| matches!(change, Change::Mac(_)));
+    let is_new = |net: &&IpNet| {
+        all || changes.iter().any(|change| matches!(change, Change::AddAddress(new) if new == *net))
+    };
+    link.addresses.iter().filter(is_new).map(|net| (net.addr(), mac)).collect()
+}
+
+/// The Ethernet frame of an announcement: an ARP request for the own address (RFC 5227, section 3), or an unsolicited
+/// neighbour advertisement that overrides older entries (RFC 4861, section 7.2.6).
+pub fn frame((address, mac): Neighbour) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => arp(address, mac),
+        IpAddr::V6(address) => advertisement(address, mac),
+    }
+}
+
+fn arp(address: Ipv4Addr, Mac(mac): Mac) -> Vec<u8> {
+    let address = address.octets();
+    // Ethernet and IPv4, with addresses of 6 and 4 bytes; opcode "request".
+    let kind = [0, 1, 8, 0, 6, 4, 0, 1];
+    let body = [&kind[..], &mac, &address, &[0; 6], &address].concat();
+    [&[0xff; 6][..], &mac, &ARP, &body].concat()
+}
+
+fn advertisement(address: Ipv6Addr, Mac(mac): Mac) -> Vec<u8> {
+    let (from, to) = (address.octets(), ALL_NODES.octets());
+    // Type 136 with the flag "override", the target address, and the option "target link-layer address".
+    let message = |sum: [u8; 2]| {
+        let head = [136, 0, sum[0], sum[1], 0x20, 0, 0, 0];
+        [&head[..], &from, &[2, 1], &mac].concat()
+    };
+    let unsummed = message([0; 2]);
+    let length = u16::try_from(unsummed.len()).unwrap_or(u16::MAX).to_be_bytes();
+    // The checksum covers this pseudo-header, too (RFC 8200, section 8.1).
+    let pseudo = [&from[..], &to, &[0, 0], &length, &[0, 0, 0, ICMPV6], &unsummed].concat();
+    let header = [&[0x60, 0, 0, 0][..], &length, &[ICMPV6, 255], &from, &to].concat();
+    [&ALL_NODES_MAC[..], &mac, &IPV6, &header, &message(checksum(&pseudo))].concat()
+}
+
+/// The Internet checksum (RFC 1071) of an even number of bytes.
+fn checksum(bytes: &[u8]) -> [u8; 2] {
+    let words =
+        bytes.chunks_exact(2).filter_map(|word| Some(u16::from_be_bytes(word.try_into().ok()?)));
+    let mut sum: u32 = words.map(u32::from).sum();
+    while let Ok(carry @ 1..) = u16::try_from(sum >> 16) {
+        sum = (sum & 0xffff) + u32::from(carry);
+    }
+    (!u16::try_from(sum).unwrap_or(u16::MAX)).to_be_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: Mac = Mac([2, 0, 0, 0, 0, 7]);
+
+    #[test]
+    fn arp_asks_for_its_own_address() {
+        let frame = frame(([10, 0, 0, 7].into(), MAC));
+        assert_eq!(frame.len(), 14 + 28);
+        assert_eq!(frame[..14], [255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 7, 8, 6]);
+        assert_eq!(
+            frame[20..],
+            [0, 1, 2, 0, 0, 0, 0, 7, 10, 0, 0, 7, 0, 0, 0, 0, 0, 0, 10, 0, 0, 7]
+        );
+    }
+
+    #[test]
+    fn an_advertisement_sums_up() {
+        let address: Ipv6Addr = "fd00::7".parse().unwrap();
+        let frame = frame((address.into(), MAC));
+        assert_eq!(frame.len(), 14 + 40 + 32);
+        let (header, message) = frame[14..].split_at(40);
+        assert_eq!((header[7], &header[8..24]), (255, &address.octets()[..]));
+        let pseudo = [&header[8..40], &[0, 0, 0, 32, 0, 0, 0, ICMPV6], message].concat();
+        assert_eq!(checksum(&pseudo), [0, 0], "with its own sum in it, it is zero");
+    }
+}

@@ -1,0 +1,348 @@
+//! Compares the wanted links with the present ones, and lists the steps between.
+//!
+//! Stale links are removed first, since they may hold a name or VNI that is wanted. Then missing links are created.
+//! Then each link is corrected, additions before removals, so that no packet meets a gap.
+
+use alloc::{
+    borrow::Cow,
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::{cmp::Ordering, iter};
+
+use super::{Action, Change, announce, fresh::fresh};
+use crate::{
+    host::links::{Kind, LOOPBACK, Link, Links, Mark, Place, Seen, SeenLink, Setting, Wanted},
+    records::LinkName,
+};
+
+/// Steps to take, and what can't be done.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// Steps, in this order.
+    pub actions: Vec<Action>,
+    /// Links that can't be had, and why.
+    pub obstacles: Vec<Obstacle>,
+}
+
+/// Why a link can't be had.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// A foreign link has the name.
+    #[error("a link {name} that is not netnode's is in the way in {at}")]
+    Foreign {
+        /// The namespace.
+        at: Place,
+        /// The name.
+        name: LinkName,
+    },
+    /// The container runtime has removed it.
+    #[error("the sandbox {0} is gone")]
+    SandboxGone(alloc::string::String),
+}
+
+/// The steps from `seen` to `wanted`. After them, another comparison gives none.
+pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
+    let mut plan = Plan::default();
+    let obstacles = obstacles(wanted, seen);
+    let blocked = |at: &Place, name: &LinkName| {
+        obstacles.iter().any(|obstacle| match obstacle {
+            Obstacle::Foreign { at: place, name: taken } => place == at && taken == name,
+            Obstacle::SandboxGone(path) => matches!(at, Place::Sandbox(gone) if gone == path),
+        })
+    };
+    let both = Both::new(wanted, seen);
+    both.remove_links(&mut plan.actions);
+    let missing = |place: &Place| !seen.contains_key(place);
+    for place in wanted.keys().filter(|place| missing(place)) {
+        if let Place::Network(network) = place {
+            plan.actions.push(Action::AddNamespace(*network));
+        }
+    }
+    let mut links: Vec<(&Place, &LinkName, &Link)> = wanted
+        .iter()
+        .flat_map(|(place, links)| links.iter().map(move |(name, link)| (place, name, link)))
+        .filter(|(place, name, link)| match &link.kind {
+            Kind::Veth { peer_at, peer } => !blocked(place, name) && !blocked(peer_at, peer),
+            _ => !blocked(place, name),
+        })
+        .filter(|(place, name, link)| !both.is_away((place, name), link))
+        .collect();
+    // Creating one end of a veth pair creates the other; a link on top of another needs that first.
+    links.sort_by_key(|(_, _, link)| rank(&link.kind));
+    let mut kept = Vec::with_capacity(links.len());
+    for (at, name, link) in links {
+        let there = both.kept((at, name));
+        if there.is_none() && link.kind != Kind::VethEnd {
+            let (at, name, link) = (at.clone(), name.clone(), Box::new(link.clone()));
+            plan.actions.push(Action::AddLink { at, name, link });
+        }
+        let there = there.map_or_else(|| Cow::Owned(fresh(link)), Cow::Borrowed);
+        kept.push((at, name, link, there));
+    }
+    for (at, name, link, there) in &kept {
+        let change = |change| Action::Change { at: (*at).clone(), name: (*name).clone(), change };
+        plan.actions.extend(nature(link, there).into_iter().map(change));
+    }
+    for (at, name, link, there) in &kept {
+        let change = |change| Action::Change { at: (*at).clone(), name: (*name).clone(), change };
+        plan.actions.extend(entries(link, there).into_iter().map(change));
+    }
+    // Last, when there are entries for what the neighbours will send.
+    plan.actions.extend(announce::plan(&kept, &plan.actions));
+    loopbacks(&mut plan.actions, wanted, seen);
+    for place in seen.keys().filter(|place| !wanted.contains_key(*place)) {
+        if let Place::Network(network) = place {
+            plan.actions.push(Action::RemoveNamespace(*network));
+        }
+    }
+    plan.obstacles = obstacles;
+    plan
+}
+
+fn obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
+    let mut found = Vec::new();
+    for (at, links) in wanted {
+        let Some(there) = seen.get(at) else {
+            if let (Place::Sandbox(path), false) = (at, links.is_empty()) {
+                found.push(Obstacle::SandboxGone(path.clone()));
+            }
+            continue;
+        };
+        for name in links.keys() {
+            if there.get(name).is_some_and(|link| link.mark.is_none()) {
+                found.push(Obstacle::Foreign { at: at.clone(), name: name.clone() });
+            }
+        }
+    }
+    found
+}
+
+/// Wanted and present links, side by side.
+struct Both<'a> {
+    wanted: &'a Wanted,
+    seen: &'a Seen,
+    /// For the peer end of each veth pair, the end that is created and brings it along.
+    makers: BTreeMap<End<'a>, End<'a>>,
+    /// Marks of links that a container runtime moves: they may be in any namespace.
+    handed_over: BTreeSet<Mark>,
+}
+
+/// A link by its namespace and name.
+type End<'a> = (&'a Place, &'a LinkName);
+
+impl<'a> Both<'a> {
+    fn new(wanted: &'a Wanted, seen: &'a Seen) -> Self {
+        let all = wanted
+            .iter()
+            .flat_map(|(at, links)| links.iter().map(move |(name, link)| ((at, name), link)));
+        let makers = all.filter_map(|(made, link)| match &link.kind {
+            Kind::Veth { peer_at, peer } => Some(((peer_at, peer), made)),
+            _ => None,
+        });
+        let handed_over = wanted.values().flat_map(Links::values);
+        let handed_over = handed_over.filter(|link| link.handed_over).map(|link| link.mark);
+        Self { wanted, seen, makers: makers.collect(), handed_over: handed_over.collect() }
+    }
+
+    /// Whether a container runtime has the link in another namespace.
+    fn is_away(&self, end: End<'_>, link: &Link) -> bool {
+        let maker = self.makers.get(&end).and_then(|maker| self.seen(*maker));
+        link.handed_over && self.seen(end).is_none() && maker.is_some_and(is_veth)
+    }
+
+    fn seen(&self, (at, name): End<'_>) -> Option<&'a SeenLink> {
+        self.seen.get(at)?.get(name)
+    }
+
+    /// The present link if it stays: ours, wanted, of the wanted kind, and with its peer end.
+    fn kept(&self, end: End<'_>) -> Option<&'a SeenLink> {
+        let (at, name) = end;
+        let link = self.wanted.get(at)?.get(name)?;
+        let there = self.seen(end)?;
+        let alike = match (&link.kind, &there.kind) {
+            // The kernel doesn't say where the peer end is, so look where it should be.
+            (Kind::Veth { peer_at, peer }, Some(Kind::Veth { .. } | Kind::VethEnd)) => {
+                let other = self.seen((peer_at, peer));
+                self.handed_over.contains(&link.mark)
+                    || other.is_some_and(|other| is_veth(other) && other.mark == Some(link.mark))
+            }
+            (Kind::VethEnd, Some(Kind::Veth { .. } | Kind::VethEnd)) => {
+                let maker = self.makers.get(&end).and_then(|maker| self.seen(*maker));
+                maker.is_some_and(is_veth)
+            }
+            // Better than needed is good enough, and a tunnel that is made anew loses packets.
+            (
+                Kind::Vxlan { vni, port, local, low_ports: false },
+                Some(Kind::Vxlan { vni: v, port: p, local: l, .. }),
+            ) => (vni, port, local) == (v, p, l),
+            (kind, there) => there.as_ref() == Some(kind),
+        };
+        // Several networks may share a VLAN device, which stays while one of them needs it.
+        let is_whose = there.mark == Some(link.mark) || matches!(link.kind, Kind::Vlan { .. });
+        (alike && is_whose).then_some(there)
+    }
+
+    /// Removes links of ours that are not wanted, or differ in what can't be changed.
+    fn remove_links(&self, actions: &mut Vec<Action>) {
+        for (at, links) in self.seen {
+            let wanted = self.wanted.get(at);
+            let is_away = |name, mark| {
+                self.handed_over.contains(&mark)
+                    && !wanted.is_some_and(|all| all.contains_key(name))
+            };
+            let ours = links
+                .iter()
+                .filter(|(name, link)| link.mark.is_some_and(|mark| !is_away(*name, mark)));
+            for (name, _) in ours.filter(|(name, _)| self.kept((at, *name)).is_none()) {
+                actions.push(Action::RemoveLink { at: at.clone(), name: name.clone() });
+            }
+        }
+    }
+}
+
+fn is_veth(link: &SeenLink) -> bool {
+    matches!(link.kind, Some(Kind::Veth { .. } | Kind::VethEnd))
+}
+
+fn rank(kind: &Kind) -> u8 {
+    match kind {
+        Kind::Bridge => 0,
+        Kind::Vlan { .. } | Kind::Vxlan { .. } => 1,
+        Kind::Macvlan { .. } | Kind::Veth { .. } => 2,
+        Kind::VethEnd => 3,
+    }
+}
+
+/// Properties of a link that must be right before it carries anything.
+fn nature(link: &Link, there: &SeenLink) -> Vec<Change> {
+    let mut changes = Vec::new();
+    if there.mark != Some(link.mark) {
+        changes.push(Change::Mark(link.mark));
+    }
+    // Before the link is up, or it could accept a router advertisement.
+    let new = there.settings.is_empty() && !there.up;
+    for (setting, value) in &link.settings {
+        // A setting that the kernel lacks was not read back, and can't be set.
+        let seen = there.settings.get(setting);
+        if seen.is_some_and(|seen| seen != value) || (seen.is_none() && new) {
+            changes.push(Change::Setting(*setting, *value));
+        }
+    }
+    if let Some(mac) = link.mac.filter(|mac| there.mac != Some(*mac)) {
+        changes.push(Change::Mac(mac));
+    }
+    if there.mtu != link.mtu {
+        changes.push(Change::Mtu(link.mtu));
+    }
+    let bridge = link.port_of.as_ref().map(|(bridge, _)| bridge);
+    let seen_bridge = there.port_of.as_ref().map(|(bridge, _)| bridge);
+    if bridge != seen_bridge {
+        changes.push(Change::PortOf(bridge.cloned()));
+    }
+    if let Some((_, port)) = &link.port_of
+        && there.port_of.as_ref().is_none_or(|(seen, how)| Some(seen) != bridge || how != port)
+    {
+        changes.push(Change::Port(*port));
+    }
+    if !there.up && !link.handed_over {
+        changes.push(Change::Up);
+    }
+    changes
+}
+
+/// Addresses, routes, forwarding entries and neighbour entries of a link.
+fn entries(link: &Link, there: &SeenLink) -> Vec<Change> {
+    let mut changes = Vec::new();
+    // The kernel drops entries when IPv6 is switched on or off, or the bridge changes: they are set again.
+    let v6 = |settings: &BTreeMap<Setting, u32>| settings.get(&Setting::DisableV6).copied();
+    let (v6_wanted, v6_seen) = (v6(&link.settings), v6(&there.settings));
+    let kept_v6 = v6_wanted.is_none() || v6_seen.is_none() || v6_wanted == v6_seen;
+    let same_bridge =
+        there.port_of.as_ref().map(|(b, _)| b) == link.port_of.as_ref().map(|(b, _)| b);
+    for address in &link.addresses {
+        if !there.addresses.contains_key(address) || (address.addr().is_ipv6() && !kept_v6) {
+            changes.push(Change::AddAddress(*address));
+        }
+    }
+    for (address, ours) in &there.addresses {
+        if *ours && !link.addresses.contains(address) {
+            changes.push(Change::RemoveAddress(*address));
+        }
+    }
+    // Before our routes, whose gateways are reached by these.
+    let lost = there.lost.iter().filter(|lost| lost.is_needed_by(link));
+    changes.extend(lost.copied().map(Change::Restore));
+    changes.extend(link.routes.difference(&there.routes).cloned().map(Change::PutRoute));
+    changes.extend(there.routes.difference(&link.routes).cloned().map(Change::RemoveRoute));
+    // There may be ten thousand of each: both maps are walked once, in order.
+    let mut stale = Vec::new();
+    for (mac, wanted, seen) in beside(&link.fdb_remote, &there.fdb_remote) {
+        match (wanted, seen) {
+            (Some(to), seen) if seen.is_none_or(|(seen, _)| seen != to) => {
+                changes.push(Change::PutFdbRemote(*mac, *to));
+            }
+            (None, Some((_, true))) => stale.push(Change::RemoveFdbRemote(*mac)),
+            _ => {}
+        }
+    }
+    if same_bridge {
+        let new = link.fdb_local.difference(&there.fdb_local);
+        changes.extend(new.copied().map(Change::PutFdbLocal));
+    } else {
+        changes.extend(link.fdb_local.iter().copied().map(Change::PutFdbLocal));
+    }
+    for (address, wanted, seen) in beside(&link.neighbours, &there.neighbours) {
+        let lost = address.is_ipv6() && !kept_v6;
+        match (wanted, seen) {
+            (Some(mac), seen) if lost || seen.is_none_or(|(seen, _)| seen != mac) => {
+                changes.push(Change::PutNeighbour(*address, *mac));
+            }
+            (None, Some((_, true))) => stale.push(Change::RemoveNeighbour(*address)),
+            _ => {}
+        }
+    }
+    if !link.partial {
+        changes.append(&mut stale);
+        let gone = there.fdb_local.difference(&link.fdb_local);
+        changes.extend(gone.copied().map(Change::RemoveFdbLocal));
+    }
+    changes
+}
+
+/// Walks two maps side by side, by key.
+fn beside<'a, K: Ord, A, B>(
+    one: &'a BTreeMap<K, A>,
+    other: &'a BTreeMap<K, B>,
+) -> impl Iterator<Item = (&'a K, Option<&'a A>, Option<&'a B>)> {
+    let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());
+    iter::from_fn(move || {
+        let order = match (one.peek(), other.peek()) {
+            (Some((here, _)), Some((there, _))) => here.cmp(there),
+            (Some(_), None) => Ordering::Less,
+            (None, _) => Ordering::Greater,
+        };
+        let here = if order.is_le() { one.next() } else { None };
+        let there = if order.is_ge() { other.next() } else { None };
+        let key = here.map(|(key, _)| key).or_else(|| there.map(|(key, _)| key))?;
+        Some((key, here.map(|(_, value)| value), there.map(|(_, value)| value)))
+    })
+}
+
+/// Sets loopback up in namespaces with links of ours, for processes that talk to themselves.
+fn loopbacks(actions: &mut Vec<Action>, wanted: &Wanted, seen: &Seen) {
+    let Ok(name) = LinkName::new(LOOPBACK) else { return };
+    let ours = wanted.iter().filter(|(at, links)| **at != Place::Host && !links.is_empty());
+    for (at, _) in ours {
+        let up = seen.get(at).map(|links| links.get(&name).is_some_and(|link| link.up));
+        let needed = match up {
+            Some(up) => !up,
+            None => matches!(at, Place::Network(_)),
+        };
+        if needed {
+            let change = Change::Up;
+            actions.push(Action::Change { at: at.clone(), name: name.clone(), change });
+        }
+    }
+}

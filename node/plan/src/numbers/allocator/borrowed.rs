@@ -1,0 +1,95 @@
+//! Borrowed numbers: in use on this node, and in a range of another, as the addresses of an endpoint that moved here.
+//!
+//! The holder is asked to transfer each. Until it has, a row of the table [`BORROWED`] keeps it and its heirs from giving
+//! the number again. Unlike the endpoint's own row, that one is on every node's disk.
+
+use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
+use core::time::Duration;
+
+use netdb_core::entry::Entry;
+use netdb_gossip_core::{identity::NodeId, time::Time};
+
+use super::{Allocator, Output, Source};
+use crate::numbers::{ring, spaces::SpaceId};
+
+/// The table in the cluster network. A key is the space, the number and its user; values are empty.
+pub const BORROWED: &str = "borrowed";
+/// How often the rows are compared with the numbers in use. After a start, those are known by then.
+pub(super) const REVIEW: Duration = Duration::from_secs(10);
+
+/// A row of the table.
+pub(super) type Loan = (SpaceId, u128, NodeId);
+
+impl<Q, T> Allocator<Q, T> {
+    /// All rows of the table [`BORROWED`]: at the start, when they change, and before the ranges after
+    /// [`Output::ReadRanges`].
+    pub fn handle_borrowed(&mut self, now: Time, rows: impl IntoIterator<Item = Arc<Entry>>) {
+        let loans: BTreeSet<Loan> = rows.into_iter().filter_map(|row| loan_in(&row)).collect();
+        let before = core::mem::replace(&mut self.loans, loans);
+        let changed: Vec<Loan> = before.symmetric_difference(&self.loans).copied().collect();
+        self.tell_borrowers(now, changed);
+    }
+
+    /// Whether this node has borrowed numbers, or had some a moment ago.
+    pub fn borrows(&self) -> bool {
+        !self.borrowing.is_empty()
+    }
+
+    /// Tells the rings the present users of these numbers. A ring knows this node's own without a row.
+    pub(super) fn tell_borrowers(&mut self, now: Time, loans: Vec<Loan>) {
+        for (id, number, _) in loans {
+            let all = self.loans.range((id, number, NodeId([0; 16]))..=(id, number, LAST));
+            let user = all.map(|(.., user)| *user).find(|user| *user != self.me);
+            self.change_users(now, id, Source::Borrowed, [(number, user)]);
+        }
+    }
+
+    pub(super) fn loans_in(&self, id: SpaceId) -> Vec<Loan> {
+        self.loans.range((id, 0, NodeId([0; 16]))..=(id, u128::MAX, LAST)).copied().collect()
+    }
+
+    pub(super) fn review_loans(&mut self, now: Time) {
+        if now < self.review_at {
+            return;
+        }
+        self.review_at = now + REVIEW;
+        if !self.is_trusted() {
+            return;
+        }
+        self.borrowing.clear();
+        for id in self.shared().map(|(id, _)| id).collect::<Vec<_>>() {
+            self.with(now, id, |open| open.ring.ask_for_borrowed());
+            self.write_loans(id);
+        }
+        let is_over = |(id, number, user): &&Loan| match self.ring(*id) {
+            Some(ring) if *user == self.me => !ring.is_borrowed(*number),
+            Some(ring) => ring.is_gone(user, &[]) && ring.holder_of(*number) == Some(self.me),
+            // Its network was removed.
+            None => self.rows.range((*id, 0)..=(*id, u128::MAX)).next().is_none(),
+        };
+        let over: Vec<_> = self.loans.iter().filter(is_over).map(|l| write(l, false)).collect();
+        self.outputs.extend(over);
+    }
+
+    /// Writes the rows that are missing for a space.
+    pub(super) fn write_loans(&mut self, id: SpaceId) {
+        let Some(open) = self.spaces.get(&id).filter(|open| !open.alone) else { return };
+        let mut loans = open.ring.borrowed().map(|number| (id, number, self.me)).peekable();
+        self.borrowing.extend(loans.peek().map(|_| id));
+        let missing = loans.filter(|loan| !self.loans.contains(loan));
+        self.outputs.extend(missing.map(|loan| write(&loan, true)));
+    }
+}
+
+const LAST: NodeId = NodeId([u8::MAX; 16]);
+
+fn write<Q, T>((id, number, user): &Loan, in_use: bool) -> Output<Q, T> {
+    let key = [ring::key(&id.to_bytes(), *number).as_slice(), &user.0].concat();
+    Output::Borrowed { key, in_use }
+}
+
+fn loan_in(entry: &Entry) -> Option<Loan> {
+    let (place, user) = entry.row.key.split_last_chunk::<16>()?;
+    let (space, number) = ring::parse_key(place)?;
+    Some((SpaceId::from_bytes(space)?, number, NodeId(*user)))
+}

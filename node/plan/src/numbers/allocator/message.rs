@@ -1,0 +1,32 @@
+//! What nodes ask each other about ranges: the question of a ring, and before it the space that it is about.
+
+use alloc::vec::Vec;
+
+use crate::numbers::spaces::SpaceId;
+
+/// A question with its space.
+pub(super) fn question_about(space: SpaceId, question: &[u8]) -> Vec<u8> {
+    let space = space.to_bytes();
+    let length = u8::try_from(space.len()).unwrap_or(u8::MAX);
+    [&[length], space.as_slice(), question].concat()
+}
+
+/// The space and the ring's question in what a node asked.
+pub fn question_in(body: &[u8]) -> Option<(SpaceId, &[u8])> {
+    let (length, rest) = body.split_first()?;
+    let (space, question) = rest.split_at_checked(usize::from(*length))?;
+    Some((SpaceId::from_bytes(space)?, question))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_question_names_its_space() {
+        let body = question_about(SpaceId::Vni, b"question");
+        assert_eq!(question_in(&body), Some((SpaceId::Vni, &b"question"[..])));
+        assert_eq!(question_in(&[9, b'v']), None);
+        assert_eq!(question_in(&[]), None);
+    }
+}

@@ -1,0 +1,335 @@
+//! Address, subnet and VNI allocation of one node: the same policy in the daemon and in the simulator.
+//!
+//! A [`Ring`] decides about the numbers of one space. The [`Allocator`] owns the rings of all spaces and decides when
+//! each is fed, trusted, reminded and closed. It has no socket, clock or task of its own.
+//!
+//! | module | what it owns |
+//! | --- | --- |
+//! | `ahead` | when a node looks for numbers before anybody asks it for one |
+//! | `borrowed` | numbers in use here that are in ranges of other nodes |
+//! | `commands` | what the services of the node ask for: spaces, numbers, their users |
+//! | `message` | what nodes ask each other, with the space that it is about |
+//! | `open` | one space that this node takes part in: its ring, who waits, who uses which number |
+//! | `takeover` | ranges that go to other nodes: taken over, or handed over before this one leaves |
+
+mod ahead;
+mod borrowed;
+mod commands;
+mod io;
+mod message;
+mod open;
+mod takeover;
+#[cfg(test)]
+mod tests;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+    vec::Vec,
+};
+
+use netdb_core::{
+    entry::Entry,
+    node::{MemberState, NetworkInfo, Roster},
+    view::Event,
+};
+use netdb_gossip_core::{identity::NodeId, time::Time};
+
+pub use self::{
+    borrowed::BORROWED,
+    io::{Output, Ticket},
+    message::question_in,
+    open::{Role, Source},
+    takeover::Takeover,
+};
+use self::{message::question_about, open::Open};
+use crate::numbers::{
+    ring::{self, Config, Peers, Ring, Row},
+    spaces::SpaceId,
+};
+
+/// The table of ranges in the cluster network, and the topic under which nodes ask each other about them.
+pub const RANGES: &str = "ranges";
+/// How often the owner hands in the cluster without an event: the roster also changes as time passes.
+pub const ROSTER_PERIOD: core::time::Duration = core::time::Duration::from_secs(5);
+/// Questions of other nodes that wait for an answer. The oldest goes first; its asker asks again.
+pub const MAX_QUESTIONS: usize = 1024;
+
+/// The rings of all spaces that a node takes part in.
+///
+/// `Q` is what the owner answers another node's question by, `T` stands for somebody who waits for a number, and is
+/// dropped when the space is closed.
+///
+/// # Contract
+///
+/// After every call that takes `&mut self` the owner drains [`poll_output`](Self::poll_output), and then asks
+/// [`poll_timeout`](Self::poll_timeout) when to call [`handle_timeout`](Self::handle_timeout) at the latest.
+#[derive(Debug)]
+pub struct Allocator<Q, T> {
+    me: NodeId,
+    config: Config,
+    spaces: BTreeMap<SpaceId, Open<T>>,
+    /// How many spaces were opened so far.
+    openings: u64,
+    /// When each ring is due.
+    due: BTreeSet<(Time, SpaceId)>,
+    /// The table of ranges as this node shows it, also of spaces that are not open.
+    rows: BTreeMap<(SpaceId, u128), Row>,
+    /// The table of borrowed numbers.
+    loans: BTreeSet<borrowed::Loan>,
+    /// The spaces in which this node has borrowed numbers, whether or not their rows could be written.
+    borrowing: BTreeSet<SpaceId>,
+    /// When to compare it with the numbers in use.
+    review_at: Time,
+    /// The cluster as the rings know it.
+    peers: Peers,
+    /// Nodes that are about to leave it.
+    departing: BTreeSet<NodeId>,
+    /// The cluster as it is, while the table is read.
+    next_peers: Option<Peers>,
+    /// When to look for numbers ahead of need.
+    look_at: Time,
+    /// Numbers in use from before the start, of spaces that are not open yet.
+    kept: BTreeMap<SpaceId, Vec<u128>>,
+    questions: BTreeMap<u64, Q>,
+    next_question: u64,
+    outputs: VecDeque<Output<Q, T>>,
+}
+
+impl<Q, T> Allocator<Q, T> {
+    /// An allocator without spaces. Hand in what the disk has of the table [`RANGES`] before any is opened: a ring knows
+    /// its own ranges by it, and does not doubt them.
+    pub fn new(me: NodeId, config: Config, now: Time) -> Self {
+        Self {
+            me,
+            config,
+            spaces: BTreeMap::new(),
+            openings: 0,
+            due: BTreeSet::new(),
+            rows: BTreeMap::new(),
+            loans: BTreeSet::new(),
+            borrowing: BTreeSet::new(),
+            review_at: now + borrowed::REVIEW,
+            peers: Peers::default(),
+            departing: BTreeSet::new(),
+            next_peers: None,
+            look_at: now + ahead::LOOK,
+            kept: BTreeMap::new(),
+            questions: BTreeMap::new(),
+            next_question: 0,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// The next thing to do; `None` when everything was said.
+    pub fn poll_output(&mut self) -> Option<Output<Q, T>> {
+        self.outputs.pop_front()
+    }
+
+    /// When [`handle_timeout`](Self::handle_timeout) must be called at the latest.
+    pub fn poll_timeout(&self) -> Time {
+        self.due.first().map_or(self.look_at, |(due, _)| self.look_at.min(*due))
+    }
+
+    /// Does what is due.
+    pub fn handle_timeout(&mut self, now: Time) {
+        let due = self.due.iter().take_while(|(due, _)| *due <= now);
+        let due: Vec<SpaceId> = due.map(|(_, id)| *id).collect();
+        for id in due {
+            self.with(now, id, |open| open.ring.handle_timeout(now));
+        }
+        self.look_ahead(now);
+        self.review_loans(now);
+    }
+
+    /// Whether numbers are given, as far as that depends on what this node knows of the cluster.
+    pub fn is_trusted(&self) -> bool {
+        self.peers.is_trusted()
+    }
+
+    /// The ring of a space that is open.
+    pub fn ring(&self, id: SpaceId) -> Option<&Ring> {
+        self.spaces.get(&id).map(|open| &open.ring)
+    }
+
+    /// A row of the table [`RANGES`] changed.
+    pub fn handle_event(&mut self, now: Time, event: &Event) {
+        if let Some(place) = event.kind.entry().and_then(|entry| place_of(entry)) {
+            self.row_changed(now, place, event.kind.standing().and_then(|entry| row_in(entry)));
+        }
+    }
+
+    /// All rows of the table [`RANGES`], read after [`Output::ReadRanges`].
+    pub fn handle_ranges(&mut self, now: Time, rows: impl IntoIterator<Item = Arc<Entry>>) {
+        let rows = rows.into_iter().filter_map(|row| Some((place_of(&row)?, row_in(&row)?)));
+        let rows: BTreeMap<_, _> = rows.collect();
+        let gone: Vec<_> =
+            self.rows.keys().filter(|place| !rows.contains_key(place)).copied().collect();
+        for place in gone {
+            self.row_changed(now, place, None);
+        }
+        for (place, row) in rows {
+            if self.rows.get(&place) != Some(&row) {
+                self.row_changed(now, place, Some(row));
+            }
+        }
+        if let Some(peers) = self.next_peers.take() {
+            self.set_peers(now, peers);
+        }
+    }
+
+    fn row_changed(&mut self, now: Time, place: (SpaceId, u128), row: Option<Row>) {
+        let is_mine = |row: &Row| row.holder == self.me;
+        let was_held =
+            self.rows.get(&place).is_some_and(|r| is_mine(r) && r.state == ring::State::Held);
+        let is_taken_away = was_held && !row.as_ref().is_some_and(is_mine);
+        match row.clone() {
+            Some(row) => self.rows.insert(place, row),
+            None => self.rows.remove(&place),
+        };
+        let (id, start) = place;
+        self.with(now, id, |open| open.ring.handle_row(now, start, row));
+        if is_taken_away {
+            self.write_loans(id);
+        }
+    }
+
+    /// The cluster looks like this from now on: `cluster` says how its network stands here, and was read after
+    /// `members` and `roster`.
+    pub fn handle_cluster(
+        &mut self,
+        now: Time,
+        cluster: Option<&NetworkInfo>,
+        members: impl IntoIterator<Item = (NodeId, MemberState)>,
+        roster: Arc<Roster>,
+    ) {
+        let peers = Peers::new(self.me, cluster, members, roster);
+        if peers.is_trusted() && !self.peers.is_trusted() {
+            // The rows that this node is in sync by may not have been told yet.
+            self.next_peers = Some(peers);
+            self.outputs.push_back(Output::ReadRanges);
+        } else {
+            self.next_peers = None;
+            self.set_peers(now, peers);
+        }
+    }
+
+    fn set_peers(&mut self, now: Time, peers: Peers) {
+        if self.peers == peers {
+            return;
+        }
+        for open in self.spaces.values_mut().filter(|open| !open.alone) {
+            open.ring.handle_peers(now, &peers);
+            open.found();
+        }
+        self.peers = peers;
+        self.drain_all(now);
+    }
+
+    /// Another node asks something under the topic [`RANGES`]. A question about a space that is not open here gets no
+    /// answer.
+    pub fn handle_question(&mut self, now: Time, from: NodeId, question: &[u8], asker: Q) {
+        let Some((id, question)) = question_in(question) else { return };
+        let Some(open) = self.spaces.get_mut(&id).filter(|open| !open.alone) else { return };
+        if self.questions.len() >= MAX_QUESTIONS {
+            self.questions.pop_first();
+        }
+        self.next_question += 1;
+        self.questions.insert(self.next_question, asker);
+        open.ring.handle_ask(now, from, question, self.next_question);
+        self.drain(now, id);
+    }
+
+    /// The answer to a question, or none.
+    pub fn handle_answer(&mut self, now: Time, ask: Ticket, answer: Option<&[u8]>) {
+        let open = self.spaces.get_mut(&ask.space).filter(|open| open.opening == ask.opening);
+        if let Some(open) = open {
+            open.ring.handle_answer(now, ask.id, answer);
+            self.drain(now, ask.space);
+        }
+    }
+
+    /// A row is durable or, if not `taken`, was refused by the table; `shown` is what the table shows of it by now.
+    pub fn handle_write(&mut self, now: Time, write: Ticket, taken: bool, shown: Option<&Entry>) {
+        let shown = shown.and_then(row_in);
+        let open = self.spaces.get_mut(&write.space);
+        let Some(open) = open.filter(|open| open.opening == write.opening) else { return };
+        if taken {
+            open.ring.handle_written(now, write.id, shown);
+        } else {
+            open.ring.handle_refused(now, write.id, shown);
+        }
+        if core::mem::take(&mut open.is_founding) {
+            self.outputs.push_back(Output::Founded(write.space));
+        }
+        self.drain(now, write.space);
+    }
+
+    /// Calls an open space, and takes what its ring puts out.
+    fn with<R>(
+        &mut self,
+        now: Time,
+        id: SpaceId,
+        call: impl FnOnce(&mut Open<T>) -> R,
+    ) -> Option<R> {
+        let result = call(self.spaces.get_mut(&id)?);
+        self.drain(now, id);
+        Some(result)
+    }
+
+    fn drain_all(&mut self, now: Time) {
+        let ids: Vec<SpaceId> = self.spaces.keys().copied().collect();
+        for id in ids {
+            self.drain(now, id);
+        }
+    }
+
+    fn drain(&mut self, now: Time, id: SpaceId) {
+        let Some(open) = self.spaces.get_mut(&id) else { return };
+        let ticket = |ticket, opening| Ticket { space: id, opening, id: ticket };
+        while let Some(output) = open.ring.poll_output() {
+            let output = match output {
+                // A row that no other node reads is not written.
+                ring::Output::Write { id, row, .. } if open.alone => {
+                    open.ring.handle_written(now, id, row);
+                    continue;
+                }
+                ring::Output::Write { id: write, start, row } => {
+                    let (key, value) = (ring::key(&id.to_bytes(), start), row.map(|r| r.encode()));
+                    Some(Output::Write { write: ticket(write, open.opening), key, value })
+                }
+                ring::Output::Ask { id: ask, to, bytes } => {
+                    let question = question_about(id, &bytes);
+                    Some(Output::Ask { ask: ticket(ask, open.opening), to, question })
+                }
+                ring::Output::Reply { handle, bytes: answer } => {
+                    self.questions.remove(&handle).map(|to| Output::Reply { to, answer })
+                }
+                ring::Output::Given { request, number } => {
+                    let taker = open.takers.remove(&request);
+                    taker.map(|taker| Output::Given { taker, space: id, number })
+                }
+                ring::Output::Refused { request, why } => {
+                    open.takers.remove(&request).map(|taker| Output::Refused { taker, why })
+                }
+            };
+            self.outputs.extend(output);
+        }
+        if let Some((used, size)) = open.alarm() {
+            self.outputs.push_back(Output::Warn { called: open.called.clone(), used, size });
+        }
+        let due = open.ring.poll_timeout();
+        self.due.remove(&(core::mem::replace(&mut open.due, due), id));
+        self.due.insert((due, id));
+    }
+}
+
+/// The space and the first number that a row of the table is about.
+fn place_of(entry: &Entry) -> Option<(SpaceId, u128)> {
+    let (space, start) = ring::parse_key(&entry.row.key)?;
+    Some((SpaceId::from_bytes(space)?, start))
+}
+
+fn row_in(entry: &Entry) -> Option<Row> {
+    Row::decode(entry.value.as_ref()?).ok()
+}

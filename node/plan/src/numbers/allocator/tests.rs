@@ -1,0 +1,180 @@
+//! One node with a table that takes every write at once.
+
+use alloc::vec;
+use core::time::Duration;
+
+use netdb_core::{
+    entry::{Dot, Lifetime, RowKey, Writer},
+    node::CLUSTER_NETWORK,
+};
+use netdb_gossip_core::identity::{Generation, Name};
+
+use super::*;
+use crate::numbers::ring::{Ask, Space, State, Wish};
+
+const ME: NodeId = NodeId([1; 16]);
+const OTHER: NodeId = NodeId([2; 16]);
+const ID: SpaceId = SpaceId::Vni;
+
+struct Host {
+    allocator: Allocator<u64, u64>,
+    table: BTreeMap<Vec<u8>, Arc<Entry>>,
+    now: Time,
+}
+
+fn entry(key: &[u8], value: &[u8]) -> Arc<Entry> {
+    let (lifetime, generation) = (Lifetime::Cluster, Generation(1));
+    let writer = Writer { node: ME, lifetime, generation, attachment: 1 };
+    let dot = Dot { writer, sequence: 1 };
+    Arc::new(Entry::new(RowKey::shared(RANGES, key), dot, 1, Some(value.into())))
+}
+
+fn held_by(holder: NodeId, end: u128) -> (Vec<u8>, Arc<Entry>) {
+    let row = Row { end, version: 1, holder, state: State::Held, free_bits: 3 };
+    let key = ring::key(&ID.to_bytes(), 0);
+    (key.clone(), entry(&key, &row.encode()))
+}
+
+fn space(size: u128) -> Space {
+    Space::plain(size).unwrap()
+}
+
+impl Host {
+    fn new() -> Self {
+        let now = Time(1);
+        let allocator = Allocator::new(ME, Config::default(), now);
+        Self { allocator, table: BTreeMap::new(), now }
+    }
+
+    /// The cluster network is in sync, or not yet; another node is alive.
+    fn sync(&mut self, synced: bool) {
+        let name = Name::new(CLUSTER_NETWORK).unwrap();
+        let (alone, entries, bytes, tombstones, aside, hash, peers) = (false, 0, 0, 0, 0, 0, 1);
+        let info =
+            NetworkInfo { name, synced, alone, entries, bytes, tombstones, aside, hash, peers };
+        let members = [ME, OTHER].map(|node| (node, MemberState::Alive));
+        self.allocator.handle_cluster(self.now, Some(&info), members, Arc::default());
+    }
+
+    /// Does what is to be done, and says what is left for people and other nodes.
+    fn drain(&mut self) -> Vec<Output<u64, u64>> {
+        let mut others = Vec::new();
+        while let Some(output) = self.allocator.poll_output() {
+            match output {
+                Output::Write { write, key, value } => {
+                    match value {
+                        Some(value) => self.table.insert(key.clone(), entry(&key, &value)),
+                        None => self.table.remove(&key),
+                    };
+                    let shown = self.table.get(&key).map(|entry| &**entry);
+                    self.allocator.handle_write(self.now, write, true, shown);
+                }
+                Output::ReadRanges => {
+                    self.allocator.handle_ranges(self.now, self.table.values().cloned());
+                }
+                output => others.push(output),
+            }
+        }
+        others
+    }
+
+    fn take(&mut self, wish: Wish) -> Option<u128> {
+        self.allocator.take(self.now, ID, wish, 0).unwrap();
+        self.drain().into_iter().find_map(|output| match output {
+            Output::Given { number, .. } => Some(number),
+            _ => None,
+        })
+    }
+}
+
+#[test]
+fn a_space_is_founded_once_its_table_may_be_relied_on() {
+    let mut host = Host::new();
+    assert!(host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
+    assert!(!host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
+    assert_eq!(host.take(Wish::Any), None);
+    host.sync(false);
+    assert!(host.drain().is_empty() && host.table.is_empty());
+    host.sync(true);
+    let said = host.drain();
+    assert!(matches!(said[..], [Output::Founded(ID), Output::Given { number: 0, .. }]), "{said:?}");
+    assert_eq!(host.table.len(), 1);
+}
+
+#[test]
+fn what_another_node_founded_is_read_before_this_one_gives() {
+    let mut host = Host::new();
+    host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder);
+    // The row is in the table, and no event has told of it.
+    host.table.extend([held_by(OTHER, 8)]);
+    host.sync(true);
+    assert!(host.drain().is_empty());
+    assert_eq!(host.take(Wish::Any), None);
+    assert_eq!(
+        host.allocator.ring(ID).unwrap().usage().holders.keys().collect::<Vec<_>>(),
+        [&OTHER]
+    );
+    // In sync all the time, it reads no more than what changes.
+    host.sync(true);
+    assert!(host.allocator.poll_output().is_none());
+}
+
+#[test]
+fn a_space_that_is_closed_takes_along_what_waits_for_it() {
+    let mut host = Host::new();
+    host.table.extend([held_by(OTHER, 8)]);
+    host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Member);
+    host.sync(true);
+    host.drain();
+    host.allocator.take(host.now, ID, Wish::Any, 7).unwrap();
+    let said = host.drain();
+    let [Output::Ask { ask, to: OTHER, ref question }] = said[..] else { panic!("{said:?}") };
+    let (about, question) = question_in(question).unwrap();
+    assert!(about == ID && matches!(Ask::decode(question), Ok(Ask::Share { .. })));
+    host.allocator.close(ID, true);
+    host.drain();
+    assert!(host.table.is_empty(), "its rows are erased");
+    host.allocator.handle_ranges(host.now, []);
+    assert_eq!(host.allocator.take(host.now, ID, Wish::Any, 7), Err(7));
+    // The answer is not taken for one to a question of the next opening.
+    host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder);
+    host.allocator.handle_answer(host.now, ask, None);
+    assert!(matches!(host.drain()[..], [Output::Founded(ID)]));
+}
+
+#[test]
+fn a_space_of_this_host_alone_is_never_written_down() {
+    let mut host = Host::new();
+    host.allocator.keep(host.now, ID, vec![0]);
+    host.allocator.open(host.now, ID, "VNIs".into(), space(4), Role::Owner);
+    host.allocator.keep(host.now, ID, vec![1]);
+    assert_eq!(host.take(Wish::Any), Some(2));
+    assert!(host.table.is_empty());
+    host.allocator.take(host.now, ID, Wish::Any, 7).unwrap();
+    let said = host.drain();
+    let [Output::Given { taker: 7, number: 3, .. }, Output::Warn { used: 4, size: 4, .. }] =
+        said[..]
+    else {
+        panic!("{said:?}")
+    };
+    host.allocator.release(host.now, ID, 3);
+    assert_eq!(host.take(Wish::Any), None, "it rests");
+    host.now += Duration::from_mins(2);
+    while host.allocator.poll_timeout() <= host.now {
+        host.allocator.handle_timeout(host.now);
+    }
+    assert!(matches!(host.drain()[..], [Output::Given { number: 3, .. }, ..]));
+}
+
+#[test]
+fn the_oldest_question_goes_when_too_many_wait() {
+    let mut host = Host::new();
+    host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Member);
+    let most = u64::try_from(MAX_QUESTIONS).unwrap();
+    host.allocator.questions.extend((0..most).map(|n| (n, n)));
+    host.allocator.next_question = most;
+    let question = question_about(ID, &Ask::Exact(1).encode());
+    host.allocator.handle_question(host.now, OTHER, &question, 7);
+    assert!(!host.allocator.questions.contains_key(&0));
+    assert!(matches!(host.allocator.poll_output(), Some(Output::Reply { to: 7, .. })));
+}

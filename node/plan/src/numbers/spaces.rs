@@ -1,0 +1,205 @@
+//! The spaces of numbers, and the address, subnet or identifier that each number stands for.
+//!
+//! A [`ring`](crate::numbers::ring) allocates numbers from 0. All nodes must read them alike, so nothing here depends on the
+//! node.
+
+use alloc::vec::Vec;
+
+use ipnet::IpNet;
+
+use crate::{
+    numbers::ring::{Space, SpaceError},
+    records::{MAX_VNI, NetworkId, Pool, Subnet, number_in},
+};
+use core::net::IpAddr;
+
+/// The lowest VNI that is allocated automatically. Lower ones are for users, and for other software on the same UDP
+/// port that counts from the bottom: Docker swarm begins at 4097, Calico has 4096, and a kernel has each VNI once.
+/// Nobody knows yet which host will run these one day.
+pub const FIRST_VNI: u32 = 1 << 20;
+
+/// One space of numbers, the same on all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SpaceId {
+    /// Subnets from the IPv4 pool.
+    Pool4,
+    /// Subnets from the IPv6 pool.
+    Pool6,
+    /// VXLAN network identifiers.
+    Vni,
+    /// The addresses of a subnet, which is known by its place among the network's subnets.
+    Subnet(NetworkId, u8),
+}
+
+impl SpaceId {
+    /// Its encoding in the keys of ranges.
+    pub fn to_bytes(self) -> Vec<u8> {
+        match self {
+            Self::Pool4 => b"pool4".to_vec(),
+            Self::Pool6 => b"pool6".to_vec(),
+            Self::Vni => b"vni".to_vec(),
+            Self::Subnet(NetworkId(id), place) => [id.as_slice(), &[place]].concat(),
+        }
+    }
+
+    /// Decodes what [`SpaceId::to_bytes`] made.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        match bytes {
+            b"pool4" => Some(Self::Pool4),
+            b"pool6" => Some(Self::Pool6),
+            b"vni" => Some(Self::Vni),
+            _ => {
+                let (id, place) = bytes.split_first_chunk::<16>()?;
+                let [place] = place else { return None };
+                Some(Self::Subnet(NetworkId(*id), *place))
+            }
+        }
+    }
+}
+
+/// The space of VNIs.
+///
+/// # Errors
+/// None: the type is that of all spaces.
+pub fn vnis() -> Result<Space, SpaceError> {
+    let size = u128::from(MAX_VNI) + 1;
+    Space::new(size, u128::from(FIRST_VNI)..size, [0])
+}
+
+/// The addresses of a subnet. Those in its range are allocated automatically. Never allocated are the network's
+/// address, the broadcast address, the first of the range (which looks like a network's address to people, and to
+/// Docker), the gateway and the auxiliary addresses.
+///
+/// # Errors
+/// The subnet is all of IPv6.
+pub fn addresses(subnet: &Subnet) -> Result<Space, SpaceError> {
+    let prefix = subnet.prefix;
+    let size = size_of(&prefix).ok_or(SpaceError::Empty)?;
+    let range = subnet.range.unwrap_or(prefix);
+    let number = |address: IpAddr| number_in(&prefix, address).unwrap_or(0);
+    let window = number(range.network())..number(range.broadcast()) + 1;
+    let ends = [prefix.network(), prefix.broadcast()];
+    let ends = ends.into_iter().filter(|address| !subnet.has_room_for(*address));
+    let first = subnet.range.iter().filter(|range| looks_like_network(range)).map(IpNet::network);
+    let taken = subnet.gateway.into_iter().chain(subnet.aux.values().copied());
+    Space::new(size, window, ends.chain(first).chain(taken).map(number)).map(Space::recycling)
+}
+
+/// A subnet has no address left for endpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0} has no address left for an endpoint: the network's own, the gateway and aux-addresses are not given; name a \
+     wider ip-range or subnet"
+)]
+pub struct NoRoom(pub IpNet);
+
+/// Checks that a new network's subnet has an address for an endpoint that requests none.
+///
+/// # Errors
+/// It has none.
+pub fn check_room(subnet: &Subnet) -> Result<(), NoRoom> {
+    let room = addresses(subnet).map_or(0, |space| space.dynamic());
+    if room > 0 { Ok(()) } else { Err(NoRoom(subnet.range.unwrap_or(subnet.prefix))) }
+}
+
+impl Pool {
+    /// The space of its subnets.
+    ///
+    /// # Errors
+    /// None: the type is that of all spaces.
+    pub fn space(&self) -> Result<Space, SpaceError> {
+        Space::plain(self.count())
+    }
+}
+
+/// Whether the first address of a range looks like a network's.
+fn looks_like_network(range: &IpNet) -> bool {
+    range.prefix_len() + 1 < range.max_prefix_len()
+}
+
+fn size_of(prefix: &IpNet) -> Option<u128> {
+    1_u128.checked_shl((prefix.max_prefix_len() - prefix.prefix_len()).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use netdb_gossip_core::identity::Name;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::records::address_in;
+
+    fn net(text: &str) -> IpNet {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_subnet_keeps_what_is_not_for_endpoints() {
+        let mut subnet = Subnet::of(net("192.168.0.0/16"));
+        subnet.range = Some(net("192.168.41.0/24"));
+        subnet.gateway = Some("192.168.41.1".parse().unwrap());
+        let name = Name::new("favorite_ip_ever").unwrap();
+        subnet.aux.insert(name, "192.168.41.2".parse().unwrap());
+        let space = addresses(&subnet).unwrap();
+        assert_eq!((space.size(), space.dynamic()), (65_536, 253));
+        let reserved: Vec<_> = space.reserved().iter().copied().collect();
+        assert_eq!(reserved, [0, 0x2900, 0x2901, 0x2902, 0xffff]);
+        assert_eq!(address_in(&subnet.prefix, 0x2903), "192.168.41.3".parse().ok());
+    }
+
+    #[test]
+    fn a_subnet_of_ipv6_has_no_broadcast() {
+        let space = addresses(&Subnet::of(net("fd00::/64"))).unwrap();
+        assert_eq!(space.reserved().iter().copied().collect::<Vec<_>>(), [0]);
+        assert_eq!(space.size(), 1 << 64);
+        assert!(addresses(&Subnet::of(net("::/1"))).is_ok());
+        assert_eq!(addresses(&Subnet::of(net("10.0.0.0/31"))).unwrap().reserved().len(), 0);
+    }
+
+    #[test]
+    fn a_subnet_has_room_for_an_endpoint() {
+        let room = |prefix: &str, range: Option<&str>, gateway: &str| {
+            let subnet = Subnet {
+                range: range.map(net),
+                gateway: gateway.parse().ok(),
+                ..Subnet::of(net(prefix))
+            };
+            check_room(&subnet).is_ok()
+        };
+        assert!(!room("10.9.0.0/24", Some("10.9.0.1/32"), "10.9.0.1"));
+        assert!(!room("10.9.0.0/24", Some("10.9.0.0/31"), "10.9.0.1"));
+        assert!(room("10.9.0.0/24", Some("10.9.0.2/32"), "10.9.0.1"));
+        assert!(room("10.9.0.0/30", None, "10.9.0.1") && room("10.9.0.0/31", None, "10.9.0.1"));
+        assert!(!room("fd00::/64", Some("fd00::1/128"), "fd00::1"));
+    }
+
+    #[test]
+    fn ids_survive_their_bytes() {
+        let subnet = SpaceId::Subnet(NetworkId([7; 16]), 3);
+        for id in [SpaceId::Pool4, SpaceId::Pool6, SpaceId::Vni, subnet] {
+            assert_eq!(SpaceId::from_bytes(&id.to_bytes()), Some(id));
+        }
+        assert_eq!(SpaceId::from_bytes(b"pool5"), None);
+        assert_eq!(SpaceId::from_bytes(&[0; 18]), None);
+        assert_eq!(vnis().unwrap().dynamic(), (1 << 24) - (1 << 20));
+    }
+
+    proptest! {
+        #[test]
+        fn numbers_and_addresses_are_one_to_one(
+            address in any::<u128>(), len in 1_u8..=127, number in any::<u128>(), v4 in any::<bool>(),
+        ) {
+            let prefix = if v4 {
+                let address = u32::try_from(address & u128::from(u32::MAX)).unwrap();
+                IpNet::new(IpAddr::V4(address.into()), len % 31 + 1).unwrap().trunc()
+            } else {
+                IpNet::new(IpAddr::V6(address.into()), len).unwrap().trunc()
+            };
+            let size = size_of(&prefix).unwrap();
+            let inside = number % size;
+            let address = address_in(&prefix, inside).unwrap();
+            prop_assert_eq!(number_in(&prefix, address), Some(inside));
+            prop_assert_eq!(address_in(&prefix, size), None);
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! Pools of subnets, and addresses by their number in a subnet.
+
+use alloc::{collections::BTreeSet, format, string::String, vec, vec::Vec};
+use core::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Serialize};
+
+use super::Record;
+
+/// The most subnets of a pool, as a power of two.
+const MAX_POOL_BITS: u8 = 16;
+
+/// Addresses that are divided into equal subnets, for networks that name none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    base: IpNet,
+    len: u8,
+}
+
+/// Why a setting is not a pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParsePoolError {
+    /// The setting has another form.
+    #[error("expected ADDRESS/LENGTH/LENGTH OF SUBNETS, as in 10.0.0.0/8/20")]
+    Form,
+    /// Bits are set behind the prefix.
+    #[error("{base}/{len} has bits set behind its prefix; {}/{len} is meant?", base.trunc())]
+    HostBits {
+        /// The addresses of the pool, as written.
+        base: IpNet,
+        /// Prefix length of the subnets.
+        len: u8,
+    },
+    /// The pool is invalid.
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+}
+
+impl FromStr for Pool {
+    type Err = ParsePoolError;
+
+    fn from_str(text: &str) -> Result<Self, ParsePoolError> {
+        let (base, len) = text.rsplit_once('/').ok_or(ParsePoolError::Form)?;
+        let base: IpNet = base.parse().map_err(|_| ParsePoolError::Form)?;
+        let len = len.parse().map_err(|_| ParsePoolError::Form)?;
+        if base.trunc() != base {
+            return Err(ParsePoolError::HostBits { base, len });
+        }
+        Ok(Self::new(base, len)?)
+    }
+}
+
+impl Record for Pool {
+    type Error = PoolError;
+
+    fn check(&self) -> Result<(), PoolError> {
+        Self::new(self.base, self.len).map(|_| ())
+    }
+}
+
+impl fmt::Display for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} in /{}", self.base, self.len)
+    }
+}
+
+/// Why a pool is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PoolError {
+    /// The prefix length of subnets exceeds that of an address, or is below that of the pool.
+    #[error("subnets of /{len} can't be cut out of {base}")]
+    Length {
+        /// The addresses of the pool.
+        base: IpNet,
+        /// Prefix length of the subnets.
+        len: u8,
+    },
+    /// More than 65,536 subnets.
+    #[error("{base} has too many subnets of /{len}: 65536 at most")]
+    TooMany {
+        /// The addresses of the pool.
+        base: IpNet,
+        /// Prefix length of the subnets.
+        len: u8,
+    },
+}
+
+/// The pools of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pools {
+    /// For subnets of IPv4.
+    pub v4: Pool,
+    /// For subnets of IPv6.
+    pub v6: Pool,
+}
+
+impl Pool {
+    /// The subnets with prefixes of `len` bits in `base`.
+    ///
+    /// # Errors
+    /// See [`PoolError`].
+    pub fn new(base: IpNet, len: u8) -> Result<Self, PoolError> {
+        let base = base.trunc();
+        let spare = base.max_prefix_len().saturating_sub(2);
+        match len.checked_sub(base.prefix_len()) {
+            Some(bits) if len <= spare && bits <= MAX_POOL_BITS => Ok(Self { base, len }),
+            Some(_) if len <= spare => Err(PoolError::TooMany { base, len }),
+            _ => Err(PoolError::Length { base, len }),
+        }
+    }
+
+    /// The addresses of the pool.
+    pub fn base(&self) -> IpNet {
+        self.base
+    }
+
+    /// The pool as a setting has it: `10.0.0.0/8/20`.
+    pub fn to_setting(&self) -> String {
+        format!("{}/{}", self.base, self.len)
+    }
+
+    /// Number of subnets: 65,536 at most.
+    pub fn count(&self) -> u128 {
+        1 << (self.len - self.base.prefix_len())
+    }
+
+    /// The subnet with this number.
+    pub fn subnet(&self, number: u128) -> Option<IpNet> {
+        let step = self.base.max_prefix_len() - self.len;
+        let address = bits(self.base.network()).checked_add(number.checked_shl(step.into())?)?;
+        let subnet = match self.base {
+            IpNet::V4(_) => {
+                Ipv4Net::new(u32::try_from(address).ok()?.into(), self.len).ok()?.into()
+            }
+            IpNet::V6(_) => IpNet::from(Ipv6Net::new(address.into(), self.len).ok()?),
+        };
+        self.base.contains(&subnet).then_some(subnet)
+    }
+
+    /// The numbers of the subnets to choose from. None shares addresses with `taken`. Of the others, it is those
+    /// without a route or, if all have one, those with the widest `routes`: the narrower a route is, the more it says
+    /// of what is in use.
+    pub fn choices(
+        &self,
+        taken: impl IntoIterator<Item = IpNet>,
+        routes: impl IntoIterator<Item = IpNet>,
+    ) -> Vec<u128> {
+        const TAKEN: u8 = u8::MAX;
+        let mut against = vec![0; usize::try_from(self.count()).unwrap_or_default()];
+        let mut mark = |net: &IpNet, with: u8| {
+            let touched = self.touched_by(net).map(RangeInclusive::into_inner);
+            let Some((first, last)) = touched else { return };
+            let (Ok(first), Ok(last)) = (usize::try_from(first), usize::try_from(last)) else {
+                return;
+            };
+            against.iter_mut().take(last + 1).skip(first).for_each(|known| *known = with);
+        };
+        // Narrow routes come last and override wide ones.
+        let routes = routes.into_iter().map(|route| (route.prefix_len(), route));
+        for (len, route) in routes.collect::<BTreeSet<_>>() {
+            mark(&route, len);
+        }
+        for net in taken {
+            mark(&net, TAKEN);
+        }
+        let least = against.iter().copied().min().filter(|least| *least < TAKEN);
+        let best = (0..).zip(against).filter(|(_, against)| Some(*against) == least);
+        best.map(|(number, _)| number).collect()
+    }
+
+    /// The numbers of all subnets that share addresses with `taken`.
+    pub fn touched_by(&self, taken: &IpNet) -> Option<RangeInclusive<u128>> {
+        let taken = if taken.contains(&self.base) { self.base } else { *taken };
+        if !self.base.contains(&taken) {
+            return None;
+        }
+        let step = self.base.max_prefix_len() - self.len;
+        let number = |address| number_in(&self.base, address).map(|n| n >> step);
+        Some(number(taken.network())?..=number(taken.broadcast())?)
+    }
+}
+
+/// The number of an address in a subnet.
+pub fn number_in(prefix: &IpNet, address: IpAddr) -> Option<u128> {
+    if !prefix.contains(&address) {
+        return None;
+    }
+    Some(bits(address) - bits(prefix.network()))
+}
+
+/// The address with this number in a subnet.
+pub fn address_in(prefix: &IpNet, number: u128) -> Option<IpAddr> {
+    let address = bits(prefix.network()).checked_add(number)?;
+    let address = match prefix {
+        IpNet::V4(_) => IpAddr::V4(u32::try_from(address).ok()?.into()),
+        IpNet::V6(_) => IpAddr::V6(address.into()),
+    };
+    prefix.contains(&address).then_some(address)
+}
+
+fn bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => u32::from(address).into(),
+        IpAddr::V6(address) => address.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::string::ToString;
+
+    use super::*;
+
+    fn net(text: &str) -> IpNet {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_pool_is_cut_into_equal_subnets() {
+        let pool = Pool::new(net("10.0.0.0/8"), 20).unwrap();
+        assert_eq!(pool.space().unwrap().size(), 4096);
+        assert_eq!(pool.subnet(1).unwrap().to_string(), "10.0.16.0/20");
+        assert_eq!(pool.subnet(4096), None);
+        assert_eq!(pool.to_string(), "10.0.0.0/8 in /20");
+        assert_eq!(pool.touched_by(&net("10.0.8.0/24")), Some(0..=0));
+        assert_eq!(pool.touched_by(&net("10.1.0.0/16")), Some(16..=31));
+        assert_eq!(pool.touched_by(&net("0.0.0.0/1")), Some(0..=4095));
+        assert_eq!(pool.touched_by(&net("192.168.0.0/16")), None);
+        assert_eq!(pool.touched_by(&net("fd00::/8")), None);
+        let told = Pool::new(net("10.0.0.0/8"), 4).unwrap_err().to_string();
+        assert_eq!(told, "subnets of /4 can't be cut out of 10.0.0.0/8");
+        assert!(matches!(Pool::new(net("fc00::/7"), 64), Err(PoolError::TooMany { .. })));
+        assert!(matches!(Pool::new(net("fd00::/47"), 64), Err(PoolError::TooMany { .. })));
+    }
+
+    #[test]
+    fn routes_never_use_up_a_pool() {
+        let pool = Pool::new(net("10.0.0.0/8"), 12).unwrap();
+        let choices = |taken: &[&str], routes: &[&str]| {
+            pool.choices(taken.iter().map(|t| net(t)), routes.iter().map(|r| net(r)))
+        };
+        let all: Vec<u128> = (0..16).collect();
+        assert_eq!(choices(&[], &[]), all);
+        for default_in_disguise in ["0.0.0.0/1", "0.0.0.0/2", "10.0.0.0/8"] {
+            assert_eq!(choices(&[], &[default_in_disguise, "128.0.0.0/1"]), all);
+        }
+        assert_eq!(choices(&[], &["10.0.0.0/9", "10.128.0.0/9"]), all);
+        // Subnets with narrow routes are avoided, whatever the wide ones.
+        assert_eq!(
+            choices(&[], &["10.16.5.0/24", "0.0.0.0/1", "10.32.0.0/11"]),
+            [0, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]
+        );
+        assert_eq!(
+            choices(&["10.0.0.0/9"], &["10.128.0.0/9", "10.240.0.0/16"]),
+            [8, 9, 10, 11, 12, 13, 14]
+        );
+        assert!(choices(&["10.0.0.0/8"], &[]).is_empty());
+    }
+
+    #[test]
+    fn a_pool_is_read_as_it_is_shown() {
+        for text in ["10.0.0.0/8/20", "fd00:1::/48/64"] {
+            assert_eq!(text.parse::<Pool>().unwrap().to_setting(), text);
+        }
+        for wrong in ["10.0.0.0/8", "10.0.0.0", "/8/20", "10.0.0.0/8/x", ""] {
+            assert_eq!(wrong.parse::<Pool>(), Err(ParsePoolError::Form), "{wrong}");
+        }
+        assert!(matches!("10.0.0.0/8/4".parse::<Pool>(), Err(ParsePoolError::Pool(_))));
+        let told = "10.1.2.3/8/20".parse::<Pool>().unwrap_err().to_string();
+        assert_eq!(told, "10.1.2.3/8/20 has bits set behind its prefix; 10.0.0.0/8/20 is meant?");
+    }
+}

@@ -1,0 +1,192 @@
+//! The backends on a network: from the rows of its endpoints, and as a node with these rows reports them to one
+//! without.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+
+use ipnet::IpNet;
+use netdb_core::{records, view::OwnerState};
+use netdb_gossip_core::{
+    codec::Malformed,
+    identity::{Name, NodeId},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    records::{Backend, EndpointId, EndpointRecord, MAX_WEIGHT, NetworkId},
+    tables::services::Tally,
+};
+
+/// The most bytes of backends in an answer: with the rest it fits a message between nodes.
+pub const MAX_TOLD: usize = 48 * 1024;
+
+/// A backend, and the node that it is on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Serving {
+    /// Its endpoint.
+    pub id: EndpointId,
+    /// The node that it is on.
+    pub node: NodeId,
+    /// The state of that node.
+    pub standing: Standing,
+    /// Number of its moves from one node to another.
+    pub moves: u32,
+    /// Its endpoint's name.
+    pub name: Name,
+    /// Its addresses, each with the prefix length of its subnet.
+    pub addresses: Vec<IpNet>,
+    /// Its role in the service.
+    pub backend: Backend,
+}
+
+/// The state of a backend's node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// It answers.
+    Alive,
+    /// It may have failed.
+    Suspect,
+    /// It announced a restart.
+    Restarting,
+    /// It failed.
+    Failed,
+}
+
+impl From<OwnerState> for Standing {
+    fn from(state: OwnerState) -> Self {
+        match state {
+            OwnerState::Alive => Self::Alive,
+            OwnerState::Suspect => Self::Suspect,
+            OwnerState::Restarting => Self::Restarting,
+            OwnerState::Failed => Self::Failed,
+        }
+    }
+}
+
+impl Serving {
+    /// The backend of an endpoint's row, if it is one.
+    pub fn new(
+        id: EndpointId,
+        node: NodeId,
+        state: OwnerState,
+        record: EndpointRecord,
+    ) -> Option<Self> {
+        let EndpointRecord { name, addresses, moves, backend, .. } = record;
+        Some(Self { id, node, standing: state.into(), moves, name, addresses, backend: backend? })
+    }
+}
+
+/// Keeps one row of each endpoint. One that moves has two for a while: the later node counts.
+pub fn settle(all: impl IntoIterator<Item = Serving>) -> Vec<Serving> {
+    let mut places: BTreeMap<EndpointId, Serving> = BTreeMap::new();
+    for serving in all {
+        let age = |serving: &Serving| (serving.moves, serving.node);
+        match places.get(&serving.id) {
+            Some(other) if age(other) > age(&serving) => {}
+            _ => drop(places.insert(serving.id, serving)),
+        }
+    }
+    places.into_values().collect()
+}
+
+/// Counts all backends, and those that accept new connections.
+pub fn tally<'a>(all: impl IntoIterator<Item = &'a Serving>) -> Tally {
+    let mut tally = Tally::default();
+    for serving in all {
+        tally.add(&serving.backend, serving.standing != Standing::Failed);
+    }
+    tally
+}
+
+/// Encodes a question for the backends on a network, of one service or of all.
+pub fn question(network: NetworkId, service: Option<&Name>) -> Vec<u8> {
+    records::encode(&(network, service))
+}
+
+/// Decodes a question.
+///
+/// # Errors
+/// The bytes are malformed.
+pub fn asked(question: &[u8]) -> Result<(NetworkId, Option<Name>), Malformed> {
+    records::decode(question)
+}
+
+/// Encodes an answer, with as many backends as [`MAX_TOLD`] bytes hold.
+pub fn answer(all: &[Serving]) -> Vec<u8> {
+    let mut size = 0;
+    let fit = all.iter().take_while(|serving| {
+        size += records::encode(serving).len();
+        size <= MAX_TOLD
+    });
+    let told: Vec<&Serving> = fit.collect();
+    records::encode(&(told.len() == all.len(), told))
+}
+
+/// Decodes an answer: whether it is complete, and its backends.
+///
+/// # Errors
+/// The bytes are malformed.
+pub fn answered(answer: &[u8]) -> Result<(bool, Vec<Serving>), Malformed> {
+    let (whole, all): (bool, Vec<Serving>) = records::decode(answer)?;
+    let sound = all.iter().all(|serving| serving.backend.weight <= MAX_WEIGHT);
+    if sound { Ok((whole, all)) } else { Err(Malformed) }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{format, vec};
+
+    use super::*;
+
+    fn name(text: &str) -> Name {
+        Name::new(text).unwrap()
+    }
+
+    fn serving(n: u16, moves: u32, node: u8) -> Serving {
+        let [high, low] = n.to_be_bytes();
+        let mut id = [0; 16];
+        id[..2].copy_from_slice(&[high, low]);
+        Serving {
+            id: EndpointId(id),
+            node: NodeId([node; 16]),
+            standing: Standing::Alive,
+            moves,
+            name: name("e"),
+            addresses: vec![format!("10.0.{high}.{low}/16").parse().unwrap()],
+            backend: Backend::new(name("web"), name("web.1")),
+        }
+    }
+
+    #[test]
+    fn a_moved_backend_counts_on_its_later_node() {
+        let (old, new, twin) = (serving(1, 0, 9), serving(1, 1, 1), serving(1, 1, 2));
+        let other = serving(2, 0, 1);
+        assert_eq!(settle([new.clone(), old, other.clone()]), [new.clone(), other.clone()]);
+        assert_eq!(settle([twin.clone(), new]), [twin]);
+        let failed = Serving { standing: Standing::Failed, ..serving(3, 0, 1) };
+        assert_eq!(tally(&[other, failed]), Tally { ready: 1, all: 2 });
+    }
+
+    #[test]
+    fn a_question_survives_its_bytes() {
+        let network = NetworkId([7; 16]);
+        for service in [None, Some(name("web"))] {
+            let bytes = question(network, service.as_ref());
+            assert_eq!(asked(&bytes), Ok((network, service)));
+        }
+        assert_eq!(asked(&[1, 2, 3]), Err(Malformed));
+        assert_eq!(answered(&[]), Err(Malformed));
+    }
+
+    #[test]
+    fn an_answer_is_whole_as_long_as_it_fits() {
+        let one = records::encode(&serving(300, 0, 1)).len();
+        let fit = MAX_TOLD / one;
+        let all: Vec<Serving> = (0..).map(|n| serving(300 + n, 0, 1)).take(fit).collect();
+        assert_eq!(answered(&answer(&all)), Ok((true, all.clone())));
+        let more: Vec<Serving> = (0..).map(|n| serving(300 + n, 0, 1)).take(fit + 1).collect();
+        assert_eq!(answered(&answer(&more)), Ok((false, all)));
+        let heavy = Backend { weight: MAX_WEIGHT + 1, ..Backend::new(name("a"), name("b")) };
+        let heavy = Serving { backend: heavy, ..serving(1, 0, 1) };
+        assert_eq!(answered(&answer(&[heavy])), Err(Malformed));
+    }
+}

@@ -1,0 +1,188 @@
+//! Everything that the tables say, as records: networks, services, the rows of networks, and the numbers that all these
+//! use. A change costs what it changes, and a snapshot a few microseconds.
+
+#[cfg(test)]
+mod tests;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::mem;
+
+use ipnet::IpNet;
+use netdb_gossip_core::identity::NodeId;
+
+use crate::{
+    numbers::{
+        allocator::Source,
+        spaces::SpaceId,
+        used::{Changes, UsedNumbers},
+    },
+    records::{NetworkId, NetworkRecord, Pools, ServiceId},
+    tables::{
+        Change, Holder, Rows, Tables,
+        catalog::{Catalog, Listed, Scope},
+        services::Services,
+    },
+};
+
+/// An input for the allocator. They are to be handed on in their order, and before the snapshot that they lead to is
+/// published: whoever sees a record may rely on the allocator to know its numbers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// A network came: its subnets are spaces of addresses.
+    Open(NetworkId, Listed),
+    /// A network went.
+    Close(NetworkId, Listed),
+    /// Numbers of a space, each with the node whose row uses it; `None`: no row of this source does any more.
+    Users(SpaceId, Source, Vec<(u128, Option<NodeId>)>),
+}
+
+/// The records of all rows that this node has. Drain [`TableCache::take_outputs`] after any number of inputs.
+#[derive(Clone, Debug, Default)]
+pub struct TableCache {
+    catalog: Catalog,
+    services: Services,
+    tables: Tables,
+    pools: Option<Pools>,
+    /// The node that wrote each network of the cluster, and each service.
+    network_writers: BTreeMap<NetworkId, NodeId>,
+    service_writers: BTreeMap<ServiceId, NodeId>,
+    of_networks: UsedNumbers<NetworkId>,
+    of_services: UsedNumbers<ServiceId>,
+    of_endpoints: UsedNumbers<(NetworkId, Holder)>,
+    /// Changes of users that are in no output yet.
+    users: BTreeMap<Source, Changes>,
+    outputs: Vec<Output>,
+}
+
+impl TableCache {
+    /// Takes a row that changed, and the node that wrote it.
+    pub fn handle_row(&mut self, change: Change, writer: NodeId) {
+        match change {
+            Change::Network(id, record) => {
+                set(&mut self.network_writers, id, record.as_ref().map(|_| writer));
+                self.put_network(id, record.map(|record| (Scope::Cluster, record)));
+            }
+            Change::Service(id, record) => {
+                set(&mut self.service_writers, id, record.as_ref().map(|_| writer));
+                self.services.handle_row(id, record);
+                self.note_service(id);
+            }
+            Change::Endpoint(network, holder, _) => {
+                if self.tables.handle(change) {
+                    self.note_endpoint(network, holder);
+                }
+            }
+            _ => drop(self.tables.handle(change)),
+        }
+    }
+
+    /// Takes a network of this host alone; `None`: it was removed.
+    pub fn handle_own_network(&mut self, id: NetworkId, record: Option<NetworkRecord>) {
+        self.put_network(id, record.map(|record| (Scope::Local, record)));
+    }
+
+    /// Takes the pools of the cluster, once they are known.
+    pub fn handle_pools(&mut self, pools: Option<Pools>) {
+        self.pools = pools;
+        for id in self.network_writers.keys().copied().collect::<Vec<_>>() {
+            self.note_network(id);
+        }
+    }
+
+    /// What the allocator has not heard of yet.
+    pub fn take_outputs(&mut self) -> Vec<Output> {
+        self.flush_users();
+        mem::take(&mut self.outputs)
+    }
+
+    /// All networks.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// All services.
+    pub fn services(&self) -> &Services {
+        &self.services
+    }
+
+    /// The rows of the networks that this node takes part in.
+    pub fn tables(&self) -> &Tables {
+        &self.tables
+    }
+
+    fn put_network(&mut self, id: NetworkId, row: Option<(Scope, NetworkRecord)>) {
+        let before = self.catalog.get(id).cloned();
+        self.catalog.handle_row(id, row);
+        let output = match (before, self.catalog.get(id)) {
+            (None, Some(new)) => Some(Output::Open(id, new.clone())),
+            (Some(old), None) => Some(Output::Close(id, old)),
+            _ => None,
+        };
+        if let Some(output) = output {
+            self.flush_users();
+            self.outputs.push(output);
+        }
+        self.note_network(id);
+        // The row of a network may come after those of its services and endpoints.
+        for service in self.services.on(id).map(|(service, _)| service).collect::<Vec<_>>() {
+            self.note_service(service);
+        }
+        let rows = self.tables.of(id).into_iter().flat_map(Rows::records);
+        for holder in rows.map(|(holder, _)| *holder).collect::<Vec<_>>() {
+            self.note_endpoint(id, holder);
+        }
+    }
+
+    /// Notes the VNI that a network of the cluster uses, and the subnets of the pools that its own lie in.
+    fn note_network(&mut self, id: NetworkId) {
+        let row = self.network_writers.get(&id).zip(self.catalog.get(id)).map(|(node, listed)| {
+            let mut numbers = BTreeSet::new();
+            numbers.extend(listed.record.options.vni.map(|vni| (SpaceId::Vni, vni.into())));
+            let pools = self.pools.map(|all| [(SpaceId::Pool4, all.v4), (SpaceId::Pool6, all.v6)]);
+            for (space, pool) in pools.into_iter().flatten() {
+                let subnets = listed.record.subnets.iter();
+                let touched = subnets.filter_map(|subnet| pool.touched_by(&subnet.prefix));
+                numbers.extend(touched.flatten().map(|number| (space, number)));
+            }
+            (*node, numbers)
+        });
+        self.of_networks.handle_row(id, row, self.users.entry(Source::Networks).or_default());
+    }
+
+    /// Notes the virtual addresses of a service. On a network that is not known it has none.
+    fn note_service(&mut self, id: ServiceId) {
+        let row = self.service_writers.get(&id).zip(self.services.get(id));
+        let row = row.and_then(|(node, service)| {
+            let (network, vips) = (service.record.network, service.record.vips.iter().copied());
+            Some((*node, self.catalog.get(network)?.numbers(network, vips)))
+        });
+        self.of_services.handle_row(id, row, self.users.entry(Source::Services).or_default());
+    }
+
+    /// Notes the addresses of an endpoint. On a network that is not known it has none.
+    fn note_endpoint(&mut self, network: NetworkId, holder: Holder) {
+        let row = self.tables.of(network).and_then(|rows| rows.endpoint(holder));
+        let row = row.zip(self.catalog.get(network)).map(|((record, _), listed)| {
+            (holder.0, listed.numbers(network, record.addresses.iter().map(IpNet::addr)))
+        });
+        let changes = self.users.entry(Source::Endpoints).or_default();
+        self.of_endpoints.handle_row((network, holder), row, changes);
+    }
+
+    fn flush_users(&mut self) {
+        for (source, spaces) in mem::take(&mut self.users) {
+            let users = spaces.into_iter().map(|(space, all)| Output::Users(space, source, all));
+            self.outputs.extend(users);
+        }
+    }
+}
+
+fn set<K: Ord>(writers: &mut BTreeMap<K, NodeId>, key: K, writer: Option<NodeId>) {
+    match writer {
+        Some(writer) => writers.insert(key, writer),
+        None => writers.remove(&key),
+    };
+}

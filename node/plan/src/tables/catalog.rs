@@ -1,0 +1,410 @@
+//! All networks, of the cluster and of this host alone, and which of them has a name, VNI or subnet that several claim.
+//!
+//! The older creation has it, on every node. The other network shows the conflict, and keeps working by its id if
+//! it lost only the name.
+//!
+//! A host's own networks come after those of the cluster, so that a name means the same on every host that does not use it
+//! for a network of its own.
+
+use alloc::{collections::BTreeSet, vec::Vec};
+use core::{fmt, net::IpAddr, str::FromStr};
+
+use ipnet::IpNet;
+use netdb_gossip_core::identity::Name;
+
+pub use crate::tables::claims::FindError;
+use crate::{
+    cow_map::CowMap,
+    numbers::spaces::SpaceId,
+    records::{Driver, GATEWAY, INGRESS, NetworkId, NetworkRecord, number_in},
+    tables::claims::{self, Claims, find_id, lower_case},
+};
+
+/// Where a network is. In Docker's words: `swarm` and `local`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// On every node of the cluster.
+    Cluster,
+    /// On one host, which gives its addresses without asking others.
+    Local,
+}
+
+/// Not a [`Scope`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected cluster (or swarm) or local")]
+pub struct ParseScopeError;
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Cluster => "cluster",
+            Self::Local => "local",
+        })
+    }
+}
+
+impl FromStr for Scope {
+    type Err = ParseScopeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseScopeError> {
+        match text {
+            "cluster" | "swarm" => Ok(Self::Cluster),
+            "local" => Ok(Self::Local),
+            _ => Err(ParseScopeError),
+        }
+    }
+}
+
+/// Something that only one network can have.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Claim {
+    /// The name.
+    Name(Name),
+    /// The VXLAN network identifier, by which hosts tell the packets of networks apart.
+    Vni(u32),
+    /// The addresses of a macvlan's subnet. Names of parents don't tell which wires are one, so all count as the same.
+    Subnet(IpNet),
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name(name) => write!(f, "the name {name}"),
+            Self::Vni(vni) => write!(f, "VNI {vni}"),
+            Self::Subnet(subnet) => write!(f, "addresses of {subnet}"),
+        }
+    }
+}
+
+impl claims::Claim for Claim {
+    type Place = Self;
+
+    fn place(&self) -> Self {
+        match self {
+            Self::Subnet(_) => Self::Subnet(IpNet::default()),
+            Self::Name(name) => Self::Name(lower_case(name)),
+            Self::Vni(_) => self.clone(),
+        }
+    }
+
+    fn clashes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Subnet(one), Self::Subnet(other)) => one.contains(other) || other.contains(one),
+            _ => self == other,
+        }
+    }
+}
+
+/// A claim that an older network holds.
+pub type Conflict = claims::Conflict<Claim, NetworkId>;
+
+/// One network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// Where it is.
+    pub scope: Scope,
+    /// Its row.
+    pub record: NetworkRecord,
+    /// What it claims and an older one has.
+    pub conflicts: Vec<Conflict>,
+}
+
+impl Listed {
+    /// Addresses as numbers of the allocator's spaces. One that is in no subnet has none.
+    pub fn numbers(
+        &self,
+        id: NetworkId,
+        addresses: impl IntoIterator<Item = IpAddr>,
+    ) -> BTreeSet<(SpaceId, u128)> {
+        let subnets: Vec<_> = (0..).zip(&self.record.subnets).collect();
+        let number_of = |address| {
+            let all = subnets.iter().map(move |(place, subnet)| {
+                Some((SpaceId::Subnet(id, *place), number_in(&subnet.prefix, address)?))
+            });
+            all.flatten()
+        };
+        addresses.into_iter().flat_map(number_of).collect()
+    }
+}
+
+/// Two networks on one wire, or with routes on one host, would have the same addresses.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{subnet} overlaps {other} of network {name}")]
+pub struct Overlap {
+    /// Of the new network.
+    pub subnet: IpNet,
+    /// Of the one that is there.
+    pub other: IpNet,
+    /// The name of the one that is there.
+    pub name: Name,
+}
+
+/// A network whose VNI or subnet another one has: their packets or addresses would mix.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "network {name} is in conflict with network {holder}, which has {claim}: move its containers to another network, \
+     and run `netdbctl network rm {}`", id.short()
+)]
+pub struct Displaced {
+    /// Its id.
+    pub id: NetworkId,
+    /// Its name.
+    pub name: Name,
+    /// The claim that it lost.
+    pub claim: Claim,
+    /// The name of the other one.
+    pub holder: Name,
+}
+
+/// All networks, by id. A copy costs a few microseconds, however many there are.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    networks: CowMap<NetworkId, Listed>,
+    /// By scope and creation.
+    claims: Claims<Claim, (Scope, u64), NetworkId>,
+}
+
+impl Catalog {
+    /// The networks of the cluster and this host's own, in any order.
+    pub fn new(
+        rows: impl IntoIterator<Item = (NetworkId, NetworkRecord)>,
+        own: impl IntoIterator<Item = (NetworkId, NetworkRecord)>,
+    ) -> Self {
+        let mut catalog = Self::default();
+        let of = |scope| move |(id, record)| (id, (scope, record));
+        let rows = rows.into_iter().map(of(Scope::Cluster));
+        for (id, row) in own.into_iter().map(of(Scope::Local)).chain(rows) {
+            catalog.handle_row(id, Some(row));
+        }
+        catalog
+    }
+
+    /// Puts what a network is now in place of what it was; `None`: it was removed. That costs what it changes, and not
+    /// what there is.
+    pub fn handle_row(&mut self, id: NetworkId, row: Option<(Scope, NetworkRecord)>) {
+        let before = self.get(id).map(|listed| claims(&listed.record)).unwrap_or_default();
+        let now = row.as_ref().map(|(scope, record)| ((*scope, record.created_us), claims(record)));
+        let others = self.claims.replace(id, &before, now);
+        match row {
+            Some((scope, record)) => self.put(id, scope, record),
+            None => drop(self.networks.remove(&id)),
+        }
+        for other in others {
+            if let Some(Listed { scope, record, .. }) = self.get(other).cloned() {
+                self.put(other, scope, record);
+            }
+        }
+    }
+
+    fn put(&mut self, id: NetworkId, scope: Scope, record: NetworkRecord) {
+        let conflicts = self.claims.conflicts(Some(id), claims(&record));
+        self.networks.insert(id, Listed { scope, record, conflicts });
+    }
+
+    /// The networks that came, went or changed since the other was a copy of this one: what they were, and what they are.
+    /// One that was removed and came back as it was is among them.
+    pub fn changes_since<'a>(
+        &'a self,
+        before: &'a Self,
+    ) -> impl Iterator<Item = (NetworkId, Option<&'a Listed>, Option<&'a Listed>)> {
+        let changes = self.networks.changes_since(&before.networks).into_iter();
+        changes.map(|(id, old, new)| (*id, old, new))
+    }
+
+    /// All of them, by id.
+    pub fn iter(&self) -> impl Iterator<Item = (NetworkId, &Listed)> {
+        self.networks.iter().map(|(id, listed)| (*id, listed))
+    }
+
+    /// One of them.
+    pub fn get(&self, id: NetworkId) -> Option<&Listed> {
+        self.networks.get(&id)
+    }
+
+    /// The network that has something.
+    pub fn holder(&self, claim: &Claim) -> Option<NetworkId> {
+        self.claims.holder(claim)
+    }
+
+    /// The networks that have this name in any case, the oldest first. Each is still found by its own spelling.
+    pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (NetworkId, &Listed)> + use<'_> {
+        let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
+        all.filter_map(|id| Some((id, self.get(id)?)))
+    }
+
+    /// The network that a new one of this name would be mistaken for: DNS ignores case. No other spelling keeps netnode
+    /// from creating its own networks.
+    pub fn in_the_way(&self, name: &Name, scope: Option<Scope>) -> Option<NetworkId> {
+        let is_netnodes = [INGRESS, GATEWAY].contains(&name.as_str());
+        let all = self.called_like(name).filter(|(_, it)| scope.is_none_or(|of| of == it.scope));
+        let all = all.map(|(id, listed)| (listed.record.name != *name, id));
+        let all = all.filter(|(is_other, _)| !(is_netnodes && *is_other));
+        all.min_by_key(|(is_other, _)| *is_other).map(|(_, id)| id)
+    }
+
+    /// The conflict of a network that has lost more than its name.
+    pub fn displaced(&self, id: NetworkId) -> Option<Displaced> {
+        let Listed { record, conflicts, .. } = self.get(id)?;
+        let lost = conflicts.iter().find(|lost| !matches!(lost.claim, Claim::Name(_)))?;
+        let holder = self.get(lost.with)?.record.name.clone();
+        Some(Displaced { id, name: record.name.clone(), claim: lost.claim.clone(), holder })
+    }
+
+    /// Whether the subnets of a new network may be beside those of the others: macvlans share the wire
+    /// outside, and the host has one route to each address of its bridges. Overlays are apart.
+    ///
+    /// # Errors
+    /// The first that overlaps.
+    pub fn check_overlaps(&self, record: &NetworkRecord) -> Result<(), Overlap> {
+        let meets = |other: Driver| {
+            (record.driver.is_routed() && other.is_routed())
+                || (record.driver.is_on_wire() && other.is_on_wire())
+        };
+        let others = self.iter().map(|(_, listed)| &listed.record);
+        for there in others.filter(|there| meets(there.driver)) {
+            for other in &there.subnets {
+                if let Some(subnet) = record.subnets.iter().find(|subnet| subnet.overlaps(other)) {
+                    let (subnet, other) = (subnet.prefix, other.prefix);
+                    return Err(Overlap { subnet, other, name: there.name.clone() });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The network with this name, or else with this id, of which [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS) are
+    /// enough.
+    ///
+    /// # Errors
+    /// There is none, or more than one.
+    pub fn find(&self, text: &str) -> Result<NetworkId, FindError> {
+        let by_name = Name::new(text).ok().and_then(|name| self.holder(&Claim::Name(name)));
+        // Programs say the whole id: that takes no look at all of them.
+        let by_id = || text.parse().ok().filter(|id| self.get(*id).is_some());
+        by_name
+            .or_else(by_id)
+            .map_or_else(|| find_id("network", self.iter().map(|(id, _)| id), text), Ok)
+    }
+}
+
+fn claims(record: &NetworkRecord) -> Vec<Claim> {
+    core::iter::once(Claim::Name(record.name.clone())).chain(claimed_numbers(record)).collect()
+}
+
+/// The claims of a network beside its name.
+pub fn claimed_numbers(record: &NetworkRecord) -> BTreeSet<Claim> {
+    let on_wire = record.subnets.iter().filter(|_| record.driver.is_on_wire());
+    let subnets = on_wire.map(|subnet| Claim::Subnet(subnet.prefix));
+    subnets.chain(record.options.vni.map(Claim::Vni)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::records::{Driver, NetworkOptions};
+
+    fn id(n: u8) -> NetworkId {
+        NetworkId([n; 16])
+    }
+
+    fn network(name: &str, vni: Option<u32>, created_us: u64) -> NetworkRecord {
+        let options = NetworkOptions { vni, ..NetworkOptions::default() };
+        let (name, subnets) = (Name::new(name).unwrap(), Vec::new());
+        NetworkRecord { name, driver: Driver::Overlay, subnets, options, created_us }
+    }
+
+    #[test]
+    fn of_two_with_one_name_the_older_has_it() {
+        let rows = [
+            (id(1), network("web", Some(7), 20)),
+            (id(2), network("web", Some(8), 10)),
+            (id(3), network("db", Some(8), 30)),
+        ];
+        let catalog = Catalog::new(rows, []);
+        assert_eq!(catalog.find("web"), Ok(id(2)));
+        let name = Claim::Name(Name::new("web").unwrap());
+        let conflicts = |n| catalog.get(id(n)).unwrap().conflicts.clone();
+        assert_eq!(conflicts(1), [Conflict { claim: name, with: id(2) }]);
+        assert_eq!(conflicts(2), []);
+        assert_eq!(conflicts(3), [Conflict { claim: Claim::Vni(8), with: id(2) }]);
+    }
+
+    #[test]
+    fn a_name_is_the_clusters_before_it_is_this_hosts() {
+        let own = [(id(1), network("web", None, 5)), (id(2), network("box", None, 5))];
+        let catalog = Catalog::new([(id(3), network("web", None, 20))], own);
+        assert_eq!((catalog.find("web"), catalog.find("box")), (Ok(id(3)), Ok(id(2))));
+        let listed = catalog.get(id(1)).unwrap();
+        assert_eq!((listed.scope, listed.conflicts.len()), (Scope::Local, 1));
+        assert_eq!(catalog.get(id(3)).unwrap().scope, Scope::Cluster);
+        assert_eq!("swarm".parse(), Ok(Scope::Cluster));
+        assert_eq!("host".parse::<Scope>(), Err(ParseScopeError));
+    }
+
+    #[test]
+    fn an_id_may_be_cut_short_if_one_is_meant() {
+        let mut other = [0xab; 16];
+        other[2] = 1;
+        let rows = [
+            (NetworkId([0xab; 16]), network("web", None, 1)),
+            (NetworkId(other), network("db", None, 2)),
+        ];
+        let catalog = Catalog::new(rows, []);
+        assert_eq!(catalog.find("ababab"), Ok(NetworkId([0xab; 16])));
+        let kind = "network";
+        let unknown = |text: &str| Err(FindError::Unknown { kind, text: text.into() });
+        assert_eq!(catalog.find("aba"), unknown("aba"));
+        let ambiguous = FindError::Ambiguous { kind, text: "abab".into(), count: 2 };
+        assert_eq!(catalog.find("abab"), Err(ambiguous));
+        assert_eq!(catalog.find("mail"), unknown("mail"));
+    }
+
+    proptest! {
+        #[test]
+        fn row_by_row_it_becomes_what_all_rows_make_at_once(
+            steps in proptest::collection::vec(
+                (0_u8..8, proptest::option::weighted(0.8, ("[ab]", 0_u32..4, 0_u64..4, any::<bool>()))),
+                1..40,
+            ),
+        ) {
+            let (mut catalog, mut rows) = (Catalog::default(), BTreeMap::new());
+            for (n, row) in steps {
+                let row = row.map(|(name, vni, at, is_own)| {
+                    let scope = if is_own { Scope::Local } else { Scope::Cluster };
+                    (scope, network(&name, (vni > 0).then_some(vni), at))
+                });
+                let before = catalog.clone();
+                catalog.handle_row(id(n), row.clone());
+                rows.remove(&id(n));
+                rows.extend(row.map(|row| (id(n), row)));
+                // Whoever knew what was before knows by the changes what is.
+                let mut known: BTreeMap<_, _> = before.iter().collect();
+                for (id, old, new) in catalog.changes_since(&before) {
+                    prop_assert_eq!(known.remove(&id), old);
+                    known.extend(new.map(|new| (id, new)));
+                }
+                prop_assert!(catalog.iter().eq(known));
+            }
+            let of = |wanted| {
+                let of = rows.iter().filter(move |(_, (scope, _))| *scope == wanted);
+                of.map(|(id, (_, record))| (*id, record.clone()))
+            };
+            let at_once = Catalog::new(of(Scope::Cluster), of(Scope::Local));
+            prop_assert!(catalog.iter().eq(at_once.iter()));
+            for (id, listed) in catalog.iter() {
+                for claim in claims(&listed.record) {
+                    let holder = catalog.holder(&claim).unwrap();
+                    prop_assert_eq!(at_once.holder(&claim), Some(holder));
+                    let is_lost = listed.conflicts.iter().any(|lost| lost.claim == claim);
+                    prop_assert_eq!(is_lost, holder != id);
+                    let age = |of| catalog.get(of).map(|of| (of.scope, of.record.created_us));
+                    prop_assert!((age(holder), holder) <= (age(id), id));
+                }
+            }
+        }
+    }
+}

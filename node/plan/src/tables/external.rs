@@ -1,0 +1,82 @@
+//! Networks whose driver is a program outside of netnode.
+//!
+//! Their rows are those of macvlans on an interface that has the program's name, and labels say what they are. So a
+//! release that knows no such drivers refuses to plug anything in, instead of making another network of it.
+
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+
+use crate::{
+    records::{Driver, LinkName, NetworkRecord, PROGRAM_LABEL as LABEL},
+    tables::request::{NetworkRequest, options_of},
+};
+
+const PARENT: &str = "parent";
+const MTU: &str = "mtu";
+
+/// Makes a request one for a network of this driver, which alone knows the options.
+pub fn request(wanted: NetworkRequest, driver: &LinkName) -> NetworkRequest {
+    let (own, theirs): (Vec<_>, Vec<_>) =
+        wanted.options.into_iter().partition(|(name, _)| name == MTU);
+    let mut labels = wanted.labels;
+    labels.insert(LABEL.into(), driver.to_string());
+    labels.extend(theirs.into_iter().map(|(name, value)| (format!("{LABEL}.{name}"), value)));
+    let mut options = own;
+    options.push((PARENT.into(), driver.to_string()));
+    NetworkRequest { driver: Driver::Macvlan, options, labels, ..wanted }
+}
+
+/// The options and the labels of a network, as they were asked for.
+pub fn options_and_labels(
+    record: &NetworkRecord,
+) -> (BTreeMap<String, String>, BTreeMap<String, String>) {
+    let options = &record.options;
+    let (mut shown, mut labels) = (options_of(options), options.labels.clone());
+    if record.program().is_some() {
+        shown.remove(PARENT);
+        let ours = labels.extract_if(.., |name, _| name.starts_with(LABEL));
+        let option = |(name, value): (String, String)| {
+            Some((name.strip_prefix(LABEL)?.strip_prefix('.')?.to_string(), value))
+        };
+        shown.extend(ours.filter_map(option));
+    }
+    (shown, labels)
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use netdb_gossip_core::identity::Name;
+
+    use super::*;
+    use crate::records;
+
+    #[test]
+    fn a_network_of_a_program_is_a_macvlan_for_whom_knows_no_programs() {
+        let mut wanted = NetworkRequest::new(Name::new("web").unwrap(), Driver::Overlay);
+        wanted.subnets = vec!["10.9.0.0/24".parse().unwrap()];
+        let option = |name: &str, value: &str| (name.to_string(), value.to_string());
+        wanted.options =
+            vec![option("bridge", "br0"), option("mtu", "1400"), option("parent", "x")];
+        wanted.labels = [option("tier", "front")].into();
+        let record = request(wanted, &LinkName::new("wire").unwrap()).into_record(1).unwrap();
+        assert_eq!((record.driver, record.program()), (Driver::Program, Some("wire")));
+        let row = records::encode(&record);
+        assert_eq!(
+            row,
+            records::encode(&NetworkRecord { driver: Driver::Macvlan, ..record.clone() })
+        );
+        assert_eq!(records::decode(&row), Ok(record.clone()));
+        let (options, labels) = options_and_labels(&record);
+        let wanted = [option("bridge", "br0"), option("mtu", "1400"), option("parent", "x")];
+        assert_eq!((options, labels), (wanted.into(), [option("tier", "front")].into()));
+        let mut plain = record;
+        plain.options.labels.remove(LABEL);
+        assert_eq!(plain.program(), None);
+    }
+}

@@ -1,0 +1,176 @@
+//! A network for this host alone: its name and subnets must be free here.
+
+use ipnet::IpNet;
+use netdb_gossip_core::identity::Name;
+
+use crate::{
+    numbers::spaces::{NoRoom, check_room},
+    records::{NetworkId, NetworkRecord, Pool},
+    tables::{
+        catalog::{Catalog, Overlap},
+        host_nets::{HostNets, OwnLan},
+        request::{NetworkRequest, RequestError},
+    },
+};
+
+/// The pools of this host's own networks, for those that name no subnet, and the subnets that the host uses itself.
+#[derive(Clone, Debug)]
+pub struct SubnetPools {
+    /// The IPv4 pool.
+    pub v4: Pool,
+    /// The IPv6 pool.
+    pub v6: Pool,
+    /// The host's own networks and routes.
+    pub host: HostNets,
+}
+
+/// Why a network can't be created on this host.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LocalError {
+    /// Its parts don't fit together.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The name is taken, here or in the cluster.
+    #[error("a network of the name {name} exists already: {id}")]
+    Exists {
+        /// The name.
+        name: Name,
+        /// The network that has it.
+        id: NetworkId,
+    },
+    /// Another network has some of its addresses.
+    #[error(transparent)]
+    Overlaps(#[from] Overlap),
+    /// The host is on one of its subnets.
+    #[error(transparent)]
+    OwnLan(#[from] OwnLan),
+    /// A subnet has no address left for endpoints.
+    #[error(transparent)]
+    NoRoom(#[from] NoRoom),
+    /// No subnet of the pool is free.
+    #[error("no subnet of {0} is free on this host; name one with --subnet")]
+    NoSubnet(IpNet),
+}
+
+/// The record of a new network of this host, created at `created_us`. With `ipv6` it gets an IPv6 subnet even if none
+/// is requested.
+///
+/// # Errors
+/// See [`LocalError`].
+pub fn record(
+    mut request: NetworkRequest,
+    ipv6: bool,
+    pools: &SubnetPools,
+    catalog: &Catalog,
+    created_us: u64,
+) -> Result<NetworkRecord, LocalError> {
+    let name = request.name.clone();
+    if let Some(id) = catalog.in_the_way(&name, None) {
+        return Err(LocalError::Exists { name, id });
+    }
+    if request.is_addressed() {
+        let (wants_v4, wants_v6) =
+            (request.subnets.is_empty(), ipv6 && !request.names_subnet(true));
+        for pool in [(pools.v4, wants_v4), (pools.v6, wants_v6)]
+            .into_iter()
+            .filter_map(|(pool, wanted)| wanted.then_some(pool))
+        {
+            let free = free(&pool, &pools.host, catalog);
+            request.subnets.push(free.ok_or(LocalError::NoSubnet(pool.base()))?);
+        }
+    }
+    let record = request.into_record(created_us)?;
+    record.subnets.iter().try_for_each(check_room)?;
+    catalog.check_overlaps(&record)?;
+    pools.host.check(&record, false)?;
+    Ok(record)
+}
+
+/// The first subnet of a pool that nothing on this host uses, without a route to it if possible.
+fn free(pool: &Pool, host: &HostNets, catalog: &Catalog) -> Option<IpNet> {
+    let subnets = catalog.iter().flat_map(|(_, listed)| &listed.record.subnets);
+    let taken = subnets.map(|subnet| subnet.prefix).chain(host.lans());
+    let choices = pool.choices(taken, host.routes.iter().copied());
+    pool.subnet(*choices.first()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{string::ToString, vec::Vec};
+
+    use super::*;
+    use crate::{
+        records::{Driver, LinkName},
+        tables::catalog::Scope,
+    };
+
+    fn request(name: &str, driver: Driver, subnets: &[&str]) -> NetworkRequest {
+        let scope = Some(Scope::Local);
+        let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
+        let parent = (driver == Driver::Macvlan).then(|| ("parent".into(), "eth0".into()));
+        let options = parent.into_iter().collect();
+        let plain = NetworkRequest::new(Name::new(name).unwrap(), driver);
+        NetworkRequest { scope, subnets, options, ..plain }
+    }
+
+    fn pools(lans: &[&str]) -> SubnetPools {
+        let on = |net: &&str| (LinkName::new("eth0").unwrap(), net.parse().unwrap());
+        let addresses = lans.iter().map(on).collect();
+        SubnetPools {
+            v4: Pool::new("172.16.0.0/12".parse().unwrap(), 20).unwrap(),
+            v6: Pool::new("fd00:1::/48".parse().unwrap(), 64).unwrap(),
+            host: HostNets { addresses, ..HostNets::default() },
+        }
+    }
+
+    #[test]
+    fn subnets_are_chosen_beside_what_is_taken() {
+        let pools = pools(&["172.16.0.0/16", "172.17.0.0/16", "10.0.0.0/8"]);
+        let none = Catalog::default();
+        let first = record(request("one", Driver::Bridge, &[]), true, &pools, &none, 1).unwrap();
+        let prefixes = |record: &NetworkRecord| -> Vec<_> {
+            record.subnets.iter().map(|subnet| subnet.prefix.to_string()).collect()
+        };
+        assert_eq!(prefixes(&first), ["172.18.0.0/20", "fd00:1::/64"]);
+        let catalog = Catalog::new([], [(NetworkId([1; 16]), first)]);
+        let next = record(request("two", Driver::Bridge, &[]), true, &pools, &catalog, 2).unwrap();
+        assert_eq!(prefixes(&next), ["172.18.16.0/20", "fd00:1:0:1::/64"]);
+        // VPNs to everywhere and to all private addresses leave room, but the narrower route is avoided.
+        let routes = ["128.0.0.0/1", "172.16.0.0/12", "172.18.0.0/16"];
+        let mut vpn = pools.clone();
+        vpn.host.routes = routes.iter().map(|route| route.parse().unwrap()).collect();
+        let next = record(request("two", Driver::Bridge, &[]), false, &vpn, &catalog, 2).unwrap();
+        assert_eq!(prefixes(&next), ["172.19.0.0/20"]);
+        let all = self::pools(&["172.0.0.1/8"]);
+        let told = record(request("two", Driver::Bridge, &[]), false, &all, &catalog, 2);
+        let told = told.unwrap_err().to_string();
+        assert_eq!(told, "no subnet of 172.16.0.0/12 is free on this host; name one with --subnet");
+    }
+
+    #[test]
+    fn a_name_or_a_subnet_that_is_taken_is_told() {
+        let (none, pools) = (Catalog::default(), pools(&["192.0.2.1/24"]));
+        let one = request("one", Driver::Bridge, &["10.1.0.0/24"]);
+        let one = record(one, false, &pools, &none, 1).unwrap();
+        let shared = NetworkRecord { name: Name::new("web").unwrap(), ..one.clone() };
+        let id = NetworkId([7; 16]);
+        let catalog = Catalog::new([(id, shared)], [(NetworkId([1; 16]), one)]);
+        let told = |name, driver, subnet| {
+            let wanted = request(name, driver, &[subnet]);
+            record(wanted, false, &pools, &catalog, 2).map(drop).map_err(|e| e.to_string())
+        };
+        assert!(told("web", Driver::Bridge, "10.2.0.0/24").unwrap_err().contains(&id.to_string()));
+        assert_eq!(
+            told("two", Driver::Bridge, "10.1.0.0/16"),
+            Err("10.1.0.0/16 overlaps 10.1.0.0/24 of network one".into())
+        );
+        assert_eq!(told("two", Driver::Bridge, "10.2.0.0/24"), Ok(()));
+        assert_eq!(
+            told("two", Driver::Bridge, "192.0.2.0/25"),
+            Err("subnet 192.0.2.0/25 is in use on this host's own link eth0, which has 192.0.2.1/24: the network would \
+                 cut off what is reached there"
+                .into())
+        );
+        assert_eq!(told("two", Driver::Macvlan, "10.1.0.0/24"), Ok(()));
+    }
+}

@@ -1,0 +1,305 @@
+//! The one decoder of rows, and the records of the networks that a node takes part in.
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+
+use netdb_core::{
+    entry::{Lifetime, RowKey},
+    node::CLUSTER_NETWORK,
+    view::{Event, OwnerState},
+};
+use netdb_gossip_core::identity::{Name, NodeId};
+
+use super::{Holder, Row};
+use crate::{
+    cow_map::CowMap,
+    records::{
+        self, AddressesRecord, Aliases, AliasesRecord, ENDPOINT_ALIASES, ENDPOINTS, EndpointId,
+        EndpointRecord, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, MESH, MeshRecord, NETWORKS,
+        NetworkId, NetworkRecord, PEERS, PeerRecord, Record, RecordError, SERVICES, ServiceId,
+        ServiceRecord, parse_aliases_key,
+    },
+};
+
+/// A row that changed, and what it says from now on: `None` if there is none any more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// A network of the cluster.
+    Network(NetworkId, Option<NetworkRecord>),
+    /// A service.
+    Service(ServiceId, Option<ServiceRecord>),
+    /// An endpoint, as one node says it has it.
+    Endpoint(NetworkId, Holder, Option<Held<EndpointRecord>>),
+    /// A part of an endpoint's aliases, by its number.
+    Aliases(NetworkId, (Holder, u8), Option<Held<AliasesRecord>>),
+    /// A node that takes part in a network.
+    Peer(NetworkId, NodeId, Option<Held<PeerRecord>>),
+    /// A node's share of a service in the routing mesh.
+    Share(NetworkId, (NodeId, ServiceId), Option<Held<MeshRecord>>),
+    /// The ports by which a node takes connections to a service in the routing mesh.
+    IngressPorts(NetworkId, (NodeId, ServiceId), Option<Held<IngressRecord>>),
+    /// The addresses of a node's host in the routing mesh.
+    Addresses(NetworkId, NodeId, Option<Held<AddressesRecord>>),
+}
+
+/// A row that its owner may take along.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Held<T> {
+    /// How its owner is doing.
+    pub state: OwnerState,
+    /// What it says.
+    pub record: Arc<T>,
+}
+
+impl<T> Held<T> {
+    fn row(&self, owner: NodeId) -> Row<'_, T> {
+        Row { owner, live: self.state != OwnerState::Failed, record: &self.record }
+    }
+}
+
+impl Change {
+    /// The change of an event, if it is about one of these tables. With an error if the row is not understood: then the
+    /// change is that there is none.
+    pub fn of_event(event: &Event) -> Option<(Self, Option<RecordError>)> {
+        let entry = event.kind.entry()?;
+        let value = entry.value.as_deref().filter(|_| event.kind.standing().is_some());
+        Self::of_value(&event.network, &entry.row, value, event.owner_state)
+    }
+
+    /// The same of a row and its value, if it has one.
+    pub fn of_value(
+        scope: &Name,
+        row: &RowKey,
+        value: Option<&[u8]>,
+        state: OwnerState,
+    ) -> Option<(Self, Option<RecordError>)> {
+        let (table, owner) = (&*row.table, row.owner);
+        let id = || <[u8; 16]>::try_from(&*row.key).ok();
+        if scope.as_str() == CLUSTER_NETWORK {
+            return match (table, row.lifetime) {
+                (NETWORKS, Lifetime::Cluster) => {
+                    let id = NetworkId(id()?);
+                    Some(decoded(value, |record: Option<NetworkRecord>| {
+                        let sealed = |mut record: NetworkRecord| {
+                            record.options.encrypted |= id.is_encrypted();
+                            record
+                        };
+                        Self::Network(id, record.map(sealed))
+                    }))
+                }
+                (SERVICES, Lifetime::Cluster) => {
+                    let id = ServiceId(id()?);
+                    Some(decoded(value, |record| Self::Service(id, record)))
+                }
+                _ => None,
+            };
+        }
+        let network: NetworkId = scope.as_str().parse().ok()?;
+        if row.lifetime != Lifetime::Owner {
+            return None;
+        }
+        match table {
+            ENDPOINTS => {
+                let place = (owner, EndpointId(id()?));
+                Some(decoded(value, |row| Self::Endpoint(network, place, held(row, state))))
+            }
+            ENDPOINT_ALIASES => {
+                let (id, part) = parse_aliases_key(&row.key)?;
+                let of = ((owner, id), part);
+                Some(decoded(value, |row| Self::Aliases(network, of, held(row, state))))
+            }
+            PEERS => Some(decoded(value, |row| Self::Peer(network, owner, held(row, state)))),
+            INGRESS_HOSTS => {
+                Some(decoded(value, |row| Self::Addresses(network, owner, held(row, state))))
+            }
+            MESH => {
+                let of = (owner, ServiceId(id()?));
+                Some(decoded(value, |row| Self::Share(network, of, held(row, state))))
+            }
+            INGRESS_PORTS => {
+                let of = (owner, ServiceId(id()?));
+                Some(decoded(value, |row| Self::IngressPorts(network, of, held(row, state))))
+            }
+            _ => None,
+        }
+    }
+}
+
+fn decoded<T: Record>(
+    value: Option<&[u8]>,
+    change: impl FnOnce(Option<T>) -> Change,
+) -> (Change, Option<RecordError>) {
+    match value.map(records::decode).transpose() {
+        Ok(record) => (change(record), None),
+        Err(error) => (change(None), Some(error)),
+    }
+}
+
+fn held<T>(record: Option<T>, state: OwnerState) -> Option<Held<T>> {
+    record.map(|record| Held { state, record: Arc::new(record) })
+}
+
+/// The rows of one network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rows {
+    endpoints: CowMap<Holder, Held<EndpointRecord>>,
+    aliases: CowMap<(Holder, u8), Held<AliasesRecord>>,
+    peers: CowMap<NodeId, Held<PeerRecord>>,
+    shares: CowMap<(NodeId, ServiceId), Held<MeshRecord>>,
+    announced: CowMap<(NodeId, ServiceId), Held<IngressRecord>>,
+    addresses: CowMap<NodeId, Held<AddressesRecord>>,
+}
+
+/// The rows of all networks whose tables this node replicates. A copy costs a few microseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tables(CowMap<NetworkId, Rows>);
+
+impl Tables {
+    /// Takes a change. Whether it makes a difference.
+    pub fn handle(&mut self, change: Change) -> bool {
+        match change {
+            Change::Network(..) | Change::Service(..) => false,
+            Change::Endpoint(on, key, row) => self.put(on, |rows| &mut rows.endpoints, key, row),
+            Change::Aliases(on, key, row) => self.put(on, |rows| &mut rows.aliases, key, row),
+            Change::Peer(on, key, row) => self.put(on, |rows| &mut rows.peers, key, row),
+            Change::Addresses(on, key, row) => self.put(on, |rows| &mut rows.addresses, key, row),
+            Change::Share(on, key, row) => self.put(on, |rows| &mut rows.shares, key, row),
+            Change::IngressPorts(on, key, row) => {
+                self.put(on, |rows| &mut rows.announced, key, row)
+            }
+        }
+    }
+
+    fn put<K: Clone + Ord, T: PartialEq>(
+        &mut self,
+        network: NetworkId,
+        table: impl FnOnce(&mut Rows) -> &mut CowMap<K, T>,
+        key: K,
+        row: Option<T>,
+    ) -> bool {
+        let changed = self.0.update(network, |rows| {
+            let table = table(rows);
+            let changed = table.get(&key) != row.as_ref();
+            match row {
+                Some(row) if changed => table.insert(key, row),
+                Some(_) => {}
+                None => drop(table.remove(&key)),
+            }
+            changed
+        });
+        if self.0.get(&network) == Some(&Rows::default()) {
+            self.0.remove(&network);
+        }
+        changed
+    }
+
+    /// The rows that changed since the other was a copy of this one; an endpoint's aliases before its own row.
+    pub fn changes_since(&self, before: &Self) -> Vec<Change> {
+        fn of<K: Copy + Ord, T: Clone + PartialEq>(
+            (was, is): (&CowMap<K, T>, &CowMap<K, T>),
+            change: impl Fn(K, Option<T>) -> Change,
+        ) -> Vec<Change> {
+            let rows = is.differences(was).into_iter();
+            rows.map(|(key, _, row)| change(*key, row.cloned())).collect()
+        }
+        let (none, mut all) = (Rows::default(), Vec::new());
+        for (&on, was, is) in self.0.changes_since(&before.0) {
+            let (was, is) = (was.unwrap_or(&none), is.unwrap_or(&none));
+            all.extend(of((&was.peers, &is.peers), |key, row| Change::Peer(on, key, row)));
+            all.extend(of((&was.aliases, &is.aliases), |key, row| Change::Aliases(on, key, row)));
+            all.extend(of((&was.endpoints, &is.endpoints), |k, row| Change::Endpoint(on, k, row)));
+            all.extend(of((&was.addresses, &is.addresses), |k, row| Change::Addresses(on, k, row)));
+            all.extend(of((&was.shares, &is.shares), |key, row| Change::Share(on, key, row)));
+            let announced = (&was.announced, &is.announced);
+            all.extend(of(announced, |key, row| Change::IngressPorts(on, key, row)));
+        }
+        all
+    }
+
+    /// All networks with rows.
+    pub fn iter(&self) -> impl Iterator<Item = (NetworkId, &Rows)> {
+        self.0.iter().map(|(network, rows)| (*network, rows))
+    }
+
+    /// The rows of one network, if there are any.
+    pub fn of(&self, network: NetworkId) -> Option<&Rows> {
+        self.0.get(&network)
+    }
+}
+
+/// The rows whose keys begin with `first`. `least` is the least that the rest of a key can be.
+fn under<A: Copy + Ord, B: Clone + Ord, T>(
+    rows: &CowMap<(A, B), T>,
+    first: A,
+    least: B,
+) -> impl Iterator<Item = (&(A, B), &T)> {
+    rows.from_key(&(first, least)).take_while(move |((of, _), _)| *of == first)
+}
+
+impl Rows {
+    /// Endpoints, each as the nodes say that have it.
+    pub fn endpoints(&self) -> BTreeMap<Holder, Row<'_, EndpointRecord>> {
+        self.endpoints.iter().map(|(place, held)| (*place, held.row(place.0))).collect()
+    }
+
+    /// What is said of endpoints, those of failed nodes among them.
+    pub fn records(&self) -> impl Iterator<Item = (&Holder, &EndpointRecord)> {
+        self.endpoints.iter().map(|(place, held)| (place, &*held.record))
+    }
+
+    /// The same, each with the state of its node.
+    pub fn with_states(&self) -> impl Iterator<Item = (Holder, &EndpointRecord, OwnerState)> {
+        self.endpoints.iter().map(|(place, held)| (*place, &*held.record, held.state))
+    }
+
+    /// What one node says of an endpoint, and how that node is doing.
+    pub fn endpoint(&self, place: Holder) -> Option<(&EndpointRecord, OwnerState)> {
+        self.endpoints.get(&place).map(|held| (&*held.record, held.state))
+    }
+
+    /// All aliases of an endpoint as one node has it; `None` while a row is missing.
+    pub fn aliases(&self, place: Holder) -> Option<Aliases> {
+        let parts: Vec<_> = self.alias_parts(place).map(|(_, record)| record).collect();
+        Aliases::of_rows(&self.endpoint(place)?.0.aliases, &parts)
+    }
+
+    /// The further rows with an endpoint's aliases, each with the number of its part.
+    pub fn alias_parts(&self, place: Holder) -> impl Iterator<Item = (u8, &AliasesRecord)> {
+        let parts = under(&self.aliases, place, 0);
+        parts.map(|((_, part), held)| (*part, &*held.record))
+    }
+
+    /// The endpoints that one node has rows of, some of them several times.
+    pub fn endpoints_of(&self, node: NodeId) -> impl Iterator<Item = EndpointId> {
+        let aliases = self.aliases.from_key(&((node, EndpointId([0; 16])), 0));
+        let aliases = aliases.take_while(move |(((of, _), _), _)| *of == node);
+        let places = under(&self.endpoints, node, EndpointId([0; 16])).map(|(place, _)| place);
+        places.chain(aliases.map(|((place, _), _)| place)).map(|(_, id)| *id)
+    }
+
+    /// What one node says of itself, if it takes part.
+    pub fn peer(&self, node: NodeId) -> Option<&PeerRecord> {
+        self.peers.get(&node).map(|held| &*held.record)
+    }
+
+    /// The addresses of a node's host, if this is the network of the routing mesh.
+    pub fn host(&self, node: NodeId) -> Option<&AddressesRecord> {
+        self.addresses.get(&node).map(|held| &*held.record)
+    }
+
+    /// The nodes that take part.
+    pub fn peers(&self) -> Vec<Row<'_, PeerRecord>> {
+        self.peers.iter().map(|(owner, held)| held.row(*owner)).collect()
+    }
+
+    /// The weight of a node's backends for each service, if this is the network of the routing mesh.
+    pub fn shares(&self, node: NodeId) -> BTreeMap<ServiceId, MeshRecord> {
+        let shares = under(&self.shares, node, ServiceId([0; 16]));
+        shares.map(|((_, id), held)| (*id, *held.record)).collect()
+    }
+
+    /// The ports by which a node takes connections to each service, if this is the network of the routing mesh.
+    pub fn entrances(&self, node: NodeId) -> impl Iterator<Item = (ServiceId, &IngressRecord)> {
+        let announced = under(&self.announced, node, ServiceId([0; 16]));
+        announced.map(|((_, id), held)| (*id, &*held.record))
+    }
+}

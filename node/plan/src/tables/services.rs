@@ -1,0 +1,402 @@
+//! All services, which of them has a name, address or port that several claim, and the state that each is in.
+//!
+//! A service is the set of endpoints that name it, on any node. Its row says how it is reached, and there may be
+//! endpoints without one. What several services claim is the older creation's, on every node; the other shows the
+//! conflict, and keeps the rest.
+
+use alloc::{sync::Arc, vec::Vec};
+use core::{fmt, net::IpAddr};
+
+use netdb_gossip_core::identity::Name;
+
+pub use crate::tables::claims::FindError;
+use crate::{
+    cow_map::CowMap,
+    records::{Backend, NetworkId, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord},
+    tables::claims::{self, Claims, find_id, lower_case},
+};
+
+/// Something that only one service can have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Claim {
+    /// The name, in all networks.
+    Name(Name),
+    /// A virtual address on a network.
+    Vip(NetworkId, IpAddr),
+    /// A port of all hosts. Ports in the mode `host` are open on some of them, and clash only there.
+    Port(PublishedPort),
+}
+
+/// What claims that clash have in common.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Place {
+    /// One name, in lower case.
+    Name(Name),
+    /// One address.
+    Vip(NetworkId, IpAddr),
+    /// The ports of one protocol: a range may overlap with any of them.
+    Ports(Protocol),
+}
+
+impl claims::Claim for Claim {
+    type Place = Place;
+
+    fn place(&self) -> Place {
+        match self {
+            Self::Name(name) => Place::Name(lower_case(name)),
+            Self::Vip(network, address) => Place::Vip(*network, *address),
+            Self::Port(port) => Place::Ports(port.protocol),
+        }
+    }
+
+    fn clashes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Port(one), Self::Port(other)) => one.clashes(other) || one.shares_range(other),
+            _ => self == other,
+        }
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name(name) => write!(f, "the name {name}"),
+            Self::Vip(_, address) => write!(f, "the address {address}"),
+            Self::Port(port) => write!(f, "port {port}"),
+        }
+    }
+}
+
+/// A claim that an older service holds.
+pub type Conflict = claims::Conflict<Claim, ServiceId>;
+
+/// One service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// Its row.
+    pub record: ServiceRecord,
+    /// What it claims and an older one has.
+    pub conflicts: Vec<Conflict>,
+}
+
+/// All services, by id. A copy costs a few microseconds, however many there are.
+#[derive(Clone, Debug, Default)]
+pub struct Services {
+    entries: CowMap<ServiceId, Listed>,
+    /// The same entries by network.
+    of_networks: CowMap<(NetworkId, ServiceId), Listed>,
+    /// By creation.
+    claims: Claims<Claim, u64, ServiceId>,
+}
+
+impl Services {
+    /// The services that these rows are about, in any order.
+    pub fn new(rows: impl IntoIterator<Item = (ServiceId, ServiceRecord)>) -> Self {
+        let mut services = Self::default();
+        for (id, record) in rows {
+            services.handle_row(id, Some(record));
+        }
+        services
+    }
+
+    /// Puts what a service is now in place of what it was; `None`: it was removed. That costs what it changes, and not
+    /// what there is.
+    pub fn handle_row(&mut self, id: ServiceId, row: Option<ServiceRecord>) {
+        let before = self.get(id).map(|listed| (listed.record.network, claims(&listed.record)));
+        let (network, before) = before.unzip();
+        let now = row.as_ref().map(|record| (record.created_us, claims(record)));
+        let others = self.claims.replace(id, &before.unwrap_or_default(), now);
+        if let Some(network) = network {
+            self.of_networks.remove(&(network, id));
+        }
+        match row {
+            Some(record) => self.put(id, record),
+            None => drop(self.entries.remove(&id)),
+        }
+        for other in others {
+            if let Some(record) = self.get(other).map(|listed| listed.record.clone()) {
+                self.put(other, record);
+            }
+        }
+    }
+
+    fn put(&mut self, id: ServiceId, record: ServiceRecord) {
+        let conflicts = self.claims.conflicts(Some(id), claims(&record));
+        let listed = Arc::new(Listed { record, conflicts });
+        self.of_networks.insert_shared((listed.record.network, id), Arc::clone(&listed));
+        self.entries.insert_shared(id, listed);
+    }
+
+    /// The services that came, went or changed since the other was a copy of this one: what they were, and what they are.
+    pub fn changes_since<'a>(
+        &'a self,
+        before: &'a Self,
+    ) -> impl Iterator<Item = (ServiceId, Option<&'a Listed>, Option<&'a Listed>)> {
+        let changes = self.entries.changes_since(&before.entries).into_iter();
+        changes.map(|(id, old, new)| (*id, old, new))
+    }
+
+    /// All of them, by id.
+    pub fn iter(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
+        self.entries.iter().map(|(id, listed)| (*id, listed))
+    }
+
+    /// One of them.
+    pub fn get(&self, id: ServiceId) -> Option<&Listed> {
+        self.entries.get(&id)
+    }
+
+    /// The service that has something, or what clashes with it.
+    pub fn holder(&self, claim: &Claim) -> Option<ServiceId> {
+        self.claims.holder(claim)
+    }
+
+    /// The service that has a name.
+    pub fn named(&self, name: &Name) -> Option<(ServiceId, &Listed)> {
+        let id = self.holder(&Claim::Name(name.clone()))?;
+        Some((id, self.get(id)?))
+    }
+
+    /// The services that have this name in any case, the oldest first. Each has its own backends, address and ports.
+    pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (ServiceId, &Listed)> + use<'_> {
+        let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
+        all.filter_map(|id| Some((id, self.get(id)?)))
+    }
+
+    /// The services on a network.
+    pub fn on(&self, network: NetworkId) -> impl Iterator<Item = (ServiceId, &Listed)> {
+        let from = self.of_networks.from_key(&(network, ServiceId::default()));
+        let on = from.take_while(move |((of, _), _)| *of == network);
+        on.map(|((_, id), listed)| (*id, listed))
+    }
+
+    /// The services that claim ports of all hosts.
+    pub fn with_ports(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
+        let ids = self.claims.claimants_from(&Place::Ports(Protocol::Tcp));
+        ids.into_iter().filter_map(|id| Some((id, self.get(id)?)))
+    }
+
+    /// What such a service would claim that others have. `id` is its own, if it is there already.
+    pub fn taken(&self, id: Option<ServiceId>, record: &ServiceRecord) -> Vec<Conflict> {
+        self.claims.conflicts(id, claims(record))
+    }
+
+    /// The service with this name, or else with this id, of which [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS) are
+    /// enough.
+    ///
+    /// # Errors
+    /// There is none, or more than one.
+    pub fn find(&self, text: &str) -> Result<ServiceId, FindError> {
+        let by_name = Name::new(text).ok().and_then(|name| self.holder(&Claim::Name(name)));
+        // Programs say the whole id: that takes no look at all of them.
+        let by_id = || text.parse().ok().filter(|id| self.get(*id).is_some());
+        by_name
+            .or_else(by_id)
+            .map_or_else(|| find_id("service", self.iter().map(|(id, _)| id), text), Ok)
+    }
+}
+
+fn claims(record: &ServiceRecord) -> Vec<Claim> {
+    let vips = record.vips.iter().map(|vip| Claim::Vip(record.network, *vip));
+    let ingress = record.ports.iter().filter(|port| port.mode == PublishMode::Ingress);
+    let name = core::iter::once(Claim::Name(record.name.clone()));
+    let ports = ingress.copied().chain(record.health());
+    name.chain(vips).chain(ports.map(Claim::Port)).collect()
+}
+
+/// How many of a service's backends there are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Backends that accept new connections.
+    pub ready: usize,
+    /// All of them.
+    pub all: usize,
+}
+
+impl Tally {
+    /// Counts one; whose node is `here` or known to be down.
+    pub fn add(&mut self, backend: &Backend, here: bool) {
+        self.all += 1;
+        self.ready += usize::from(here && backend.takes_new());
+    }
+}
+
+/// How a service stands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum State {
+    /// Somebody serves it.
+    Ready,
+    /// Nobody does, and why.
+    Pending(&'static str),
+    /// An older service has what it claims.
+    Conflict(Conflict),
+}
+
+impl Listed {
+    /// How it stands; `network_is_there`: its network was not removed. `tally`: its backends, if they are
+    /// known here.
+    pub fn state(&self, network_is_there: bool, tally: Option<Tally>) -> State {
+        if let Some(conflict) = self.conflicts.first() {
+            return State::Conflict(conflict.clone());
+        }
+        match tally {
+            _ if !network_is_there => State::Pending("its network is not there"),
+            Some(Tally { all: 0, .. }) => State::Pending("it has no backend"),
+            Some(Tally { ready: 0, .. }) => State::Pending("no backend is ready"),
+            _ => State::Ready,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{collections::BTreeMap, string::ToString, vec};
+
+    use proptest::{collection::vec as many, option, prelude::*};
+
+    use super::*;
+    use crate::records::{BackendState, ServiceMode};
+
+    fn id(n: u8) -> ServiceId {
+        ServiceId([n; 16])
+    }
+
+    fn name(text: &str) -> Name {
+        Name::new(text).unwrap()
+    }
+
+    fn port(published: u16, bind: &str) -> PublishedPort {
+        let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
+        PublishedPort { protocol, published, target: 80, mode, bind: bind.parse().ok(), count: 1 }
+    }
+
+    fn service(called: &str, vip: u8, ports: Vec<PublishedPort>, created_us: u64) -> ServiceRecord {
+        ServiceRecord {
+            vips: vec![IpAddr::from([10, 0, 0, vip])],
+            ports,
+            created_us,
+            ..ServiceRecord::new(name(called), NetworkId([1; 16]), ServiceMode::Vip)
+        }
+    }
+
+    #[test]
+    fn of_two_that_claim_one_thing_the_older_has_it() {
+        let rows = [
+            (id(1), service("web", 1, vec![port(80, "any")], 20)),
+            (id(2), service("web", 2, vec![port(443, "192.0.2.1")], 10)),
+            (id(3), service("shop", 2, vec![port(443, "0.0.0.0"), port(80, "192.0.2.1")], 30)),
+            (id(4), service("mail", 4, vec![port(443, "192.0.2.2")], 40)),
+        ];
+        let all = Services::new(rows);
+        let told = |n| {
+            let lost = all.get(id(n)).unwrap().conflicts.iter();
+            lost.map(|c| alloc::format!("{} {:?}", c.claim, c.with)).collect::<Vec<_>>()
+        };
+        assert_eq!(told(1), ["the name web 02020202"]);
+        assert!(told(2).is_empty() && told(4).is_empty(), "who lost a port does not have it");
+        assert_eq!(
+            told(3),
+            [
+                "the address 10.0.0.2 02020202",
+                "port 0.0.0.0:443:80/tcp 02020202",
+                "port 192.0.2.1:80:80/tcp 01010101"
+            ]
+        );
+        assert_eq!((all.find("web"), all.find("0303")), (Ok(id(2)), Ok(id(3))));
+        let unknown = all.find("db").unwrap_err();
+        assert_eq!(unknown.to_string(), "no service has the name or id db");
+        assert_eq!(all.on(NetworkId([1; 16])).count(), 4);
+        assert_eq!(all.on(NetworkId([2; 16])).count(), 0);
+    }
+
+    #[test]
+    fn a_change_is_refused_for_what_others_have() {
+        let all = Services::new([(id(1), service("web", 1, vec![port(80, "any")], 1))]);
+        let clash = |id, record: &ServiceRecord| Some(all.taken(id, record).first()?.with);
+        let own = service("web", 1, vec![port(80, "::"), port(81, "any")], 1);
+        assert_eq!(clash(Some(id(1)), &own), None);
+        assert_eq!(clash(None, &own), Some(id(1)));
+        assert_eq!(clash(None, &service("db", 2, vec![port(80, "::")], 2)), Some(id(1)));
+        let host = PublishedPort { mode: PublishMode::Host, ..port(80, "any") };
+        assert_eq!(clash(None, &service("db", 2, vec![host], 2)), None);
+    }
+
+    #[test]
+    fn a_range_is_one_claim_to_its_numbers_at_all_addresses() {
+        let range = |first, count| PublishedPort { count, ..port(first, "192.0.2.1") };
+        let all = Services::new([
+            (id(1), service("ftp", 1, vec![range(100, 100)], 1)),
+            (id(2), service("web", 2, vec![port(200, "any")], 2)),
+        ]);
+        let clash = |id, port| {
+            let record = service("new", 3, vec![port], 3);
+            all.taken(id, &record).first().map(|conflict| conflict.with)
+        };
+        assert_eq!(clash(None, port(199, "192.0.2.2")), Some(id(1)));
+        assert_eq!(clash(None, range(91, 10)), Some(id(1)));
+        assert_eq!(clash(None, range(90, 10)), None);
+        assert_eq!(clash(Some(id(1)), range(100, 101)), Some(id(2)));
+    }
+
+    #[test]
+    fn a_service_is_ready_when_somebody_serves_it() {
+        let rows = [(id(1), service("web", 1, vec![], 1)), (id(2), service("web", 2, vec![], 2))];
+        let all = Services::new(rows);
+        let (web, other) = (all.get(id(1)).unwrap(), all.get(id(2)).unwrap());
+        let mut tally = Tally::default();
+        let why = |tally| web.state(true, Some(tally));
+        assert_eq!(why(tally), State::Pending("it has no backend"));
+        let ready = Backend::new(name("web"), name("web.1"));
+        tally.add(&Backend { state: BackendState::Draining, ..ready.clone() }, true);
+        tally.add(&ready, false);
+        assert_eq!(why(tally), State::Pending("no backend is ready"));
+        tally.add(&ready, true);
+        assert_eq!((why(tally), tally), (State::Ready, Tally { ready: 1, all: 3 }));
+        assert_eq!(web.state(true, None), State::Ready);
+        assert_eq!(web.state(false, Some(tally)), State::Pending("its network is not there"));
+        assert!(matches!(other.state(true, Some(tally)), State::Conflict(c) if c.with == id(1)));
+    }
+
+    proptest! {
+        #[test]
+        fn row_by_row_they_become_what_all_rows_make_at_once(
+            steps in many(
+                (0_u8..8, option::weighted(0.8, (
+                    "[ab]", 0_u8..3, many((80_u16..84, 0_usize..4, 1_u16..3), 0..3), 0_u64..4, 1_u8..3,
+                ))),
+                1..40,
+            ),
+        ) {
+            let binds = ["any", "0.0.0.0", "192.0.2.1", "::"];
+            let (mut services, mut rows) = (Services::default(), BTreeMap::new());
+            for (n, row) in steps {
+                let row = row.map(|(called, vip, ports, at, network)| {
+                    let ports = ports.into_iter().map(|(number, bind, count)| {
+                        PublishedPort { count, ..port(number, binds[bind]) }
+                    });
+                    let record = service(&called, vip, ports.collect(), at);
+                    ServiceRecord { network: NetworkId([network; 16]), ..record }
+                });
+                services.handle_row(id(n), row.clone());
+                rows.remove(&id(n));
+                rows.extend(row.map(|row| (id(n), row)));
+            }
+            let at_once = Services::new(rows.clone().into_iter().rev());
+            prop_assert!(services.iter().eq(at_once.iter()));
+            for network in (0..4).map(|n| NetworkId([n; 16])) {
+                let on = services.iter().filter(|(_, listed)| listed.record.network == network);
+                prop_assert!(services.on(network).eq(on));
+            }
+            let with_ports = services.iter().filter(|(_, listed)| !listed.record.ports.is_empty());
+            prop_assert!(services.with_ports().eq(with_ports));
+            for (id, record) in &rows {
+                let conflicts = &services.get(*id).unwrap().conflicts;
+                prop_assert_eq!(&services.taken(Some(*id), record), conflicts);
+                for conflict in conflicts {
+                    let older = &services.get(conflict.with).unwrap().record;
+                    prop_assert!((older.created_us, conflict.with) < (record.created_us, *id));
+                }
+            }
+        }
+    }
+}
