@@ -48,6 +48,7 @@ mod metrics;
 mod name_claims;
 mod networks;
 mod own_writes;
+mod planning;
 mod row_turns;
 mod scopes;
 mod service;

@@ -25,7 +25,7 @@ use super::{
     stopped,
     stream::{self, Source, respond, told},
 };
-use crate::endpoints::{Serving, Shown};
+use crate::{endpoints::Serving, planning::Shown};
 
 /// A driver that follows what it has to do.
 struct Following {

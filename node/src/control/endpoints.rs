@@ -32,9 +32,10 @@ use super::{
 use crate::{
     dns::NoResolvConf,
     endpoints::{
-        self, AddError, AttachError, DetachError, EndpointChanges, GoneError, PortError,
-        ServeError, Served, Service, Wish,
+        self, AttachError, DetachError, EndpointChanges, GoneError, ServeError, Served, Service,
+        Wish,
     },
+    planning::{AddError, ports::PortError},
     settings::DEFAULT_DNS,
 };
 

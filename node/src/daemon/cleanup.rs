@@ -17,8 +17,9 @@ use crate::{
     Failure,
     control::ControlSocket,
     drivers::{reconcile::reconcile, reconciler::RETRY},
-    endpoints::{Endpoints, NAMESPACES},
+    endpoints::Endpoints,
     kernel::{Linux, Sandboxes, Xfrm},
+    planning::NAMESPACES,
     settings::Settings,
     state_file::remove_file,
 };

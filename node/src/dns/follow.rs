@@ -26,7 +26,7 @@ use super::{
     listed::Listed,
     served::{Sandboxes, Served},
 };
-use crate::{endpoints::Shown, tables::Tables};
+use crate::{planning::Shown, tables::Tables};
 
 /// Period of looks whether sandboxes are still there.
 const PERIOD: Duration = Duration::from_secs(1);

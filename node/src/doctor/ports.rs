@@ -4,7 +4,7 @@ use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::host::publish::Published;
 
 use super::warning;
-use crate::endpoints::{Endpoints, used_ports};
+use crate::{endpoints::Endpoints, planning::ports::used_ports};
 
 /// A note for each such port.
 pub(super) fn of_programs(endpoints: &Endpoints) -> Vec<Finding> {

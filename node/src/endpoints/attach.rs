@@ -28,10 +28,7 @@ use tokio::{sync::oneshot, task, time::timeout};
 
 use super::{
     Endpoint, Endpoints,
-    edits::{AddError, Edit, Removed},
     moves::GoneError,
-    planning::Command,
-    ports::{self, PortError},
     resolv_conf::ResolvConfError,
     sandboxes::{SandboxError, check_hand_over, check_host, is_dockers},
     serving::{Service, backend_of, drain_end},
@@ -40,6 +37,10 @@ use crate::{
     ipam::TakeError,
     kernel::{has_ipsec, has_v6},
     networks::{CreateError, What},
+    planning::{
+        AddError, Command, Edit, Removed,
+        ports::{self, PortError},
+    },
     scopes::{self, VisitError},
     state_file::StateFileError,
 };

@@ -9,13 +9,12 @@ use netnode_plan::{
 };
 use tokio::sync::oneshot;
 
-use super::{
-    AttachError, Endpoints,
-    edits::{Edit, Removed},
-    planning::Command,
-    resolv_conf::keep,
+use super::{AttachError, Endpoints, resolv_conf::keep};
+use crate::{
+    planning::{Command, Edit, Removed},
+    scopes::VisitError,
+    state_file::StateFileError,
 };
-use crate::{scopes::VisitError, state_file::StateFileError};
 
 /// Why an endpoint was not detached.
 #[derive(Debug, thiserror::Error)]

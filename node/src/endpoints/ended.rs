@@ -24,11 +24,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    DetachError, Endpoints, StartError, edits::Removed, own_rows::Unpublished,
-    resolv_conf::put_back, store::Store,
+use super::{DetachError, Endpoints, StartError, own_rows::Unpublished, resolv_conf::put_back};
+use crate::{
+    kernel::{Ends, Namespace, Sandboxes},
+    planning::{Removed, store::Store},
 };
-use crate::kernel::{Ends, Namespace, Sandboxes};
 
 /// Period of looks whether sandboxes are still there, without a notice.
 const PERIOD: Duration = Duration::from_secs(1);

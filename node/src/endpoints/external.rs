@@ -1,21 +1,10 @@
-//! Programs that serve as network drivers on this host, and what they report of their endpoints.
+//! The requests of programs that serve as network drivers on this host.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use netnode_plan::{
-    host::planner::{Local, State},
-    records::EndpointId,
-};
+use netnode_plan::host::planner::State;
 use tokio::sync::watch;
 
-use super::{Endpoints, ServeError, planning::Planning};
-
-/// What the programs have told. It outlives a program: what it has plugged in stays, while it restarts.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Programs {
-    serving: BTreeSet<String>,
-    states: BTreeMap<EndpointId, State>,
-}
+use super::{Endpoints, ServeError};
+use crate::planning::Programs;
 
 /// A program serves as a driver until this is dropped.
 #[derive(Debug)]
@@ -27,19 +16,6 @@ pub(crate) struct Serving {
 impl Drop for Serving {
     fn drop(&mut self) {
         self.programs.send_if_modified(|programs| programs.serving.remove(&self.driver));
-    }
-}
-
-impl Programs {
-    /// The state of an endpoint of a driver.
-    pub(super) fn state_of(&self, id: EndpointId, driver: &str) -> State {
-        match self.states.get(&id) {
-            Some(state) => state.clone(),
-            None if self.serving.contains(driver) => {
-                State::Pending(format!("the driver {driver} has not plugged it in yet"))
-            }
-            None => State::Pending(format!("no program serves the driver {driver} on this host")),
-        }
     }
 }
 
@@ -70,13 +46,5 @@ impl Endpoints {
             });
         }
         Ok(is_external)
-    }
-}
-
-impl Planning {
-    /// The driver of an endpoint's network, if it is a program.
-    pub(super) fn driver_of(&self, local: &Local) -> Option<&str> {
-        let on = self.planner.catalog().get(local.network)?;
-        on.record.program()
     }
 }

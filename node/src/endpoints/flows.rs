@@ -13,8 +13,11 @@ use netnode_api::traffic::Flow;
 use netnode_plan::{host::planner::Local, records::NetworkId, tables::Rows};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{Endpoints, NAMESPACES};
-use crate::kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes};
+use super::Endpoints;
+use crate::{
+    kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes},
+    planning::NAMESPACES,
+};
 
 /// Time between two readings.
 const PERIOD: Duration = Duration::from_secs(2);

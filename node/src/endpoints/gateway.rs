@@ -18,11 +18,13 @@ use netnode_plan::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    AttachError, Endpoints, PortError,
+    AttachError, Endpoints,
     attach::{PATIENCE, random_mac},
-    planning::Command,
 };
-use crate::networks::CreateError;
+use crate::{
+    networks::CreateError,
+    planning::{Command, ports::PortError},
+};
 
 /// Kind of the interface in the container.
 const INTERFACE: &str = "gw";

@@ -7,36 +7,28 @@
 //! | `change` | changes to an endpoint that works |
 //! | `detach` | detaching, in an order that loses nothing |
 //! | `ended` | endpoints of sandboxes that have ended |
-//! | `entrances` | ports by which other nodes reach this host's backends, on disk |
-//! | `external` | network drivers that are programs outside of netnode |
+//! | `external` | requests of network drivers that are programs outside of netnode |
 //! | `flows` | who talks to whom, counted while somebody asks |
 //! | `gateway` | links of containers on the host's gateway, for egress from overlays |
+//! | `given_away` | endpoints whose addresses went to others while this host was away |
 //! | `mesh` | this node's part in the routing mesh |
 //! | `moves` | endpoints that move between hosts |
 //! | `numbers` | addresses as numbers of the allocator |
-//! | `outcome` | state of an endpoint by the reconciler's report |
 //! | `own_rows` | rows of this host, kept as what it has |
-//! | `path_tests` | faults on the way to other hosts |
-//! | `planning` | the task that feeds the planner and hands plans on |
-//! | `ports` | which ports an endpoint may publish |
-//! | `protection` | keys of encrypted overlays |
-//! | `remembered` | backends that the kernel has from before the start |
+//! | `removed` | endpoints that outlast their network |
 //! | `resolv_conf` | the resolver file of a sandbox |
 //! | `sandboxes` | the sandbox at a path, and names of interfaces in it |
 //! | `serving` | backends: health, draining |
-//! | `states` | states of endpoints, put together |
-//! | `store` | this host's endpoints on disk |
-//! | `survey` | state of the host, apart from our own links |
-//! | `watches` | the tables that `planning` follows |
+//! | `survey` | when the host is read again, and rows that follow its address |
 //! | `wire` | addresses in use on the wire of a macvlan |
+//!
+//! [`planning`] stores them, and has the kernel follow.
 
 mod aliases;
 mod attach;
 mod change;
 mod detach;
-mod edits;
 mod ended;
-mod entrances;
 mod external;
 mod flows;
 mod gateway;
@@ -44,40 +36,23 @@ mod given_away;
 mod mesh;
 mod moves;
 mod numbers;
-mod outcome;
 mod own_rows;
-mod path_tests;
-mod planning;
-mod ports;
-mod program_ports;
-mod protection;
-mod remembered;
 mod removed;
 mod resolv_conf;
 mod sandboxes;
 mod serving;
-mod states;
-mod store;
 mod survey;
 mod wire;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    net::IpAddr,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc, time::Duration};
 
 use netdb::{Name, NetDb, NodeId, OwnerState, Stopped};
 use netnode_plan::{
     host::{
         lb::Explained,
         paths::{Advice, Cause},
-        planner::{Busy, ETHERNET_MTU, Host, Local, Locals, State},
+        planner::{Local, Locals, State},
         publish::Published,
-        tunnels::Tunnels,
     },
     records::{EndpointId, NetworkId, ServiceId},
     tables::{Rows, catalog::Scope},
@@ -91,35 +66,26 @@ use tokio::{
 pub(crate) use attach::{AttachError, Wish};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
-pub(crate) use edits::AddError;
 use ended::Held;
-use entrances::EntranceStore;
-use external::Programs;
 pub(crate) use external::Serving;
 use flows::Flows;
 pub(crate) use moves::GoneError;
-use path_tests::PathTests;
-pub(crate) use planning::Shown;
-use planning::{Command, Planning, Reconciler};
-use ports::HeldPorts;
-pub(crate) use ports::PortError;
-pub(crate) use ports::used_ports;
-use protection::Protection;
 pub(crate) use serving::{ServeError, Served, Service};
-use store::{Resting, Store};
 
 use crate::{
-    drivers::reconciler::Comparison,
-    kernel::{Linux, missing_features},
+    kernel::missing_features,
     networks::Networks,
+    planning::{
+        self, Command, Programs, Shown, Stored,
+        ports::{self, HeldPorts},
+        store::{Resting, Store},
+    },
     scopes::{self, Scopes, VisitError},
     services::Services,
-    settings::{Settings, Switch},
+    settings::Settings,
     state_file::StateFileError,
 };
 
-/// Namespaces of networks, below the state directory.
-pub(crate) const NAMESPACES: &str = "namespaces";
 /// Period in which an isolated node looks for others.
 const ISOLATED_PERIOD: Duration = Duration::from_secs(1);
 /// After so many periods without an answer the others count as failed. A running node needs no longer to tell that.
@@ -130,8 +96,6 @@ const HEARD: Duration = Duration::from_secs(20);
 const TEST: Duration = Duration::from_secs(4);
 const TEST_OF_ONE: Duration = Duration::from_millis(50);
 const MAX_TEST: Duration = Duration::from_secs(10);
-/// Commands that wait for the planning task. Senders wait when it is full.
-const MAX_COMMANDS: usize = 128;
 
 /// Why there are no endpoints.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +103,7 @@ pub(crate) enum StartError {
     #[error(transparent)]
     Store(#[from] StateFileError),
     #[error(transparent)]
-    Serve(#[from] netdb::ServeError),
+    Planning(#[from] planning::StartError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
     #[error("sandboxes can't be held: {0}")]
@@ -187,18 +151,6 @@ pub(crate) struct Endpoint {
     pub(crate) mtu: Option<u32>,
 }
 
-/// The reconciler of the kernel, or the reason why there can't be one.
-fn reconciler(
-    folder: &Path,
-    held: &Held,
-    tell: mpsc::Sender<Comparison>,
-) -> (Option<Reconciler>, Result<(), Arc<io::Error>>) {
-    match Linux::new(folder, held.sandboxes.clone()) {
-        Ok(kernel) => (Some(Reconciler { kernel, tell }), Ok(())),
-        Err(error) => (None, Err(Arc::new(error))),
-    }
-}
-
 impl Endpoints {
     /// Starts with the endpoints from when this host last ran.
     pub(crate) async fn start(
@@ -212,42 +164,10 @@ impl Endpoints {
         let store = Store::new(state_dir, settings.address_rest);
         let (locals, resting) = store.load().map(|(all, resting)| (Arc::new(all), resting))?;
         let held = Held::again(Arc::clone(&locals)).await?;
-        let (commands, queue) = mpsc::channel(MAX_COMMANDS);
-        let (tell, told) = mpsc::channel(MAX_COMMANDS);
-        let (reconciler, kernel) = reconciler(&state_dir.join(NAMESPACES), &held, tell);
-        let (host, ports) = (host(db, settings).await?, HeldPorts::default());
-        let (mut planner, reconciler, has_entrances) =
-            remembered::start(host, reconciler, &locals, &resting).await?;
-        let programs = watch::Sender::<Programs>::default();
-        let entrances = EntranceStore::load(state_dir);
-        planner.handle_entrances(entrances.saved().clone());
-        let (show, shown) = watch::channel(Shown::first(&planner, has_entrances));
-        let planning = Planning {
-            leases: locals.values().flat_map(Local::networks).map(|on| scopes.lease(on)).collect(),
-            planner,
-            db: db.clone(),
-            scopes: scopes.clone(),
-            tables: networks.tables().clone(),
-            commands: queue,
-            shown: show,
-            store,
-            resting: resting.clone(),
-            reconciler,
-            begun: false,
-            wants: watch::Sender::default(),
-            told,
-            last: None,
-            protection: Protection::start(db).await?,
-            programs: programs.subscribe(),
-            paths: PathTests::start(db, state_dir, &held).await?,
-            logged: BTreeSet::new(),
-            logged_paths: Vec::new(),
-            ports: ports.clone(),
-            busy: Busy::new(),
-            program_ports: program_ports::ProgramPorts::load(state_dir),
-            entrances,
-        };
-        tokio::spawn(planning.run());
+        let stored = Stored::new(store, &locals, resting.clone(), scopes);
+        let planning =
+            planning::start(db, networks.tables(), settings, &held.sandboxes, (&locals, stored));
+        let planning::Handle { commands, shown, kernel, programs, ports } = planning.await?;
         let (get_ready, ready) = watch::channel(false);
         let (db, changing, scopes) = (db.clone(), Arc::default(), scopes.clone());
         let endpoints = Self {
@@ -486,25 +406,6 @@ impl Endpoints {
         }
         Ok(())
     }
-}
-
-/// What is known of the host before the first look.
-async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
-    let names_at = settings.dns_listen.filter(|_| settings.dns_gateways == Switch::On);
-    Ok(Host {
-        node: db.id(),
-        vxlan_port: settings.vxlan_port.get(),
-        sealed_port: settings.to_ipsec_port(),
-        names_at: names_at.map(|address| address.0),
-        labels: settings.labels.0.clone(),
-        tunnels: Tunnels {
-            further: settings.advertise_further.0.clone(),
-            ..Tunnels::at(db.info().await?.node.member.addr.ip())
-        },
-        uplink_mtu: ETHERNET_MTU,
-        links: BTreeMap::new(),
-        names: BTreeMap::new(),
-    })
 }
 
 /// Warns once of missing kernel features. Without the privileges to find out, an attach reports them.

@@ -25,8 +25,8 @@ use tokio::{
     time::sleep,
 };
 
-use super::{AttachError, Endpoints, planning::Command};
-use crate::scopes::VisitError;
+use super::{AttachError, Endpoints};
+use crate::{planning::Command, scopes::VisitError};
 
 /// Period of looks. What differs in two of them is not on its way any more: an attach waits no longer for the kernel
 /// before it publishes.

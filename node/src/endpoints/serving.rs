@@ -14,7 +14,8 @@ use netnode_plan::{
 
 use tokio::time::sleep;
 
-use super::{AttachError, Endpoint, Endpoints, store::now_s};
+use super::{AttachError, Endpoint, Endpoints};
+use crate::planning::store::now_s;
 
 /// Period of looks at draining backends: the clock may be set.
 const LOOK: Duration = Duration::from_mins(1);

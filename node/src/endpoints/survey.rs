@@ -10,18 +10,18 @@ use std::{
 };
 
 use netdb::{EventsError, Member, NodeEvent, NodeId};
-use netnode_plan::{
-    host::{planner::ETHERNET_MTU, policy::HostSetup},
-    records::{LinkName, NetworkId},
-};
+use netnode_plan::records::NetworkId;
 use tokio::{
     sync::oneshot,
     task,
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{Endpoints, planning::Command};
-use crate::kernel::{HostChanges, KernelError, Underlay, Uplinks, host_setup, uplinks};
+use super::Endpoints;
+use crate::{
+    kernel::HostChanges,
+    planning::{Command, Survey},
+};
 
 /// Period of looks without a notice.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -29,23 +29,6 @@ const PERIOD: Duration = Duration::from_secs(10);
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// The shortest time between two looks because of links and addresses: each container brings some.
 const SPACING: Duration = Duration::from_millis(500);
-
-/// State of the host.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Survey {
-    /// Source address and MTU of tunnels.
-    pub(super) underlay: Underlay,
-    /// Where other nodes answer, if that is a further address of theirs.
-    pub(super) routes: BTreeMap<NodeId, IpAddr>,
-    /// The source address of packets to each host.
-    pub(super) sources: BTreeMap<IpAddr, IpAddr>,
-    /// Links of the host that are not ours, each with its MTU in bytes.
-    pub(super) foreign: BTreeMap<LinkName, u32>,
-    /// Tables of `iptables-legacy` that are in use.
-    pub(super) legacy: BTreeSet<String>,
-    /// Its addresses, routing rules and `br_netfilter`.
-    pub(super) setup: HostSetup,
-}
 
 impl Endpoints {
     /// Looks until the node stops. After a change of address or MTU, this host's rows are published again.
@@ -102,7 +85,7 @@ impl Endpoints {
         let answers = |member: &Member| routes.get(&member.id).copied();
         let others: Vec<IpAddr> =
             others.map(|info| answers(&info.member).unwrap_or(info.member.addr.ip())).collect();
-        let looked = task::spawn_blocking(move || look(own, &others)).await.ok()?;
+        let looked = task::spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
         let survey = match looked {
             Ok(survey) => Survey { routes, ..survey },
             Err(error) => {
@@ -147,22 +130,4 @@ fn tell_legacy<'a>(tables: impl Iterator<Item = &'a String>) {
              to iptables-nft"
         );
     }
-}
-
-/// The route to other nodes, and the links that are not ours.
-fn look(own: IpAddr, others: &[IpAddr]) -> Result<Survey, KernelError> {
-    let others: Vec<IpAddr> =
-        others.iter().copied().filter(|address| address.is_ipv4() == own.is_ipv4()).collect();
-    let Uplinks { foreign, underlays, legacy } = uplinks(&others)?;
-    let mtu = underlays.values().map(|underlay| underlay.mtu).min().unwrap_or(ETHERNET_MTU);
-    let sources = underlays.into_iter().map(|(to, underlay)| (to, underlay.from)).collect();
-    let routes = BTreeMap::new();
-    Ok(Survey {
-        underlay: Underlay { from: own, mtu },
-        routes,
-        sources,
-        foreign,
-        legacy,
-        setup: host_setup()?,
-    })
 }

@@ -15,8 +15,8 @@ use netnode_plan::{
 };
 use tokio::task;
 
-use super::{planning::Reconciler, store::Resting};
-use crate::kernel::Kernel;
+use super::store::Resting;
+use crate::kernel::{Kernel, Linux};
 
 /// The most sandboxes of one network that are read until one has backends: all have the same, but for one that was just
 /// being attached.
@@ -26,21 +26,21 @@ const MAX_READ: usize = 3;
 /// before anything is changed.
 pub(super) async fn start(
     host: Host,
-    reconciler: Option<Reconciler>,
+    kernel: Option<Linux>,
     locals: &Arc<Locals>,
     resting: &[Resting],
-) -> Result<(Planner, Option<Reconciler>, bool), Stopped> {
+) -> Result<(Planner, Option<Linux>, bool), Stopped> {
     let mut planner = Planner::new(host, Arc::clone(locals));
-    let Some(mut reconciler) = reconciler else { return Ok((planner, None, false)) };
+    let Some(mut kernel) = kernel else { return Ok((planner, None, false)) };
     let (locals, resting) = (Arc::clone(locals), resting.to_vec());
     let reading = task::spawn_blocking(move || {
-        let found = look(&mut reconciler.kernel, &locals, &resting);
-        let host = reconciler.kernel.firewall(&Place::Host);
-        (reconciler, found, host.is_ok_and(|host| firewall::has_entrances(&host)))
+        let found = look(&mut kernel, &locals, &resting);
+        let host = kernel.firewall(&Place::Host);
+        (kernel, found, host.is_ok_and(|host| firewall::has_entrances(&host)))
     });
-    let (reconciler, found, has_entrances) = reading.await.map_err(|_| Stopped)?;
+    let (kernel, found, has_entrances) = reading.await.map_err(|_| Stopped)?;
     planner.handle_remembered(found);
-    Ok((planner, Some(reconciler), has_entrances))
+    Ok((planner, Some(kernel), has_entrances))
 }
 
 fn look(

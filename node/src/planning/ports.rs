@@ -26,7 +26,7 @@ use netnode_plan::{
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Socket, Type};
 
-use super::planning::Planning;
+use super::{entrances::EntranceStore, program_ports::ProgramPorts, task::Planning};
 use crate::kernel::{missing_sctp, server_ports};
 
 /// Ports that are held, with up to two sockets each. Those beyond work as well, but others can take them.
@@ -67,7 +67,7 @@ pub(crate) enum PortError {
 }
 
 /// Whether an endpoint of such a network may publish these ports. If its runtime holds them, somebody listens there.
-pub(super) fn check(
+pub(crate) fn check(
     network: &NetworkRecord,
     ports: &[Published],
     held: bool,
@@ -101,7 +101,7 @@ pub(super) fn check(
 }
 
 /// What this kernel lacks for some of these ports. The endpoint works without them.
-pub(super) fn lacking(ports: &[Published]) -> Option<String> {
+pub(crate) fn lacking(ports: &[Published]) -> Option<String> {
     let has_sctp = ports.iter().any(|port| port.front.protocol == Protocol::Sctp);
     has_sctp.then(missing_sctp)?.map(|feature| feature.to_string())
 }
@@ -111,41 +111,50 @@ fn is_free(port: &Published) -> Result<(), PortError> {
     attempt(port).map_err(|error| PortError::InUse { port: port.clone(), error })
 }
 
+/// The published ports of this host, as the planning task keeps them.
+pub(super) struct Ports {
+    pub(super) held: HeldPorts,
+    /// Ports that can't be had at the moment.
+    pub(super) busy: Busy,
+    pub(super) of_programs: ProgramPorts,
+    pub(super) entrances: EntranceStore,
+}
+
 impl Planning {
     /// Tries the ports that the next plan would like to have. Which can't be had, and why.
     pub(super) fn try_ports(&self) -> Busy {
         let tried = self.planner.ports_to_try();
-        self.ports.release(&tried);
+        self.ports.held.release(&tried);
         tried.into_iter().filter_map(|port| Some((port.clone(), hindrance(&port)?))).collect()
     }
 
     /// Whether a port opens as soon as another process gives it free, or closes as soon as that is back.
     pub(super) fn waits_for_ports(&self) -> bool {
         let is_in_use = |why: &Hindrance| matches!(why, Hindrance::InUse(_));
-        !self.program_ports.all().is_empty() || self.busy.values().any(is_in_use)
+        !self.ports.of_programs.all().is_empty() || self.ports.busy.values().any(is_in_use)
     }
 
     /// Looks at those ports again. Returns whether a new plan is needed.
     pub(super) fn retry_ports(&mut self) -> bool {
-        for port in self.program_ports.listened_on(&self.busy) {
+        for port in self.ports.of_programs.listened_on(&self.ports.busy) {
             if attempt(&port).is_err() {
                 self.planner.handle_port_in_use(&port);
             }
         }
-        self.try_ports() != self.busy
+        self.try_ports() != self.ports.busy
     }
 
     /// Holds the ports that the kernel leads to endpoints, if they are new ones or some were released.
     pub(super) fn hold_ports(&self, are_new: bool) {
-        let wanted = self.wants.borrow();
-        if (are_new || self.ports.lacks())
+        let wanted = self.reconciler.wants.borrow();
+        if (are_new || self.ports.held.lacks())
             && let Some(host) = wanted.firewalls.get(&Place::Host)
         {
             // Nobody else gets to those on the link of the mesh.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
             let left: BTreeSet<_> =
-                self.program_ports.all().iter().map(|port| number(&port.front)).collect();
-            self.ports.settle(open.filter(|(front, _)| !left.contains(&number(front))));
+                self.ports.of_programs.all().iter().map(|port| number(&port.front)).collect();
+            self.ports.held.settle(open.filter(|(front, _)| !left.contains(&number(front))));
         }
     }
 }
@@ -239,7 +248,7 @@ fn socket(address: IpAddr, protocol: Protocol) -> io::Result<Socket> {
 
 /// Sockets that hold the ports which lead to endpoints. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HeldPorts(Arc<Mutex<Held>>);
+pub(crate) struct HeldPorts(Arc<Mutex<Held>>);
 
 #[derive(Debug, Default)]
 struct Held {
@@ -275,7 +284,7 @@ impl HeldPorts {
     }
 
     /// Gives these ports free, to find out whether anybody else has them; [`HeldPorts::settle`] holds them again.
-    pub(super) fn release<'a>(&self, ports: impl IntoIterator<Item = &'a Published>) {
+    pub(crate) fn release<'a>(&self, ports: impl IntoIterator<Item = &'a Published>) {
         let Held { sockets, lacks, .. } = &mut *self.held();
         for port in ports {
             let before = sockets.len();
@@ -285,7 +294,7 @@ impl HeldPorts {
     }
 
     /// Notes whether a container runtime holds these ports itself: then they stay free.
-    pub(super) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
+    pub(crate) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
         let of_runtimes = &mut self.held().of_runtimes;
         for port in ports.iter().filter(|port| has_socket(&port.front)) {
             let port = number(&port.front);

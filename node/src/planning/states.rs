@@ -11,13 +11,16 @@ use netnode_plan::host::{
     planner::{Local, State},
 };
 
-use super::{
-    outcome::state_of,
-    planning::{Planning, Shown},
-};
+use super::{Shown, outcome::state_of, task::Planning};
 use crate::drivers::{reconcile::Report, reconciler::Comparison};
 
 impl Planning {
+    /// The driver of an endpoint's network, if it is a program.
+    fn driver_of(&self, local: &Local) -> Option<&str> {
+        let on = self.planner.catalog().get(local.network)?;
+        on.record.program()
+    }
+
     /// Whether it is on a bridge of this host that packets pass from and to elsewhere.
     fn leads_out(&self, local: &Local) -> bool {
         let catalog = self.planner.catalog();
@@ -27,7 +30,10 @@ impl Planning {
 
     /// The report on the present plan, if there is one yet.
     fn report(&self) -> Option<&Comparison> {
-        self.last.as_ref().filter(|told| Arc::ptr_eq(&told.wanted, &self.wants.borrow()))
+        self.reconciler
+            .last
+            .as_ref()
+            .filter(|told| Arc::ptr_eq(&told.wanted, &self.reconciler.wants.borrow()))
     }
 
     /// Whether the kernel is as it should be, with nothing left to do.
@@ -56,19 +62,19 @@ impl Planning {
     /// Logs what is wrong with paths, and when that is over.
     pub(super) fn log_paths(&mut self) {
         let advice = self.shown.borrow().paths.advice.clone();
-        for news in advice.iter().filter(|advice| !self.logged_paths.contains(advice)) {
+        for news in advice.iter().filter(|advice| !self.logged.paths.contains(advice)) {
             tracing::warn!(cause = news.cause.name(), "{news}");
         }
-        for over in self.logged_paths.iter().filter(|before| !advice.contains(before)) {
+        for over in self.logged.paths.iter().filter(|before| !advice.contains(before)) {
             tracing::info!(cause = over.cause.name(), "this is over: {}", over.what);
         }
-        self.logged_paths = advice;
+        self.logged.paths = advice;
     }
 
     /// Shows where others can hand connections to this host: they do so as soon as they are told, and a kernel that doesn't
     /// lead them on refuses them.
     pub(super) fn tell_entrances(&self) {
-        let Some(Comparison { wanted, report: Ok(report) }) = &self.last else { return };
+        let Some(Comparison { wanted, report: Ok(report) }) = &self.reconciler.last else { return };
         let host = wanted.firewalls.get(&Place::Host).filter(|_| report.is_at_its_end());
         let Some(host) = host else { return };
         let fronts = host.published.keys().filter(|front| host.is_entrance(front));

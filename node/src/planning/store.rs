@@ -20,9 +20,9 @@ const FILE: &str = "endpoints.json";
 
 /// An address that was given back, and is not given again for a while, also after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Resting {
-    pub(super) network: NetworkId,
-    pub(super) address: IpNet,
+pub(crate) struct Resting {
+    pub(crate) network: NetworkId,
+    pub(crate) address: IpNet,
     /// Seconds since the Unix epoch.
     since_s: u64,
 }
@@ -40,7 +40,7 @@ impl Resting {
 }
 
 /// Seconds since the Unix epoch.
-pub(super) fn now_s() -> u64 {
+pub(crate) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
@@ -54,7 +54,7 @@ struct Content {
 
 /// The file.
 #[derive(Debug)]
-pub(super) struct Store {
+pub(crate) struct Store {
     file: StateFile,
     /// How long an address is not given again.
     rest: Duration,
@@ -64,7 +64,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn new(state_dir: &Path, rest: Duration) -> Self {
+    pub(crate) fn new(state_dir: &Path, rest: Duration) -> Self {
         Self {
             file: StateFile::new(state_dir, FILE),
             rest,
@@ -74,7 +74,7 @@ impl Store {
     }
 
     /// The endpoints from when this host last ran.
-    pub(super) fn load(&self) -> Result<(Locals, Vec<Resting>), StateFileError> {
+    pub(crate) fn load(&self) -> Result<(Locals, Vec<Resting>), StateFileError> {
         let Content { mut endpoints, mut resting } = self.file.load()?;
         let ahead_s = self.file.saved_ahead().as_secs();
         for end_s in endpoints.iter_mut().filter_map(|(_, local)| local.drained_s.as_mut()) {

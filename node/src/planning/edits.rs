@@ -9,8 +9,14 @@ use netnode_plan::{
 };
 use tokio::sync::oneshot;
 
-use super::{planning::Planning, store::Resting};
-use crate::state_file::StateFileError;
+use super::{
+    store::{Resting, Store},
+    task::Planning,
+};
+use crate::{
+    scopes::{Lease, Scopes},
+    state_file::StateFileError,
+};
 
 /// Addresses that nothing has any more.
 type Freed = Vec<(NetworkId, IpNet)>;
@@ -18,7 +24,7 @@ type AddReply = oneshot::Sender<Result<Freed, AddError>>;
 type RemoveReply = oneshot::Sender<Result<Option<Removed>, StateFileError>>;
 
 /// A change to the endpoints of this host.
-pub(super) enum Edit {
+pub(crate) enum Edit {
     /// Adds an endpoint, or replaces what was known of it. Answered when it is planned.
     Add { id: EndpointId, local: Box<Local>, reply: AddReply },
     /// Removes an endpoint from the disk. Its container may need this link on the gateway then. The plan follows on request.
@@ -35,10 +41,48 @@ pub(crate) enum AddError {
 }
 
 /// An endpoint that was removed.
-pub(super) struct Removed {
-    pub(super) local: Local,
+pub(crate) struct Removed {
+    pub(crate) local: Local,
     /// Addresses that nothing has any more.
-    pub(super) left: Freed,
+    pub(crate) left: Freed,
+}
+
+/// The file of the endpoints, and the scopes that they need.
+pub(crate) struct Stored {
+    store: Store,
+    /// Addresses of endpoints that went a moment ago.
+    pub(super) resting: Vec<Resting>,
+    scopes: Scopes,
+    /// Keep the tables of the networks here that endpoints of this host are on.
+    leases: Vec<Lease>,
+}
+
+impl Stored {
+    /// With what was loaded from the store.
+    pub(crate) fn new(
+        store: Store,
+        locals: &Locals,
+        resting: Vec<Resting>,
+        scopes: &Scopes,
+    ) -> Self {
+        Self { store, resting, scopes: scopes.clone(), leases: leases(scopes, locals) }
+    }
+
+    /// Replaces the endpoints on disk. Nothing has the addresses in `left` any more.
+    fn save(&mut self, locals: &Locals, left: &Freed) -> Result<(), StateFileError> {
+        let mut resting = self.resting.clone();
+        self.store.wake(&mut resting);
+        resting.extend(Resting::from_now(left));
+        self.store.save(locals, &resting)?;
+        (self.resting, self.leases) = (resting, leases(&self.scopes, locals));
+        Ok(())
+    }
+}
+
+fn leases(scopes: &Scopes, locals: &Locals) -> Vec<Lease> {
+    let mut networks = BTreeSet::new();
+    networks.extend(locals.values().flat_map(Local::networks));
+    networks.into_iter().map(|network| scopes.lease(network)).collect()
 }
 
 impl Planning {
@@ -70,7 +114,10 @@ impl Planning {
         let left: Freed =
             added.iter().flat_map(|(_, left)| left).chain(of_removed).copied().collect();
         let is_edited = !added.is_empty() || removed.iter().any(|(_, one)| one.is_some());
-        let saved = if is_edited { self.replace(locals, &left) } else { Ok(()) };
+        let saved = if is_edited { self.stored.save(&locals, &left) } else { Ok(()) };
+        if is_edited && saved.is_ok() {
+            self.planner.handle_locals(Arc::new(locals));
+        }
         if !added.is_empty() {
             self.replan();
         }
@@ -121,19 +168,5 @@ impl Planning {
         let mut left: Vec<_> = left.iter().flat_map(WayOut::all_addresses).collect();
         left.extend(local.all_addresses());
         Some(Removed { local, left })
-    }
-
-    /// On disk first. Nothing has the addresses in `left` any more.
-    fn replace(&mut self, locals: Locals, left: &Freed) -> Result<(), StateFileError> {
-        let mut resting = self.resting.clone();
-        self.store.wake(&mut resting);
-        resting.extend(Resting::from_now(left));
-        self.store.save(&locals, &resting)?;
-        self.resting = resting;
-        let mut networks = BTreeSet::new();
-        networks.extend(locals.values().flat_map(Local::networks));
-        self.leases = networks.into_iter().map(|network| self.scopes.lease(network)).collect();
-        self.planner.handle_locals(Arc::new(locals));
-        Ok(())
     }
 }

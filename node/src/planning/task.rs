@@ -1,171 +1,89 @@
-//! The task that follows the tables and the endpoints of this host, has a plan made of them, and hands it to the kernel's
-//! reconciler, to IPsec, and to everybody who shows endpoints.
+//! The loop of the planning task, and the way of a new plan to everybody who needs it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    net::IpAddr,
     sync::Arc,
 };
 
 use netdb::{NetDb, NodeId, Stopped};
 use netnode_plan::{
     host::{
-        desired::Desired,
-        lb::Explained,
         mesh::IngressPorts,
         paths::Advice,
-        planner::{Busy, Host, Locals, MeshPorts, OwnRow, Planner, State},
-        policy::{Fit, HostSetup},
-        publish::Published,
+        planner::{Host, Planner},
     },
-    records::{EndpointId, NetworkId, ServiceId},
+    records::EndpointId,
 };
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, watch},
     time::{MissedTickBehavior, interval},
 };
 
 use super::{
-    MAX_COMMANDS,
-    edits::Edit,
-    entrances::EntranceStore,
-    external::Programs,
-    path_tests::{PathFaults, PathTests},
-    ports::{AGAIN, HeldPorts},
-    program_ports::ProgramPorts,
+    Command, Edit, MAX_COMMANDS, Programs, Shown, Stored, Survey,
+    path_tests::PathTests,
+    ports::{AGAIN, Ports},
     protection::Protection,
-    store::{Resting, Store},
-    survey::Survey,
 };
 use crate::{
     drivers::reconciler::{self, Comparison, DesiredSender, PERIOD},
     kernel::Linux,
     members::{called, unnamed},
-    scopes::{Lease, Scopes},
     tables::Tables,
 };
-
-/// Requests to the task.
-pub(super) enum Command {
-    /// Adds or removes an endpoint.
-    Edit(Edit),
-    /// Plans what was removed.
-    Plan(oneshot::Sender<()>),
-    /// These sandboxes can't have a link on the gateway, and why.
-    ShutIn(BTreeMap<String, String>),
-    /// The rows of this host that differ from what it has.
-    CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
-    /// From now on the kernel is changed.
-    Begin,
-    /// The host is like this.
-    Survey { survey: Survey, shown: oneshot::Sender<()> },
-    /// How the virtual addresses of these services are balanced here.
-    Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
-    /// No other node answers: they count as failed.
-    Alone,
-    /// Another node is up, or there is none: what it knows of these networks is here.
-    Met,
-    /// Test all paths to other hosts again; answers with their number.
-    TestPaths(oneshot::Sender<usize>),
-    /// The others have said what they have: what no row backs is stale from now on.
-    Heard,
-}
-
-/// The reconciler of the kernel, until it is started.
-pub(super) struct Reconciler {
-    pub(super) kernel: Linux,
-    pub(super) tell: mpsc::Sender<Comparison>,
-}
-
-impl Reconciler {
-    fn start(self, wants: watch::Receiver<Arc<Desired>>) {
-        let Self { kernel, tell } = self;
-        tokio::spawn(reconciler::run(kernel, wants, PERIOD, move |told| {
-            // Queue full: the next report supersedes this one.
-            let _ = tell.try_send(told);
-        }));
-    }
-}
-
-/// The endpoints of this host, for the rest of the daemon.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Shown {
-    pub(crate) locals: Arc<Locals>,
-    /// Of endpoints that a report was about.
-    pub(super) states: BTreeMap<EndpointId, State>,
-    /// MTU of each overlay on this node, in bytes.
-    pub(super) mtus: BTreeMap<NetworkId, u32>,
-    /// Bytes of an inner packet that this node's underlay lets through a tunnel.
-    pub(super) tunnel_mtu: u32,
-    /// Whether the kernel is as it should be, as far as it can be.
-    pub(super) settled: bool,
-    /// Sandboxes that something of ours may still be in.
-    pub(super) left: BTreeSet<String>,
-    /// Endpoints of this host that another node has by now.
-    pub(super) moved: BTreeMap<EndpointId, NodeId>,
-    /// Endpoints of this host that share their name with one of another host, and with which.
-    pub(super) namesakes: BTreeMap<EndpointId, String>,
-    /// Ports of this host that lead to endpoints since their services publish them.
-    pub(crate) hosted: BTreeMap<EndpointId, Vec<Published>>,
-    /// Ports of services that a program of this host had first.
-    pub(crate) program_ports: BTreeSet<Published>,
-    /// Ports of the mesh.
-    pub(crate) mesh: MeshPorts,
-    /// Where others can hand connections to this host, since the kernel leads them on.
-    pub(super) entrances: IngressPorts,
-    /// Faults of paths to other hosts.
-    pub(crate) paths: PathFaults,
-    /// The host's own setup.
-    pub(crate) setup: Arc<HostSetup>,
-    /// How our links fit in with its routing rules.
-    pub(crate) fit: Arc<Fit>,
-}
-
-impl Shown {
-    /// Before anything was planned.
-    pub(super) fn first(planner: &Planner, has_entrances: bool) -> Arc<Self> {
-        let (locals, tunnel_mtu) = (Arc::clone(planner.locals()), planner.host().tunnel_mtu());
-        // Others are told only what the kernel has had since this host last ran.
-        let entrances = planner.latest().mesh.entrances.clone();
-        let entrances = if has_entrances { entrances } else { IngressPorts::new() };
-        Arc::new(Self { locals, tunnel_mtu, entrances, ..Self::default() })
-    }
-}
 
 pub(super) struct Planning {
     pub(super) planner: Planner,
     pub(super) db: NetDb,
-    pub(super) scopes: Scopes,
     pub(super) tables: Tables,
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) shown: watch::Sender<Arc<Shown>>,
-    pub(super) store: Store,
-    /// Addresses of endpoints that went a moment ago.
-    pub(super) resting: Vec<Resting>,
-    /// Keep the tables of the networks here that endpoints of this host are on.
-    pub(super) leases: Vec<Lease>,
-    /// Until the first plan: a reconciler that was told nothing would remove everything.
-    pub(super) reconciler: Option<Reconciler>,
-    /// The rows from before the start are here.
-    pub(super) begun: bool,
-    pub(super) wants: DesiredSender,
-    pub(super) told: mpsc::Receiver<Comparison>,
-    /// The reconciler's last report.
-    pub(super) last: Option<Comparison>,
+    pub(super) stored: Stored,
+    pub(super) reconciler: Reconciler,
     pub(super) protection: Protection,
     /// Network drivers that are programs outside of netnode.
     pub(super) programs: watch::Receiver<Programs>,
     pub(super) paths: PathTests,
-    /// Conflicts that were logged.
-    pub(super) logged: BTreeSet<(EndpointId, String)>,
-    /// What is wrong with paths, as it was logged.
-    pub(super) logged_paths: Vec<Advice>,
-    pub(super) ports: HeldPorts,
-    /// Ports that can't be had at the moment.
-    pub(super) busy: Busy,
-    pub(super) program_ports: ProgramPorts,
-    pub(super) entrances: EntranceStore,
+    pub(super) ports: Ports,
+    pub(super) logged: Logged,
+}
+
+/// The planning task's end of the kernel's reconciler.
+pub(super) struct Reconciler {
+    /// Until the first plan: a reconciler that was told nothing would remove everything.
+    unstarted: Option<(Linux, mpsc::Sender<Comparison>)>,
+    /// The rows from before the start are here: plans may reach the kernel.
+    begun: bool,
+    pub(super) wants: DesiredSender,
+    reports: mpsc::Receiver<Comparison>,
+    /// Its last report.
+    pub(super) last: Option<Comparison>,
+}
+
+/// Faults that the log has already.
+#[derive(Default)]
+pub(super) struct Logged {
+    conflicts: BTreeSet<(EndpointId, String)>,
+    pub(super) paths: Vec<Advice>,
+}
+
+impl Reconciler {
+    /// Without a kernel it never starts.
+    pub(super) fn new(kernel: Option<Linux>) -> Self {
+        let (report, reports) = mpsc::channel(MAX_COMMANDS);
+        let unstarted = kernel.map(|kernel| (kernel, report));
+        Self { unstarted, begun: false, wants: DesiredSender::default(), reports, last: None }
+    }
+
+    fn start_if_due(&mut self) {
+        let begun = self.begun;
+        let Some((kernel, reports)) = self.unstarted.take_if(|_| begun) else { return };
+        tokio::spawn(reconciler::run(kernel, self.wants.subscribe(), PERIOD, move |report| {
+            // Queue full: the next report supersedes this one.
+            let _ = reports.try_send(report);
+        }));
+    }
 }
 
 impl Planning {
@@ -188,8 +106,8 @@ impl Planning {
                 changed = tables.rows.changed() => changed.ok().map(|()| self.follow_tables()),
                 changed = tables.services.changed() => changed.ok().map(|()| self.follow_tables()),
                 changed = tables.catalog.changed() => changed.ok().map(|()| self.follow_tables()),
-                Some(told) = self.told.recv() => {
-                    self.last = Some(told);
+                Some(told) = self.reconciler.reports.recv() => {
+                    self.reconciler.last = Some(told);
                     self.tell_entrances();
                     self.tell_states();
                     Some(())
@@ -219,15 +137,11 @@ impl Planning {
         }
     }
 
-    /// Endpoints that come or go at the same time are saved together.
+    /// Endpoints that come or go at the same time are saved together. Each asker waits for its answer, so the order of
+    /// commands that are here at once doesn't matter.
     fn handle_commands(&mut self, commands: Vec<Command>) {
-        let mut edits = Vec::new();
-        for command in commands {
-            if !matches!(command, Command::Edit(_)) {
-                self.edit(mem::take(&mut edits));
-            }
-            edits.extend(self.handle_command(command));
-        }
+        let edits =
+            commands.into_iter().filter_map(|command| self.handle_command(command)).collect();
         self.edit(edits);
     }
 
@@ -248,9 +162,9 @@ impl Planning {
                 let _ = reply.send(self.planner.differing_rows(&tunnels));
             }
             // Not the first endpoint: plans reach the kernel already.
-            Command::Begin if self.begun => {}
+            Command::Begin if self.reconciler.begun => {}
             Command::Begin => {
-                self.begun = true;
+                self.reconciler.begun = true;
                 self.follow_tables();
             }
             Command::Explain { services, reply } => {
@@ -304,26 +218,22 @@ impl Planning {
 
     /// Makes a new plan if there is reason to, and hands it on.
     pub(super) fn replan(&mut self) {
-        let begins = self.begun && self.reconciler.is_some();
+        let begins = self.reconciler.begun && self.reconciler.unstarted.is_some();
         if !self.planner.is_stale() && !begins {
             self.hold_ports(false);
             return;
         }
-        self.busy = self.try_ports();
-        self.program_ports.update(&self.busy, &self.tables.services.borrow());
-        let plan = self.planner.plan(&self.busy);
-        self.entrances.keep(&plan.mesh.entrances);
-        let before = Arc::clone(&self.wants.borrow());
+        self.ports.busy = self.try_ports();
+        self.ports.of_programs.update(&self.ports.busy, &self.tables.services.borrow());
+        let plan = self.planner.plan(&self.ports.busy);
+        self.ports.entrances.keep(&plan.mesh.entrances);
+        let before = Arc::clone(&self.reconciler.wants.borrow());
         let is_new = before != plan.desired;
-        if self.begun && is_new {
-            self.wants.send_replace(Arc::clone(&plan.desired));
+        if self.reconciler.begun && is_new {
+            self.reconciler.wants.send_replace(Arc::clone(&plan.desired));
         }
         self.hold_ports(is_new);
-        if self.begun
-            && let Some(reconciler) = self.reconciler.take()
-        {
-            reconciler.start(self.wants.subscribe());
-        }
+        self.reconciler.start_if_due();
         let settled = self.is_settled();
         self.protect(settled);
         let plan = self.planner.latest();
@@ -337,7 +247,7 @@ impl Planning {
             moved: plan.moved.clone(),
             namesakes: self.planner.namesakes(),
             hosted: plan.ports.given.clone(),
-            program_ports: self.program_ports.all().clone(),
+            program_ports: self.ports.of_programs.all().clone(),
             mesh: plan.mesh.clone(),
             states: BTreeMap::new(),
             entrances: IngressPorts::new(),
@@ -371,11 +281,11 @@ impl Planning {
         let told: BTreeSet<(EndpointId, String)> = rivals
             .flat_map(|(id, of)| of.iter().map(|rival| (*id, self.planner.told(rival))))
             .collect();
-        for (id, why) in told.difference(&self.logged) {
+        for (id, why) in told.difference(&self.logged.conflicts) {
             let name = self.planner.locals().get(id).map(|local| local.name.to_string());
             tracing::warn!(endpoint = name, %id, "conflict: {why}");
         }
-        self.logged = told;
+        self.logged.conflicts = told;
         self.log_paths();
         Ok(())
     }

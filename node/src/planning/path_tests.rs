@@ -19,10 +19,10 @@ use netnode_plan::{
 };
 use tokio::sync::watch;
 
-use super::{NAMESPACES, ended::Held};
+use super::NAMESPACES;
 use crate::{
     drivers::paths::{self, Fault, Faults, Wants},
-    kernel::PathSockets,
+    kernel::{PathSockets, Sandboxes},
     members::{in_short, unnamed},
 };
 
@@ -30,15 +30,15 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathFaults {
     /// Hosts that endpoints can't talk to, or not well, and what to do.
-    pub(super) degraded: BTreeMap<EndpointId, Vec<String>>,
+    pub(crate) degraded: BTreeMap<EndpointId, Vec<String>>,
     /// Hosts that packets don't get to, or don't come from.
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// The faults with what to do.
-    pub(super) advice: Vec<Advice>,
+    pub(crate) advice: Vec<Advice>,
     /// What this host has to let in for plain overlays, and for encrypted ones.
-    pub(super) openings: [Vec<Opening>; 2],
+    pub(crate) openings: [Vec<Opening>; 2],
     /// How many hosts each cause concerns.
-    pub(super) counts: BTreeMap<Cause, usize>,
+    pub(crate) counts: BTreeMap<Cause, usize>,
 }
 
 /// The planner's end of the tests.
@@ -51,10 +51,10 @@ impl PathTests {
     pub(super) async fn start(
         db: &NetDb,
         state_dir: &std::path::Path,
-        held: &Held,
+        sandboxes: &Sandboxes,
     ) -> Result<Self, ServeError> {
         // Where the kernel can't be reached, endpoints say so.
-        let sockets = PathSockets::new(&state_dir.join(NAMESPACES), held.sandboxes.clone()).ok();
+        let sockets = PathSockets::new(&state_dir.join(NAMESPACES), sandboxes.clone()).ok();
         let (wants, wanted) = watch::channel(Wants::default());
         Ok(Self { wants, faults: paths::start(db, sockets, wanted).await? })
     }

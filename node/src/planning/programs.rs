@@ -1,0 +1,25 @@
+//! Programs that serve as network drivers on this host, and the states that they report.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use netnode_plan::{host::planner::State, records::EndpointId};
+
+/// What the programs have told. It outlives a program: what it has plugged in stays, while it restarts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Programs {
+    pub(crate) serving: BTreeSet<String>,
+    pub(crate) states: BTreeMap<EndpointId, State>,
+}
+
+impl Programs {
+    /// The state of an endpoint of a driver.
+    pub(super) fn state_of(&self, id: EndpointId, driver: &str) -> State {
+        match self.states.get(&id) {
+            Some(state) => state.clone(),
+            None if self.serving.contains(driver) => {
+                State::Pending(format!("the driver {driver} has not plugged it in yet"))
+            }
+            None => State::Pending(format!("no program serves the driver {driver} on this host")),
+        }
+    }
+}
