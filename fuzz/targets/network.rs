@@ -111,7 +111,7 @@ fn seeds() -> Vec<Vec<u8>> {
         aliases: vec![name("api")],
         addresses: vec!["10.0.0.3/24".parse().expect("an address")],
         mac: Mac::random([7; 6]),
-        sandbox: "box".into(),
+        netns: "box".into(),
         tunnels: tunnels.clone(),
         moves: 1,
         mtu: 1450,

@@ -28,7 +28,7 @@ use netnode_plan::{
         desired::Desired,
         firewall::Firewall,
         lb::{Balance, Spread},
-        links::Place,
+        links::Netns,
     },
     records::NetworkId,
 };
@@ -85,7 +85,7 @@ fn main() {
 struct Rules {
     kernel: Linux,
     comparer: Comparer,
-    place: Place,
+    place: Netns,
     balance: Balance,
 }
 
@@ -93,7 +93,7 @@ impl Rules {
     fn new(sandbox: &Path, balance: Balance) -> Self {
         let own = File::open("/proc/thread-self/ns/net").unwrap();
         let kernel = Linux::within(own, "/nonexistent".into()).unwrap();
-        let place = Place::Sandbox(sandbox.to_str().unwrap().to_owned());
+        let place = Netns::Sandbox(sandbox.to_str().unwrap().to_owned());
         Self { kernel, comparer: Comparer::default(), place, balance }
     }
 

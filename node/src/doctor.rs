@@ -175,7 +175,7 @@ pub(crate) async fn of_node(
 ) -> Result<Vec<Finding>, Stopped> {
     let mut findings = Vec::new();
     if let Some(hosts) = refused_by {
-        findings.push(fault(Cause::CutOff, refused::told(hosts)));
+        findings.push(fault(Cause::CutOff, refused::describe(hosts)));
     } else if info.node.isolated {
         findings.push(fault(Cause::CutOff, "cut off: no other node of the cluster answers"));
     }

@@ -19,7 +19,7 @@ use netnode_plan::{
         NetworkRecord, PEERS, Pools, SERVICES,
     },
     tables::{
-        self, Change,
+        self, RowChange,
         cache::{Output, TableCache},
         catalog::{Catalog, Listed, Scope},
         services::Services,
@@ -195,7 +195,8 @@ impl Reader {
 
     /// A row that is not understood is logged, and counts as gone.
     fn handle_event(&mut self, event: &Event) {
-        let Some((entry, (change, error))) = event.kind.entry().zip(Change::of_event(event)) else {
+        let Some((entry, (change, error))) = event.kind.entry().zip(RowChange::of_event(event))
+        else {
             return;
         };
         if let Some(error) = error {

@@ -81,7 +81,7 @@ fn a_name_that_one_node_never_learns_is_noticed() {
             aliases: Vec::new(),
             addresses: "10.0.0.1/24".parse().into_iter().collect(),
             mac: Mac([2, 0, 0, 0, 0, 1]),
-            sandbox: String::new(),
+            netns: String::new(),
             tunnels: Vec::new(),
             moves: 0,
             mtu: 1450,

@@ -8,7 +8,7 @@ use std::{hint::black_box, net::Ipv4Addr};
 use criterion::{Criterion, criterion_group, criterion_main};
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    host::dns::{DEFAULT_DOMAIN, Seat, Standing, View, Zone},
+    host::dns::{DEFAULT_DOMAIN, OwnerStatus, Seat, View, Zone},
     records::{
         Backend, EndpointId, EndpointRecord, Family, Mac, NetworkId, ServiceId, ServiceMode,
         ServiceRecord,
@@ -34,7 +34,7 @@ fn endpoint(number: u32) -> EndpointRecord {
         aliases: Vec::new(),
         addresses: vec![format!("{address}/8").parse().unwrap()],
         mac: Mac([2, 0, 0, 0, 0, 1]),
-        sandbox: "/run/netns/x".into(),
+        netns: "/run/netns/x".into(),
         tunnels: Vec::new(),
         moves: 0,
         mtu: 1450,
@@ -61,7 +61,7 @@ fn service(number: u32) -> ServiceRecord {
 fn look(c: &mut Criterion) {
     let mut zone = Zone::default();
     for number in 0..ENDPOINTS {
-        let row = Some((&endpoint(number), Standing::Up));
+        let row = Some((&endpoint(number), OwnerStatus::Up));
         zone.put_endpoint(NodeId([1; 16]), EndpointId(wide(number)), row);
     }
     for number in 0..SERVICES {
@@ -94,7 +94,7 @@ fn look(c: &mut Criterion) {
         let mut zone = zone.clone();
         let (id, record) = (EndpointId(wide(ENDPOINTS)), endpoint(ENDPOINTS));
         bencher.iter(|| {
-            zone.put_endpoint(NodeId([1; 16]), id, Some((&record, Standing::Up)));
+            zone.put_endpoint(NodeId([1; 16]), id, Some((&record, OwnerStatus::Up)));
             zone.put_endpoint(NodeId([1; 16]), id, None);
         });
     });

@@ -28,7 +28,7 @@ use super::{
     Control, Server, no_such_method, no_such_path,
     problem::{Refused, body},
     routes, stopped,
-    stream::{self, Source, respond, told},
+    stream::{self, Source, respond, sse_event},
 };
 
 /// Bytes of the secret in the link.
@@ -62,7 +62,7 @@ impl Drop for Open {
 impl Source for Open {
     async fn next(&mut self) -> Option<Bytes> {
         if let Some(url) = self.url.take() {
-            return Some(told("dashboard", &Dashboard { url }));
+            return Some(sse_event("dashboard", &Dashboard { url }));
         }
         let mut stopping = self.control.stopping.clone();
         tokio::select! {

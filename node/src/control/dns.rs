@@ -16,7 +16,7 @@ use netnode_api::{
 };
 use netnode_dns::LookupError;
 use netnode_plan::{
-    host::dns::{Part, Standing, check},
+    host::dns::{OwnerStatus, Part, check},
     records::{Alias, Aliases},
 };
 
@@ -110,7 +110,7 @@ fn shown_part(network: String, part: Part, who: impl Fn(NodeId) -> Who) -> DnsPa
         Part::Endpoint { name, node, addresses, standing, serves, told } => {
             let why = match standing {
                 _ if told => None,
-                Standing::Failed => Some("its node failed"),
+                OwnerStatus::Failed => Some("its node failed"),
                 _ if serves => Some(
                     "the service has an address of its own, or the endpoint is draining, disabled, \
                      unhealthy or weighs nothing",
@@ -124,9 +124,9 @@ fn shown_part(network: String, part: Part, who: impl Fn(NodeId) -> Who) -> DnsPa
                 addresses: addresses.iter().map(ToString::to_string).collect(),
                 node: Some(who(node)),
                 node_state: Some(match standing {
-                    Standing::Up => RowState::Alive,
-                    Standing::Suspected => RowState::Suspect,
-                    Standing::Failed => RowState::Failed,
+                    OwnerStatus::Up => RowState::Alive,
+                    OwnerStatus::Suspected => RowState::Suspect,
+                    OwnerStatus::Failed => RowState::Failed,
                 }),
                 told,
                 why: why.map(str::to_owned),

@@ -23,7 +23,7 @@ use super::{
     networks::network,
     problem::{Refused, body},
     stopped,
-    stream::{self, Source, respond, told},
+    stream::{self, Source, respond, sse_event},
 };
 use crate::{endpoints::Serving, planning::Shown};
 
@@ -87,7 +87,7 @@ impl Source for Following {
         loop {
             let news = self.news();
             if !news.is_empty() {
-                return Some(news.iter().flat_map(|event| told("driver", event)).collect());
+                return Some(news.iter().flat_map(|event| sse_event("driver", event)).collect());
             }
             let changed = async {
                 tokio::select! {
@@ -100,7 +100,7 @@ impl Source for Following {
                 Ok(true) => {}
                 Ok(false) => {
                     self.ended = true;
-                    return Some(told("driver", &DriverEvent::End));
+                    return Some(sse_event("driver", &DriverEvent::End));
                 }
                 Err(_) => return Some(stream::HEARTBEAT),
             }

@@ -81,10 +81,10 @@ pub(super) async fn attach(
     if let Some(path) = file {
         wish.resolv_conf = Some((path, control.dns.resolv_conf().await?));
     }
-    let how = if wish.takes_over { "moved here" } else { ATTACHED };
+    let how = if wish.move_here { "moved here" } else { ATTACHED };
     let endpoint = control.endpoints.attach(wish).await?;
     // A container may ask for names as soon as it is attached: its DNS server has to be ready.
-    stands(&control, &endpoint).await;
+    wait_served(&control, &endpoint).await;
     control.endpoints.write_file(&endpoint).await?;
     // Other nodes may have reported a conflict by now.
     let latest = control.endpoints.get(endpoint.id);
@@ -124,7 +124,7 @@ pub(super) async fn change(
     let serves = wanted.service.is_some() || wanted.task.is_some() || wanted.weight.is_some();
     let matters = is_named || serves || wanted.aliases.is_some();
     let endpoint = control.endpoints.change(&endpoint, wanted).await?;
-    stands(&control, &endpoint).await;
+    wait_served(&control, &endpoint).await;
     let changed = shown(&control, &endpoint);
     if is_named && is_provisional(Kind::Endpoint, before.name.as_str()) {
         note(&control, &changed, &format!("{ATTACHED}, {}", changed.addresses.join(" "))).await;
@@ -135,9 +135,9 @@ pub(super) async fn change(
 }
 
 /// Waits until the sandbox of an endpoint gets answers to its DNS questions.
-async fn stands(control: &Control, endpoint: &endpoints::Endpoint) {
+async fn wait_served(control: &Control, endpoint: &endpoints::Endpoint) {
     if !endpoint.local.is_waiting() {
-        control.dns.stands(&endpoint.local.sandbox, endpoint.local.network).await;
+        control.dns.wait_served(&endpoint.local.netns, endpoint.local.network).await;
     }
 }
 
@@ -225,7 +225,7 @@ fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
         task: wanted.task.as_deref().map(askable).transpose()?,
         weight: wanted.weight,
         key: wanted.key.map(key).transpose()?,
-        sandbox: wanted.netns,
+        netns: wanted.netns,
     })
 }
 
@@ -268,7 +268,7 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
         aliases: aliases(wanted.aliases)?,
         addresses: addresses.collect::<Result<_, _>>()?,
         mac: wanted.mac.map(|mac| parse("mac", &mac)).transpose()?,
-        sandbox: wanted.netns,
+        netns: wanted.netns,
         interface: wanted
             .interface
             .map(|name| parse::<LinkName>("interface", &name))
@@ -276,7 +276,7 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
         published: published.collect::<Result<_, Refused>>()?,
         service,
         gw_priority: wanted.gw_priority,
-        takes_over: wanted.move_here,
+        move_here: wanted.move_here,
         resolv_conf: None,
         key: wanted.key.map(key).transpose()?,
         hand_over: wanted.hand_over,
@@ -302,7 +302,7 @@ pub(super) fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoi
         aliases: local.aliases.iter().map(str::to_owned).collect(),
         network: local.network.to_string(),
         network_name: network,
-        netns: local.sandbox.clone(),
+        netns: local.netns.clone(),
         interface: local.interface.to_string(),
         addresses: local.addresses.iter().map(ToString::to_string).collect(),
         mac: local.mac.to_string(),
@@ -338,7 +338,7 @@ pub(super) fn backend(backend: &records::Backend) -> Backend {
 /// The state of an endpoint, without conflicts over its name.
 pub(super) fn state_of(control: &Control, endpoint: &endpoints::Endpoint) -> EndpointState {
     match endpoint.state.clone() {
-        planner::State::Ready => match control.dns.fault(&endpoint.local.sandbox) {
+        planner::State::Ready => match control.dns.fault(&endpoint.local.netns) {
             Some(fault) => EndpointState::Error(fault),
             None => EndpointState::Ready,
         },

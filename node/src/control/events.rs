@@ -26,7 +26,7 @@ use super::{
     names::Names,
     problem::Refused,
     stopped,
-    stream::{self, Source, respond, told},
+    stream::{self, Source, respond, sse_event},
 };
 
 /// Events in one answer of all hosts, and the least number for each of them.
@@ -81,11 +81,12 @@ impl Source for Following {
             let events = if is_over { None } else { self.news().await.ok() };
             let Some(events) = events else {
                 self.ended = true;
-                return Some(told("end", &None::<HostEvent>));
+                return Some(sse_event("end", &None::<HostEvent>));
             };
             if !events.is_empty() {
                 self.sent = Instant::now();
-                let texts: Vec<Bytes> = events.iter().map(|event| told("event", event)).collect();
+                let texts: Vec<Bytes> =
+                    events.iter().map(|event| sse_event("event", event)).collect();
                 return Some(texts.concat().into());
             }
             if self.sent.elapsed() >= HEARTBEAT {

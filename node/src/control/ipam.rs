@@ -26,7 +26,7 @@ use netnode_plan::{
     numbers::{
         ring::{Heir, Refusal, TakeoverError},
         spaces::SpaceId,
-        usage::{Level, Standing},
+        usage::{Level, Totals},
     },
     records::NetworkId,
 };
@@ -67,7 +67,7 @@ pub(super) async fn usage_of(
     Ok(Usage { spaces: spaces.collect(), silent: silent.collect() })
 }
 
-fn space(what: &What, standing: &Standing, names: &Names) -> SpaceUsage {
+fn space(what: &What, standing: &Totals, names: &Names) -> SpaceUsage {
     let nodes = standing.nodes.iter().map(|(node, part)| NodeUsage {
         node: names.who(*node),
         used: part.used.to_string(),

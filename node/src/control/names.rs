@@ -10,10 +10,10 @@ use netnode_api::{
 
 /// Names of members.
 #[derive(Debug, Default)]
-pub(super) struct Names(BTreeMap<NodeId, Known>);
+pub(super) struct Names(BTreeMap<NodeId, HostName>);
 
 #[derive(Clone, Debug)]
-struct Known {
+struct HostName {
     name: Option<String>,
     is_up: bool,
     generation: Generation,
@@ -29,7 +29,8 @@ impl Names {
         let Self(mut known) = Self::ask(db).await?;
         for (node, name) in db.admitted().await? {
             let (name, generation) = (Some(name.to_string()), Generation(0));
-            let known = known.entry(node).or_insert(Known { name: None, is_up: false, generation });
+            let known =
+                known.entry(node).or_insert(HostName { name: None, is_up: false, generation });
             known.name = known.name.take().or(name);
         }
         Ok(Self(known))
@@ -39,7 +40,7 @@ impl Names {
         let known = |info: &MemberInfo| {
             let name = info.name.as_ref().map(ToString::to_string);
             let is_up = !matches!(info.state, MemberState::Failed | MemberState::Left);
-            (info.member.id, Known { name, is_up, generation: info.member.generation })
+            (info.member.id, HostName { name, is_up, generation: info.member.generation })
         };
         Self(members.iter().map(known).collect())
     }
@@ -117,7 +118,7 @@ mod tests {
         let id = |byte: u8| NodeId([byte; 16]);
         let called = |name: Option<&str>, is_up, generation| {
             let name = name.map(ToOwned::to_owned);
-            Known { name, is_up, generation: Generation(generation) }
+            HostName { name, is_up, generation: Generation(generation) }
         };
         let names = Names(BTreeMap::from([
             (id(0x11), called(Some("a"), true, 1)),

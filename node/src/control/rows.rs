@@ -35,10 +35,10 @@ struct List {
     selection: Selection,
     now_us: u64,
     /// The last row that was sent, or the end.
-    place: Place,
+    place: Cursor,
 }
 
-enum Place {
+enum Cursor {
     Start,
     After(Arc<Name>, RowKey),
     End,
@@ -50,7 +50,7 @@ pub(super) async fn list(
 ) -> Result<Response, Refused> {
     let selection = control.select(&query?.0).await?;
     let now_us = cluster_time(control.db.info().await?.node.clock_offset);
-    let list = List { db: control.db.clone(), selection, now_us, place: Place::Start };
+    let list = List { db: control.db.clone(), selection, now_us, place: Cursor::Start };
     let lines = stream::unfold(list, |mut list| async {
         let lines = list.next().await?;
         Some((Ok::<_, std::convert::Infallible>(lines), list))
@@ -65,7 +65,7 @@ impl List {
             let page = match self.page().await? {
                 Ok(page) => page,
                 Err(Refused(error)) => {
-                    self.place = Place::End;
+                    self.place = Cursor::End;
                     return Some(line(&ErrorBody { error }).into());
                 }
             };
@@ -84,14 +84,14 @@ impl List {
 
     async fn page(&mut self) -> Option<Result<Vec<NetworkRow>, Refused>> {
         let after = match &self.place {
-            Place::Start => None,
-            Place::After(network, key) => Some((&**network, key)),
-            Place::End => return None,
+            Cursor::Start => None,
+            Cursor::After(network, key) => Some((&**network, key)),
+            Cursor::End => return None,
         };
         match self.db.rows_page(&self.selection.filter, after, PAGE).await {
             Ok(page) => {
                 let (network, row) = page.last()?;
-                self.place = Place::After(Arc::clone(network), row.entry.row.clone());
+                self.place = Cursor::After(Arc::clone(network), row.entry.row.clone());
                 Some(Ok(page))
             }
             Err(stopped) => Some(Err(stopped.into())),
@@ -120,7 +120,7 @@ pub(super) async fn tables(
 ) -> Result<Json<Vec<rows::Table>>, Refused> {
     let selection = control.select(&query?.0).await?;
     let mut sums: BTreeMap<(Arc<Name>, Arc<str>, Lifetime), Sum> = BTreeMap::new();
-    let mut list = List { db: control.db.clone(), selection, now_us: 0, place: Place::Start };
+    let mut list = List { db: control.db.clone(), selection, now_us: 0, place: Cursor::Start };
     while let Some(page) = list.page().await {
         for (network, row) in page?.into_iter().filter(|(_, row)| list.selection.selects(row)) {
             let key = &row.entry.row;

@@ -27,8 +27,8 @@ use netnode_plan::{
         ServiceMode, ServiceRecord,
     },
     tables::{
-        backends::{Serving, Standing as NodeStanding},
-        services::{Claim, Conflict, Listed, State as Standing},
+        backends::{NodeStatus as NodeStanding, Serving},
+        services::{Claim, Conflict, Listed, State as NodeStatus},
     },
 };
 
@@ -46,7 +46,7 @@ use crate::{
     endpoints,
     members::{in_short, unnamed},
     row_turns::TurnError,
-    services::{self, Change, ChangeError, RemoveError, StandingError, VipError, Wanted},
+    services::{self, BackendsError, ChangeError, RemoveError, ServiceUpdate, VipError, Wanted},
 };
 
 pub(super) async fn list(
@@ -135,7 +135,7 @@ async fn changed(
 async fn completed(
     control: &Control,
     (id, listed): (ServiceId, &Listed),
-    standing: &services::Standing,
+    standing: &services::Backends,
     names: &Names,
 ) -> Result<Service, Refused> {
     let usages = docker::usages(&control.db, Some(&listed.record)).await?;
@@ -205,10 +205,10 @@ fn external(wanted: Option<&str>) -> Result<Option<ExternalTraffic>, Problem> {
     wanted.map(|wanted| parse("external_traffic", wanted)).transpose()
 }
 
-fn change(wanted: UpdateService) -> Result<Change, Refused> {
+fn change(wanted: UpdateService) -> Result<ServiceUpdate, Refused> {
     let unpublish = wanted.unpublish.iter();
     let unpublish = unpublish.map(|of| Ok((of.target, parse("protocol", &of.protocol)?)));
-    Ok(Change {
+    Ok(ServiceUpdate {
         mode: wanted.mode.map(|mode| parse("mode", &mode)).transpose()?,
         vips: parse_all("vips", &wanted.vips)?,
         publish: wanted.publish.iter().map(port).collect::<Result<_, _>>()?,
@@ -236,7 +236,7 @@ fn port(wanted: &PublishedPort) -> Result<Port, Problem> {
 fn service(
     control: &Control,
     (id, listed): (ServiceId, &Listed),
-    standing: &services::Standing,
+    standing: &services::Backends,
     names: &Names,
     usages: &Usages,
 ) -> Service {
@@ -250,11 +250,13 @@ fn service(
     let own = backends_here(control, *network, name);
     let (mut closed, hindered) = (closed(control, listed), hindered(control, &own, names));
     let state = match listed.state(network_name.is_some(), tally) {
-        Standing::Ready => in_conflict(&closed, &hindered)
+        NodeStatus::Ready => in_conflict(&closed, &hindered)
             .or_else(|| misled(control, listed, names))
             .unwrap_or(ServiceState::Ready),
-        Standing::Pending(why) => ServiceState::Pending(why.to_owned()),
-        Standing::Conflict(conflict) => ServiceState::Conflict(told(control, &conflict)),
+        NodeStatus::Pending(why) => ServiceState::Pending(why.to_owned()),
+        NodeStatus::Conflict(conflict) => {
+            ServiceState::Conflict(describe_conflict(control, &conflict))
+        }
     };
     // Nothing is wrong with ports at an address of another host.
     let shown = control.endpoints.watch().borrow().clone();
@@ -374,7 +376,7 @@ fn in_conflict(closed: &[ClosedPort], hindered: &[Hindered]) -> Option<ServiceSt
 }
 
 /// Describes a conflict by the other service's name, or by its id if both have the same name.
-fn told(control: &Control, conflict: &Conflict) -> String {
+fn describe_conflict(control: &Control, conflict: &Conflict) -> String {
     let all = control.services.all();
     let name = all.get(conflict.with).map(|listed| listed.record.name.to_string());
     let by = match (&conflict.claim, name) {
@@ -415,11 +417,11 @@ fn backend(serving: &Serving, names: &Names) -> Backend {
     }
 }
 
-impl From<StandingError> for Refused {
-    fn from(error: StandingError) -> Self {
+impl From<BackendsError> for Refused {
+    fn from(error: BackendsError) -> Self {
         match error {
-            StandingError::Name(error) => error.into(),
-            StandingError::Stopped(stopped) => stopped.into(),
+            BackendsError::Name(error) => error.into(),
+            BackendsError::Stopped(stopped) => stopped.into(),
         }
     }
 }

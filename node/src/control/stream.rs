@@ -33,7 +33,7 @@ pub(super) fn respond(source: impl Source) -> Response {
 }
 
 /// One server-sent event. Its JSON contains no line breaks.
-pub(super) fn told(name: &str, event: &impl Serialize) -> Bytes {
+pub(super) fn sse_event(name: &str, event: &impl Serialize) -> Bytes {
     let mut text = format!("event: {name}\ndata: ").into_bytes();
     text.extend(line(event));
     text.push(b'\n');

@@ -24,7 +24,7 @@ use super::{
     problem::Refused,
     select::Selection,
     stopped,
-    stream::{self, Source, respond, told},
+    stream::{self, Source, respond, sse_event},
 };
 
 /// Shortest time between two requests for the names of members, because an owner is unknown.
@@ -71,7 +71,7 @@ impl Source for Watching {
                 Err(_) => return Some(stream::HEARTBEAT),
                 Ok(None) => {
                     self.ended = true;
-                    return Some(told("end", &WatchEvent::End));
+                    return Some(sse_event("end", &WatchEvent::End));
                 }
                 Ok(Some(event)) if self.selects(&event) => return Some(self.tell(&event).await),
                 Ok(Some(_)) => {}
@@ -103,7 +103,7 @@ impl Watching {
             WatchEvent::Snapshot => "snapshot",
             WatchEvent::End => "end",
         };
-        told(name, &event)
+        sse_event(name, &event)
     }
 }
 

@@ -8,8 +8,8 @@ use futures_util::{StreamExt, stream};
 use netnode_plan::host::{
     desired::Desired,
     firewall::Firewall,
-    ipsec::Change,
-    links::{HOST, Links, Place},
+    ipsec::IpsecChange,
+    links::{HOST, Links, Netns},
 };
 use tokio::{task, time::timeout};
 
@@ -38,9 +38,9 @@ const ENDPOINTS: &str = "endpoints.json";
 /// Detaches all endpoints, while the other nodes can still hear of it and stop sending to them.
 pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
     let all = endpoints.list();
-    let sandboxes = all.iter().map(|endpoint| endpoint.local.sandbox.clone()).collect();
+    let sandboxes = all.iter().map(|endpoint| endpoint.local.netns.clone()).collect();
     // The host's own endpoint belongs to the routing mesh, which would only attach it again.
-    let others = all.iter().filter(|endpoint| endpoint.local.sandbox != HOST);
+    let others = all.iter().filter(|endpoint| endpoint.local.netns != HOST);
     let detached = stream::iter(others).for_each_concurrent(AT_ONCE, async |endpoint| {
         let (network, name) = (endpoint.local.network.to_string(), &endpoint.local.name);
         if let Err(error) = endpoints.detach(&network, name).await {
@@ -99,8 +99,8 @@ fn sweep_kernel(
     sandboxes: &BTreeSet<String>,
 ) -> Result<(), String> {
     let mut wanted = Desired::default();
-    wanted.firewalls.insert(Place::Host, Firewall::default());
-    for place in sandboxes.iter().map(|path| Place::of_sandbox(path)) {
+    wanted.firewalls.insert(Netns::Host, Firewall::default());
+    for place in sandboxes.iter().map(|path| Netns::of_sandbox(path)) {
         wanted.links.insert(place.clone(), Links::new());
         wanted.firewalls.insert(place, Firewall::default());
     }
@@ -119,8 +119,8 @@ fn sweep_ipsec() -> io::Result<()> {
     let xfrm = Xfrm::new()?;
     // A kernel without IPsec has nothing of ours.
     let Ok(seen) = xfrm.look() else { return Ok(()) };
-    let policies = seen.policies.iter().map(|policy| Change::RemovePolicy(*policy));
-    let keys = seen.associations.keys().map(|association| Change::Remove(*association));
-    let changes: Vec<Change> = policies.chain(keys).collect();
+    let policies = seen.policies.iter().map(|policy| IpsecChange::RemovePolicy(*policy));
+    let keys = seen.associations.keys().map(|association| IpsecChange::Remove(*association));
+    let changes: Vec<IpsecChange> = policies.chain(keys).collect();
     if changes.is_empty() { Ok(()) } else { xfrm.act(&changes) }
 }

@@ -10,11 +10,11 @@ use std::{
 use netdb::{CLUSTER_NETWORK, NetDb, NodeId, Stopped};
 use netnode_plan::{
     host::{
-        dns::{Standing, lookup_order},
+        dns::{OwnerStatus, lookup_order},
         planner::{Locals, seen_as},
     },
     records::{Aliases, EndpointId, MAX_ALIAS_PARTS, NetworkId},
-    tables::{self, Change, catalog::Scope, services::Services},
+    tables::{self, RowChange, catalog::Scope, services::Services},
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -129,21 +129,21 @@ impl Follower {
             return;
         }
         for change in self.last.rows.changes_since(&tables::Tables::default()) {
-            if matches!(&change, Change::Endpoint(_, (node, _), _) if changed.contains(node)) {
+            if matches!(&change, RowChange::Endpoint(_, (node, _), _) if changed.contains(node)) {
                 self.handle_change(change);
             }
         }
     }
 
     /// Endpoints of this host are known before their rows, and on networks of this host alone there are no rows.
-    fn handle_change(&self, change: Change) {
+    fn handle_change(&self, change: RowChange) {
         match change {
-            Change::Endpoint(network, (node, id), row) if node != self.db.id() => {
+            RowChange::Endpoint(network, (node, id), row) if node != self.db.id() => {
                 let state = |state| seen_as(&self.last.cut_off, node, state).into();
                 let row = row.as_ref().map(|held| (&*held.record, state(held.state)));
                 self.listed.change(|names| names.put_endpoint(network, node, id, row));
             }
-            Change::Aliases(network, of @ ((node, _), _), row) if node != self.db.id() => {
+            RowChange::Aliases(network, of @ ((node, _), _), row) if node != self.db.id() => {
                 let row = row.map(|row| row.record);
                 self.listed.change(|names| names.put_aliases(network, of, row));
             }
@@ -162,11 +162,10 @@ impl Follower {
         if paths.is_empty() {
             return;
         }
-        let there =
-            locals.filtered(|_, local| !local.is_waiting() && paths.contains(&local.sandbox));
+        let there = locals.filtered(|_, local| !local.is_waiting() && paths.contains(&local.netns));
         let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for local in there.values() {
-            attached.entry(&local.sandbox).or_default().push((local.network, local.gw_priority));
+            attached.entry(&local.netns).or_default().push((local.network, local.gw_priority));
         }
         let catalog = self.tables.catalog.borrow().clone();
         paths.retain(|path| match attached.remove(path.as_str()) {
@@ -196,10 +195,10 @@ impl Follower {
     fn put_own_names(&self, locals: &Locals, before: &Locals) -> BTreeSet<String> {
         let (node, mut paths) = (self.db.id(), BTreeSet::new());
         for (id, was, is) in locals.differences(before) {
-            paths.extend(was.iter().chain(&is).map(|local| local.sandbox.clone()));
+            paths.extend(was.iter().chain(&is).map(|local| local.netns.clone()));
             if let Some(local) = is {
                 let record = local.record(&[], 0);
-                let row = Some((&record, Standing::Up));
+                let row = Some((&record, OwnerStatus::Up));
                 self.put_own_aliases(local.network, *id, &local.aliases);
                 self.listed.change(|names| names.put_endpoint(local.network, node, *id, row));
             } else if let Some(gone) = was {

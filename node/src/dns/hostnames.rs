@@ -8,11 +8,11 @@ use netnode_plan::host::{dns::Hostname, planner::Locals};
 use tokio::task;
 
 use super::served::Sandboxes;
-use crate::kernel::Sandboxes as Held;
+use crate::kernel::Sandboxes as OpenSandboxes;
 
 /// Reads them.
 #[derive(Debug)]
-pub(super) struct Hostnames(pub(super) Held);
+pub(super) struct Hostnames(pub(super) OpenSandboxes);
 
 impl Hostnames {
     /// The host names of the sandboxes of these endpoints. Only those have one that were attached by a process.
@@ -21,7 +21,7 @@ impl Hostnames {
         sandboxes: &Sandboxes,
         locals: &Locals,
     ) -> BTreeMap<String, Hostname> {
-        let paths = locals.values().map(|local| &local.sandbox);
+        let paths = locals.values().map(|local| &local.netns);
         let paths: BTreeSet<&String> = paths.filter(|path| path.starts_with("/proc/")).collect();
         if paths.is_empty() {
             return BTreeMap::new();
@@ -31,10 +31,10 @@ impl Hostnames {
             task::spawn_blocking(move || held.hostnames(paths)).await.unwrap_or_default();
         found.retain(|_, name| name != "localhost" && check_alias(name).is_ok());
         let named = locals.values().filter_map(|local| {
-            let name = found.get(&local.sandbox)?;
-            let is_first = sandboxes.get(&local.sandbox)?.first() == Some(&local.network);
+            let name = found.get(&local.netns)?;
+            let is_first = sandboxes.get(&local.netns)?.first() == Some(&local.network);
             let addresses = local.addresses.iter().map(IpNet::addr).collect();
-            is_first.then(|| (local.sandbox.clone(), Hostname { name: name.clone(), addresses }))
+            is_first.then(|| (local.netns.clone(), Hostname { name: name.clone(), addresses }))
         });
         named.collect()
     }

@@ -31,7 +31,7 @@ struct Network {
 
 /// What is known of all networks.
 #[derive(Debug, Default)]
-struct Known {
+struct NameData {
     zones: Zones,
     networks: BTreeMap<NetworkId, Network>,
     /// The catalog that `networks` is made from.
@@ -47,7 +47,7 @@ struct Known {
 /// All networks. It is written to for one row at a time, and read for one question at a time.
 #[derive(Debug, Default)]
 pub(super) struct Listed {
-    known: RwLock<Known>,
+    known: RwLock<NameData>,
     /// Those whose rows are all here.
     synced: watch::Sender<BTreeSet<NetworkId>>,
 }
@@ -62,7 +62,7 @@ impl Listed {
     /// they are not `used` here any more.
     pub(super) fn handle_catalog(&self, catalog: &Catalog, used: impl Fn(NetworkId) -> bool) {
         let mut known = self.write();
-        let Known { zones, networks, catalog: before, removed, .. } = &mut *known;
+        let NameData { zones, networks, catalog: before, removed, .. } = &mut *known;
         for (id, _, now) in catalog.changes_since(before) {
             let Some(listed) = now else {
                 removed.insert(id);
@@ -112,12 +112,12 @@ impl Listed {
         self.synced.subscribe()
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Known> {
+    fn read(&self) -> RwLockReadGuard<'_, NameData> {
         // What is guarded is valid between any two statements.
         self.known.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Known> {
+    fn write(&self) -> RwLockWriteGuard<'_, NameData> {
         self.known.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

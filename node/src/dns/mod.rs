@@ -97,7 +97,7 @@ pub(crate) enum NoResolvConf {
 }
 
 /// How each sandbox is answered, by the path to its namespace: `Err` says why it is not.
-type Standings = BTreeMap<String, Result<(), String>>;
+type ServerStatuses = BTreeMap<String, Result<(), String>>;
 
 /// The names of this host's sandboxes. Clones share it.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ pub(crate) struct Dns {
     settings: Arc<Settings>,
     listed: Arc<Listed>,
     forwarder: Forwarder,
-    standings: watch::Receiver<Standings>,
+    statuses: watch::Receiver<ServerStatuses>,
     stop: mpsc::Sender<oneshot::Sender<()>>,
 }
 
@@ -120,7 +120,7 @@ impl Dns {
         let settings = Arc::new(Settings::from(settings));
         let listed = Arc::new(Listed::default());
         let forwarder = upstreams::forwarder(&settings, &listed);
-        let (tell, standings) = watch::channel(Standings::new());
+        let (tell, statuses) = watch::channel(ServerStatuses::new());
         let (stop, stopping) = mpsc::channel(1);
         let follower = Follower {
             db: db.clone(),
@@ -142,7 +142,7 @@ impl Dns {
             stopping,
         };
         tokio::spawn(follower.run());
-        Ok(Self { settings, listed, forwarder, standings, stop })
+        Ok(Self { settings, listed, forwarder, statuses, stop })
     }
 
     /// What a sandbox's `resolv.conf` has to say.
@@ -158,16 +158,16 @@ impl Dns {
 
     /// Why the names of a sandbox are not answered, if so.
     pub(crate) fn fault(&self, sandbox: &str) -> Option<String> {
-        self.standings.borrow().get(sandbox)?.clone().err()
+        self.statuses.borrow().get(sandbox)?.clone().err()
     }
 
     /// Waits until a sandbox is answered with the names of a network, or it is known why it is not.
-    pub(crate) async fn stands(&self, sandbox: &str, network: NetworkId) {
+    pub(crate) async fn wait_served(&self, sandbox: &str, network: NetworkId) {
         if self.settings.listen.is_some() {
-            let (mut standings, mut synced) = (self.standings.clone(), self.listed.synced());
+            let (mut statuses, mut synced) = (self.statuses.clone(), self.listed.synced());
             let known = async {
                 // An error means that the node is stopping.
-                let _ = standings.wait_for(|standings| standings.contains_key(sandbox)).await;
+                let _ = statuses.wait_for(|statuses| statuses.contains_key(sandbox)).await;
                 let _ = synced.wait_for(|synced| synced.contains(&network)).await;
             };
             // Beyond that it is under way.

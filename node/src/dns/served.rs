@@ -24,15 +24,15 @@ use tokio::{
 };
 
 use super::{
-    Settings, Standings,
+    ServerStatuses, Settings,
     left::{self, Left},
     listed::{Listed, Sandbox},
     worker::Worker,
 };
 use crate::{
     kernel::{
-        DnsSockets, Namespace, NamespaceId, Sandboxes as Held, ask_engine, open_dns_sockets,
-        reuse_dns_sockets,
+        DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine,
+        open_dns_sockets, reuse_dns_sockets,
     },
     service,
 };
@@ -88,24 +88,24 @@ type Opened = (DnsSockets, Vec<OwnedFd>);
 pub(super) struct Served {
     settings: Arc<Settings>,
     listed: Arc<Listed>,
-    held: Held,
+    held: OpenSandboxes,
     forwarder: Forwarder,
     worker: Worker,
     servers: BTreeMap<String, Server>,
     /// Sockets of an earlier process, by the name of their sandbox, and until when they are of use.
     left: Left,
     left_until: Instant,
-    tell: watch::Sender<Standings>,
+    tell: watch::Sender<ServerStatuses>,
 }
 
 impl Served {
     pub(super) fn new(
         settings: &Arc<Settings>,
         listed: &Arc<Listed>,
-        held: Held,
+        held: OpenSandboxes,
         forwarder: Forwarder,
         worker: Worker,
-        tell: watch::Sender<Standings>,
+        tell: watch::Sender<ServerStatuses>,
     ) -> Self {
         let mut left = service::kept();
         match left::take(&settings.left) {

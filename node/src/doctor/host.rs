@@ -36,7 +36,7 @@ pub(super) async fn examine(
     let (own, further) = (node.member.addr.ip(), endpoints.further_addresses().to_vec());
     let catalog = networks.catalog();
     let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
-    let of_host = endpoints.list().into_iter().filter(|endpoint| endpoint.local.sandbox == HOST);
+    let of_host = endpoints.list().into_iter().filter(|endpoint| endpoint.local.netns == HOST);
     let of_host: Vec<_> = of_host.map(|endpoint| endpoint.local.network).collect();
     let used: Vec<_> = used.map(|(id, it)| (it.record.clone(), of_host.contains(&id))).collect();
     let look = move || {

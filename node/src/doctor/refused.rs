@@ -36,7 +36,7 @@ pub(super) async fn among<'a>(
 }
 
 /// What a host is told that these members refuse.
-pub(super) fn told(hosts: &str) -> String {
+pub(super) fn describe(hosts: &str) -> String {
     format!(
         "cut off: refused by {hosts}, as evicted hosts are; if `netdbctl node evicted` lists this one there, or it \
          was away for weeks, run `netdbctl leave` here, and join again"
@@ -57,7 +57,7 @@ pub(crate) async fn watch(db: NetDb) {
         }
         let Ok(refusing) = refused_by(&db, &info, &members).await else { return };
         if let Some(hosts) = refusing.as_deref().filter(|_| !was_refused) {
-            tracing::warn!(cause = Cause::CutOff.name(), "{}", told(hosts));
+            tracing::warn!(cause = Cause::CutOff.name(), "{}", describe(hosts));
         }
         was_refused = refusing.is_some();
         sleep(PERIOD).await;

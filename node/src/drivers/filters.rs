@@ -10,7 +10,7 @@ use std::{
 use netnode_plan::host::{
     firewall::{self, ConntrackFlush, Edits, Firewall, next_generation},
     lb::Balance,
-    links::{Place, Seen},
+    links::{Netns, Seen},
     reconcile::Action,
 };
 
@@ -20,13 +20,13 @@ use crate::kernel::{Failure, Kernel, KernelError};
 /// What is known of all sandboxes, and what the host leads to endpoints.
 #[derive(Debug, Default)]
 pub(super) struct Filters {
-    held: BTreeMap<Place, Held>,
+    held: BTreeMap<Netns, AppliedFilter>,
     flush: Option<ConntrackFlush>,
 }
 
 /// What one was left as.
 #[derive(Clone, Debug)]
-struct Held {
+struct AppliedFilter {
     generation: u32,
     is: Firewall,
     /// The indices of its links with bandwidth limits: their chains come after them, and go with them.
@@ -36,15 +36,15 @@ struct Held {
 /// What has to be done about one.
 #[derive(Debug)]
 pub(super) struct Step {
-    at: Place,
+    at: Netns,
     pub(super) actions: Vec<Action>,
     /// As it is then.
-    left: Held,
+    left: AppliedFilter,
 }
 
 /// Whether a place's packet filter is kept here.
-pub(super) fn is_kept(at: &Place) -> bool {
-    matches!(at, Place::Sandbox(_))
+pub(super) fn is_kept(at: &Netns) -> bool {
+    matches!(at, Netns::Sandbox(_))
 }
 
 impl Filters {
@@ -60,7 +60,7 @@ impl Filters {
         view: &View,
     ) -> Result<Vec<Step>, KernelError> {
         let seen = view.seen();
-        let is_gone = |at: &Place| view.is_fresh(at) && !seen.contains_key(at);
+        let is_gone = |at: &Netns| view.is_fresh(at) && !seen.contains_key(at);
         let places = view.doubtful();
         let places =
             places.unwrap_or_else(|| wanted.keys().chain(self.held.keys()).cloned().collect());
@@ -70,8 +70,9 @@ impl Filters {
                 self.held.remove(at);
                 continue;
             };
-            let mut is_so =
-                |held: &&Held| !view.is_fresh(at) || kernel.is_unchanged(at, held.generation);
+            let mut is_so = |held: &&AppliedFilter| {
+                !view.is_fresh(at) || kernel.is_unchanged(at, held.generation)
+            };
             let held = self.held.get(at).filter(&mut is_so);
             let held = held.filter(|held| held.limited == limited(firewall, seen, at));
             if held.is_some_and(|held| held.is == *firewall) || !seen.contains_key(at) {
@@ -117,18 +118,18 @@ impl Filters {
     /// How what contradicts the rules of the host is ended, once they are as they are wanted. Where rules were missing
     /// (`mended`), something may have passed them by, at a start as well.
     pub(super) fn end_led(&mut self, wanted: &firewall::Wanted, mended: bool) -> Option<Action> {
-        let now = ConntrackFlush::of(wanted.get(&Place::Host)?);
+        let now = ConntrackFlush::of(wanted.get(&Netns::Host)?);
         let ends = self.flush.as_ref().and_then(|before| now.ends_of(before));
         let Some(flush) = ends.or_else(|| now.untranslated().filter(|_| mended)) else {
             self.flush = Some(now);
             return None;
         };
-        Some(Action::FlushConntrack { at: Place::Host, flush })
+        Some(Action::FlushConntrack { at: Netns::Host, flush })
     }
 
     /// That was done.
     pub(super) fn ended_led(&mut self, wanted: &firewall::Wanted) {
-        self.flush = wanted.get(&Place::Host).map(ConntrackFlush::of);
+        self.flush = wanted.get(&Netns::Host).map(ConntrackFlush::of);
     }
 
     /// They were taken, but for those that failed.
@@ -143,13 +144,13 @@ impl Filters {
     }
 }
 
-fn is_about(action: &Action, place: &Place) -> bool {
+fn is_about(action: &Action, place: &Netns) -> bool {
     matches!(action, Action::Filter { at, .. } | Action::EndFlows { at, .. } if at == place)
 }
 
-impl Held {
+impl AppliedFilter {
     /// From what it is to what it should be, if that can be told by what differs.
-    fn step(&self, at: &Place, firewall: &Firewall) -> Option<Step> {
+    fn step(&self, at: &Netns, firewall: &Firewall) -> Option<Step> {
         let Self { generation, is, limited } = self;
         let edits = if is == firewall { Edits::new() } else { firewall::rebalance(is, firewall)? };
         let pairs = firewall
@@ -165,7 +166,7 @@ impl Held {
 }
 
 /// From what was read to what it should be. What went meanwhile is not known: connections are looked at.
-fn whole(at: &Place, firewall: &Firewall, found: &firewall::SeenFirewall, seen: &Seen) -> Step {
+fn whole(at: &Netns, firewall: &Firewall, found: &firewall::SeenFirewall, seen: &Seen) -> Step {
     let balances = || firewall.balances.values();
     let mut gone = firewall::balanced(found);
     gone.retain(|address| balances().all(|balance| balance.get(*address).is_none()));
@@ -177,7 +178,7 @@ fn whole(at: &Place, firewall: &Firewall, found: &firewall::SeenFirewall, seen: 
 }
 
 /// The indices of the links with bandwidth limits that a sandbox has.
-fn limited(firewall: &Firewall, seen: &Seen, at: &Place) -> Vec<u32> {
+fn limited(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32> {
     let names = firewall.limits.values().flat_map(|limited| &limited.links);
     let links = names.filter_map(|name| seen.get(at)?.get(name));
     links.filter(|link| link.mark.is_some()).map(|link| link.index).collect()
@@ -185,14 +186,14 @@ fn limited(firewall: &Firewall, seen: &Seen, at: &Place) -> Vec<u32> {
 
 /// With what has to end: addresses that are `gone` are balanced no more.
 fn step(
-    at: &Place,
+    at: &Netns,
     (firewall, limited): (&Firewall, Vec<u32>),
     generation: u32,
     edits: Edits,
     gone: Option<BTreeSet<IpAddr>>,
 ) -> Step {
     let mut actions = Vec::new();
-    let mut left = Held { generation, is: firewall.clone(), limited };
+    let mut left = AppliedFilter { generation, is: firewall.clone(), limited };
     if !edits.is_empty() {
         left.generation = next_generation(generation);
         actions.push(Action::Filter { at: at.clone(), generation, edits });

@@ -13,7 +13,7 @@ use std::{
 
 use netdb::{AskError, NetDb, NodeId, Request, Requests, ServeError};
 use netnode_plan::host::ipsec::{
-    self, Answer, Association, Change, Members, Question, Seen, Wanted,
+    self, Answer, Association, IpsecChange, Members, Question, Seen, Wanted,
 };
 use tokio::{
     sync::watch,
@@ -195,7 +195,7 @@ impl KeyExchange {
         });
     }
 
-    async fn act(&mut self, changes: Vec<Change>) -> io::Result<()> {
+    async fn act(&mut self, changes: Vec<IpsecChange>) -> io::Result<()> {
         if changes.is_empty() {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use netnode_plan::host::{
     desired::Desired,
     firewall::{self, Blocked},
-    links::{Kind, Place, Seen},
+    links::{Kind, Netns, Seen},
     policy,
     reconcile::{Action, Obstacle, Plan, plan_filters},
 };
@@ -109,11 +109,11 @@ fn compare(
 
 /// Takes all steps, rules first. Where one of these failed, no tunnel is made that nothing may pass in clear.
 fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
-    let Some(host) = wanted.firewalls.get(&Place::Host).filter(|host| !host.sealed.is_empty())
+    let Some(host) = wanted.firewalls.get(&Netns::Host).filter(|host| !host.sealed.is_empty())
     else {
         return kernel.act(pending);
     };
-    let is_rule = |action: &&Action| matches!(action, Action::Filter { at: Place::Host, .. });
+    let is_rule = |action: &&Action| matches!(action, Action::Filter { at: Netns::Host, .. });
     let (rules, others) = pending.split_at(pending.iter().take_while(is_rule).count());
     let mut failures = kernel.act(rules);
     let is_sealed = |action: &&Action| match action {
@@ -135,7 +135,7 @@ fn rules(
     seen: &Seen,
 ) -> Result<Vec<Action>, KernelError> {
     let none = BTreeMap::new();
-    let links = seen.get(&Place::Host).unwrap_or(&none);
+    let links = seen.get(&Netns::Host).unwrap_or(&none);
     let changes =
         policy::plan(wanted.policy.as_ref(), &wanted.routing, &kernel.policy(links)?, links);
     Ok(changes.into_iter().map(Action::Policy).collect())
@@ -158,7 +158,7 @@ pub struct Comparer {
     settled: Option<Settled>,
     kept: Filters,
     /// The sandbox that was looked at last in its turn.
-    last: Option<Place>,
+    last: Option<Netns>,
 }
 
 #[derive(Debug)]
@@ -199,13 +199,13 @@ impl Comparer {
         };
         let after = self.last.take();
         let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
-        let turn: Vec<&Place> = rest.filter(|place| is_kept(place)).take(TURN).collect();
+        let turn: Vec<&Netns> = rest.filter(|place| is_kept(place)).take(TURN).collect();
         // After the last one the first follows.
         self.last = turn.last().filter(|_| turn.len() == TURN).map(|place| (*place).clone());
         // One that was missing may be back.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
         let paths = turn.into_iter().chain(missing).filter_map(|place| match place {
-            Place::Sandbox(path) => Some(path.clone()),
+            Netns::Sandbox(path) => Some(path.clone()),
             _ => None,
         });
         let paths = paths.collect();
@@ -302,7 +302,7 @@ fn firewalls(
     seen: &Seen,
 ) -> Result<firewall::Seen, KernelError> {
     let mut filters = firewall::Seen::new();
-    let known = |at: &Place| !is_kept(at) && seen.contains_key(at);
+    let known = |at: &Netns| !is_kept(at) && seen.contains_key(at);
     for (at, firewall) in wanted.iter().filter(|(at, _)| known(at)) {
         match kernel.firewall(at) {
             Ok(found) => drop(filters.insert(at.clone(), found)),
@@ -334,7 +334,7 @@ mod tests {
             link.fdb_remote.insert(Mac([2, 0, 0, 0, 0, *last]), [192, 0, 2, 2].into());
         }
         let links = Links::from([(LinkName::new("vxlan0").unwrap(), link)]);
-        Wanted::from([(Place::Network(NETWORK), links)]).into()
+        Wanted::from([(Netns::Network(NETWORK), links)]).into()
     }
 
     #[test]
@@ -354,20 +354,20 @@ mod tests {
     fn a_sealed_tunnel_waits_for_its_rules() {
         let mut wanted = wanted(&[]);
         let sealed = firewall::Firewall { sealed: [4789].into(), ..firewall::Firewall::default() };
-        wanted.firewalls.insert(Place::Host, sealed.clone());
+        wanted.firewalls.insert(Netns::Host, sealed.clone());
         let mut kernel = Fake::default();
-        kernel.firewall(&Place::Host).unwrap();
+        kernel.firewall(&Netns::Host).unwrap();
         let edits = firewall::edits(&sealed, &firewall::SeenFirewall::default(), &BTreeMap::new());
         let rules =
-            |generation| Action::Filter { at: Place::Host, generation, edits: edits.clone() };
-        let link = wanted.links[&Place::Network(NETWORK)].values().next().unwrap().clone();
+            |generation| Action::Filter { at: Netns::Host, generation, edits: edits.clone() };
+        let link = wanted.links[&Netns::Network(NETWORK)].values().next().unwrap().clone();
         let name = LinkName::new("vxlan0").unwrap();
-        let tunnel = Action::AddLink { at: Place::Host, name, link: Box::new(link) };
+        let tunnel = Action::AddLink { at: Netns::Host, name, link: Box::new(link) };
         // Somebody changed the packet filter since it was looked at.
         let failures = act(&mut kernel, &[rules(7), tunnel.clone()], &wanted);
-        assert_eq!((failures.len(), kernel.model.seen[&Place::Host].len()), (1, 0));
+        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (1, 0));
         let failures = act(&mut kernel, &[rules(0), tunnel], &wanted);
-        assert_eq!((failures.len(), kernel.model.seen[&Place::Host].len()), (0, 1));
+        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (0, 1));
     }
 
     #[test]
@@ -376,7 +376,7 @@ mod tests {
         let name = LinkName::new("mesh0").unwrap();
         let link = Link::new(Mark::network(NETWORK), Kind::Bridge, 1450);
         let links = Links::from([(name.clone(), link)]);
-        let mut wanted: Desired = Wanted::from([(Place::Host, links)]).into();
+        let mut wanted: Desired = Wanted::from([(Netns::Host, links)]).into();
         comparer.compare(&mut kernel, &wanted.clone().into()).unwrap();
         wanted.policy = Some(policy::Policy { link: name, families: [Family::V4].into() });
         let report = comparer.follow(&mut kernel, &wanted.clone().into()).unwrap();
@@ -392,10 +392,10 @@ mod tests {
     /// Beside what is wanted of the network, a pair that leads from it to a sandbox.
     fn with_sandbox(macs: &[u8], path: &str) -> Desired {
         let mut more = wanted(macs);
-        let (at, name) = (Place::Sandbox(path.into()), LinkName::new("eth0").unwrap());
+        let (at, name) = (Netns::Sandbox(path.into()), LinkName::new("eth0").unwrap());
         let kind = Kind::Veth { peer_at: at.clone(), peer: name.clone() };
         let port = Link::new(Mark::network(NETWORK), kind, 1450);
-        more.add_link(Place::Network(NETWORK), LinkName::new("p1").unwrap(), port);
+        more.add_link(Netns::Network(NETWORK), LinkName::new("p1").unwrap(), port);
         let end = Link::new(Mark::network(NETWORK), Kind::VethEnd, 1450);
         more.add_link(at, name, end);
         more
@@ -418,7 +418,7 @@ mod tests {
             kernel
                 .model
                 .seen
-                .insert(Place::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
+                .insert(Netns::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
             let report = comparer.follow(&mut kernel, &more.clone().into()).unwrap();
             assert!(report.steps > 0 && report.is_settled() && report.obstacles.is_empty());
             assert_eq!(kernel.looks, looks);
@@ -436,20 +436,20 @@ mod tests {
         let mut all = wanted(&[]);
         for n in 0..2 * TURN + 3 {
             let lo = [(LinkName::new("lo").unwrap(), SeenLink::default())].into();
-            kernel.model.seen.insert(Place::Sandbox(path(n)), lo);
+            kernel.model.seen.insert(Netns::Sandbox(path(n)), lo);
             let more = with_sandbox(&[], &path(n)).links;
-            all.links.insert_all(&more.filtered(|at, _| matches!(at, Place::Sandbox(_))));
+            all.links.insert_all(&more.filtered(|at, _| matches!(at, Netns::Sandbox(_))));
             let end = LinkName::new(&format!("p{n}")).unwrap();
-            let (at, peer) = (Place::Sandbox(path(n)), LinkName::new("eth0").unwrap());
+            let (at, peer) = (Netns::Sandbox(path(n)), LinkName::new("eth0").unwrap());
             let port = Link::new(Mark::network(NETWORK), Kind::Veth { peer_at: at, peer }, 1450);
-            all.links.get_mut(&Place::Network(NETWORK)).unwrap().insert(end, port);
+            all.links.get_mut(&Netns::Network(NETWORK)).unwrap().insert(end, port);
         }
         let all = Arc::new(all);
         assert!(comparer.compare(&mut kernel, &all).unwrap().is_settled());
         assert_eq!(Comparer::turns(&all), 3);
         for broken in [0, TURN, 2 * TURN + 2, 1] {
             let link = LinkName::new("eth0").unwrap();
-            let there = Place::Sandbox(path(broken));
+            let there = Netns::Sandbox(path(broken));
             kernel.model.seen.get_mut(&there).unwrap().get_mut(&link).unwrap().mtu = 9;
             let steps = (0..3).map(|_| comparer.patrol(&mut kernel, &all).unwrap().steps);
             assert_eq!(steps.sum::<usize>(), 1, "{broken}");
@@ -463,7 +463,7 @@ mod tests {
             let kind = Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id };
             let links =
                 [(LinkName::new("v").unwrap(), Link::new(Mark::network(NETWORK), kind, 1500))];
-            Desired::from(Wanted::from([(Place::Host, links.into())]))
+            Desired::from(Wanted::from([(Netns::Host, links.into())]))
         };
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         comparer.follow(&mut kernel, &vlan(41).into()).unwrap();
@@ -479,13 +479,13 @@ mod tests {
         let looks = kernel.looks;
         // Somebody else was quicker, and the kernel refuses a second one of that name.
         let name = LinkName::new("p1").unwrap();
-        let links = kernel.model.seen.get_mut(&Place::Network(NETWORK)).unwrap();
+        let links = kernel.model.seen.get_mut(&Netns::Network(NETWORK)).unwrap();
         links.insert(name, SeenLink::default());
         let lo = LinkName::new("lo").unwrap();
         kernel
             .model
             .seen
-            .insert(Place::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
+            .insert(Netns::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
         let report = comparer.follow(&mut kernel, &with_sandbox(&[1], "/run/1").into()).unwrap();
         assert!(matches!(&report.obstacles[..], [Obstacle::Foreign { .. }]), "{report:?}");
         assert!(kernel.looks > looks);

@@ -111,7 +111,7 @@ pub async fn run<K: Kernel + 'static>(
 #[cfg(test)]
 mod tests {
     use netnode_plan::{
-        host::links::{Kind, Link, Links, Mark, Place, Wanted},
+        host::links::{Kind, Link, Links, Mark, Netns, Wanted},
         records::{LinkName, NetworkId},
     };
     use tokio::sync::mpsc;
@@ -130,7 +130,7 @@ mod tests {
         let network = NetworkId([1; 16]);
         let bridge = Link::new(Mark::network(network), Kind::Bridge, 1450);
         let links = Links::from([(LinkName::new("br0").unwrap(), bridge)]);
-        let links = Wanted::from([(Place::Network(network), links)]);
+        let links = Wanted::from([(Netns::Network(network), links)]);
         wants.send_replace(Arc::new(links.into()));
         let report = told.recv().await.unwrap();
         assert!(report.is_settled() && report.steps > 0 && report.failures.is_empty());

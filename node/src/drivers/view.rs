@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use netnode_plan::host::{
     desired::Desired,
-    links::{Kind, Place, Seen, Wanted},
+    links::{Kind, Netns, Seen, Wanted},
     reconcile::{Action, Model, Obstacle, Part, Plan, plan},
 };
 
@@ -20,7 +20,7 @@ pub(super) struct View {
     /// What has changed, if all other links are as they are wanted.
     part: Option<Part>,
     /// The namespaces whose links or packet filter have changed then.
-    changed: BTreeSet<Place>,
+    changed: BTreeSet<Netns>,
 }
 
 impl View {
@@ -30,7 +30,7 @@ impl View {
     /// The kernel can't be read.
     pub(super) fn of(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Self, KernelError> {
         let sandboxes = wanted.links.keys().filter_map(|place| match place {
-            Place::Sandbox(path) => Some(path.clone()),
+            Netns::Sandbox(path) => Some(path.clone()),
             _ => None,
         });
         let model = Model::of(kernel.look(&sandboxes.collect())?);
@@ -42,9 +42,9 @@ impl View {
     }
 
     /// Whether a place was read last, and isn't only known from before.
-    pub(super) fn is_fresh(&self, at: &Place) -> bool {
+    pub(super) fn is_fresh(&self, at: &Netns) -> bool {
         let Some(looked) = &self.looked else { return true };
-        matches!(at, Place::Sandbox(path) if looked.contains(path))
+        matches!(at, Netns::Sandbox(path) if looked.contains(path))
     }
 
     /// Reads the host, our own namespaces and these sandboxes; the others are known from before.
@@ -57,7 +57,7 @@ impl View {
         sandboxes: BTreeSet<String>,
     ) -> Result<(), KernelError> {
         let read = kernel.look(&sandboxes)?;
-        let known = |at: &Place| matches!(at, Place::Sandbox(path) if !sandboxes.contains(path));
+        let known = |at: &Netns| matches!(at, Netns::Sandbox(path) if !sandboxes.contains(path));
         self.model.seen.retain(|at, _| known(at));
         self.model.seen.extend(read);
         self.looked = Some(sandboxes);
@@ -79,14 +79,14 @@ impl View {
         for obstacle in &plan.obstacles {
             match obstacle {
                 Obstacle::SandboxGone(path)
-                | Obstacle::Foreign { at: Place::Sandbox(path), .. } => {
+                | Obstacle::Foreign { at: Netns::Sandbox(path), .. } => {
                     about.insert(path.clone());
                 }
                 Obstacle::Foreign { .. } => return Ok(false),
             }
         }
         for path in &about {
-            let place = Place::Sandbox(path.clone());
+            let place = Netns::Sandbox(path.clone());
             match kernel.look_into(path)? {
                 Some(links) => self.model.seen.insert(place, links),
                 None => self.model.seen.remove(&place),
@@ -111,7 +111,7 @@ impl View {
         match step {
             // The routes over a new link are only known by its index, which has to be read.
             Action::AddLink { at, name, link } => {
-                let led = wanted.policy.as_ref().map(|policy| (&Place::Host, &policy.link));
+                let led = wanted.policy.as_ref().map(|policy| (&Netns::Host, &policy.link));
                 let other = match &link.kind {
                     Kind::Veth { peer_at, peer } => Some((peer_at, peer)),
                     _ => None,
@@ -135,7 +135,7 @@ impl View {
             | Action::RemoveLink { .. }
             | Action::Change { .. } => self.model.apply(step).is_ok(),
             // Its generation tells whether another program changed it meanwhile.
-            Action::Filter { at: Place::Sandbox(path), .. } => {
+            Action::Filter { at: Netns::Sandbox(path), .. } => {
                 if let Some(looked) = &mut self.looked {
                     looked.insert(path.clone());
                 }
@@ -152,7 +152,7 @@ impl View {
     /// Goes on to another plan, and forgets sandboxes that are none of its. If everything is as it was wanted `before`,
     /// only what differs has to be compared.
     pub(super) fn turn_to(&mut self, wanted: &Desired, before: Option<&Desired>) {
-        let stays = |at: &Place| !matches!(at, Place::Sandbox(_)) || wanted.links.contains_key(at);
+        let stays = |at: &Netns| !matches!(at, Netns::Sandbox(_)) || wanted.links.contains_key(at);
         self.part = before.map(|before| Part::new(&before.links, &wanted.links));
         let Some(before) = before else { return self.model.seen.retain(|at, _| stays(at)) };
         let links = wanted.links.changes_since(&before.links).into_iter().map(|(at, ..)| at);
@@ -164,9 +164,9 @@ impl View {
     }
 
     /// The namespaces whose packet filters may not be as they are wanted; `None`: any.
-    pub(super) fn doubtful(&self) -> Option<BTreeSet<Place>> {
+    pub(super) fn doubtful(&self) -> Option<BTreeSet<Netns>> {
         self.part.as_ref()?;
-        let read = self.looked.as_ref()?.iter().cloned().map(Place::Sandbox);
+        let read = self.looked.as_ref()?.iter().cloned().map(Netns::Sandbox);
         Some(read.chain(self.changed.iter().cloned()).collect())
     }
 

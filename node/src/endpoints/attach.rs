@@ -61,7 +61,7 @@ pub(crate) struct Wish {
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) mac: Option<Mac>,
     /// The path that leads to the sandbox's namespace, or [`HOST`].
-    pub(crate) sandbox: String,
+    pub(crate) netns: String,
     /// Requested name of the interface; by default the next ethN.
     pub(crate) interface: Option<LinkName>,
     /// Ports of the host that lead to it.
@@ -71,7 +71,7 @@ pub(crate) struct Wish {
     /// The endpoint with egress that has the highest priority gets the container's default route; of equals the first.
     pub(crate) gw_priority: i32,
     /// The endpoint is on another host, and moves here.
-    pub(crate) takes_over: bool,
+    pub(crate) move_here: bool,
     /// Path and text of the sandbox's resolver file.
     pub(crate) resolv_conf: Option<(String, String)>,
     /// The caller's own id for the endpoint.
@@ -92,12 +92,12 @@ impl Wish {
             aliases: Aliases::default(),
             addresses: Vec::new(),
             mac: None,
-            sandbox,
+            netns: sandbox,
             interface: None,
             published: Vec::new(),
             service: None,
             gw_priority: 0,
-            takes_over: false,
+            move_here: false,
             resolv_conf: None,
             key: None,
             hand_over: false,
@@ -113,7 +113,7 @@ impl Wish {
             || self.addresses.iter().any(|address| other.has_address(*address));
         let has_ports = other.backend.is_some() || !other.published.is_empty();
         (other.network == network && has_identity)
-            || other.sandbox == self.sandbox
+            || other.netns == self.netns
             || (self.key.is_some() && other.key == self.key)
             || (has_ports && !self.published.is_empty())
     }
@@ -251,9 +251,9 @@ impl Endpoints {
             return Err(AttachError::Exists { name: wish.name, id });
         }
         // Keeps the namespace open until the endpoint does.
-        let sandbox = self.sandbox_at(&wish.sandbox)?;
-        sandbox.name().clone_into(&mut wish.sandbox);
-        let for_host = wish.sandbox == HOST && !wish.hand_over;
+        let sandbox = self.sandbox_at(&wish.netns)?;
+        sandbox.name().clone_into(&mut wish.netns);
+        let for_host = wish.netns == HOST && !wish.hand_over;
         if for_host {
             check_host(listed.record.driver, &wish)?;
         }
@@ -262,7 +262,7 @@ impl Endpoints {
         }
         self.networks.check_claims(network)?;
         self.networks.check_host(&listed.record, for_host).await??;
-        let all = self.in_sandbox(&wish.sandbox).into_iter();
+        let all = self.in_sandbox(&wish.netns).into_iter();
         let there = all.filter(|other| !wish.hand_over && !other.local.is_waiting());
         let there = there.flat_map(|other| other.local.all_addresses().collect::<Vec<_>>());
         self.check_apart((network, &listed.record), there)?;
@@ -327,7 +327,7 @@ impl Endpoints {
         wish: Wish,
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Endpoint, AttachError> {
-        let known = if wish.takes_over {
+        let known = if wish.move_here {
             self.taken_over(network, &wish.name, taken).await?
         } else {
             self.new_identity(network, listed, &wish, taken).await?
@@ -337,20 +337,20 @@ impl Endpoints {
         let chooses = wish.interface.is_none() && waiting.is_none();
         let interface = match waiting {
             Some(waiting) => waiting,
-            None => self.interface_in(&wish.sandbox, wish.interface).await?,
+            None => self.interface_in(&wish.netns, wish.interface).await?,
         };
         let resolv_conf = match wish.resolv_conf {
             Some((path, text)) => Some(self.prepare_file(path, text).await?),
             None => None,
         };
-        let namespace = self.identity_of(&wish.sandbox).await;
-        let beside_docker = is_dockers(&wish.sandbox);
+        let namespace = self.identity_of(&wish.netns).await;
+        let beside_docker = is_dockers(&wish.netns);
         let mut local = Local {
             network,
             name: wish.name,
             aliases,
             namespace,
-            sandbox: wish.sandbox,
+            netns: wish.netns,
             interface,
             addresses,
             mac,
@@ -358,7 +358,7 @@ impl Endpoints {
             gw_priority: wish.gw_priority,
             moves,
             published: wish.published,
-            way_out: None,
+            egress_link: None,
             drained_s: drain_end(backend.as_ref(), None),
             backend,
             resolv_conf,
@@ -381,7 +381,7 @@ impl Endpoints {
             if !chooses {
                 break;
             }
-            local.interface = self.interface_in(&local.sandbox, None).await?;
+            local.interface = self.interface_in(&local.netns, None).await?;
             entered = self.enter(id, &local, taken).await;
         }
         entered?;

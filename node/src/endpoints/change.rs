@@ -41,12 +41,12 @@ pub(crate) struct Changes {
     pub(crate) weight: Option<u16>,
     pub(crate) key: Option<String>,
     /// The path of the sandbox that the interface was put into, or [`HOST`].
-    pub(crate) sandbox: Option<String>,
+    pub(crate) netns: Option<String>,
 }
 
 /// Where a container runtime has put an interface.
-struct Place {
-    sandbox: String,
+struct TakenInterface {
+    netns: String,
     namespace: Option<Identity>,
     interface: LinkName,
     /// Keeps the namespace open until the endpoint does.
@@ -57,9 +57,9 @@ impl Endpoints {
     /// Changes an endpoint of this host, named as in [`Self::serve`].
     pub(crate) async fn change(&self, text: &str, wanted: Changes) -> Result<Endpoint, ServeError> {
         self.started().await.map_err(AttachError::from)?;
-        let id = self.meant(text)?;
+        let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
-        let place = match &wanted.sandbox {
+        let place = match &wanted.netns {
             Some(path) => {
                 let local = self.get(id).ok_or_else(unknown)?.local;
                 Some(self.find_interface(id, &local, path).await?)
@@ -70,7 +70,7 @@ impl Endpoints {
         let before = self.get(id).ok_or_else(unknown)?.local;
         let mut local = before.clone();
         if let Some(place) = &place {
-            local.sandbox.clone_from(&place.sandbox);
+            local.netns.clone_from(&place.netns);
             local.namespace.clone_from(&place.namespace);
             local.interface.clone_from(&place.interface);
         }
@@ -100,14 +100,14 @@ impl Endpoints {
         id: EndpointId,
         local: &Local,
         path: &str,
-    ) -> Result<Place, AttachError> {
+    ) -> Result<TakenInterface, AttachError> {
         let name = || local.name.clone();
         if !local.handed_over {
             return Err(SandboxError::NotHandedOver(name()).into());
         }
         if let Some(interface) = waiting_name(id).filter(|_| path == HOST) {
-            let sandbox = HOST.to_owned();
-            return Ok(Place { sandbox, namespace: None, interface, _hold: None });
+            let netns = HOST.to_owned();
+            return Ok(TakenInterface { netns, namespace: None, interface, _hold: None });
         }
         let catalog = self.networks.catalog();
         let record = catalog.get(local.network).map(|listed| &listed.record);
@@ -118,13 +118,13 @@ impl Endpoints {
             let found = interface_at(path.to_owned(), mark, is_ours).await;
             if let Some(interface) = found {
                 let hold = self.sandbox_at(path)?;
-                let sandbox = hold.name().to_owned();
-                let namespace = self.identity_of(&sandbox).await;
+                let netns = hold.name().to_owned();
+                let namespace = self.identity_of(&netns).await;
                 let interface = match interface {
                     Some(interface) => interface,
-                    None => self.interface_in(&sandbox, None).await?,
+                    None => self.interface_in(&netns, None).await?,
                 };
-                return Ok(Place { sandbox, namespace, interface, _hold: Some(hold) });
+                return Ok(TakenInterface { netns, namespace, interface, _hold: Some(hold) });
             }
             if Instant::now() > deadline {
                 return Err(SandboxError::NotThere { name: name(), path: path.to_owned() }.into());
@@ -149,7 +149,7 @@ async fn interface_at(path: String, mark: Mark, alone: bool) -> Option<Option<Li
 }
 
 fn apply(local: &mut Local, wanted: Changes) -> Result<(), ServeError> {
-    let Changes { name, aliases, service, task, weight, key, sandbox: _ } = wanted;
+    let Changes { name, aliases, service, task, weight, key, netns: _ } = wanted;
     local.key = key.or_else(|| local.key.take());
     if let Some(aliases) = aliases {
         local.aliases = aliases;

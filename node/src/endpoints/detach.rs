@@ -3,7 +3,7 @@
 
 use netdb::{Lifetime, Name, NameError, Stopped, WriteError};
 use netnode_plan::{
-    host::planner::{Local, WayOut},
+    host::planner::{EgressLink, Local},
     records::{EndpointId, NetworkId, PEER_KEY, PEERS},
     tables::catalog::FindError,
 };
@@ -96,7 +96,7 @@ impl Endpoints {
         };
         // Restored while the original text is still on disk: after a crash here it is restored once more.
         self.put_file_back(id).await;
-        let spare: Vec<_> = link.iter().flat_map(WayOut::all_addresses).collect();
+        let spare: Vec<_> = link.iter().flat_map(EgressLink::all_addresses).collect();
         // Before the rows go: if the disk takes nothing, the endpoint stays, and others can reach it.
         let removed = self.strike(id, link).await;
         if !matches!(removed, Ok(Some(_))) {
@@ -120,7 +120,7 @@ impl Endpoints {
     pub(super) async fn strike(
         &self,
         id: EndpointId,
-        link: Option<WayOut>,
+        link: Option<EgressLink>,
     ) -> Result<Option<Removed>, FileOrStopped> {
         let (reply, removed) = oneshot::channel();
         self.tell(Command::Edit(Edit::Remove { id, link: link.map(Box::new), reply })).await?;

@@ -39,7 +39,7 @@ const MAX_ENDED: usize = 1024;
 
 /// Open handles on the sandboxes of this host, and recently ended endpoints. Clones share it.
 #[derive(Clone, Debug)]
-pub(super) struct Held {
+pub(super) struct SandboxHandles {
     pub(super) sandboxes: Sandboxes,
     /// Held while ended sandboxes are withdrawn.
     ending: Arc<Mutex<()>>,
@@ -50,7 +50,7 @@ pub(super) struct Held {
     pub(super) unpublished: Unpublished,
 }
 
-impl Held {
+impl SandboxHandles {
     /// Opens the sandboxes from before the start that are still there.
     pub(super) async fn again(locals: Arc<Locals>) -> Result<Self, StartError> {
         let sandboxes = Sandboxes::new()?;
@@ -73,8 +73,8 @@ impl Endpoints {
                 tracing::warn!("not put back: {error}");
             }
         }
-        let paths = locals.values().map(|local| local.sandbox.clone()).collect();
-        Ok((Held::again(Arc::new(locals)).await?.sandboxes, paths))
+        let paths = locals.values().map(|local| local.netns.clone()).collect();
+        Ok((SandboxHandles::again(Arc::new(locals)).await?.sandboxes, paths))
     }
 
     /// The networks and names of the endpoints that go with their sandboxes from now on.
@@ -103,14 +103,14 @@ impl Endpoints {
     pub(super) async fn let_go_of_ended(&self) {
         // Without the lock: this looks at every sandbox, and an attach would wait for it.
         let Ok(there) = self.sandboxes_there(None).await else { return };
-        self.withdraw_ended(|local| !there.contains(&local.sandbox)).await;
+        self.withdraw_ended(|local| !there.contains(&local.netns)).await;
         let mut kept = None;
         self.held.sandboxes.release(|sandbox| {
             let kept: &mut BTreeSet<String> = kept.get_or_insert_with(|| {
                 let shown = self.shown.borrow().clone();
                 // Remaining links can only be removed while the namespace is held.
                 let left = shown.left.iter().filter(|left| there.contains(*left));
-                left.chain(shown.locals.values().map(|local| &local.sandbox)).cloned().collect()
+                left.chain(shown.locals.values().map(|local| &local.netns)).cloned().collect()
             });
             kept.contains(sandbox)
         });
@@ -123,14 +123,14 @@ impl Endpoints {
         let _ending = self.held.ending.lock().await;
         // Read before the look: endpoints that are attached meanwhile must not be judged by it.
         let locals = self.locals();
-        let suspects = locals.values().filter(|local| local.sandbox != HOST && is_suspect(local));
-        let suspects: BTreeSet<String> = suspects.map(|local| local.sandbox.clone()).collect();
+        let suspects = locals.values().filter(|local| local.netns != HOST && is_suspect(local));
+        let suspects: BTreeSet<String> = suspects.map(|local| local.netns.clone()).collect();
         if suspects.is_empty() {
             return false;
         }
         let Ok(there) = self.sandboxes_there(Some(suspects.clone())).await else { return false };
         let gone = &suspects - &there;
-        let ended = locals.filtered(|_, local| gone.contains(&local.sandbox));
+        let ended = locals.filtered(|_, local| gone.contains(&local.netns));
         if ended.is_empty() {
             return false;
         }
@@ -139,7 +139,7 @@ impl Endpoints {
         }
         // Their paths may be wanted for new sandboxes.
         let locals = self.locals();
-        let is_used = |path: &str| locals.values().any(|local| local.sandbox == path);
+        let is_used = |path: &str| locals.values().any(|local| local.netns == path);
         self.held.sandboxes.release(|path| !gone.contains(path) || is_used(path));
         true
     }
@@ -159,7 +159,7 @@ impl Endpoints {
     async fn let_go(&self, ended: &Locals) -> Result<(), DetachError> {
         // A namespace without a path may still have processes: our links in it are removed first.
         let _held: Vec<_> =
-            ended.values().map(|local| self.held.sandboxes.keep(&local.sandbox)).collect();
+            ended.values().map(|local| self.held.sandboxes.keep(&local.netns)).collect();
         let mut left = Vec::new();
         let withdrawn = self.withdraw_all(ended, &mut left).await;
         if *self.ready.borrow() {
@@ -191,7 +191,7 @@ impl Endpoints {
             self.put_file_back(*id).await;
             let Some(Removed { left, .. }) = self.forget(*id).await? else { continue };
             all_left.extend(left);
-            let (name, sandbox) = (&local.name, &local.sandbox);
+            let (name, sandbox) = (&local.name, &local.netns);
             tracing::info!(%name, endpoint = %id, sandbox, "an endpoint went with its sandbox, which has ended");
             let mut ended = self.held.ended.lock().await;
             if ended.len() == MAX_ENDED {
@@ -223,8 +223,8 @@ impl Endpoints {
 /// Their paths may lead to other namespaces by now, or nowhere.
 fn hold_again(sandboxes: &Sandboxes, locals: &Locals) {
     let mut all: BTreeMap<&str, Vec<(EndpointId, &Local)>> = BTreeMap::new();
-    for (id, local) in locals.iter().filter(|(_, local)| local.sandbox != HOST) {
-        all.entry(&local.sandbox).or_default().push((*id, local));
+    for (id, local) in locals.iter().filter(|(_, local)| local.netns != HOST) {
+        all.entry(&local.netns).or_default().push((*id, local));
     }
     for (path, plugged) in all {
         let Ok(there) = Namespace::open(path) else { continue };

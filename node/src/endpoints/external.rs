@@ -33,7 +33,7 @@ impl Endpoints {
 
     /// Takes the state that a driver reports of an endpoint; `false` if the endpoint is not a program's.
     pub(crate) fn report(&self, text: &str, state: State) -> Result<bool, ServeError> {
-        let id = self.meant(text)?;
+        let id = self.resolve(text)?;
         let locals = self.locals();
         let catalog = self.networks.catalog();
         let is_external = locals.get(&id).is_some_and(|local| {

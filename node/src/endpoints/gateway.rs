@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
-    host::planner::{Local, Locals, WayOut, lacks_link, settle, unreached},
+    host::planner::{EgressLink, Local, Locals, lacks_link, settle, unreached},
     records::{Driver, EndpointId, GATEWAY, NetworkId},
     tables::{
         catalog::{Catalog, Listed, Scope},
@@ -43,12 +43,12 @@ impl Endpoints {
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), AttachError> {
         let catalog = self.networks.catalog();
-        let sandbox = local.sandbox.clone();
+        let sandbox = local.netns.clone();
         let mut there = self.locals_in(&sandbox);
         there.insert(id, local.clone());
         settle(&mut there, &sandbox, &catalog, None);
         if there.values().any(|local| lacks_link(local, &catalog)) {
-            local.way_out = Some(self.new_link(&there, taken).await?);
+            local.egress_link = Some(self.new_link(&there, taken).await?);
             there.insert(id, local.clone());
             settle(&mut there, &sandbox, &catalog, None);
         }
@@ -64,12 +64,12 @@ impl Endpoints {
     }
 
     /// A new link on the gateway, if the container of an endpoint needs one without it.
-    pub(super) async fn link_without(&self, id: EndpointId) -> Option<WayOut> {
-        let sandbox = self.get(id)?.local.sandbox;
+    pub(super) async fn link_without(&self, id: EndpointId) -> Option<EgressLink> {
+        let sandbox = self.get(id)?.local.netns;
         let mut there = self.locals_in(&sandbox);
         let gone = there.remove(&id)?;
         let catalog = self.networks.catalog();
-        settle(&mut there, &sandbox, &catalog, gone.way_out.clone().map(|link| (id, link)));
+        settle(&mut there, &sandbox, &catalog, gone.egress_link.clone().map(|link| (id, link)));
         if !there.values().any(|local| lacks_link(local, &catalog)) {
             return None;
         }
@@ -87,7 +87,7 @@ impl Endpoints {
         &self,
         there: &Locals,
         taken: &mut Vec<(NetworkId, IpNet)>,
-    ) -> Result<WayOut, AttachError> {
+    ) -> Result<EgressLink, AttachError> {
         let (network, listed) = self.gateway().await?;
         let addresses = self.take_addresses(network, &listed, &[], taken).await?;
         let catalog = self.networks.catalog();
@@ -97,20 +97,20 @@ impl Endpoints {
                 self.check_apart((local.network, &listed.record), here)?;
             }
         }
-        let sandbox = there.values().next().map(|local| local.sandbox.as_str()).unwrap_or_default();
+        let sandbox = there.values().next().map(|local| local.netns.as_str()).unwrap_or_default();
         let foreign = self.foreign_in(sandbox).await;
         let own = there.values().map(|local| &local.interface);
         let interface = self.free_name(sandbox, INTERFACE, own.chain(&foreign))?;
         // Links are called by the endpoint. One that moved away may have left its link here.
         let names_link =
-            |local: &Local| local.way_out.as_ref()?.id.filter(|id| there.contains_key(id));
+            |local: &Local| local.egress_link.as_ref()?.id.filter(|id| there.contains_key(id));
         let is_taken = self.locals().values().any(|local| names_link(local).is_some());
         let id = if is_taken { Some(self.new_id().await?) } else { None };
-        Ok(WayOut { network, interface, addresses, mac: random_mac()?, id })
+        Ok(EgressLink { network, interface, addresses, mac: random_mac()?, id })
     }
 
     fn locals_in(&self, sandbox: &str) -> Locals {
-        self.locals().filtered(|_, local| local.sandbox == sandbox)
+        self.locals().filtered(|_, local| local.netns == sandbox)
     }
 
     /// Gives addresses back once the kernel has followed the endpoints.
@@ -176,7 +176,7 @@ impl Endpoints {
         let (catalog, locals) = (self.networks.catalog(), self.locals());
         let mut containers: BTreeMap<&str, Locals> = BTreeMap::new();
         for (id, local) in locals.iter() {
-            containers.entry(&local.sandbox).or_default().insert(*id, local.clone());
+            containers.entry(&local.netns).or_default().insert(*id, local.clone());
         }
         for (sandbox, there) in containers {
             let mut settled = there.clone();
@@ -195,7 +195,7 @@ impl Endpoints {
         let locals = self.locals();
         for (id, local) in locals.iter().filter(|(_, local)| lacks(local, &catalog, &services)) {
             if let Err(error) = self.open_way(*id).await {
-                shut_in.insert(local.sandbox.clone(), error.to_string());
+                shut_in.insert(local.netns.clone(), error.to_string());
             }
         }
         shut_in
@@ -206,8 +206,8 @@ impl Endpoints {
         let lacking = || {
             let there = self.get(id).map(|endpoint| endpoint.local);
             let there = there.filter(|local| lacks(local, &catalog, &services))?;
-            let beside = self.locals_in(&there.sandbox);
-            let has_none = beside.values().all(|other| other.way_out.is_none());
+            let beside = self.locals_in(&there.netns);
+            let has_none = beside.values().all(|other| other.egress_link.is_none());
             has_none.then_some((there, beside))
         };
         let Some((_, beside)) = lacking() else { return Ok(()) };
@@ -216,9 +216,10 @@ impl Endpoints {
         let _changing = self.changing.write().await;
         // Something may have changed meanwhile.
         let put = match (link, lacking()) {
-            (Ok(link), Some((local, _))) => {
-                self.put(id, &Local { way_out: Some(link), ..local }).await.map(|()| taken.clear())
-            }
+            (Ok(link), Some((local, _))) => self
+                .put(id, &Local { egress_link: Some(link), ..local })
+                .await
+                .map(|()| taken.clear()),
             (link, _) => link.map(drop),
         };
         self.give_back(taken).await?;
@@ -246,7 +247,7 @@ impl Endpoints {
 
 /// Whether a container needs a link on the gateway because of this endpoint, which has none.
 fn lacks(local: &Local, catalog: &Catalog, services: &Services) -> bool {
-    if local.way_out.is_some() || local.is_waiting() {
+    if local.egress_link.is_some() || local.is_waiting() {
         return false;
     }
     let publishes = || {

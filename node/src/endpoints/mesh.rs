@@ -49,7 +49,7 @@ impl Endpoints {
             shown.mark_unchanged();
             services.mark_unchanged();
             catalog.mark_unchanged();
-            let went = self.settle_part(&mut said).await;
+            let went = self.update_membership(&mut said).await;
             let why = went.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if why != told && !why.is_empty() {
                 tracing::warn!("this node takes no part in the routing mesh: {why}");
@@ -73,7 +73,7 @@ impl Endpoints {
         }
     }
 
-    async fn settle_part(&self, said: &mut mesh::Rows) -> Result<(), PartError> {
+    async fn update_membership(&self, said: &mut mesh::Rows) -> Result<(), PartError> {
         let catalog = self.networks.catalog();
         let Some((network, listed)) = mesh::network(&catalog) else {
             *said = mesh::Rows::default();

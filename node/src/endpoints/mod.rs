@@ -66,7 +66,7 @@ use tokio::{
 pub(crate) use attach::{AttachError, Wish};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
-use ended::Held;
+use ended::SandboxHandles;
 pub(crate) use external::Serving;
 use flows::Flows;
 pub(crate) use moves::GoneError;
@@ -126,7 +126,7 @@ pub(crate) struct Endpoints {
     /// the shared lock.
     changing: Arc<RwLock<()>>,
     scopes: Scopes,
-    held: Held,
+    held: SandboxHandles,
     flows: Flows,
     programs: watch::Sender<Programs>,
     ports: HeldPorts,
@@ -163,7 +163,7 @@ impl Endpoints {
         let state_dir = &settings.state_dir;
         let store = Store::new(state_dir, settings.address_rest);
         let (locals, resting) = store.load().map(|(all, resting)| (Arc::new(all), resting))?;
-        let held = Held::again(Arc::clone(&locals)).await?;
+        let held = SandboxHandles::again(Arc::clone(&locals)).await?;
         let stored = Stored::new(store, &locals, resting.clone(), scopes);
         let planning =
             planning::start(db, networks.tables(), settings, &held.sandboxes, (&locals, stored));
@@ -200,7 +200,7 @@ impl Endpoints {
         tokio::spawn(self.clone().take_part());
         tokio::spawn(self.clone().keep_egress());
         tokio::spawn(self.clone().keep_published());
-        tokio::spawn(async move { self.take_up(locals, resting, &ready).await });
+        tokio::spawn(async move { self.restore(locals, resting, &ready).await });
     }
 
     /// All endpoints of this host.
@@ -217,7 +217,7 @@ impl Endpoints {
 
     /// Those in one sandbox.
     fn in_sandbox(&self, sandbox: &str) -> Vec<Endpoint> {
-        self.select(|_, local| local.sandbox == sandbox)
+        self.select(|_, local| local.netns == sandbox)
     }
 
     /// All endpoints of this host as they are stored.
@@ -333,7 +333,7 @@ impl Endpoints {
 
     /// Publishes the endpoints from before the start. The kernel is changed only once the rows of their networks are
     /// here, so that traffic goes on.
-    async fn take_up(
+    async fn restore(
         &self,
         locals: Arc<Locals>,
         resting: Vec<Resting>,

@@ -105,7 +105,7 @@ impl Endpoints {
 
     async fn mend_row(&self, row: OwnRow, there: &BTreeSet<String>) -> Result<(), AttachError> {
         let (OwnRow::Endpoint(network, _) | OwnRow::Peer(network) | OwnRow::Shares(network)) = row;
-        let stays = |local: &Local| local.network == network && there.contains(&local.sandbox);
+        let stays = |local: &Local| local.network == network && there.contains(&local.netns);
         let mut here = self.list().into_iter().filter(|one| stays(&one.local));
         match row {
             OwnRow::Endpoint(_, id) => match here.find(|one| one.id == id) {

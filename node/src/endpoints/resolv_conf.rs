@@ -177,7 +177,7 @@ fn restore(file: &ResolvConf) -> Result<(), Fault> {
     let path = Path::new(&file.path);
     match &file.before {
         Some(before) => fill(&mut open(path)?, before),
-        None => Ok(fs::remove_file(Place::of(path)?.path())?),
+        None => Ok(fs::remove_file(FileInFolder::of(path)?.path())?),
     }
 }
 
@@ -192,12 +192,12 @@ fn without_links_of_system(folder: &Path) -> PathBuf {
 }
 
 /// A file in a folder that is held open: whatever happens on the way there, it stays the same folder.
-struct Place<'a> {
+struct FileInFolder<'a> {
     folder: OwnedFd,
     name: &'a OsStr,
 }
 
-impl<'a> Place<'a> {
+impl<'a> FileInFolder<'a> {
     /// Goes from the root to the folder without following a link, but those of the system.
     fn of(path: &'a Path) -> Result<Self, Fault> {
         if !path.is_absolute() {
@@ -241,7 +241,7 @@ async fn soon<T: Send + 'static>(
 
 /// Text and inode of a file that can be written; `None` if there is none yet.
 fn look(path: &Path) -> Result<Option<(String, u64)>, Fault> {
-    let place = Place::of(path)?;
+    let place = FileInFolder::of(path)?;
     let path = &place.path();
     // Opening a pipe or a device may have side effects.
     match fs::symlink_metadata(path) {
@@ -278,7 +278,7 @@ fn plain(how: &mut OpenOptions, path: &Path) -> Result<File, Fault> {
 
 /// Opens the file for writing, and creates it if need be.
 fn open(path: &Path) -> Result<File, Fault> {
-    let place = Place::of(path)?;
+    let place = FileInFolder::of(path)?;
     let path = &place.path();
     let new = fs::symlink_metadata(path).is_err();
     let file = plain(OpenOptions::new().write(true).create(true).truncate(false), path)?;

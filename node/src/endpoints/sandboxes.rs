@@ -113,7 +113,7 @@ pub(super) fn is_dockers(sandbox: &str) -> bool {
 
 /// Refuses options that are a container runtime's to set if it takes the interface.
 pub(super) fn check_hand_over(wish: &Wish) -> Result<(), SandboxError> {
-    if wish.sandbox != HOST {
+    if wish.netns != HOST {
         return Err(SandboxError::NotOnHost);
     }
     let set = [

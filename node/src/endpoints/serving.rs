@@ -54,7 +54,7 @@ impl Endpoints {
     pub(crate) async fn serve(&self, text: &str, wanted: Served) -> Result<Endpoint, ServeError> {
         self.started().await.map_err(AttachError::from)?;
         let _changing = self.changing.write().await;
-        let id = self.meant(text)?;
+        let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         let mut local = self.get(id).ok_or_else(unknown)?.local;
         let backend = local.backend.as_mut();
@@ -106,11 +106,11 @@ impl Endpoints {
         let all = self.locals();
         let mut named = all.values().filter(|local| local.name.as_str() == text);
         let local = match named.next() {
-            Some(first) if named.all(|other| other.sandbox == first.sandbox) => Some(first),
-            _ => all.get(&self.meant(text)?),
+            Some(first) if named.all(|other| other.netns == first.netns) => Some(first),
+            _ => all.get(&self.resolve(text)?),
         };
-        let sandbox = local.map(|local| local.sandbox.clone()).unwrap_or_default();
-        let beside = all.values().filter(|local| local.sandbox == sandbox);
+        let sandbox = local.map(|local| local.netns.clone()).unwrap_or_default();
+        let beside = all.values().filter(|local| local.netns == sandbox);
         let networks = beside.map(|local| (local.network, local.gw_priority)).collect();
         Ok((sandbox, lookup_order(networks, &self.networks.watch().borrow())))
     }
@@ -118,11 +118,11 @@ impl Endpoints {
     /// One endpoint of this host, named as in [`Self::serve`], or by its caller's id.
     pub(crate) fn named(&self, text: &str) -> Result<Endpoint, ServeError> {
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
-        Ok(self.get(self.meant(text)?).ok_or_else(unknown)?)
+        Ok(self.get(self.resolve(text)?).ok_or_else(unknown)?)
     }
 
     /// The endpoint with this key, name, id or start of an id.
-    pub(super) fn meant(&self, text: &str) -> Result<EndpointId, ServeError> {
+    pub(super) fn resolve(&self, text: &str) -> Result<EndpointId, ServeError> {
         if let Some(known) = self.with_key(Some(text)) {
             return Ok(known.id);
         }

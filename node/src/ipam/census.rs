@@ -7,7 +7,7 @@ use netdb::{MemberState, NetDb, NodeId, ServeError, Stopped};
 use netnode_plan::numbers::{
     ring::{Report, Ring},
     spaces::SpaceId,
-    usage::{self, MAX_ASKED, Standing},
+    usage::{self, MAX_ASKED, Totals},
 };
 use tokio::task::JoinSet;
 
@@ -22,7 +22,7 @@ const AT_ONCE: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Census {
     /// Each space that this node takes part in.
-    pub(crate) spaces: BTreeMap<SpaceId, Standing>,
+    pub(crate) spaces: BTreeMap<SpaceId, Totals>,
     /// Nodes that did not answer: their part is counted as the tables here say.
     pub(crate) silent: Vec<NodeId>,
 }
@@ -70,7 +70,7 @@ impl Ipam {
                 let report = |of: &Vec<Option<Report>>| of.get(place).copied().flatten();
                 let reports =
                     answers.iter().filter_map(|(node, of)| Some((*node, report(of)?))).collect();
-                census.spaces.insert(*id, Standing::new(&known, &reports));
+                census.spaces.insert(*id, Totals::new(&known, &reports));
             }
         }
         Ok(census)

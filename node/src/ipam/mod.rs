@@ -36,7 +36,7 @@ pub(crate) use what::What;
 pub(crate) use census::Census;
 use lost::Lost;
 pub(crate) use moving::{Handover, ReclaimError};
-use task::{Command, Standing, Task};
+use task::{AllocatorStatus, Command, Task};
 
 /// Commands that wait for the allocator; beyond that their senders wait.
 const MAX_COMMANDS: usize = 64;
@@ -80,7 +80,7 @@ pub(crate) struct Ipam {
     commands: mpsc::Sender<Command>,
     /// Nodes that are down for good.
     lost: watch::Receiver<Lost>,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<AllocatorStatus>,
 }
 
 impl Ipam {
@@ -88,7 +88,7 @@ impl Ipam {
     pub(crate) async fn start(db: &NetDb, config: Config) -> Result<Self, StartError> {
         let (commands, queue) = mpsc::channel(MAX_COMMANDS);
         let lost = lost::follow(db).await?;
-        let (tell, standing) = watch::channel(Standing::default());
+        let (tell, standing) = watch::channel(AllocatorStatus::default());
         let task = Task::open(db.clone(), config, queue, lost.clone(), tell).await?;
         tokio::spawn(task.run());
         let ipam = Self { db: db.clone(), commands, lost, standing };

@@ -36,7 +36,7 @@ pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 
 /// This node's standing in the cluster, for the handles.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct AllocatorStatus {
     /// It may rely on what it knows, and gives numbers.
     pub(super) is_trusted: bool,
     /// It uses numbers that are in ranges of other nodes.
@@ -51,7 +51,7 @@ pub(super) struct Task {
     commands: mpsc::Receiver<Command>,
     /// Changes when a node is down for good, or is no longer.
     lost: watch::Receiver<Lost>,
-    standing: watch::Sender<Standing>,
+    standing: watch::Sender<AllocatorStatus>,
     table: Table,
     ranges: Watch,
     borrowed: Table,
@@ -76,7 +76,7 @@ impl Task {
         config: Config,
         commands: mpsc::Receiver<Command>,
         lost: watch::Receiver<Lost>,
-        standing: watch::Sender<Standing>,
+        standing: watch::Sender<AllocatorStatus>,
     ) -> Result<Self, StartError> {
         // Every node is attached to it, from its first moment to its last.
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
@@ -238,8 +238,10 @@ impl Task {
                 Output::ReadRanges => self.read_ranges().await?,
             }
         }
-        let now =
-            Standing { is_trusted: self.allocator.is_trusted(), borrows: self.allocator.borrows() };
+        let now = AllocatorStatus {
+            is_trusted: self.allocator.is_trusted(),
+            borrows: self.allocator.borrows(),
+        };
         self.standing.send_if_modified(|told| mem::replace(told, now) != now);
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::{
 use netnode_plan::{
     host::{
         firewall::SeenFirewall,
-        links::{Place, Seen, SeenLink},
+        links::{Netns, Seen, SeenLink},
         policy,
         reconcile::{Action, Model},
     },
@@ -29,7 +29,7 @@ pub struct Fake {
 impl Default for Fake {
     fn default() -> Self {
         let mut model = Model::default();
-        model.seen.insert(Place::Host, [].into());
+        model.seen.insert(Netns::Host, [].into());
         Self { model, looks: 0 }
     }
 }
@@ -38,7 +38,7 @@ impl Kernel for Fake {
     fn look(&mut self, sandboxes: &BTreeSet<String>) -> Result<Seen, KernelError> {
         self.looks += 1;
         let mut seen = self.model.seen.clone();
-        seen.retain(|at, _| !matches!(at, Place::Sandbox(path) if !sandboxes.contains(path)));
+        seen.retain(|at, _| !matches!(at, Netns::Sandbox(path) if !sandboxes.contains(path)));
         Ok(seen)
     }
 
@@ -46,10 +46,10 @@ impl Kernel for Fake {
         &mut self,
         sandbox: &str,
     ) -> Result<Option<BTreeMap<LinkName, SeenLink>>, KernelError> {
-        Ok(self.model.seen.get(&Place::Sandbox(sandbox.to_owned())).cloned())
+        Ok(self.model.seen.get(&Netns::Sandbox(sandbox.to_owned())).cloned())
     }
 
-    fn firewall(&mut self, at: &Place) -> Result<SeenFirewall, KernelError> {
+    fn firewall(&mut self, at: &Netns) -> Result<SeenFirewall, KernelError> {
         Ok(self.model.firewalls.entry(at.clone()).or_default().clone())
     }
 
@@ -57,7 +57,7 @@ impl Kernel for Fake {
         Ok(self.model.policy.clone())
     }
 
-    fn is_unchanged(&mut self, at: &Place, generation: u32) -> bool {
+    fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool {
         self.model.firewalls.get(at).is_some_and(|there| there.generation == generation)
     }
 

@@ -16,7 +16,7 @@ use std::{
 use netnode_plan::{
     host::{
         firewall::SeenFirewall,
-        links::{Kind, Place, Seen, SeenLink},
+        links::{Kind, Netns, Seen, SeenLink},
         policy,
         reconcile::Action,
     },
@@ -54,7 +54,7 @@ pub trait Kernel: Send {
     ///
     /// # Errors
     /// It can't be read, or the namespace is gone.
-    fn firewall(&mut self, at: &Place) -> Result<SeenFirewall, KernelError>;
+    fn firewall(&mut self, at: &Netns) -> Result<SeenFirewall, KernelError>;
 
     /// Reads our rules and routes in the host's policy routing. `links` are those of the host.
     ///
@@ -65,7 +65,7 @@ pub trait Kernel: Send {
 
     /// Whether a sandbox's packet filter still has this generation, and the sandbox is still the same one. False if
     /// that can't be told.
-    fn is_unchanged(&mut self, at: &Place, generation: u32) -> bool;
+    fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool;
 
     /// Switches forwarding on for the host's own links that have routes, where it is off.
     ///

@@ -46,7 +46,7 @@ pub(crate) use create::CreateError;
 pub(crate) use named::Named;
 use own::Own;
 pub(crate) use pools::Founding;
-use pools::{Known, LocalPools};
+use pools::{LocalPools, PoolsWatch};
 
 use crate::{
     ipam::{self, Census, Ipam, Role},
@@ -102,7 +102,7 @@ pub(crate) struct Networks {
     db: NetDb,
     table: Table,
     ipam: Ipam,
-    pools: Known,
+    pools: PoolsWatch,
     /// What all hosts reach by themselves.
     reached: watch::Receiver<routes::Told>,
     /// Locked from the check of a new network until it is in the catalog.

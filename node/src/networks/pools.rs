@@ -36,7 +36,7 @@ pub(crate) struct Founding {
 }
 
 /// The pools, once they are known here.
-pub(super) type Known = watch::Receiver<Option<Pools>>;
+pub(super) type PoolsWatch = watch::Receiver<Option<Pools>>;
 
 impl From<&Settings> for Founding {
     fn from(settings: &Settings) -> Self {
@@ -96,7 +96,7 @@ pub(super) async fn keep_up(
     ipam: &Ipam,
     founding: Option<Founding>,
     said: Founding,
-) -> Result<Known, StartError> {
+) -> Result<PoolsWatch, StartError> {
     let table = network.table(POOLS, Lifetime::Cluster)?;
     let mut watch = table.watch().await?;
     let mut rows = Rows::default();

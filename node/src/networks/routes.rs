@@ -14,7 +14,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::pools::Known;
+use super::pools::PoolsWatch;
 use crate::kernel::{host_nets, swarm_nets};
 
 /// Period of reading the routes of this host. They are also read when a subnet is chosen.
@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub(super) type Told = Arc<BTreeMap<NodeId, RoutesRecord>>;
 
 /// Publishes the routes of this host until the node stops.
-pub(super) fn tell(db: NetDb, table: Table, mut pools: Known) {
+pub(super) fn tell(db: NetDb, table: Table, mut pools: PoolsWatch) {
     tokio::spawn(async move {
         let mut told = None;
         loop {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, mem, sync::Arc};
 
 use ipnet::IpNet;
 use netnode_plan::{
-    host::planner::{Local, Locals, Taken, WayOut, settle},
+    host::planner::{EgressLink, Local, Locals, Taken, settle},
     records::{EndpointId, NetworkId},
 };
 use tokio::sync::oneshot;
@@ -28,7 +28,7 @@ pub(crate) enum Edit {
     /// Adds an endpoint, or replaces what was known of it. Answered when it is planned.
     Add { id: EndpointId, local: Box<Local>, reply: AddReply },
     /// Removes an endpoint from the disk. Its container may need this link on the gateway then. The plan follows on request.
-    Remove { id: EndpointId, link: Option<Box<WayOut>>, reply: RemoveReply },
+    Remove { id: EndpointId, link: Option<Box<EgressLink>>, reply: RemoveReply },
 }
 
 /// Why an endpoint was not added.
@@ -138,34 +138,39 @@ impl Planning {
     ) -> Result<(Locals, Freed), Taken> {
         let mut locals = present.clone();
         let before = locals.remove(&id).map(Arc::unwrap_or_clone);
-        let (catalog, sandbox) = (Arc::clone(self.planner.catalog()), local.sandbox.clone());
+        let (catalog, sandbox) = (Arc::clone(self.planner.catalog()), local.netns.clone());
         let mut spare = None;
         let mut left = match before {
-            Some(before) if before.sandbox == sandbox => {
+            Some(before) if before.netns == sandbox => {
                 local.default_route = before.default_route;
-                if before.way_out.is_some() && before.way_out != local.way_out {
-                    spare = mem::replace(&mut local.way_out, before.way_out);
+                if before.egress_link.is_some() && before.egress_link != local.egress_link {
+                    spare = mem::replace(&mut local.egress_link, before.egress_link);
                 }
                 Vec::new()
             }
             Some(before) => {
-                (local.default_route, local.way_out) = (false, None);
-                let link = before.way_out.map(|link| (id, link));
-                settle(&mut locals, &before.sandbox, &catalog, link)
+                (local.default_route, local.egress_link) = (false, None);
+                let link = before.egress_link.map(|link| (id, link));
+                settle(&mut locals, &before.netns, &catalog, link)
             }
             None => Vec::new(),
         };
-        self.planner.check(present, id, &Local { way_out: None, ..local.clone() })?;
+        self.planner.check(present, id, &Local { egress_link: None, ..local.clone() })?;
         locals.insert(id, local);
         left.extend(settle(&mut locals, &sandbox, &catalog, spare.map(|link| (id, link))));
-        Ok((locals, left.iter().flat_map(WayOut::all_addresses).collect()))
+        Ok((locals, left.iter().flat_map(EgressLink::all_addresses).collect()))
     }
 
-    fn remove(&self, locals: &mut Locals, id: EndpointId, link: Option<WayOut>) -> Option<Removed> {
+    fn remove(
+        &self,
+        locals: &mut Locals,
+        id: EndpointId,
+        link: Option<EgressLink>,
+    ) -> Option<Removed> {
         let mut local = Arc::unwrap_or_clone(locals.remove(&id)?);
-        let links = [local.way_out.take(), link].into_iter().flatten().map(|link| (id, link));
-        let left = settle(locals, &local.sandbox, self.planner.catalog(), links);
-        let mut left: Vec<_> = left.iter().flat_map(WayOut::all_addresses).collect();
+        let links = [local.egress_link.take(), link].into_iter().flatten().map(|link| (id, link));
+        let left = settle(locals, &local.netns, self.planner.catalog(), links);
+        let mut left: Vec<_> = left.iter().flat_map(EgressLink::all_addresses).collect();
         left.extend(local.all_addresses());
         Some(Removed { local, left })
     }

@@ -10,9 +10,9 @@ use netnode_plan::{
         bridge,
         desired::Desired,
         firewall::Blocked,
-        links::{HOST, Kind, Link, Place, port_name},
+        links::{HOST, Kind, Link, Netns, port_name},
         planner::{Local, State},
-        reconcile::{Action, Change, Obstacle},
+        reconcile::{Action, LinkChange, Obstacle},
     },
     records::{EndpointId, LinkName, NetworkId},
 };
@@ -33,24 +33,23 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     let ports = links.into_iter().flatten().filter_map(port_name);
     let ours: BTreeSet<LinkName> = bridges.chain(ports).collect();
     let hinders = |obstacle: &&Obstacle| match obstacle {
-        Obstacle::Foreign { at: Place::Sandbox(path), name } => {
-            *path == local.sandbox && local.interfaces().any(|own| own == name)
+        Obstacle::Foreign { at: Netns::Sandbox(path), name } => {
+            *path == local.netns && local.interfaces().any(|own| own == name)
         }
-        Obstacle::Foreign { at: Place::Network(network), .. } => *network == local.network,
-        Obstacle::Foreign { at: Place::Host, name } => {
+        Obstacle::Foreign { at: Netns::Network(network), .. } => *network == local.network,
+        Obstacle::Foreign { at: Netns::Host, name } => {
             let is_own = || local.interfaces().any(|own| own == name);
-            ours.contains(name) || (local.sandbox == HOST && is_own())
+            ours.contains(name) || (local.netns == HOST && is_own())
         }
-        Obstacle::SandboxGone(path) => *path == local.sandbox,
+        Obstacle::SandboxGone(path) => *path == local.netns,
     };
     if let Some(obstacle) = report.obstacles.iter().find(hinders) {
         return State::Error(obstacle.to_string());
     }
-    let is_ours = |link: &LinkName| {
-        ours.contains(link) || (local.sandbox == HOST && local.interface == *link)
-    };
+    let is_ours =
+        |link: &LinkName| ours.contains(link) || (local.netns == HOST && local.interface == *link);
     if let Some(told) =
-        Blocked::told(report.blocked.iter().filter(|blocked| is_ours(&blocked.link)))
+        Blocked::describe(report.blocked.iter().filter(|blocked| is_ours(&blocked.link)))
     {
         return State::Error(told);
     }
@@ -66,28 +65,28 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
 
 /// The id by which its link on the gateway is called, if that is another one.
 fn link_id(local: &Local) -> Option<EndpointId> {
-    local.way_out.as_ref()?.id
+    local.egress_link.as_ref()?.id
 }
 
 /// Whether a pending action concerns an endpoint, and not others of this host.
 fn is_for(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> bool {
     let on = |network: NetworkId| local.networks().any(|on| on == network);
-    let there = |at: &Place| match at {
-        Place::Host => true,
-        Place::Network(network) => on(*network),
-        Place::Sandbox(path) => *path == local.sandbox,
+    let there = |at: &Netns| match at {
+        Netns::Host => true,
+        Netns::Network(network) => on(*network),
+        Netns::Sandbox(path) => *path == local.netns,
     };
     match action {
         Action::AddNamespace(network) | Action::RemoveNamespace(network) => on(*network),
         Action::AddLink { at, name, .. } | Action::Change { at, name, .. } => {
             let link = wanted_link(wanted, at, name);
             // `lo` is never in a plan.
-            link.map_or(*at != Place::Host && there(at), |link| {
+            link.map_or(*at != Netns::Host && there(at), |link| {
                 let of = link.mark.endpoint;
                 on(link.mark.network) && (of.is_none() || of == Some(id) || of == link_id(local))
             })
         }
-        Action::RemoveLink { at, .. } => *at != Place::Host && there(at),
+        Action::RemoveLink { at, .. } => *at != Netns::Host && there(at),
         Action::Filter { at, .. }
         | Action::EndFlows { at, .. }
         | Action::FlushConntrack { at, .. } => there(at),
@@ -95,14 +94,14 @@ fn is_for(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> b
     }
 }
 
-fn wanted_link<'a>(wanted: &'a Desired, at: &Place, name: &LinkName) -> Option<&'a Link> {
+fn wanted_link<'a>(wanted: &'a Desired, at: &Netns, name: &LinkName) -> Option<&'a Link> {
     wanted.links.get(at)?.get(name)
 }
 
 /// The error for an action that the kernel refused, with a remedy where there is one; other actions are tried again.
 fn refused(Failure { action, error }: &Failure, wanted: &Desired) -> State {
     let is = |code: Errno| error.raw_os_error() == Some(code as i32);
-    if let Action::Change { at, name, change: Change::Up } = action
+    if let Action::Change { at, name, change: LinkChange::Up } = action
         && is(Errno::EADDRINUSE)
         && let Some(Kind::Vxlan { port, .. }) = wanted_link(wanted, at, name).map(|link| &link.kind)
     {

@@ -10,7 +10,7 @@ use netdb::{NetDb, NodeId, ServeError};
 use netnode_plan::{
     host::{
         firewall::Opening,
-        links::Place,
+        links::Netns,
         paths::{Advice, Cause, Path},
         planner::{Host, Planner},
     },
@@ -64,7 +64,7 @@ impl PathTests {
     pub(super) fn test(&self, planner: &Planner, settled: bool, apart: &BTreeSet<IpAddr>) {
         let plan = planner.latest();
         let networks = plan.desired.links.keys().filter_map(|place| match place {
-            Place::Network(network) => Some(*network),
+            Netns::Network(network) => Some(*network),
             _ => None,
         });
         let host = planner.host();

@@ -17,7 +17,7 @@ use netdb::Name;
 use netnode_plan::{
     host::{
         firewall::{Backs, Bind, Front, Protocol},
-        links::Place,
+        links::Netns,
         planner::{Busy, Hindrance},
         publish::{MAX_PUBLISHED, Published},
     },
@@ -148,7 +148,7 @@ impl Planning {
     pub(super) fn hold_ports(&self, are_new: bool) {
         let wanted = self.reconciler.wants.borrow();
         if (are_new || self.ports.held.lacks())
-            && let Some(host) = wanted.firewalls.get(&Place::Host)
+            && let Some(host) = wanted.firewalls.get(&Netns::Host)
         {
             // Nobody else gets to those on the link of the mesh.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
@@ -248,10 +248,10 @@ fn socket(address: IpAddr, protocol: Protocol) -> io::Result<Socket> {
 
 /// Sockets that hold the ports which lead to endpoints. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HeldPorts(Arc<Mutex<Held>>);
+pub(crate) struct HeldPorts(Arc<Mutex<PortSockets>>);
 
 #[derive(Debug, Default)]
-struct Held {
+struct PortSockets {
     /// Each with whether it is held for IPv4 and for IPv6.
     sockets: BTreeMap<Front, ([bool; 2], Vec<Socket>)>,
     /// Ports that container runtimes hold themselves, as Podman does.
@@ -266,7 +266,7 @@ impl HeldPorts {
         let wanted = wanted.filter(|(front, _)| has_socket(front));
         let wanted: BTreeMap<&Front, [bool; 2]> =
             wanted.map(|(front, backs)| (front, versions(backs))).collect();
-        let Held { sockets, of_runtimes, lacks } = &mut *self.held();
+        let PortSockets { sockets, of_runtimes, lacks } = &mut *self.held();
         *lacks = false;
         // First, since a port may be wanted at other addresses than before.
         sockets.retain(|front, (versions, _)| wanted.get(front) == Some(versions));
@@ -285,7 +285,7 @@ impl HeldPorts {
 
     /// Gives these ports free, to find out whether anybody else has them; [`HeldPorts::settle`] holds them again.
     pub(crate) fn release<'a>(&self, ports: impl IntoIterator<Item = &'a Published>) {
-        let Held { sockets, lacks, .. } = &mut *self.held();
+        let PortSockets { sockets, lacks, .. } = &mut *self.held();
         for port in ports {
             let before = sockets.len();
             sockets.retain(|front, _| !front.shares_number(&port.front));
@@ -312,7 +312,7 @@ impl HeldPorts {
     }
 
     /// The data is valid after a panic as well: each change is one step.
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, PortSockets> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

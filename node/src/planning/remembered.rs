@@ -8,7 +8,7 @@ use netnode_plan::{
     host::{
         firewall,
         lb::Remembered,
-        links::Place,
+        links::Netns,
         planner::{Host, Local, Locals, Planner},
     },
     records::NetworkId,
@@ -35,7 +35,7 @@ pub(super) async fn start(
     let (locals, resting) = (Arc::clone(locals), resting.to_vec());
     let reading = task::spawn_blocking(move || {
         let found = look(&mut kernel, &locals, &resting);
-        let host = kernel.firewall(&Place::Host);
+        let host = kernel.firewall(&Netns::Host);
         (kernel, found, host.is_ok_and(|host| firewall::has_entrances(&host)))
     });
     let (kernel, found, has_entrances) = reading.await.map_err(|_| Stopped)?;
@@ -50,7 +50,7 @@ fn look(
 ) -> BTreeMap<NetworkId, Remembered> {
     let mut sandboxes: BTreeMap<NetworkId, Vec<&str>> = BTreeMap::new();
     for local in locals.values().filter(|local| !local.is_waiting()) {
-        sandboxes.entry(local.network).or_default().push(&local.sandbox);
+        sandboxes.entry(local.network).or_default().push(&local.netns);
     }
     let mut all = BTreeMap::new();
     for (network, sandboxes) in sandboxes {
@@ -59,7 +59,7 @@ fn look(
         let own = own.filter(|(on, _)| *on == network).map(|(_, net)| net.addr()).collect();
         // One that has ended can't be read.
         let mut read = sandboxes.into_iter().filter_map(|sandbox| {
-            let found = kernel.firewall(&Place::of_sandbox(sandbox)).ok()?;
+            let found = kernel.firewall(&Netns::of_sandbox(sandbox)).ok()?;
             Some(firewall::slots(&found))
         });
         if let Some(slots) = read.by_ref().take(MAX_READ).find(|slots| !slots.is_empty()) {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use netnode_plan::host::{
-    links::Place,
+    links::Netns,
     planner::{Local, State},
 };
 
@@ -75,7 +75,7 @@ impl Planning {
     /// lead them on refuses them.
     pub(super) fn tell_entrances(&self) {
         let Some(Comparison { wanted, report: Ok(report) }) = &self.reconciler.last else { return };
-        let host = wanted.firewalls.get(&Place::Host).filter(|_| report.is_at_its_end());
+        let host = wanted.firewalls.get(&Netns::Host).filter(|_| report.is_at_its_end());
         let Some(host) = host else { return };
         let fronts = host.published.keys().filter(|front| host.is_entrance(front));
         let led: BTreeSet<_> = fronts.map(|front| (front.protocol, front.port)).collect();

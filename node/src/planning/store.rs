@@ -125,7 +125,7 @@ mod tests {
 
     use netdb::Name;
     use netnode_plan::{
-        host::planner::WayOut,
+        host::planner::EgressLink,
         records::{Aliases, Backend, LinkName, Mac},
     };
 
@@ -153,7 +153,7 @@ mod tests {
             published: ["[::1]:8080:80/udp", "90-99:90-99", "9:9/sctp"]
                 .map(|p| p.parse().unwrap())
                 .into(),
-            way_out: Some(WayOut {
+            egress_link: Some(EgressLink {
                 network: NetworkId([2; 16]),
                 interface: LinkName::new("gw0").unwrap(),
                 addresses: vec!["172.18.0.2/20".parse().unwrap()],

@@ -279,7 +279,7 @@ impl Planning {
         }
         let rivals = self.planner.latest().rivals.iter();
         let told: BTreeSet<(EndpointId, String)> = rivals
-            .flat_map(|(id, of)| of.iter().map(|rival| (*id, self.planner.told(rival))))
+            .flat_map(|(id, of)| of.iter().map(|rival| (*id, self.planner.describe(rival))))
             .collect();
         for (id, why) in told.difference(&self.logged.conflicts) {
             let name = self.planner.locals().get(id).map(|local| local.name.to_string());

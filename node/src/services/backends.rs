@@ -29,7 +29,7 @@ const AT_ONCE: usize = 16;
 
 /// The backends on one network.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct NetworkBackends {
     /// By the name of their service.
     services: BTreeMap<Name, Vec<Serving>>,
     /// All of them, and not only as many as fit an answer.
@@ -38,15 +38,15 @@ struct Known {
 
 /// The backends of all services, by network, as far as they are known.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standing(BTreeMap<NetworkId, Known>);
+pub(crate) struct Backends(BTreeMap<NetworkId, NetworkBackends>);
 
-impl Standing {
+impl Backends {
     /// Those by the rows of this node: on one network, or on all that are here.
     async fn here(
         db: &NetDb,
         tables: &Tables,
         only: Option<NetworkId>,
-    ) -> Result<Self, StandingError> {
+    ) -> Result<Self, BackendsError> {
         let mut standing = Self::default();
         for (network, all) in held(db, tables, only).await? {
             standing.put(network, true, all);
@@ -81,7 +81,7 @@ impl Standing {
 
 /// Why the backends are not known.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StandingError {
+pub(crate) enum BackendsError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
@@ -106,8 +106,8 @@ pub(super) fn serve(db: NetDb, tables: Tables, mut requests: Requests) {
 
 impl Services {
     /// The number of services on networks of this host no backend of which takes new connections.
-    pub(crate) async fn unserved(&self) -> Result<usize, StandingError> {
-        let standing = Standing::here(&self.db, self.networks.tables(), None).await?;
+    pub(crate) async fn unserved(&self) -> Result<usize, BackendsError> {
+        let standing = Backends::here(&self.db, self.networks.tables(), None).await?;
         let tally = |record: &ServiceRecord| standing.tally(record.network, &record.name);
         let all = self.all();
         let tallies = all.iter().filter_map(|(_, listed)| tally(&listed.record));
@@ -118,9 +118,9 @@ impl Services {
     pub(crate) async fn standing(
         &self,
         only: Option<(NetworkId, &Name)>,
-    ) -> Result<Standing, StandingError> {
+    ) -> Result<Backends, BackendsError> {
         let mut standing =
-            Standing::here(&self.db, self.networks.tables(), only.map(|(network, _)| network))
+            Backends::here(&self.db, self.networks.tables(), only.map(|(network, _)| network))
                 .await?;
         let all = self.all();
         let networks: BTreeSet<NetworkId> = match only {
@@ -150,7 +150,7 @@ async fn held(
     db: &NetDb,
     tables: &Tables,
     only: Option<NetworkId>,
-) -> Result<BTreeMap<NetworkId, Vec<Serving>>, StandingError> {
+) -> Result<BTreeMap<NetworkId, Vec<Serving>>, BackendsError> {
     let synced = db.networks().await?.into_iter().filter(|info| info.synced);
     let networks = synced.filter_map(|info| info.name.as_str().parse::<NetworkId>().ok());
     let tables = tables.latest().await?;
@@ -170,7 +170,7 @@ async fn ask(
     db: &NetDb,
     network: NetworkId,
     service: Option<&Name>,
-) -> Result<Option<(bool, Vec<Serving>)>, StandingError> {
+) -> Result<Option<(bool, Vec<Serving>)>, BackendsError> {
     let nodes = attached(db, network).await?;
     for node in nodes.iter().take(MAX_ASKED) {
         let answer = db.ask(*node, TOPIC, backends::question(network, service)).await;
@@ -182,7 +182,7 @@ async fn ask(
 }
 
 /// The other live nodes in the scope of a network.
-async fn attached(db: &NetDb, network: NetworkId) -> Result<Vec<NodeId>, StandingError> {
+async fn attached(db: &NetDb, network: NetworkId) -> Result<Vec<NodeId>, BackendsError> {
     let key = network.to_string();
     let filter = Filter {
         network: Some(Name::new(CLUSTER_NETWORK)?),

@@ -57,7 +57,7 @@ pub(crate) struct Wanted {
 
 /// A request to update a service.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Change {
+pub(crate) struct ServiceUpdate {
     pub(crate) mode: Option<ServiceMode>,
     /// New virtual addresses.
     pub(crate) vips: Vec<IpAddr>,
@@ -213,7 +213,7 @@ impl Services {
     pub(crate) async fn update(
         &self,
         text: &str,
-        change: Change,
+        change: ServiceUpdate,
     ) -> Result<(ServiceId, Listed), ChangeError> {
         let _changing = self.changing.lock().await;
         let (id, _) = self.find(text)?;
@@ -235,7 +235,7 @@ impl Services {
         turn: &mut Turn,
         id: ServiceId,
         text: &str,
-        change: Change,
+        change: ServiceUpdate,
     ) -> Result<(ServiceId, Listed), ChangeError> {
         let before = self.latest(id, text, turn.last).await?;
         let named = change.vips.clone();
@@ -386,7 +386,7 @@ impl Services {
 }
 
 /// The record after an update. It keeps its addresses, if it still has some.
-fn changed(mut record: ServiceRecord, change: Change) -> Result<ServiceRecord, ChangeError> {
+fn changed(mut record: ServiceRecord, change: ServiceUpdate) -> Result<ServiceRecord, ChangeError> {
     for (target, protocol) in change.unpublish {
         let before = record.ports.len();
         record.ports.retain(|port| (port.target, port.protocol) != (target, protocol));
@@ -439,24 +439,25 @@ mod tests {
 
     #[test]
     fn a_change_says_what_goes_and_what_comes() {
-        let change = Change {
+        let change = ServiceUpdate {
             publish: vec![port(80, 80)],
             unpublish: vec![(80, Protocol::Tcp)],
             label: [("c".into(), "3".into())].into(),
             unlabel: vec!["a".into()],
-            ..Change::default()
+            ..ServiceUpdate::default()
         };
         let record = changed(service(), change).unwrap();
         assert_eq!(record.ports, [port(8443, 443), port(80, 80)]);
         assert_eq!(record.labels.keys().collect::<Vec<_>>(), ["b", "c"]);
         assert_eq!((record.mode, record.vips.len()), (ServiceMode::Vip, 1));
-        let rr = Change { mode: Some(ServiceMode::DnsRr), ..Change::default() };
+        let rr = ServiceUpdate { mode: Some(ServiceMode::DnsRr), ..ServiceUpdate::default() };
         assert_eq!(changed(service(), rr).unwrap().mode, ServiceMode::DnsRr);
     }
 
     #[test]
     fn what_is_not_published_can_not_be_taken_back() {
-        let change = Change { unpublish: vec![(80, Protocol::Udp)], ..Change::default() };
+        let change =
+            ServiceUpdate { unpublish: vec![(80, Protocol::Udp)], ..ServiceUpdate::default() };
         let told = changed(service(), change).unwrap_err().to_string();
         assert_eq!(told, "the service publishes no port that leads to 80/udp");
     }
@@ -465,7 +466,10 @@ mod tests {
     fn a_range_is_taken_back_by_its_first_port() {
         let ports = vec![PublishedPort { count: 10, ..port(8000, 9000) }];
         let without = |target| {
-            let change = Change { unpublish: vec![(target, Protocol::Tcp)], ..Change::default() };
+            let change = ServiceUpdate {
+                unpublish: vec![(target, Protocol::Tcp)],
+                ..ServiceUpdate::default()
+            };
             changed(ServiceRecord { ports: ports.clone(), ..service() }, change)
         };
         assert_eq!(without(9000).unwrap().ports, []);

@@ -24,8 +24,8 @@ use netnode_plan::{
 };
 use tokio::sync::{Mutex, watch};
 
-pub(crate) use backends::{Standing, StandingError};
-pub(crate) use change::{Change, ChangeError, RemoveError, Wanted};
+pub(crate) use backends::{Backends, BackendsError};
+pub(crate) use change::{ChangeError, RemoveError, ServiceUpdate, Wanted};
 pub(crate) use vips::VipError;
 
 use crate::{name_claims::NameClaims, networks::Networks, row_turns::RowTurns, scopes::Scopes};

@@ -63,7 +63,7 @@ fn endpoint(network: &str, name: &str, number: u8, state: BackendState) -> Endpo
         aliases: vec![],
         addresses: vec![format!("10.9.0.{number}/24").parse().unwrap()],
         mac: Mac([2, 0, 0, 0, 0, number]),
-        sandbox: "box".into(),
+        netns: "box".into(),
         tunnels: vec![],
         moves: 0,
         mtu: 1450,

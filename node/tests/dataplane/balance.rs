@@ -26,7 +26,7 @@ use netnode_plan::{
         desired::Desired,
         firewall::Firewall,
         lb::{Balance, Spread},
-        links::Place,
+        links::Netns,
         reconcile::Action,
     },
     records::NetworkId,
@@ -441,7 +441,7 @@ fn many(services: u16) -> Balance {
 fn five_thousand_services_are_loaded_and_one_backend_is_one_change() {
     let test = "five_thousand_services_are_loaded_and_one_backend_is_one_change";
     let Some(mut lab) = Lab::new(test, 1) else { return };
-    let place = Place::Sandbox(lab.namespace("client").to_str().unwrap().to_owned());
+    let place = Netns::Sandbox(lab.namespace("client").to_str().unwrap().to_owned());
     let network = NetworkId([1; 16]);
     let mut balance = many(5000);
     let wanted = |balance: &Balance| {

@@ -10,7 +10,7 @@ use netnode_plan::{
         desired::Desired,
         firewall::Firewall,
         lb::Kept,
-        links::{Attached, Interface, Place, Wanted},
+        links::{Attached, Interface, Netns, Wanted},
     },
     records::{Driver, EndpointId, Mac, NetworkId, NetworkOptions, NetworkRecord, Subnet},
 };
@@ -55,7 +55,7 @@ impl Bridge {
         let interface = Interface {
             id: EndpointId([number ^ (u8::try_from(self.endpoints.len() + 1).unwrap() << 4); 16]),
             attached: Attached {
-                sandbox,
+                netns: sandbox,
                 interface,
                 default_route: true,
                 handed_over,
@@ -86,9 +86,9 @@ impl Bridge {
 }
 
 fn left(boxes: &[&Path]) -> Desired {
-    let place = |path: &&Path| Place::Sandbox(path.to_str().unwrap().into());
+    let place = |path: &&Path| Netns::Sandbox(path.to_str().unwrap().into());
     let links: Wanted = boxes.iter().map(|path| (place(path), CowMap::new())).collect();
-    let firewalls = [(Place::Host, Firewall::default())].into();
+    let firewalls = [(Netns::Host, Firewall::default())].into();
     Desired { links, firewalls, ..Desired::default() }
 }
 #[test]

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The texts of all findings with a cause.
-fn told(daemon: &Daemon, cause: Cause) -> String {
+fn texts(daemon: &Daemon, cause: Cause) -> String {
     let found = doctor(daemon).findings.into_iter().filter(|finding| finding.cause == cause);
     found.map(|finding| finding.told() + "\n").collect()
 }
@@ -35,7 +35,7 @@ fn a_port_of_tunnels_that_is_taken_or_differs_is_named_on_both_hosts() {
     assert!(
         first(&daemons[0], Cause::Endpoint).what.starts_with("endpoint a: UDP port 4789 is in use")
     );
-    assert!(told(&daemons[1], Cause::Endpoint).contains("endpoints on host n0 don't work"));
+    assert!(texts(&daemons[1], Cause::Endpoint).contains("endpoints on host n0 don't work"));
     daemons[0].stop();
     daemons[0].set("NETNODE_VXLAN_PORT", "4799");
     daemons[0].start();
@@ -76,7 +76,7 @@ fn all_missing_rules_of_a_new_host_are_named_at_once() {
         Some("nft insert rule inet two input tcp dport 7117 accept")
     );
     assert_eq!(first(&daemons[1], Cause::Firewall).command, other.command);
-    assert_eq!(told(&daemons[1], Cause::Firewall).matches("udp dport 4789 accept").count(), 2);
+    assert_eq!(texts(&daemons[1], Cause::Firewall).matches("udp dport 4789 accept").count(), 2);
     let (code, out) = typed(&lab, 1, &daemons[1], &["--fix"]);
     assert!(code == 0 && !out.contains("firewall"), "{out}");
 }
@@ -89,7 +89,7 @@ fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
     let mut daemons = members(&lab, 3);
     daemons[2].kill();
     let stranger = inside(&lab.hosts[2].namespace, || std::net::TcpListener::bind("0.0.0.0:7117"));
-    until("it is down", || told(&daemons[0], Cause::Down).contains("installed anew"));
+    until("it is down", || texts(&daemons[0], Cause::Down).contains("installed anew"));
     assert_eq!(faults(&daemons[0]), []);
     drop(stranger.unwrap());
     // With the node itself behind the port, UDP is to blame.
@@ -98,7 +98,7 @@ fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
     by_hand(host, "nft add chain inet fw input { type filter hook input priority 0 ; }");
     by_hand(host, "nft add rule inet fw input udp dport 7117 drop");
     until("its rule is named", || {
-        told(&daemons[0], Cause::Firewall).contains("n1 by UDP port 7117: inet fw/input")
+        texts(&daemons[0], Cause::Firewall).contains("n1 by UDP port 7117: inet fw/input")
     });
 }
 
@@ -111,7 +111,9 @@ fn of_two_hosts_with_one_name_the_later_is_to_be_renamed() {
     daemons[1].stop();
     daemons[1].name = "n0".into();
     daemons[1].start();
-    until("both hosts know", || daemons.iter().all(|daemon| !told(daemon, Cause::Copy).is_empty()));
+    until("both hosts know", || {
+        daemons.iter().all(|daemon| !texts(daemon, Cause::Copy).is_empty())
+    });
     assert!(first(&daemons[1], Cause::Copy).what.contains("Rename this one"));
     assert_eq!(first(&daemons[0], Cause::Copy).place, Some(Place::There));
 }
@@ -139,11 +141,11 @@ fn networks_that_hide_a_lan_or_a_vpn_are_named() {
         until_known(&daemons, name);
         daemon.attach(name, name, &lab.namespace(name));
     }
-    let told = told(daemon, Cause::Routes);
+    let told = texts(daemon, Cause::Routes);
     assert!(told.contains("link lan (10.79.0.0/24)") && told.contains("(10.90.0.0/16)"), "{told}");
     assert_eq!(told.lines().count(), 2, "{told}");
     by_hand(host, "ip route add 10.91.0.0/24 dev lan");
-    assert!(self::told(daemon, Cause::Routes).contains("a route of this host (10.91.0.0/24)"));
+    assert!(texts(daemon, Cause::Routes).contains("a route of this host (10.91.0.0/24)"));
     let netns = lab.namespace("c").display().to_string();
     let (network, name, published) = ("free".into(), "c".into(), vec!["nosuch0:8080:80".into()]);
     let wish = AttachEndpoint { network, name, netns, published, ..AttachEndpoint::default() };

@@ -16,7 +16,7 @@ use netnode_plan::{
     host::{
         desired::Desired,
         firewall::{Backs, Bind, Blocked, Bridge, Egress, Firewall, Front, Protocol},
-        links::{Kind, Link, Mark, Place, Port, Route, Setting},
+        links::{Kind, Link, Mark, Netns, Port, Route, Setting},
     },
     records::{EndpointId, NetworkId},
 };
@@ -64,7 +64,7 @@ impl Site {
             firewall.bridges.insert(link(&format!("br{number}")), bridge);
             serve(sandbox, "[::]:80");
         }
-        wanted.firewalls.insert(Place::Host, firewall);
+        wanted.firewalls.insert(Netns::Host, firewall);
         serve(&lab.hosts[1].namespace, "[::]:80");
         settle_one(&mut lab.hosts[0].kernel, &wanted);
         Some(Self { lab, boxes, wanted })
@@ -79,7 +79,7 @@ impl Site {
     }
 
     fn firewall(&mut self) -> &mut Firewall {
-        self.wanted.firewalls.get_mut(&Place::Host).unwrap()
+        self.wanted.firewalls.get_mut(&Netns::Host).unwrap()
     }
 
     fn publish(&mut self, bind: &Bind, port: u16, number: u8) {
@@ -110,7 +110,7 @@ impl Site {
 /// A bridge of the host, and an endpoint behind it.
 pub(crate) fn plug(wanted: &mut Desired, number: u8, sandbox: &Path) {
     let network = NetworkId([number; 16]);
-    let (name, place) = (format!("br{number}"), Place::Sandbox(sandbox.to_str().unwrap().into()));
+    let (name, place) = (format!("br{number}"), Netns::Sandbox(sandbox.to_str().unwrap().into()));
     let mut bridge = Link::new(Mark::network(network), Kind::Bridge, UNDERLAY_MTU)
         .with(Setting::RouteLocalnet, 1);
     bridge.addresses = addresses(number, 1);
@@ -128,7 +128,7 @@ pub(crate) fn plug(wanted: &mut Desired, number: u8, sandbox: &Path) {
         end.routes.insert(Route { to, via, metric });
     }
     let links = [(link(&name), bridge), (link(&format!("port{number}")), port)];
-    wanted.links.update(Place::Host, |there| there.extend(links));
+    wanted.links.update(Netns::Host, |there| there.extend(links));
     wanted.links.insert(place, [(link("eth0"), end)].into());
 }
 
@@ -261,7 +261,7 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
     site.nft("add table ip netnode");
     let theirs = "table inet theirs {\n}\ntable ip netnode {\n}\n";
     // Without a desired firewall nothing of ours is left.
-    site.wanted.firewalls.insert(Place::Host, Firewall::default());
+    site.wanted.firewalls.insert(Netns::Host, Firewall::default());
     site.wanted.links = CowMap::new();
     site.settle();
     assert_eq!(site.rules(), theirs);
@@ -316,9 +316,9 @@ fn an_edit_of_a_changed_ruleset_fails_and_is_planned_again() {
         return;
     };
     site.publish(&Bind::Any, 8080, 1);
-    let seen = site.lab.hosts[0].kernel.firewall(&Place::Host).unwrap();
-    let seen = [(Place::Host, seen)].into();
-    let links = [(Place::Host, BTreeMap::new())].into();
+    let seen = site.lab.hosts[0].kernel.firewall(&Netns::Host).unwrap();
+    let seen = [(Netns::Host, seen)].into();
+    let links = [(Netns::Host, BTreeMap::new())].into();
     let actions =
         netnode_plan::host::reconcile::plan_filters(&site.wanted.firewalls, &seen, &links);
     site.nft("add table inet theirs");
@@ -335,7 +335,7 @@ fn rules_that_block_endpoints_are_reported() {
     site.publish(&Bind::Any, 8080, 1);
     let told = |site: &mut Site| -> Vec<String> {
         let report = settle_one(&mut site.lab.hosts[0].kernel, &site.wanted);
-        report.blocked.chunks(1).filter_map(|one| Blocked::told(one.iter())).collect()
+        report.blocked.chunks(1).filter_map(|one| Blocked::describe(one.iter())).collect()
     };
     assert_eq!(told(&mut site), [""; 0]);
     site.nft("add table inet theirs");

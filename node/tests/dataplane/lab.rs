@@ -28,7 +28,7 @@ use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        links::{Attached, Kind, Link, Mark, Place, Port, Wanted},
+        links::{Attached, Kind, Link, Mark, Netns, Port, Wanted},
         overlay::{self, Outcome},
         tunnels::Tunnels,
     },
@@ -80,7 +80,7 @@ impl Lab {
         let mut lab = Self { namespaces, switch, wires: Wanted::new(), hosts: Vec::new() };
         let nobody = Mark::network(NetworkId([0xee; 16]));
         let bridge = Link::new(nobody, Kind::Bridge, UNDERLAY_MTU);
-        lab.wires.insert(Place::Host, [(link("switch"), bridge)].into());
+        lab.wires.insert(Netns::Host, [(link("switch"), bridge)].into());
         for number in 1..=hosts {
             lab.plug(nobody, number);
         }
@@ -95,7 +95,7 @@ impl Lab {
 
     fn plug(&mut self, mark: Mark, number: u8) {
         let namespace = self.namespace(&format!("host{number}"));
-        let place = Place::Sandbox(namespace.to_str().unwrap().into());
+        let place = Netns::Sandbox(namespace.to_str().unwrap().into());
         let kind = Kind::Veth { peer_at: place.clone(), peer: link("eth0") };
         let mut wire = Link::new(mark, kind, UNDERLAY_MTU);
         wire.port_of = Some((link("switch"), Port::LEARNING));
@@ -105,7 +105,7 @@ impl Lab {
         if has_v6() {
             end.addresses.insert(format!("{v6}/64").parse().unwrap());
         }
-        self.wires.get_mut(&Place::Host).unwrap().insert(link(&format!("host{number}")), wire);
+        self.wires.get_mut(&Netns::Host).unwrap().insert(link(&format!("host{number}")), wire);
         self.wires.insert(place, [(link("eth0"), end)].into());
         let folder = self.namespaces.folder().join(format!("nets{number}"));
         let kernel = Linux::within(File::open(&namespace).unwrap(), folder).unwrap();
@@ -181,7 +181,7 @@ impl Net {
             aliases: vec![],
             addresses: addresses.collect(),
             mac: Mac([2, 0, 0, 0, number, nth]),
-            sandbox: sandbox.display().to_string(),
+            netns: sandbox.display().to_string(),
             tunnels: vec![self.local(&lab.hosts[host])],
             moves: 0,
             mtu: 1450,
@@ -211,7 +211,7 @@ impl Net {
             (
                 *id,
                 Attached {
-                    sandbox,
+                    netns: sandbox,
                     interface: interface.clone(),
                     default_route: false,
                     handed_over: false,
@@ -240,7 +240,7 @@ impl Net {
 pub(crate) fn wanted(lab: &Lab, host: usize, nets: &[&Net], left: &[&Path]) -> Wanted {
     let mut wanted = Wanted::new();
     for sandbox in left {
-        wanted.insert(Place::Sandbox(sandbox.to_str().unwrap().into()), CowMap::new());
+        wanted.insert(Netns::Sandbox(sandbox.to_str().unwrap().into()), CowMap::new());
     }
     for net in nets {
         let outcome = net.desired(lab, host);

@@ -5,7 +5,7 @@ use std::path::Path;
 use netnode::kernel::Kernel;
 use netnode_plan::{
     host::{
-        links::{Mark, Place},
+        links::{Mark, Netns},
         reconcile::Action,
     },
     records::NetworkId,
@@ -24,7 +24,7 @@ fn add_marked(host: &Path, name: &str, group: u32) {
 }
 
 fn removals(names: &[&str]) -> Vec<Action> {
-    names.iter().map(|name| Action::RemoveLink { at: Place::Host, name: link(name) }).collect()
+    names.iter().map(|name| Action::RemoveLink { at: Netns::Host, name: link(name) }).collect()
 }
 
 #[test]

@@ -10,7 +10,7 @@ use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        links::{Attached, Interface, Place, Wanted},
+        links::{Attached, Interface, Netns, Wanted},
         macvlan::{Network, desired, mtu, plug},
     },
     records::{
@@ -48,7 +48,7 @@ pub(crate) fn wanted(record: &NetworkRecord, there: bool, boxes: &[(u8, &Path)])
         let interface = Interface {
             id: EndpointId([*n; 16]),
             attached: Attached {
-                sandbox,
+                netns: sandbox,
                 interface,
                 default_route,
                 handed_over,
@@ -157,7 +157,7 @@ fn come_reach_and_go(mut lab: Lab, record: &NetworkRecord, there: bool) {
     by_hand(&boxes[0], "ip link del dev eth0");
     settle_one(&mut lab.hosts[0].kernel, &here);
     assert!(answers(&boxes[0], "192.168.41.5".parse().unwrap(), 8));
-    let left = boxes[..2].iter().map(|path| Place::Sandbox(path.to_str().unwrap().into()));
+    let left = boxes[..2].iter().map(|path| Netns::Sandbox(path.to_str().unwrap().into()));
     let left: Wanted = left.map(|place| (place, CowMap::new())).collect();
     settle_one(&mut lab.hosts[0].kernel, &left);
     assert_eq!(links(&lab.hosts[0].namespace), ["lo", "eth0"]);
@@ -232,7 +232,7 @@ fn a_vlan_of_somebody_elses_is_used_and_stays() {
     let here = wanted(&record, true, &[(3, &boxes[0]), (4, &boxes[1])]);
     settle_one(&mut lab.hosts[0].kernel, &here);
     assert!(answers(&boxes[0], "192.168.41.4".parse().unwrap(), 8));
-    let left = boxes.iter().map(|path| Place::Sandbox(path.to_str().unwrap().into()));
+    let left = boxes.iter().map(|path| Netns::Sandbox(path.to_str().unwrap().into()));
     let left: Wanted = left.map(|place| (place, CowMap::new())).collect();
     settle_one(&mut lab.hosts[0].kernel, &left);
     assert_eq!(links(&namespace).len(), 3, "its VLAN stays");

@@ -12,7 +12,7 @@ use netnode_plan::{
     host::{
         desired::Desired,
         firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Protocol},
-        links::Place,
+        links::Netns,
     },
     records::Mac,
 };
@@ -37,7 +37,7 @@ fn endpoints_elsewhere(test: &str, count: u32) {
     net.attach(&lab, 0, &sandbox, 1);
     settle(&mut lab, &[&net]);
     let mut wanted = wanted(&lab, 0, &[&net], &[]);
-    let links = wanted.get_mut(&Place::Network(net.id)).unwrap();
+    let links = wanted.get_mut(&Netns::Network(net.id)).unwrap();
     let vxlan = links.get_mut(&link("vxlan0")).unwrap();
     for number in 0..count {
         let [_, _, high, low] = number.to_be_bytes();
@@ -62,7 +62,7 @@ fn endpoints_elsewhere(test: &str, count: u32) {
     let started = Instant::now();
     assert_eq!(comparer.compare(kernel, &wanted).unwrap().steps, 0);
     let looked = started.elapsed();
-    let links = Arc::make_mut(&mut wanted).links.get_mut(&Place::Network(net.id)).unwrap();
+    let links = Arc::make_mut(&mut wanted).links.get_mut(&Netns::Network(net.id)).unwrap();
     let vxlan = links.get_mut(&link("vxlan0")).unwrap();
     let (address, _) = vxlan.neighbours.pop_last().unwrap();
     let started = Instant::now();
@@ -90,7 +90,7 @@ fn ten_thousand_published_ports() {
         firewall.published.insert(front, Backs { v4: vec![to], v6: vec![], hash_seed: None });
     }
     let mut settle = |firewall: &Firewall| {
-        let firewalls = [(Place::Host, firewall.clone())].into();
+        let firewalls = [(Netns::Host, firewall.clone())].into();
         let desired = Desired { firewalls, ..Desired::default() };
         let started = Instant::now();
         let steps = settle_one(kernel, &desired).steps;

@@ -16,7 +16,7 @@ use netnode_plan::{
     host::{
         desired::Desired,
         firewall::{Firewall, Mesh},
-        links::{Kind, Link, Mark, Place},
+        links::{Kind, Link, Mark, Netns},
         policy::Policy,
         reconcile::Action,
     },
@@ -63,17 +63,17 @@ impl Site {
     /// `None`, with a message, where the kernel lacks something.
     fn new(test: &str) -> Option<Self> {
         let lab = lab(test, 1)?;
-        let end = Place::Sandbox(lab.namespace("end").to_str().unwrap().to_owned());
+        let end = Netns::Sandbox(lab.namespace("end").to_str().unwrap().to_owned());
         let mark = Mark::network(NETWORK);
         let kind = Kind::Veth { peer_at: end.clone(), peer: link("end0") };
         let mut made = Link::new(mark, kind, 1450);
         made.addresses.insert("10.9.0.1/24".parse().unwrap());
         made.neighbours = policy().neighbours();
         let mut wanted = Desired::default();
-        wanted.links.insert(Place::Host, [(link("mesh0"), made)].into());
+        wanted.links.insert(Netns::Host, [(link("mesh0"), made)].into());
         let other = Link::new(mark, Kind::VethEnd, 1450);
         wanted.links.insert(end, [(link("end0"), other)].into());
-        wanted.firewalls.insert(Place::Host, mesh(&[1, 2], true));
+        wanted.firewalls.insert(Netns::Host, mesh(&[1, 2], true));
         wanted.policy = Some(policy());
         Some(Self { lab, wanted })
     }
@@ -135,10 +135,10 @@ fn damage_to_the_mesh_is_repaired() {
         assert_eq!(rules(&host), ours, "{harm}");
     }
     // One more node is one step, and unwanted rules are removed.
-    site.wanted.firewalls.insert(Place::Host, mesh(&[1, 2, 3], false));
+    site.wanted.firewalls.insert(Netns::Host, mesh(&[1, 2, 3], false));
     assert_eq!(site.settle(), 1);
     by_hand(&host, "nft add table netdev theirs");
-    site.wanted.firewalls.insert(Place::Host, Firewall::default());
+    site.wanted.firewalls.insert(Netns::Host, Firewall::default());
     site.settle();
     assert_eq!(rules(&host), "table netdev theirs {\n}\n");
 }

@@ -14,7 +14,7 @@ use netnode_plan::{
     host::{
         desired::Desired,
         firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Mesh, Protocol},
-        links::{Place, Setting},
+        links::{Netns, Setting},
     },
     records::Mac,
 };
@@ -63,7 +63,7 @@ impl Site {
             let id = net.attach(&lab, host, &lab.hosts[host].namespace, nth);
             let (_, at, name, record) = net.endpoints.get_mut(&id).unwrap();
             (*at, *name) = ("host".into(), link("mesh0"));
-            (record.mac, record.sandbox) = (mesh_mac(host), "host".into());
+            (record.mac, record.netns) = (mesh_mac(host), "host".into());
         }
         let mut site = Self { lab, net, wanted: Vec::new(), sandbox };
         for host in 0..3 {
@@ -86,11 +86,11 @@ impl Site {
         let outcome = self.net.desired(&self.lab, host);
         assert!(outcome.faults.is_empty() && outcome.clashes.is_empty());
         let mut wanted = outcome.wanted;
-        let made = wanted.links.get_mut(&Place::Host).unwrap().get_mut(&link("mesh0")).unwrap();
+        let made = wanted.links.get_mut(&Netns::Host).unwrap().get_mut(&link("mesh0")).unwrap();
         made.neighbours.extend(policy().neighbours());
         made.settings.extend([(Setting::RpFilter, 0), (Setting::SrcValidMark, 1)]);
         made.settings.extend([(Setting::Forwarding, 1), (Setting::ForwardingV6, 1)]);
-        let mut firewall = wanted.firewalls.get(&Place::Host).cloned().unwrap_or_default();
+        let mut firewall = wanted.firewalls.get(&Netns::Host).cloned().unwrap_or_default();
         let nodes = (0..3).filter(|other| *other != host);
         let nodes = nodes.map(|other| (mesh_mac(other), u32::try_from(other + 1).unwrap()));
         let (link_name, nodes) = (link("mesh0"), nodes.collect());
@@ -113,7 +113,7 @@ impl Site {
                 publish(&mut firewall, port, &v4, &v6);
             }
         }
-        wanted.firewalls.insert(Place::Host, firewall);
+        wanted.firewalls.insert(Netns::Host, firewall);
         wanted.policy = Some(policy());
         wanted
     }
@@ -268,7 +268,7 @@ fn backends_see_their_clients_and_answers_go_back_the_way_they_came() {
 fn a_host_that_masquerades_is_what_the_backend_sees() {
     let test = "a_host_that_masquerades_is_what_the_backend_sees";
     let Some(mut site) = Site::new(test) else { return };
-    let firewall = site.wanted[0].firewalls.get_mut(&Place::Host).unwrap();
+    let firewall = site.wanted[0].firewalls.get_mut(&Netns::Host).unwrap();
     firewall.mesh.as_mut().unwrap().masquerades = true;
     site.settle();
     for v6 in versions() {

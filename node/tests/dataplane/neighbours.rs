@@ -4,7 +4,7 @@ use std::{net::IpAddr, path::Path};
 
 use netnode_plan::{
     cow_map::CowMap,
-    host::links::{Place, Wanted},
+    host::links::{Netns, Wanted},
     records::Mac,
 };
 
@@ -78,7 +78,7 @@ fn on_a_wire_by_other_hosts() {
     settle_one(&mut lab.hosts[1].kernel, &wanted(&record, true, &[(2, &boxes[1])]));
     let all = ["192.168.41.2", "fd41::2"];
     all_answer(&boxes[0], &all);
-    let place = |path: &Path| Place::Sandbox(path.to_str().unwrap().into());
+    let place = |path: &Path| Netns::Sandbox(path.to_str().unwrap().into());
     let left: Wanted = [(place(&boxes[1]), CowMap::new())].into();
     settle_one(&mut lab.hosts[1].kernel, &left);
     let mut anew = wanted(&record, true, &[(2, &boxes[2])]);

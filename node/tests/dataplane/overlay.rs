@@ -8,8 +8,8 @@ use std::{
 use netnode::kernel::Kernel;
 use netnode_plan::{
     host::{
-        links::Place,
-        reconcile::{Action, Change},
+        links::Netns,
+        reconcile::{Action, LinkChange},
     },
     records::{Mac, NetworkId},
 };
@@ -142,9 +142,9 @@ fn damage_by_other_programs_is_repaired() {
     let mut net = Net::new(1, DUAL);
     let boxes = dual(&lab, &mut net);
     settle(&mut lab, &[&net]);
-    let place = Place::Network(net.id);
-    let sandbox = Place::Sandbox(boxes[0].to_str().unwrap().into());
-    let gone = |at: &Place, name: &str| Action::RemoveLink { at: at.clone(), name: link(name) };
+    let place = Netns::Network(net.id);
+    let sandbox = Netns::Sandbox(boxes[0].to_str().unwrap().into());
+    let gone = |at: &Netns, name: &str| Action::RemoveLink { at: at.clone(), name: link(name) };
     for break_ in [gone(&place, "vxlan0"), gone(&place, "br0"), gone(&sandbox, "eth0")] {
         assert!(lab.hosts[0].kernel.act(&[break_]).is_empty());
         settle(&mut lab, &[&net]);
@@ -184,9 +184,9 @@ fn a_wrong_entry_is_put_right() {
     let mut net = Net::new(1, DUAL);
     dual(&lab, &mut net);
     settle(&mut lab, &[&net]);
-    let (at, name) = (Place::Network(net.id), link("vxlan0"));
-    let wrong = Change::PutFdbRemote(Mac([2, 0, 0, 0, 1, 3]), "192.0.2.77".parse().unwrap());
-    let also = Change::PutNeighbour("10.1.0.4".parse().unwrap(), Mac([2; 6]));
+    let (at, name) = (Netns::Network(net.id), link("vxlan0"));
+    let wrong = LinkChange::PutFdbRemote(Mac([2, 0, 0, 0, 1, 3]), "192.0.2.77".parse().unwrap());
+    let also = LinkChange::PutNeighbour("10.1.0.4".parse().unwrap(), Mac([2; 6]));
     let actions = [wrong, also].map(|change| {
         let (at, name) = (at.clone(), name.clone());
         Action::Change { at, name, change }

@@ -17,7 +17,7 @@ use netnode_plan::{
     records::{
         Driver, EndpointRecord, LinkName, NetworkId, NetworkOptions, NetworkRecord, ServiceRecord,
     },
-    tables::{Change, Held, catalog::Catalog, services::Services},
+    tables::{OwnedRow, RowChange, catalog::Catalog, services::Services},
 };
 
 use super::rows::{Endpoint, Rows};
@@ -57,18 +57,18 @@ impl Kept {
         let mut kept = Self::new();
         for (network, rows) in listed {
             for Endpoint { node, id, state, record, .. } in &rows.endpoints {
-                let row = Held { state: *state, record: Arc::new(record.clone()) };
-                kept.take(Change::Endpoint(*network, (*node, *id), Some(row)));
+                let row = OwnedRow { state: *state, record: Arc::new(record.clone()) };
+                kept.take(RowChange::Endpoint(*network, (*node, *id), Some(row)));
             }
             for (id, record) in &rows.services {
-                kept.take(Change::Service(*id, Some(ServiceRecord::clone(record))));
+                kept.take(RowChange::Service(*id, Some(ServiceRecord::clone(record))));
             }
         }
         kept
     }
 
-    pub(super) fn take(&mut self, change: Change) {
-        if let Change::Service(id, record) = change {
+    pub(super) fn take(&mut self, change: RowChange) {
+        if let RowChange::Service(id, record) = change {
             self.services.handle_row(id, record);
             self.planner.handle_services(Arc::new(self.services.clone()));
         } else {

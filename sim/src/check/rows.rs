@@ -9,7 +9,7 @@ use netdb_core::{
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
     records::{EndpointId, EndpointRecord, NetworkId, ServiceId, ServiceRecord},
-    tables::{Change, Held},
+    tables::{OwnedRow, RowChange},
 };
 
 use crate::{
@@ -35,15 +35,15 @@ pub(super) struct Rows {
 }
 
 /// What an event says of such a row.
-pub(super) fn change(event: &Event) -> Option<Change> {
+pub(super) fn change(event: &Event) -> Option<RowChange> {
     let stands = event.kind.standing().is_some();
     decode(&event.network, event.kind.entry()?, event.owner_state, stands)
 }
 
 /// The daemon's decoder, for values that scripts wrote as text.
-fn decode(scope: &Name, entry: &Entry, state: OwnerState, exists: bool) -> Option<Change> {
+fn decode(scope: &Name, entry: &Entry, state: OwnerState, exists: bool) -> Option<RowChange> {
     let value = entry.value.as_deref().filter(|_| exists).and_then(bytes_of);
-    Change::of_value(scope, &entry.row, value.as_deref(), state).map(|(change, _)| change)
+    RowChange::of_value(scope, &entry.row, value.as_deref(), state).map(|(change, _)| change)
 }
 
 impl Rows {
@@ -53,10 +53,14 @@ impl Rows {
         let mut networks: BTreeMap<NetworkId, Self> = BTreeMap::new();
         for (name, row) in world.list(host, &filter) {
             match decode(&name, &row.entry, row.owner_state, true) {
-                Some(Change::Service(id, Some(record))) => {
+                Some(RowChange::Service(id, Some(record))) => {
                     networks.entry(record.network).or_default().services.insert(id, record);
                 }
-                Some(Change::Endpoint(network, (node, id), Some(Held { state, record }))) => {
+                Some(RowChange::Endpoint(
+                    network,
+                    (node, id),
+                    Some(OwnedRow { state, record }),
+                )) => {
                     let (writer, record) = (row.entry.dot.writer, Arc::unwrap_or_clone(record));
                     let endpoint = Endpoint { node, id, state, writer, record };
                     networks.entry(network).or_default().endpoints.push(endpoint);

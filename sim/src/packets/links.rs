@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use netnode_plan::{
-    host::links::{Kind, Place, SeenLink},
+    host::links::{Kind, Netns, SeenLink},
     records::{LinkName, Mac},
 };
 
@@ -61,7 +61,7 @@ pub(super) fn source(links: &Links, by: &LinkName, to: IpAddr) -> Option<IpAddr>
 /// The host that has an address on the wire, if packets get there.
 fn on_wire(machines: &[Machine<'_>], from: &Machine<'_>, to: IpAddr) -> Option<usize> {
     let has_it = |machine: &Machine<'_>| {
-        let links = machine.kernel.seen.get(&Place::Host);
+        let links = machine.kernel.seen.get(&Netns::Host);
         links.is_some_and(|links| {
             links.iter().any(|(name, link)| name.as_str() == WIRE && has(link, to))
         })
@@ -74,9 +74,9 @@ fn on_wire(machines: &[Machine<'_>], from: &Machine<'_>, to: IpAddr) -> Option<u
 pub(super) fn arrival(machines: &[Machine<'_>], from: &Port, next: IpAddr) -> Option<Port> {
     let machine = machines.get(from.spot.host)?;
     let links = machine.kernel.seen.get(&from.spot.place)?;
-    if from.link.as_str() == WIRE && from.spot.place == Place::Host {
+    if from.link.as_str() == WIRE && from.spot.place == Netns::Host {
         let host = on_wire(machines, machine, next)?;
-        return Some(Port { spot: Spot { host, place: Place::Host }, link: from.link.clone() });
+        return Some(Port { spot: Spot { host, place: Netns::Host }, link: from.link.clone() });
     }
     if links.get(&from.link)?.kind == Some(Kind::Bridge) {
         let bridge = (&from.spot.place, &from.link);
@@ -90,9 +90,9 @@ pub(super) fn arrival(machines: &[Machine<'_>], from: &Port, next: IpAddr) -> Op
 /// The bridge port whose other end is this interface, and its bridge.
 fn plugged<'a>(
     machine: &Machine<'a>,
-    at: &Place,
+    at: &Netns,
     interface: &LinkName,
-) -> Option<(&'a Place, &'a LinkName, &'a LinkName)> {
+) -> Option<(&'a Netns, &'a LinkName, &'a LinkName)> {
     machine.kernel.seen.iter().find_map(|(place, links)| {
         links.iter().find_map(|(name, link)| {
             let leads = matches!(&link.kind, Some(Kind::Veth { peer_at, peer }) if peer_at == at && peer == interface);
@@ -105,7 +105,7 @@ fn plugged<'a>(
 fn across(
     machines: &[Machine<'_>],
     host: usize,
-    (place, bridge): (&Place, &LinkName),
+    (place, bridge): (&Netns, &LinkName),
     came_by: Option<&LinkName>,
     next: IpAddr,
 ) -> Option<Port> {
@@ -144,7 +144,7 @@ fn across(
 }
 
 /// The interface at the other end of a bridge port, and its hardware address.
-fn behind(machine: &Machine<'_>, port: &SeenLink) -> Option<((Place, LinkName), Mac)> {
+fn behind(machine: &Machine<'_>, port: &SeenLink) -> Option<((Netns, LinkName), Mac)> {
     let Some(Kind::Veth { peer_at, peer }) = &port.kind else { return None };
     let mac = machine.kernel.seen.get(peer_at)?.get(peer)?.mac?;
     Some(((peer_at.clone(), peer.clone()), mac))

@@ -12,7 +12,7 @@ mod links;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use netnode_plan::{
-    host::{firewall::Hook, links::Place, reconcile::Model},
+    host::{firewall::Hook, links::Netns, reconcile::Model},
     records::{LinkName, Mac},
 };
 
@@ -37,7 +37,7 @@ pub struct Spot {
     /// The host, by its index.
     pub host: usize,
     /// The namespace there.
-    pub place: Place,
+    pub place: Netns,
 }
 
 /// What became of a packet.
@@ -150,7 +150,7 @@ impl Site<'_> {
             return Some(fate(spot, packet.port));
         }
         // Sandboxes forward nothing.
-        if spot.place == Place::Host { self.leave(&spot, Some(&link), packet, hops) } else { None }
+        if spot.place == Netns::Host { self.leave(&spot, Some(&link), packet, hops) } else { None }
     }
 
     /// Whether an answer gets to the namespace that the request came from, which knows the connection.
@@ -162,6 +162,6 @@ impl Site<'_> {
             links::arrival(self.0, &port, route.next)
         };
         // By the routing mesh answers are led by marks, not by routes.
-        from.place == Place::Host || back().is_some_and(|port| port.spot == *last)
+        from.place == Netns::Host || back().is_some_and(|port| port.spot == *last)
     }
 }

@@ -11,7 +11,7 @@ use netdb_core::view::{Filter, OwnerState};
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
     host::{
-        links::{Attached, Place},
+        links::{Attached, Netns},
         overlay::{self, moved_away},
         tunnels::Tunnels,
     },
@@ -166,7 +166,7 @@ fn record(world: &World, n: u8, host: usize, moves: u32) -> Outcome<EndpointReco
         aliases: Vec::new(),
         addresses: vec![net],
         mac: Mac([2, 0, 0, 0, 0, n]),
-        sandbox: String::new(),
+        netns: String::new(),
         tunnels: vec![tunnel(host)],
         moves,
         mtu: 1450,
@@ -307,7 +307,7 @@ impl Hosts {
             (
                 id(n),
                 Attached {
-                    sandbox,
+                    netns: sandbox,
                     interface: interface.clone(),
                     default_route: false,
                     handed_over: false,
@@ -331,7 +331,7 @@ impl Hosts {
         })
         .wanted
         .links;
-        let Some(links) = wanted.get(&Place::Network(ID)) else { return Ok(None) };
+        let Some(links) = wanted.get(&Netns::Network(ID)) else { return Ok(None) };
         let link = links.iter().find(|(name, _)| name.as_str() == TUNNEL).map(|(_, link)| link);
         let mac = link.and_then(|link| link.neighbours.get(&address(n)));
         let leads = link.zip(mac).and_then(|(link, mac)| link.fdb_remote.get(mac).copied());

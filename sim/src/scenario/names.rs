@@ -178,7 +178,7 @@ fn record(world: &World, n: u16, local: Local) -> Outcome<EndpointRecord> {
         aliases: vec![world.name(&format!("a{}", n % 7))?],
         addresses: vec![net],
         mac: Mac([2, 0, 0, 0, high, low]),
-        sandbox: String::new(),
+        netns: String::new(),
         tunnels: Vec::new(),
         moves: 0,
         mtu: 1450,

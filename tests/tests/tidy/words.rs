@@ -104,6 +104,12 @@ const BANS: &[Ban] = &[
 const EMPTY_NAMES: &[&str] =
     &["common", "helper", "helpers", "misc", "shared", "types", "util", "utils"];
 
+/// Types and functions whose names could mean anything. Those of public APIs stay: programs use them.
+const VAGUE_TYPES: &[&str] = &["Change", "Held", "Known", "Place", "Standing"];
+const VAGUE_FUNCTIONS: &[&str] =
+    &["leading", "meant", "obey", "settle_part", "stands", "take_up", "told"];
+const PUBLIC_APIS: &[&str] = &["gossip/", "netdb/", "node/api/"];
+
 fn all(_: &File) -> bool {
     true
 }
@@ -168,6 +174,42 @@ fn names_say_what_is_inside() {
         }
     }
     tree::none(&offences);
+}
+
+#[test]
+fn types_and_functions_have_plain_names() {
+    let mut offences = Vec::new();
+    for file in files(&["rs"]) {
+        let is_api = PUBLIC_APIS.iter().any(|folder| file.path.starts_with(folder));
+        for (number, line) in code(&file.text).lines().enumerate() {
+            let is_public = is_api && line.trim_start().starts_with("pub ");
+            if let Some(name) = vague_name(line).filter(|_| !is_public) {
+                let instead = "name it as the field does, after what it is or does";
+                offences.push(format!("{}:{}: `{name}`: {instead}", file.path, number + 1));
+            }
+        }
+    }
+    tree::none(&offences);
+}
+
+/// The vague name that a line defines.
+fn vague_name(line: &str) -> Option<&str> {
+    let words = line.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    words.windows(2).find_map(|pair| match *pair {
+        ["struct" | "enum" | "type" | "trait" | "as", name] if VAGUE_TYPES.contains(&name) => {
+            Some(name)
+        }
+        ["fn", name] if VAGUE_FUNCTIONS.contains(&name) => Some(name),
+        _ => None,
+    })
+}
+
+#[test]
+fn only_definitions_are_vague() {
+    assert_eq!(vague_name("pub(super) struct Held<T> {"), Some("Held"));
+    assert_eq!(vague_name("async fn told(&self)"), Some("told"));
+    assert_eq!(vague_name("struct HeldPorts(Held); let told = 1;"), None);
 }
 
 /// A clock in an assertion fails on a loaded machine and proves nothing on an idle one.

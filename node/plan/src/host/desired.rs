@@ -5,7 +5,7 @@ use alloc::collections::BTreeSet;
 use crate::{
     host::{
         firewall::{self, Egress, Firewall},
-        links::{self, Link, Place},
+        links::{self, Link, Netns},
         policy::{Policy, Routing},
     },
     records::{Family, LinkName},
@@ -37,24 +37,24 @@ impl Desired {
     }
 
     /// Adds a link to a namespace.
-    pub fn add_link(&mut self, at: Place, name: LinkName, link: Link) {
+    pub fn add_link(&mut self, at: Netns, name: LinkName, link: Link) {
         self.links.update(at, |links| links.insert(name, link));
     }
 
     /// A link, to be changed.
-    pub fn link_mut(&mut self, at: &Place, name: &LinkName) -> Option<&mut Link> {
+    pub fn link_mut(&mut self, at: &Netns, name: &LinkName) -> Option<&mut Link> {
         self.links.get_mut(at)?.get_mut(name)
     }
 
     /// Merges more into the packet filter of a namespace.
-    pub fn add_firewall(&mut self, at: Place, more: Firewall) {
+    pub fn add_firewall(&mut self, at: Netns, more: Firewall) {
         self.firewalls.update(at, |firewall| firewall.absorb(more));
     }
 
     /// The IP versions in which packets pass between a network and the outside, or go on to another node. The host's
     /// own links must forward them.
     pub fn forwarded(&self) -> BTreeSet<Family> {
-        let Some(host) = self.firewalls.get(&Place::Host) else { return BTreeSet::new() };
+        let Some(host) = self.firewalls.get(&Netns::Host) else { return BTreeSet::new() };
         let open = host.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
         let out = open.flat_map(|bridge| &bridge.subnets).map(|net| Family::of(net.addr()));
         out.chain(host.backend_families()).collect()

@@ -109,7 +109,7 @@ pub struct Seen {
 
 /// A step towards the wanted state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum PolicyChange {
     /// Adds a rule.
     AddRule(Rule),
     /// Removes a rule once.
@@ -162,7 +162,7 @@ pub fn plan(
     routing: &Routing,
     seen: &Seen,
     links: &BTreeMap<LinkName, SeenLink>,
-) -> Vec<Change> {
+) -> Vec<PolicyChange> {
     let is_there = |policy: &&Policy| {
         links.get(&policy.link).is_some_and(|link| link.mark.is_some() && link.up)
     };
@@ -179,36 +179,41 @@ pub fn plan(
         None => true,
     });
     // Routes are added before the rules that lead to them, and removed after those.
-    let mut changes: Vec<Change> =
-        routes.difference(&seen.routes).cloned().map(Change::PutRoute).collect();
-    changes.extend(left.into_iter().map(Change::AddRule));
-    changes.extend(stale.into_iter().map(Change::RemoveRule));
+    let mut changes: Vec<PolicyChange> =
+        routes.difference(&seen.routes).cloned().map(PolicyChange::PutRoute).collect();
+    changes.extend(left.into_iter().map(PolicyChange::AddRule));
+    changes.extend(stale.into_iter().map(PolicyChange::RemoveRule));
     // `ip rule del` takes the first match, which must not be our copy of the rule that is meant. So does our removal.
     for copy in
         seen.ahead.iter().filter(|rule| rule.mask == u32::MAX && routing.rules.contains(rule))
     {
-        changes.extend([Change::AddRule(copy.clone()), Change::RemoveRule(copy.clone())]);
+        changes
+            .extend([PolicyChange::AddRule(copy.clone()), PolicyChange::RemoveRule(copy.clone())]);
     }
-    changes.extend(seen.routes.difference(&routes).cloned().map(Change::RemoveRoute));
+    changes.extend(seen.routes.difference(&routes).cloned().map(PolicyChange::RemoveRoute));
     changes
 }
 
 impl Seen {
     /// Applies a step as the kernel would; `None` if the kernel would refuse.
     #[must_use]
-    pub fn apply(&mut self, change: &Change, links: &BTreeMap<LinkName, SeenLink>) -> Option<()> {
+    pub fn apply(
+        &mut self,
+        change: &PolicyChange,
+        links: &BTreeMap<LinkName, SeenLink>,
+    ) -> Option<()> {
         match change {
-            Change::AddRule(rule) => self.rules.push(rule.clone()),
-            Change::RemoveRule(rule) => {
+            PolicyChange::AddRule(rule) => self.rules.push(rule.clone()),
+            PolicyChange::RemoveRule(rule) => {
                 let at = self.rules.iter().position(|there| there == rule)?;
                 self.rules.remove(at);
                 self.ahead.remove(rule);
             }
-            Change::PutRoute(entry) => {
+            PolicyChange::PutRoute(entry) => {
                 links.get(&entry.link).filter(|link| link.up)?;
                 self.routes.insert(entry.clone());
             }
-            Change::RemoveRoute(entry) => self.routes.remove(entry).then_some(())?,
+            PolicyChange::RemoveRoute(entry) => self.routes.remove(entry).then_some(())?,
         }
         Some(())
     }

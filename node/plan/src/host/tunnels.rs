@@ -50,7 +50,7 @@ impl Tunnels {
     }
 
     /// All addresses of this host, as they are told to others: older releases take the first of their IP version.
-    pub fn told(&self) -> Vec<IpAddr> {
+    pub fn advertised(&self) -> Vec<IpAddr> {
         iter::once(self.local).chain(self.further.iter().copied()).collect()
     }
 

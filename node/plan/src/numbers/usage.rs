@@ -28,7 +28,7 @@ const SLACK: u8 = 5;
 
 /// A space as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct Totals {
     /// Numbers that are allocated automatically.
     pub size: u128,
     /// Those of them in use.
@@ -54,7 +54,7 @@ pub struct Part {
     pub free: Option<u128>,
 }
 
-impl Standing {
+impl Totals {
     /// Puts together what the tables here say and what nodes reported.
     pub fn new(known: &Usage, reports: &BTreeMap<NodeId, Report>) -> Self {
         let mut all = Self { size: known.total.size, ..Self::default() };
@@ -196,7 +196,7 @@ mod tests {
             (node(3), Report { used: 3, free: 0 }),
             (node(4), Report::default()),
         ];
-        let all = Standing::new(&known, &reports.into());
+        let all = Totals::new(&known, &reports.into());
         assert_eq!((all.used, all.free, all.ranges, all.percent()), (60, 10, 2, 60));
         let parts: Vec<_> =
             all.nodes.iter().map(|(n, p)| (n.0[0], p.used, p.holds, p.free)).collect();

@@ -33,7 +33,7 @@ pub struct EndpointRecord {
     /// Its hardware address.
     pub mac: Mac,
     /// The sandbox, as the container runtime calls it.
-    pub sandbox: String,
+    pub netns: String,
     /// Tunnel addresses of its node, the preferred one first; none on a network without tunnels.
     pub tunnels: Vec<IpAddr>,
     /// Number of its moves to another node: the row with the highest number wins.
@@ -103,8 +103,8 @@ impl Record for EndpointRecord {
         if self.aliases.len() > MAX_ALIASES {
             return Err(EndpointError::TooManyAliases(self.aliases.len()));
         }
-        if self.sandbox.len() > MAX_SANDBOX {
-            return Err(EndpointError::Sandbox(self.sandbox.len()));
+        if self.netns.len() > MAX_SANDBOX {
+            return Err(EndpointError::Sandbox(self.netns.len()));
         }
         if !(MIN_MTU..=MAX_MTU).contains(&self.mtu) {
             return Err(EndpointError::Mtu(self.mtu));

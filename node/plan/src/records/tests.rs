@@ -29,7 +29,7 @@ fn endpoint() -> EndpointRecord {
         aliases: vec![name("api")],
         addresses: vec![net("10.0.0.2/24"), net("fd00::2/64")],
         mac: Mac::random([0xff; 6]),
-        sandbox: "box".into(),
+        netns: "box".into(),
         tunnels: vec!["192.0.2.1".parse().unwrap()],
         moves: 3,
         mtu: 1450,
@@ -130,7 +130,7 @@ fn endpoints_and_peers_are_checked() {
     assert!(bad(&|e| e.mac = Mac([1; 6])));
     assert!(bad(&|e| e.mac = Mac([0; 6])));
     assert!(bad(&|e| e.aliases = vec![name("x"); MAX_ALIASES + 1]));
-    assert!(bad(&|e| e.sandbox = "x".repeat(MAX_SANDBOX + 1)));
+    assert!(bad(&|e| e.netns = "x".repeat(MAX_SANDBOX + 1)));
     assert!(bad(&|e| e.mtu = 67));
     let weigh = |weight| Backend { weight, ..Backend::new(name("api"), name("api.1")) };
     let heavy = EndpointRecord { backend: Some(weigh(MAX_WEIGHT)), ..endpoint() };

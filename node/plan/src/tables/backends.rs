@@ -27,7 +27,7 @@ pub struct Serving {
     /// The node that it is on.
     pub node: NodeId,
     /// The state of that node.
-    pub standing: Standing,
+    pub standing: NodeStatus,
     /// Number of its moves from one node to another.
     pub moves: u32,
     /// Its endpoint's name.
@@ -40,7 +40,7 @@ pub struct Serving {
 
 /// The state of a backend's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum NodeStatus {
     /// It answers.
     Alive,
     /// It may have failed.
@@ -51,7 +51,7 @@ pub enum Standing {
     Failed,
 }
 
-impl From<OwnerState> for Standing {
+impl From<OwnerState> for NodeStatus {
     fn from(state: OwnerState) -> Self {
         match state {
             OwnerState::Alive => Self::Alive,
@@ -92,7 +92,7 @@ pub fn settle(all: impl IntoIterator<Item = Serving>) -> Vec<Serving> {
 pub fn tally<'a>(all: impl IntoIterator<Item = &'a Serving>) -> Tally {
     let mut tally = Tally::default();
     for serving in all {
-        tally.add(&serving.backend, serving.standing != Standing::Failed);
+        tally.add(&serving.backend, serving.standing != NodeStatus::Failed);
     }
     tally
 }
@@ -148,7 +148,7 @@ mod tests {
         Serving {
             id: EndpointId(id),
             node: NodeId([node; 16]),
-            standing: Standing::Alive,
+            standing: NodeStatus::Alive,
             moves,
             name: name("e"),
             addresses: vec![format!("10.0.{high}.{low}/16").parse().unwrap()],
@@ -162,7 +162,7 @@ mod tests {
         let other = serving(2, 0, 1);
         assert_eq!(settle([new.clone(), old, other.clone()]), [new.clone(), other.clone()]);
         assert_eq!(settle([twin.clone(), new]), [twin]);
-        let failed = Serving { standing: Standing::Failed, ..serving(3, 0, 1) };
+        let failed = Serving { standing: NodeStatus::Failed, ..serving(3, 0, 1) };
         assert_eq!(tally(&[other, failed]), Tally { ready: 1, all: 2 });
     }
 

@@ -21,7 +21,7 @@ use crate::{
     },
     records::{NetworkId, NetworkRecord, Pools, ServiceId},
     tables::{
-        Change, Holder, Rows, Tables,
+        Holder, RowChange, Rows, Tables,
         catalog::{Catalog, Listed, Scope},
         services::Services,
     },
@@ -59,18 +59,18 @@ pub struct TableCache {
 
 impl TableCache {
     /// Takes a row that changed, and the node that wrote it.
-    pub fn handle_row(&mut self, change: Change, writer: NodeId) {
+    pub fn handle_row(&mut self, change: RowChange, writer: NodeId) {
         match change {
-            Change::Network(id, record) => {
+            RowChange::Network(id, record) => {
                 set(&mut self.network_writers, id, record.as_ref().map(|_| writer));
                 self.put_network(id, record.map(|record| (Scope::Cluster, record)));
             }
-            Change::Service(id, record) => {
+            RowChange::Service(id, record) => {
                 set(&mut self.service_writers, id, record.as_ref().map(|_| writer));
                 self.services.handle_row(id, record);
                 self.note_service(id);
             }
-            Change::Endpoint(network, holder, _) => {
+            RowChange::Endpoint(network, holder, _) => {
                 if self.tables.handle(change) {
                     self.note_endpoint(network, holder);
                 }

@@ -77,7 +77,7 @@ impl fmt::Display for Claim {
 }
 
 impl claims::Claim for Claim {
-    type Place = Self;
+    type Key = Self;
 
     fn place(&self) -> Self {
         match self {

@@ -21,10 +21,10 @@ pub const MIN_ID_DIGITS: usize = 4;
 /// A claim to something that only one can have.
 pub trait Claim: Clone {
     /// What two claims have in common if they clash.
-    type Place: Clone + Ord;
+    type Key: Clone + Ord;
 
     /// Only claims of the same place can clash.
-    fn place(&self) -> Self::Place;
+    fn place(&self) -> Self::Key;
 
     /// Whether two claims of the same place exclude each other; the same in either order.
     fn clashes(&self, other: &Self) -> bool;
@@ -44,7 +44,7 @@ pub struct Conflict<C, I> {
 #[derive(Debug)]
 pub(crate) struct Claims<C: Claim, A, I> {
     /// Of each place the oldest claimant's first.
-    places: CowMap<C::Place, Vec<Claimed<C, A, I>>>,
+    places: CowMap<C::Key, Vec<Claimed<C, A, I>>>,
 }
 
 #[derive(Clone, Debug)]
@@ -74,7 +74,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
     pub(crate) fn replace(&mut self, id: I, before: &[C], now: Option<(A, Vec<C>)>) -> BTreeSet<I> {
         let (age, now) = now.unzip();
         let now = now.unwrap_or_default();
-        let places: BTreeSet<C::Place> = before.iter().chain(&now).map(Claim::place).collect();
+        let places: BTreeSet<C::Key> = before.iter().chain(&now).map(Claim::place).collect();
         let mut changed = BTreeSet::new();
         for place in places {
             let there = self.places.get(&place).map(|there| there.as_slice()).unwrap_or_default();
@@ -121,7 +121,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
     }
 
     /// The claimants of this place and those after it, whether they hold it or not.
-    pub(crate) fn claimants_from(&self, place: &C::Place) -> BTreeSet<I> {
+    pub(crate) fn claimants_from(&self, place: &C::Key) -> BTreeSet<I> {
         self.places.from_key(place).flat_map(|(_, there)| there.iter().map(|of| of.id)).collect()
     }
 }
@@ -218,7 +218,7 @@ mod tests {
     struct Of(u8, u8);
 
     impl Claim for Of {
-        type Place = u8;
+        type Key = u8;
 
         fn place(&self) -> u8 {
             self.0

@@ -28,4 +28,4 @@ pub mod services;
 
 pub use holder::{Holder, Row};
 pub(crate) use holder::{Precedence, precedence};
-pub use rows::{Change, Held, Rows, Tables};
+pub use rows::{OwnedRow, RowChange, Rows, Tables};

@@ -22,41 +22,41 @@ use crate::{
 
 /// A row that changed, and what it says from now on: `None` if there is none any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum RowChange {
     /// A network of the cluster.
     Network(NetworkId, Option<NetworkRecord>),
     /// A service.
     Service(ServiceId, Option<ServiceRecord>),
     /// An endpoint, as one node says it has it.
-    Endpoint(NetworkId, Holder, Option<Held<EndpointRecord>>),
+    Endpoint(NetworkId, Holder, Option<OwnedRow<EndpointRecord>>),
     /// A part of an endpoint's aliases, by its number.
-    Aliases(NetworkId, (Holder, u8), Option<Held<AliasesRecord>>),
+    Aliases(NetworkId, (Holder, u8), Option<OwnedRow<AliasesRecord>>),
     /// A node that takes part in a network.
-    Peer(NetworkId, NodeId, Option<Held<PeerRecord>>),
+    Peer(NetworkId, NodeId, Option<OwnedRow<PeerRecord>>),
     /// A node's share of a service in the routing mesh.
-    Share(NetworkId, (NodeId, ServiceId), Option<Held<MeshRecord>>),
+    Share(NetworkId, (NodeId, ServiceId), Option<OwnedRow<MeshRecord>>),
     /// The ports by which a node takes connections to a service in the routing mesh.
-    IngressPorts(NetworkId, (NodeId, ServiceId), Option<Held<IngressRecord>>),
+    IngressPorts(NetworkId, (NodeId, ServiceId), Option<OwnedRow<IngressRecord>>),
     /// The addresses of a node's host in the routing mesh.
-    Addresses(NetworkId, NodeId, Option<Held<AddressesRecord>>),
+    Addresses(NetworkId, NodeId, Option<OwnedRow<AddressesRecord>>),
 }
 
 /// A row that its owner may take along.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held<T> {
+pub struct OwnedRow<T> {
     /// How its owner is doing.
     pub state: OwnerState,
     /// What it says.
     pub record: Arc<T>,
 }
 
-impl<T> Held<T> {
+impl<T> OwnedRow<T> {
     fn row(&self, owner: NodeId) -> Row<'_, T> {
         Row { owner, live: self.state != OwnerState::Failed, record: &self.record }
     }
 }
 
-impl Change {
+impl RowChange {
     /// The change of an event, if it is about one of these tables. With an error if the row is not understood: then the
     /// change is that there is none.
     pub fn of_event(event: &Event) -> Option<(Self, Option<RecordError>)> {
@@ -126,27 +126,27 @@ impl Change {
 
 fn decoded<T: Record>(
     value: Option<&[u8]>,
-    change: impl FnOnce(Option<T>) -> Change,
-) -> (Change, Option<RecordError>) {
+    change: impl FnOnce(Option<T>) -> RowChange,
+) -> (RowChange, Option<RecordError>) {
     match value.map(records::decode).transpose() {
         Ok(record) => (change(record), None),
         Err(error) => (change(None), Some(error)),
     }
 }
 
-fn held<T>(record: Option<T>, state: OwnerState) -> Option<Held<T>> {
-    record.map(|record| Held { state, record: Arc::new(record) })
+fn held<T>(record: Option<T>, state: OwnerState) -> Option<OwnedRow<T>> {
+    record.map(|record| OwnedRow { state, record: Arc::new(record) })
 }
 
 /// The rows of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    endpoints: CowMap<Holder, Held<EndpointRecord>>,
-    aliases: CowMap<(Holder, u8), Held<AliasesRecord>>,
-    peers: CowMap<NodeId, Held<PeerRecord>>,
-    shares: CowMap<(NodeId, ServiceId), Held<MeshRecord>>,
-    announced: CowMap<(NodeId, ServiceId), Held<IngressRecord>>,
-    addresses: CowMap<NodeId, Held<AddressesRecord>>,
+    endpoints: CowMap<Holder, OwnedRow<EndpointRecord>>,
+    aliases: CowMap<(Holder, u8), OwnedRow<AliasesRecord>>,
+    peers: CowMap<NodeId, OwnedRow<PeerRecord>>,
+    shares: CowMap<(NodeId, ServiceId), OwnedRow<MeshRecord>>,
+    announced: CowMap<(NodeId, ServiceId), OwnedRow<IngressRecord>>,
+    addresses: CowMap<NodeId, OwnedRow<AddressesRecord>>,
 }
 
 /// The rows of all networks whose tables this node replicates. A copy costs a few microseconds.
@@ -155,15 +155,17 @@ pub struct Tables(CowMap<NetworkId, Rows>);
 
 impl Tables {
     /// Takes a change. Whether it makes a difference.
-    pub fn handle(&mut self, change: Change) -> bool {
+    pub fn handle(&mut self, change: RowChange) -> bool {
         match change {
-            Change::Network(..) | Change::Service(..) => false,
-            Change::Endpoint(on, key, row) => self.put(on, |rows| &mut rows.endpoints, key, row),
-            Change::Aliases(on, key, row) => self.put(on, |rows| &mut rows.aliases, key, row),
-            Change::Peer(on, key, row) => self.put(on, |rows| &mut rows.peers, key, row),
-            Change::Addresses(on, key, row) => self.put(on, |rows| &mut rows.addresses, key, row),
-            Change::Share(on, key, row) => self.put(on, |rows| &mut rows.shares, key, row),
-            Change::IngressPorts(on, key, row) => {
+            RowChange::Network(..) | RowChange::Service(..) => false,
+            RowChange::Endpoint(on, key, row) => self.put(on, |rows| &mut rows.endpoints, key, row),
+            RowChange::Aliases(on, key, row) => self.put(on, |rows| &mut rows.aliases, key, row),
+            RowChange::Peer(on, key, row) => self.put(on, |rows| &mut rows.peers, key, row),
+            RowChange::Addresses(on, key, row) => {
+                self.put(on, |rows| &mut rows.addresses, key, row)
+            }
+            RowChange::Share(on, key, row) => self.put(on, |rows| &mut rows.shares, key, row),
+            RowChange::IngressPorts(on, key, row) => {
                 self.put(on, |rows| &mut rows.announced, key, row)
             }
         }
@@ -193,24 +195,30 @@ impl Tables {
     }
 
     /// The rows that changed since the other was a copy of this one; an endpoint's aliases before its own row.
-    pub fn changes_since(&self, before: &Self) -> Vec<Change> {
+    pub fn changes_since(&self, before: &Self) -> Vec<RowChange> {
         fn of<K: Copy + Ord, T: Clone + PartialEq>(
             (was, is): (&CowMap<K, T>, &CowMap<K, T>),
-            change: impl Fn(K, Option<T>) -> Change,
-        ) -> Vec<Change> {
+            change: impl Fn(K, Option<T>) -> RowChange,
+        ) -> Vec<RowChange> {
             let rows = is.differences(was).into_iter();
             rows.map(|(key, _, row)| change(*key, row.cloned())).collect()
         }
         let (none, mut all) = (Rows::default(), Vec::new());
         for (&on, was, is) in self.0.changes_since(&before.0) {
             let (was, is) = (was.unwrap_or(&none), is.unwrap_or(&none));
-            all.extend(of((&was.peers, &is.peers), |key, row| Change::Peer(on, key, row)));
-            all.extend(of((&was.aliases, &is.aliases), |key, row| Change::Aliases(on, key, row)));
-            all.extend(of((&was.endpoints, &is.endpoints), |k, row| Change::Endpoint(on, k, row)));
-            all.extend(of((&was.addresses, &is.addresses), |k, row| Change::Addresses(on, k, row)));
-            all.extend(of((&was.shares, &is.shares), |key, row| Change::Share(on, key, row)));
+            all.extend(of((&was.peers, &is.peers), |key, row| RowChange::Peer(on, key, row)));
+            all.extend(of((&was.aliases, &is.aliases), |key, row| {
+                RowChange::Aliases(on, key, row)
+            }));
+            all.extend(of((&was.endpoints, &is.endpoints), |k, row| {
+                RowChange::Endpoint(on, k, row)
+            }));
+            all.extend(of((&was.addresses, &is.addresses), |k, row| {
+                RowChange::Addresses(on, k, row)
+            }));
+            all.extend(of((&was.shares, &is.shares), |key, row| RowChange::Share(on, key, row)));
             let announced = (&was.announced, &is.announced);
-            all.extend(of(announced, |key, row| Change::IngressPorts(on, key, row)));
+            all.extend(of(announced, |key, row| RowChange::IngressPorts(on, key, row)));
         }
         all
     }

@@ -29,7 +29,7 @@ pub enum Claim {
 
 /// What claims that clash have in common.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Key {
     /// One name, in lower case.
     Name(Name),
     /// One address.
@@ -39,13 +39,13 @@ pub enum Place {
 }
 
 impl claims::Claim for Claim {
-    type Place = Place;
+    type Key = Key;
 
-    fn place(&self) -> Place {
+    fn place(&self) -> Key {
         match self {
-            Self::Name(name) => Place::Name(lower_case(name)),
-            Self::Vip(network, address) => Place::Vip(*network, *address),
-            Self::Port(port) => Place::Ports(port.protocol),
+            Self::Name(name) => Key::Name(lower_case(name)),
+            Self::Vip(network, address) => Key::Vip(*network, *address),
+            Self::Port(port) => Key::Ports(port.protocol),
         }
     }
 
@@ -172,7 +172,7 @@ impl Services {
 
     /// The services that claim ports of all hosts.
     pub fn with_ports(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
-        let ids = self.claims.claimants_from(&Place::Ports(Protocol::Tcp));
+        let ids = self.claims.claimants_from(&Key::Ports(Protocol::Tcp));
         ids.into_iter().filter_map(|id| Some((id, self.get(id)?)))
     }
 

@@ -10,10 +10,10 @@ use std::{
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::{
     host::{
-        links::{Kind, Link, Place},
+        links::{Kind, Link, Netns},
         overlay::VXLAN,
         policy,
-        reconcile::{Action, Change},
+        reconcile::{Action, LinkChange},
     },
     records::LinkName,
 };
@@ -49,7 +49,7 @@ struct Entered {
 pub(super) struct Session<'a> {
     namespaces: &'a Namespaces,
     watches: &'a mut Watches,
-    entered: BTreeMap<Place, Entered>,
+    entered: BTreeMap<Netns, Entered>,
     failures: Vec<Failure>,
 }
 
@@ -81,7 +81,7 @@ impl<'a> Session<'a> {
     }
 
     /// Removes links of one namespace as a group. What that leaves is removed one by one, each with its own error.
-    fn remove_links(&mut self, at: &Place, run: &[Action]) {
+    fn remove_links(&mut self, at: &Netns, run: &[Action]) {
         let names = run.iter().filter_map(removed_link).collect();
         let removed =
             self.enter(at).and_then(|there| link_group::remove(&mut there.socket, &names));
@@ -97,7 +97,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn remove_link(&mut self, at: &Place, name: &LinkName) -> io::Result<()> {
+    fn remove_link(&mut self, at: &Netns, name: &LinkName) -> io::Result<()> {
         let entered = self.enter(at)?;
         let index = entered.indexes.of(&mut entered.socket, name)?;
         entered.one(write::remove(index))?;
@@ -111,7 +111,7 @@ impl<'a> Session<'a> {
             Action::RemoveNamespace(network) => {
                 // Whoever has a socket there keeps the namespace alive, and with it the VXLAN device: its VNI has to be
                 // free at once.
-                let place = Place::Network(*network);
+                let place = Netns::Network(*network);
                 if let Ok(name) = LinkName::new(VXLAN) {
                     // A network without a tunnel has none.
                     let _ = self.remove_link(&place, &name);
@@ -126,12 +126,13 @@ impl<'a> Session<'a> {
                 self.with_netfilter(at, |socket| filter::edit(socket, *generation, edits))
             }
             Action::Policy(change) => {
-                let entered = self.enter(&Place::Host)?;
+                let entered = self.enter(&Netns::Host)?;
                 let index = match change {
-                    policy::Change::PutRoute(way) | policy::Change::RemoveRoute(way) => {
+                    policy::PolicyChange::PutRoute(way)
+                    | policy::PolicyChange::RemoveRoute(way) => {
                         entered.indexes.of(&mut entered.socket, &way.link)?
                     }
-                    policy::Change::AddRule(_) | policy::Change::RemoveRule(_) => 0,
+                    policy::PolicyChange::AddRule(_) | policy::PolicyChange::RemoveRule(_) => 0,
                 };
                 entered.one(rules::request(change, index))
             }
@@ -153,7 +154,7 @@ impl<'a> Session<'a> {
     /// blocks until the kernel has freed the old rules.
     fn with_netfilter(
         &mut self,
-        at: &Place,
+        at: &Netns,
         work: impl FnOnce(&mut Socket) -> io::Result<()>,
     ) -> io::Result<()> {
         let there = self.namespaces.open(at)?;
@@ -163,7 +164,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn enter(&mut self, at: &Place) -> io::Result<&mut Entered> {
+    fn enter(&mut self, at: &Netns) -> io::Result<&mut Entered> {
         if !self.entered.contains_key(at) {
             let file = self.namespaces.open(at)?;
             let socket = inside(&file, Socket::route)??;
@@ -173,12 +174,12 @@ impl<'a> Session<'a> {
         self.entered.get_mut(at).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn add(&mut self, at: &Place, name: &LinkName, link: &Link) -> io::Result<()> {
+    fn add(&mut self, at: &Netns, name: &LinkName, link: &Link) -> io::Result<()> {
         // VXLAN and macvlan devices are created in the host's namespace, where their underlay or parent is, and move
         // from there.
         let (from, into, below) = match &link.kind {
-            Kind::Vxlan { .. } => (Place::Host, Some(at), None),
-            Kind::Macvlan { parent, .. } => (Place::Host, Some(at), Some(parent)),
+            Kind::Vxlan { .. } => (Netns::Host, Some(at), None),
+            Kind::Macvlan { parent, .. } => (Netns::Host, Some(at), Some(parent)),
             Kind::Veth { peer_at, .. } => (at.clone(), Some(peer_at), None),
             Kind::Vlan { parent, .. } => (at.clone(), None, Some(parent)),
             Kind::Bridge | Kind::VethEnd => (at.clone(), None, None),
@@ -205,7 +206,7 @@ impl<'a> Session<'a> {
     }
 
     /// Gives a new link its final name, or removes the link if that fails.
-    fn rename(&mut self, at: &Place, interim: &LinkName, name: &LinkName) -> io::Result<()> {
+    fn rename(&mut self, at: &Netns, interim: &LinkName, name: &LinkName) -> io::Result<()> {
         let entered = self.enter(at)?;
         let index = entered.indexes.of(&mut entered.socket, interim)?;
         let renamed = entered.one(write::rename(index, name));
@@ -224,7 +225,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn change(&mut self, at: &Place, run: &[Action]) {
+    fn change(&mut self, at: &Netns, run: &[Action]) {
         let barred = |step: &Action| self.failures.iter().any(|failure| failure.bars(step));
         if run.iter().any(barred) {
             let (barred, run): (Vec<Action>, Vec<Action>) = run.iter().cloned().partition(barred);
@@ -287,7 +288,7 @@ impl Entered {
         let mut announcements = Announcements::new();
         let mut first = None;
         for action in run {
-            let Action::Change { name, change: Change::Announce(told), .. } = action else {
+            let Action::Change { name, change: LinkChange::Announce(told), .. } = action else {
                 continue;
             };
             announcements.entry(name.clone()).or_default().extend(told);
@@ -298,12 +299,12 @@ impl Entered {
 
     fn request(&mut self, action: &Action) -> io::Result<Option<Request>> {
         let Action::Change { name, change, .. } = action else { return Ok(None) };
-        if matches!(change, Change::Setting(..) | Change::Announce(_)) {
+        if matches!(change, LinkChange::Setting(..) | LinkChange::Announce(_)) {
             return Ok(None);
         }
         let index = self.indexes.of(&mut self.socket, name)?;
         let bridge = match change {
-            Change::PortOf(Some(bridge)) => Some(self.indexes.of(&mut self.socket, bridge)?),
+            LinkChange::PortOf(Some(bridge)) => Some(self.indexes.of(&mut self.socket, bridge)?),
             _ => None,
         };
         Ok(write::change(index, change, bridge))
@@ -311,7 +312,7 @@ impl Entered {
 
     fn set<'a>(&self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
         let settings = run.iter().filter_map(|action| match action {
-            Action::Change { name, change: Change::Setting(setting, value), .. } => {
+            Action::Change { name, change: LinkChange::Setting(setting, value), .. } => {
                 Some((action, name, *setting, *value))
             }
             _ => None,
@@ -355,22 +356,28 @@ fn removed_link(action: &Action) -> Option<&LinkName> {
 /// themselves.
 fn is_done(action: &Action, error: &io::Error) -> bool {
     let gone = [Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
-    if matches!(action, Action::Change { change: Change::PutRoute(_) | Change::Restore(_), .. }) {
+    if matches!(
+        action,
+        Action::Change { change: LinkChange::PutRoute(_) | LinkChange::Restore(_), .. }
+    ) {
         return error.raw_os_error() == Some(Errno::EEXIST as i32);
     }
     let goes = match action {
         Action::RemoveNamespace(_) | Action::RemoveLink { .. } => true,
         Action::Policy(change) => {
-            matches!(change, policy::Change::RemoveRule(_) | policy::Change::RemoveRoute(_))
+            matches!(
+                change,
+                policy::PolicyChange::RemoveRule(_) | policy::PolicyChange::RemoveRoute(_)
+            )
         }
         Action::Change { change, .. } => matches!(
             change,
-            Change::RemoveAddress(_)
-                | Change::RemoveRoute(_)
-                | Change::RemoveFdbRemote(_)
-                | Change::RemoveFdbLocal(_)
-                | Change::RemoveNeighbour(_)
-                | Change::CorrectNeighbour(..)
+            LinkChange::RemoveAddress(_)
+                | LinkChange::RemoveRoute(_)
+                | LinkChange::RemoveFdbRemote(_)
+                | LinkChange::RemoveFdbLocal(_)
+                | LinkChange::RemoveNeighbour(_)
+                | LinkChange::CorrectNeighbour(..)
         ),
         _ => false,
     };

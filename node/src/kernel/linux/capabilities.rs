@@ -11,7 +11,7 @@ use std::{
 use netnode_plan::{
     host::{
         firewall::{Base, Edit, Hook, Kind as ChainKind, Layer},
-        links::{Kind, Link, Mark, Place},
+        links::{Kind, Link, Mark, Netns},
         reconcile::Action,
     },
     records::{Family, LinkName, LinkNameError, MacvlanMode, NetworkId},
@@ -175,7 +175,7 @@ fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
     // The bridge comes first: it is the parent of the macvlan and the VLAN.
     let kinds = [
         (BRIDGES, bridge.clone(), Kind::Bridge),
-        (VETH, name("veth")?, Kind::Veth { peer_at: Place::Host, peer }),
+        (VETH, name("veth")?, Kind::Veth { peer_at: Netns::Host, peer }),
         (VXLAN, name("vxlan")?, Kind::Vxlan { vni: 1, port: 4789, local, low_ports: true }),
         (
             MACVLAN,
@@ -184,11 +184,11 @@ fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
         ),
         (VLAN, name("vlan")?, Kind::Vlan { parent: bridge, id: 2 }),
     ];
-    let mut watches = Watches::new(&namespaces.open(&Place::Host)?)?;
+    let mut watches = Watches::new(&namespaces.open(&Netns::Host)?)?;
     let mut missing = Vec::new();
     for (feature, name, kind) in kinds {
         let link = Box::new(Link::new(Mark::network(NetworkId([0; 16])), kind, 1500));
-        let made = [Action::AddLink { at: Place::Host, name, link }];
+        let made = [Action::AddLink { at: Netns::Host, name, link }];
         let failures = Session::new(&namespaces, &mut watches).act(&made);
         let unknown = |error: &io::Error| error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32);
         if failures.iter().any(|failure| unknown(&failure.error)) {
@@ -199,12 +199,12 @@ fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
     // Every namespace has a loopback link.
     let egress = (EGRESS, Layer::Frames, Hook::Egress(name("lo")?));
     for (feature, layer, hook) in [egress, (BRIDGE_FILTER, Layer::Bridges, Hook::Forward)] {
-        if filter.is_none() && !has_chains(&namespaces.open(&Place::Host)?, layer, hook)? {
+        if filter.is_none() && !has_chains(&namespaces.open(&Netns::Host)?, layer, hook)? {
             missing.push(feature);
         }
     }
     missing.extend((!has_v6()).then_some(V6));
-    let has_ipsec = can_encrypt(namespaces.open(&Place::Host)?, Family::V4);
+    let has_ipsec = can_encrypt(namespaces.open(&Netns::Host)?, Family::V4);
     missing.extend((!has_ipsec).then_some(IPSEC));
     Ok(missing)
 }

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, os::fd::OwnedFd};
 
-use netnode_plan::host::reconcile::Change;
+use netnode_plan::host::reconcile::LinkChange;
 use socket2::{Domain, Type};
 
 use super::{
@@ -54,7 +54,7 @@ pub fn reuse_dns_sockets(
 }
 
 fn loopback_up() -> io::Result<()> {
-    let up = change(LOOPBACK, &Change::Up, None).into_iter().collect();
+    let up = change(LOOPBACK, &LinkChange::Up, None).into_iter().collect();
     match Socket::route()?.batch(up)?.pop() {
         Some((_, error)) => Err(error),
         None => Ok(()),

@@ -55,7 +55,7 @@ use netlink_packet_route::{
 use netnode_plan::{
     host::{
         firewall::{Edit, SeenFirewall},
-        links::{Place, Seen, SeenLink},
+        links::{Netns, Seen, SeenLink},
         policy::Seen as SeenPolicy,
         reconcile::Action,
     },
@@ -124,7 +124,7 @@ impl Linux {
     }
 
     fn sandbox(&self, path: &str, below: Below<'_>) -> io::Result<BTreeMap<LinkName, SeenLink>> {
-        let place = self.namespaces.open(&Place::Sandbox(path.to_owned()))?;
+        let place = self.namespaces.open(&Netns::Sandbox(path.to_owned()))?;
         read::look(&place, Some(below))
     }
 
@@ -227,16 +227,16 @@ impl Kernel for Linux {
     fn look(&mut self, sandboxes: &BTreeSet<String>) -> Result<Seen, KernelError> {
         self.watches.close_ended(&self.namespaces);
         self.watches.begin_links();
-        let host = self.namespaces.open(&Place::Host).and_then(|host| read::look(&host, None));
+        let host = self.namespaces.open(&Netns::Host).and_then(|host| read::look(&host, None));
         let host = host.map_err(|error| KernelError::new("reading the host's links", error))?;
         let marked = host.values().filter(|link| link.mark.is_some());
         self.watches.handle_links(marked.map(|link| link.index));
         let parents = read::names(&host);
         let below = |index| parents.get(&index).cloned();
-        let mut seen: Seen = [(Place::Host, host)].into();
+        let mut seen: Seen = [(Netns::Host, host)].into();
         let ours = self.namespaces.list();
         let ours = ours.map_err(|error| KernelError::new("reading our namespaces", error))?;
-        for place in ours.into_iter().map(Place::Network) {
+        for place in ours.into_iter().map(Netns::Network) {
             let links =
                 self.namespaces.open(&place).and_then(|place| read::look(&place, Some(&below)));
             let what = || format!("reading {place}");
@@ -245,7 +245,7 @@ impl Kernel for Linux {
         }
         for path in sandboxes {
             if let Ok(links) = self.sandbox(path, &below) {
-                seen.insert(Place::Sandbox(path.clone()), links);
+                seen.insert(Netns::Sandbox(path.clone()), links);
             }
         }
         Ok(seen)
@@ -258,7 +258,7 @@ impl Kernel for Linux {
         // The host may have thousands of links, and few sandboxes have a link whose parent is there: read them only
         // then.
         let parents = OnceLock::new();
-        let look = || self.namespaces.open(&Place::Host).and_then(|host| read::parents(&host));
+        let look = || self.namespaces.open(&Netns::Host).and_then(|host| read::parents(&host));
         let below = |index| parents.get_or_init(look).as_ref().ok()?.get(&index).cloned();
         let links = self.sandbox(sandbox, &below).ok();
         let failed = |error| KernelError::new("reading the host's links", error);
@@ -266,43 +266,43 @@ impl Kernel for Linux {
         Ok(links)
     }
 
-    fn firewall(&mut self, at: &Place) -> Result<SeenFirewall, KernelError> {
-        if *at == Place::Host {
+    fn firewall(&mut self, at: &Netns) -> Result<SeenFirewall, KernelError> {
+        if *at == Netns::Host {
             self.watches.begin_filter();
         }
-        let before = self.filter.take().filter(|_| *at == Place::Host);
+        let before = self.filter.take().filter(|_| *at == Netns::Host);
         let found =
             self.namespaces.open(at).and_then(|there| filter::look(&there, before.as_ref()));
         let found = found.map_err(|error| {
             KernelError::new(format!("reading the packet filter of {at}"), error)
         })?;
         match at {
-            Place::Host => self.filter = Some(found.clone()),
+            Netns::Host => self.filter = Some(found.clone()),
             // Other programs' changes are reported from now on.
-            Place::Sandbox(path) => self.watches.add(path, &self.namespaces),
-            Place::Network(_) => {}
+            Netns::Sandbox(path) => self.watches.add(path, &self.namespaces),
+            Netns::Network(_) => {}
         }
         Ok(found)
     }
 
     fn policy(&mut self, links: &BTreeMap<LinkName, SeenLink>) -> Result<SeenPolicy, KernelError> {
         self.watches.begin_rules();
-        let host = self.namespaces.open(&Place::Host);
+        let host = self.namespaces.open(&Netns::Host);
         let found = host.and_then(|host| policy::look(&host, links));
         found.map_err(|error| KernelError::new("reading the host's rules of routing", error))
     }
 
-    fn is_unchanged(&mut self, at: &Place, generation: u32) -> bool {
+    fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool {
         let Ok(there) = self.namespaces.open(at) else { return false };
         let socket = self.watches.socket(at, &there);
         socket.is_some_and(|socket| filter::generation(socket).is_ok_and(|now| now == generation))
     }
 
     fn forward(&mut self, families: &BTreeSet<Family>, seen: &Seen) -> Result<(), KernelError> {
-        let Some(links) = seen.get(&Place::Host).filter(|_| !families.is_empty()) else {
+        let Some(links) = seen.get(&Netns::Host).filter(|_| !families.is_empty()) else {
             return Ok(());
         };
-        let host = self.namespaces.open(&Place::Host);
+        let host = self.namespaces.open(&Netns::Host);
         let done = host
             .and_then(|host| namespace::inside(&host, || forwarding::forward(families, links)))
             .flatten();
@@ -328,7 +328,7 @@ impl Kernel for Linux {
         }
         let failures = act::Session::new(&self.namespaces, &mut self.watches).act(actions);
         let of_host =
-            |failed: &Failure| matches!(failed.action, Action::Filter { at: Place::Host, .. });
+            |failed: &Failure| matches!(failed.action, Action::Filter { at: Netns::Host, .. });
         if failures.iter().any(of_host) {
             // The kernel may have left elements out of the last dump; with the same generation it would be believed
             // for ever.
@@ -343,7 +343,7 @@ impl Kernel for Linux {
 /// The sandbox whose packet filter an action edits, and the number of elements in the edit.
 fn edited(action: &Action) -> Option<(&str, usize)> {
     match action {
-        Action::Filter { at: Place::Sandbox(path), edits, .. } => {
+        Action::Filter { at: Netns::Sandbox(path), edits, .. } => {
             Some((path, edits.values().flatten().map(Edit::elements).sum()))
         }
         _ => None,

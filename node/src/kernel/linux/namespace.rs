@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use netnode_plan::{host::links::Place, records::NetworkId};
+use netnode_plan::{host::links::Netns, records::NetworkId};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, setns, unshare},
@@ -69,11 +69,11 @@ impl Namespaces {
         Ok(found)
     }
 
-    pub(super) fn open(&self, place: &Place) -> io::Result<File> {
+    pub(super) fn open(&self, place: &Netns) -> io::Result<File> {
         match place {
-            Place::Host => self.host.try_clone(),
-            Place::Network(network) => self.open_bound(&self.mounts.seen(&self.path(*network))),
-            Place::Sandbox(path) => match &self.sandboxes {
+            Netns::Host => self.host.try_clone(),
+            Netns::Network(network) => self.open_bound(&self.mounts.seen(&self.path(*network))),
+            Netns::Sandbox(path) => match &self.sandboxes {
                 Some(sandboxes) => sandboxes.find(path)?.file.try_clone(),
                 None => self.open_bound(Path::new(path)),
             },

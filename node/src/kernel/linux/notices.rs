@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use netnode_plan::host::links::Place;
+use netnode_plan::host::links::Netns;
 use nix::{
     errno::Errno,
     sys::{
@@ -147,7 +147,7 @@ impl Watches {
     /// Subscribes to notifications about a sandbox's packet filter, and discards earlier ones. If that fails, only the
     /// periodic comparison finds changes.
     pub(super) fn add(&mut self, path: &str, namespaces: &Namespaces) {
-        let Ok(there) = namespaces.open(&Place::Sandbox(path.to_owned())) else {
+        let Ok(there) = namespaces.open(&Netns::Sandbox(path.to_owned())) else {
             self.sandboxes.remove(path);
             return;
         };
@@ -182,8 +182,8 @@ impl Watches {
     }
 
     /// The socket that edits a sandbox's packet filter, if its path still leads to the same namespace.
-    pub(super) fn socket(&mut self, at: &Place, there: &File) -> Option<&mut Socket> {
-        let Place::Sandbox(path) = at else { return None };
+    pub(super) fn socket(&mut self, at: &Netns, there: &File) -> Option<&mut Socket> {
+        let Netns::Sandbox(path) = at else { return None };
         let watched = self.sandboxes.get_mut(path).filter(|watched| watched.is_of(there))?;
         Some(&mut watched.socket)
     }
@@ -192,7 +192,7 @@ impl Watches {
     pub(super) fn close_ended(&mut self, namespaces: &Namespaces) {
         self.looked = Instant::now();
         self.sandboxes.retain(|path, watched| {
-            let there = namespaces.open(&Place::Sandbox(path.clone()));
+            let there = namespaces.open(&Netns::Sandbox(path.clone()));
             there.is_ok_and(|there| watched.is_of(&there))
         });
     }

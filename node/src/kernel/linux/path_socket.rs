@@ -13,7 +13,7 @@ use std::{
 
 use netnode_plan::{
     host::{
-        links::Place,
+        links::Netns,
         overlay::{BRIDGE, VXLAN},
         paths::{Frame, Packet, SUM_AT, SUM_FROM},
     },
@@ -80,7 +80,7 @@ impl PathSockets {
     /// # Errors
     /// The network has no namespace or no tunnel on this host.
     pub fn open(&self, network: NetworkId) -> io::Result<PathSocket> {
-        let namespace = self.0.open(&Place::Network(network))?;
+        let namespace = self.0.open(&Netns::Network(network))?;
         let (fds, tunnel) = inside(&namespace, open)??;
         #[expect(
             deprecated,
@@ -96,7 +96,7 @@ impl PathSockets {
     /// # Errors
     /// There is no such tunnel, or this kernel can't tell.
     pub fn has_offload(&self, network: NetworkId) -> io::Result<bool> {
-        offload::is_on(&self.0.open(&Place::Network(network))?, VXLAN)
+        offload::is_on(&self.0.open(&Netns::Network(network))?, VXLAN)
     }
 
     /// Has the kernel calculate them, for as long as the tunnel exists.
@@ -104,7 +104,7 @@ impl PathSockets {
     /// # Errors
     /// There is no such tunnel, or the kernel refuses.
     pub fn stop_offload(&self, network: NetworkId) -> io::Result<()> {
-        offload::switch_off(&self.0.open(&Place::Network(network))?, VXLAN)
+        offload::switch_off(&self.0.open(&Netns::Network(network))?, VXLAN)
     }
 }
 

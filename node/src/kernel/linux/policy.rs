@@ -12,7 +12,7 @@ use netlink_packet_route::{
 use netnode_plan::{
     host::{
         links::SeenLink,
-        policy::{Change, Rule, Seen, TableRoute},
+        policy::{PolicyChange, Rule, Seen, TableRoute},
     },
     records::{Family, LinkName},
 };
@@ -106,16 +106,16 @@ fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
 }
 
 /// The request for a change. A route needs the index of its link.
-pub(super) fn request(change: &Change, index: u32) -> Request {
+pub(super) fn request(change: &PolicyChange, index: u32) -> Request {
     match change {
         // Without `NLM_F_EXCL`, ours is added beside an equal rule of another program.
-        Change::AddRule(rule) => (RouteNetlinkMessage::NewRule(message(rule)), NLM_F_CREATE),
-        Change::RemoveRule(rule) => (RouteNetlinkMessage::DelRule(message(rule)), 0),
-        Change::PutRoute(entry) => (
+        PolicyChange::AddRule(rule) => (RouteNetlinkMessage::NewRule(message(rule)), NLM_F_CREATE),
+        PolicyChange::RemoveRule(rule) => (RouteNetlinkMessage::DelRule(message(rule)), 0),
+        PolicyChange::PutRoute(entry) => (
             RouteNetlinkMessage::NewRoute(route_message(index, entry)),
             NLM_F_CREATE | NLM_F_REPLACE,
         ),
-        Change::RemoveRoute(entry) => {
+        PolicyChange::RemoveRoute(entry) => {
             (RouteNetlinkMessage::DelRoute(route_message(index, entry)), 0)
         }
     }

@@ -22,7 +22,7 @@ use netlink_packet_route::{
 use netnode_plan::{
     host::{
         links::{Kind, Link, Mark, Setting},
-        reconcile::Change,
+        reconcile::LinkChange,
     },
     records::{LinkName, Mac, MacvlanMode, NetworkId},
 };
@@ -106,7 +106,7 @@ fn ask(
     // In a namespace that never had a route, the kernel treats all IPv4 addresses as broadcast and sends no ARP: `lo`
     // comes up, too.
     let up =
-        [LOOPBACK, index].into_iter().filter_map(|link| write::change(link, &Change::Up, None));
+        [LOOPBACK, index].into_iter().filter_map(|link| write::change(link, &LinkChange::Up, None));
     all(&mut socket, up)?;
     all(&mut socket, addresses.iter().map(|address| probe_request(index, *address)))?;
     let deadline = Instant::now() + TIMEOUT;

@@ -40,13 +40,13 @@ pub struct Sandboxes(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    held: Mutex<BTreeMap<String, Held>>,
+    held: Mutex<BTreeMap<String, OpenSandbox>>,
     /// Reports the ends of the processes that are followed.
     ends: Epoll,
 }
 
 #[derive(Debug)]
-struct Held {
+struct OpenSandbox {
     namespace: Arc<Namespace>,
     /// The number of [`Hold`]s, for endpoints or not.
     users: usize,
@@ -109,7 +109,7 @@ impl Sandboxes {
         }
         let process = pid_in(path).map(|number| self.follow(Process::new(number)));
         let (namespace, since) = (Arc::new(namespace), Instant::now());
-        all.insert(path.to_owned(), Held { namespace, users: 1, since, process });
+        all.insert(path.to_owned(), OpenSandbox { namespace, users: 1, since, process });
         Ok(hold(path))
     }
 
@@ -127,7 +127,7 @@ impl Sandboxes {
 
     /// Those of the selected sandboxes that still exist. This may examine every process of the host.
     pub fn look(&self, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
-        let of = |(path, held): (&String, &Held)| {
+        let of = |(path, held): (&String, &OpenSandbox)| {
             let known = held.process.as_ref().map(|followed| followed.process);
             (path.clone(), Arc::clone(&held.namespace), known, held.since)
         };
@@ -191,7 +191,7 @@ impl Sandboxes {
     }
 
     /// The map is valid after a panic as well: each change is one step.
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
+    fn held(&self) -> MutexGuard<'_, BTreeMap<String, OpenSandbox>> {
         self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

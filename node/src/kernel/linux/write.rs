@@ -24,7 +24,7 @@ use netnode_plan::{
     host::{
         firewall::SOURCE_PORTS,
         links::{Implied, Kind, Link, Port, Route},
-        reconcile::Change,
+        reconcile::LinkChange,
     },
     records::{LinkName, Mac, MacvlanMode},
 };
@@ -144,18 +144,18 @@ pub(super) fn remove_group(group: u32) -> Request {
 
 /// The request for a change; `None` for settings and announcements, which rtnetlink doesn't make. `bridge` is the
 /// index of the bridge that the link becomes a port of.
-pub(super) fn change(index: u32, change: &Change, bridge: Option<u32>) -> Option<Request> {
+pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Option<Request> {
     let replace = NLM_F_CREATE | NLM_F_REPLACE;
     Some(match change {
-        Change::Setting(..) | Change::Announce(_) => return None,
-        Change::Mark(mark) => {
+        LinkChange::Setting(..) | LinkChange::Announce(_) => return None,
+        LinkChange::Mark(mark) => {
             set(index, [LinkAttribute::IfAlias(mark.to_string()), LinkAttribute::Group(GROUP)])
         }
-        Change::Mtu(mtu) => set(index, [LinkAttribute::Mtu(*mtu)]),
-        Change::Mac(mac) => set(index, [LinkAttribute::Address(mac.0.to_vec())]),
-        Change::PortOf(_) => set(index, [LinkAttribute::Controller(bridge.unwrap_or(0))]),
-        Change::Port(port) => as_port(index, *port),
-        Change::Up => {
+        LinkChange::Mtu(mtu) => set(index, [LinkAttribute::Mtu(*mtu)]),
+        LinkChange::Mac(mac) => set(index, [LinkAttribute::Address(mac.0.to_vec())]),
+        LinkChange::PortOf(_) => set(index, [LinkAttribute::Controller(bridge.unwrap_or(0))]),
+        LinkChange::Port(port) => as_port(index, *port),
+        LinkChange::Up => {
             let (RouteNetlinkMessage::SetLink(mut message), flags) = set(index, []) else {
                 return None;
             };
@@ -163,27 +163,27 @@ pub(super) fn change(index: u32, change: &Change, bridge: Option<u32>) -> Option
             message.header.change_mask = LinkFlags::Up;
             (RouteNetlinkMessage::SetLink(message), flags)
         }
-        Change::AddAddress(net) => {
+        LinkChange::AddAddress(net) => {
             (RouteNetlinkMessage::NewAddress(address(index, net.addr(), net.prefix_len())), replace)
         }
-        Change::RemoveAddress(net) => {
+        LinkChange::RemoveAddress(net) => {
             (RouteNetlinkMessage::DelAddress(address(index, net.addr(), net.prefix_len())), 0)
         }
         // Replacing an IPv4 route would overwrite another program's with the same destination and metric, so ours is
         // put in front of it. IPv6 would merge the two into one multipath route, so ours have a metric of their own.
-        Change::PutRoute(way) => {
+        LinkChange::PutRoute(way) => {
             let flags = if way.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
             (RouteNetlinkMessage::NewRoute(route(index, way)), flags)
         }
-        Change::Restore(lost) => restore(index, *lost),
-        Change::RemoveRoute(way) => (RouteNetlinkMessage::DelRoute(route(index, way)), 0),
-        Change::PutFdbRemote(mac, to) => put(tunnel(index, *mac, Some(*to))),
-        Change::RemoveFdbRemote(mac) => take(tunnel(index, *mac, None)),
-        Change::PutFdbLocal(mac) => put(station(index, *mac)),
-        Change::RemoveFdbLocal(mac) => take(station(index, *mac)),
-        Change::PutNeighbour(address, mac) => put(neighbour(index, *address, Some(*mac))),
-        Change::RemoveNeighbour(address) => take(neighbour(index, *address, None)),
-        Change::CorrectNeighbour(address, mac) => learnt(index, *address, *mac),
+        LinkChange::Restore(lost) => restore(index, *lost),
+        LinkChange::RemoveRoute(way) => (RouteNetlinkMessage::DelRoute(route(index, way)), 0),
+        LinkChange::PutFdbRemote(mac, to) => put(tunnel(index, *mac, Some(*to))),
+        LinkChange::RemoveFdbRemote(mac) => take(tunnel(index, *mac, None)),
+        LinkChange::PutFdbLocal(mac) => put(station(index, *mac)),
+        LinkChange::RemoveFdbLocal(mac) => take(station(index, *mac)),
+        LinkChange::PutNeighbour(address, mac) => put(neighbour(index, *address, Some(*mac))),
+        LinkChange::RemoveNeighbour(address) => take(neighbour(index, *address, None)),
+        LinkChange::CorrectNeighbour(address, mac) => learnt(index, *address, *mac),
     })
 }
 

@@ -20,7 +20,7 @@ use netlink_packet_xfrm::{
 use netnode_plan::{
     host::{
         firewall::{Protocol, SOURCE_MASK, SOURCE_PORTS},
-        ipsec::{Association, Change, Key, MIN_SPI, Made, Policy, REQUEST_ID, Seen, Senders},
+        ipsec::{Association, IpsecChange, Key, MIN_SPI, Made, Policy, REQUEST_ID, Seen, Senders},
     },
     records::Family,
 };
@@ -82,7 +82,7 @@ impl Xfrm {
     ///
     /// # Errors
     /// The first error; the other changes were made all the same.
-    pub fn act(&self, changes: &[Change]) -> io::Result<()> {
+    pub fn act(&self, changes: &[IpsecChange]) -> io::Result<()> {
         let mut socket = inside(&self.host, Socket::xfrm)??;
         let mut went = Ok(());
         for part in changes.chunks(BATCH) {
@@ -115,15 +115,15 @@ pub(super) fn can_encrypt(namespace: File, underlay: Family) -> bool {
         Family::V4 => [1, 2].map(|last| IpAddr::from([192, 0, 2, last])),
         Family::V6 => [1, 2].map(|last| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, last])),
     };
-    let tried = Change::Add(Association { from, to, spi: MIN_SPI }, Key([0; 20]), 1);
+    let tried = IpsecChange::Add(Association { from, to, spi: MIN_SPI }, Key([0; 20]), 1);
     Xfrm { host: Arc::new(namespace) }.act(&[tried]).is_ok()
 }
 
-fn request(change: &Change) -> Raw {
+fn request(change: &IpsecChange) -> Raw {
     let (message, flags) = match change {
         // An update also works if another program removed only one of the two policies.
-        Change::AddPolicy(policy) => (XfrmMessage::UpdatePolicy(policy_message(*policy)), 0),
-        Change::RemovePolicy(policy) => {
+        IpsecChange::AddPolicy(policy) => (XfrmMessage::UpdatePolicy(policy_message(*policy)), 0),
+        IpsecChange::RemovePolicy(policy) => {
             let user_policy_id = UserPolicyId {
                 selector: selector(*policy),
                 direction: direction(*policy),
@@ -132,11 +132,11 @@ fn request(change: &Change) -> Raw {
             let message = policy::DelGetMessage { user_policy_id, ..Default::default() };
             (XfrmMessage::DeletePolicy(message), 0)
         }
-        Change::Add(association, key, nth) => (
+        IpsecChange::Add(association, key, nth) => (
             XfrmMessage::AddSa(association_message(association, key, *nth)),
             NLM_F_CREATE | NLM_F_EXCL,
         ),
-        Change::Remove(Association { from, to, spi }) => {
+        IpsecChange::Remove(Association { from, to, spi }) => {
             let user_sa_id = UserSaId {
                 daddr: Address::from_ip(to),
                 spi: *spi,

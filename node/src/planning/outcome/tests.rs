@@ -36,12 +36,12 @@ fn after(error: Errno) -> [State; 2] {
     let mut wanted = Desired::default();
     for ((network, id), sandbox) in both {
         let link = Link::new(Mark::endpoint(network, id), kind.clone(), 1500);
-        wanted.add_link(Place::Sandbox(sandbox.into()), name("eth0"), link);
+        wanted.add_link(Netns::Sandbox(sandbox.into()), name("eth0"), link);
     }
-    let at = Place::Sandbox("/run/other".into());
+    let at = Netns::Sandbox("/run/other".into());
     let link = Box::new(wanted.links[&at][&name("eth0")].clone());
     let add = Action::AddLink { at: at.clone(), name: name("eth0"), link };
-    let up = Action::Change { at, name: name("eth0"), change: Change::Up };
+    let up = Action::Change { at, name: name("eth0"), change: LinkChange::Up };
     let fail = |action: &Action| Failure { action: action.clone(), error: error.into() };
     let failures = vec![fail(&add), fail(&up)];
     let report = Report { pending: vec![add, up], failures, ..Report::default() };
@@ -70,11 +70,11 @@ fn what_the_kernel_refuses_is_said_in_words() {
 #[test]
 fn a_port_of_tunnels_that_is_in_use_is_said() {
     let kind = Kind::Vxlan { vni: 7, port: 4789, local: [192, 0, 2, 1].into(), low_ports: false };
-    let (at, vxlan) = (Place::Network(MINE.0), name("vxlan0"));
+    let (at, vxlan) = (Netns::Network(MINE.0), name("vxlan0"));
     let link = Link::new(Mark::network(MINE.0), kind, 1450);
     let mut wanted = Desired::default();
     wanted.add_link(at.clone(), vxlan.clone(), link);
-    let up = Action::Change { at, name: vxlan, change: Change::Up };
+    let up = Action::Change { at, name: vxlan, change: LinkChange::Up };
     let failures = vec![Failure { action: up.clone(), error: Errno::EADDRINUSE.into() }];
     let report = Report { pending: vec![up], failures, ..Report::default() };
     let state = state_of(&wanted, &report, MINE.1, &local(MINE, "/run/mine"));

@@ -16,7 +16,7 @@ use netnode_api::endpoints::EndpointState;
 
 use super::{
     site::{Attached, SERVICES, Site, in_each},
-    steps::{HOSTS, Net, Place},
+    steps::{HOSTS, Member, Net},
 };
 use crate::{
     lab::{by_hand, inside},
@@ -69,7 +69,7 @@ pub(super) fn broken(site: &Site) -> Vec<String> {
 
 /// A container has one default route while one of its networks leads out, and gets out by it; else it has none.
 fn default_routes(site: &Site, attached: &[Attached]) -> Vec<String> {
-    let look = |place: Place| {
+    let look = |place: Member| {
         let nets = attached.iter().filter(|there| there.place == place).map(|there| there.net);
         let wanted = usize::from(nets.into_iter().any(|net| net != Net::Inner));
         let joined = site.are_joined(place.host(), HOSTS);
@@ -87,12 +87,12 @@ fn default_routes(site: &Site, attached: &[Attached]) -> Vec<String> {
         };
         (site.at(place).to_owned(), work)
     };
-    let containers = Place::all().filter(|place| !place.is_host());
+    let containers = Member::all().filter(|place| !place.is_host());
     in_each(containers.map(look).collect()).into_iter().flatten().collect()
 }
 
 /// The source and the destination of a datagram; without a place it is from a neighbour on the LAN.
-type Way = (Option<Place>, IpAddr);
+type Way = (Option<Member>, IpAddr);
 
 /// A datagram from everybody to everybody: it gets there if both are on the network, and else it does not.
 fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
@@ -115,7 +115,7 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     let mut broken = Vec::new();
     for (number, way) in numbered {
         let (from, to) = (way.0.map_or("the LAN".into(), |from| format!("{from:?}")), way.1);
-        let wanted: BTreeSet<Place> =
+        let wanted: BTreeSet<Member> =
             attached.iter().filter(|there| is_for(there, way)).map(|there| there.place).collect();
         for (place, (_, received)) in &site.places {
             match (received.has(number), wanted.contains(place)) {
@@ -137,7 +137,7 @@ fn send_all(site: &Site, attached: &[Attached]) -> BTreeMap<u64, Way> {
     static NUMBERS: AtomicU64 = AtomicU64::new(1);
     let (mut numbered, mut sources) = (BTreeMap::new(), Vec::new());
     let all: BTreeSet<IpAddr> = attached.iter().flat_map(Attached::addresses).collect();
-    for from in Place::all().map(Some).chain([None]) {
+    for from in Member::all().map(Some).chain([None]) {
         let own = attached.iter().filter(|there| Some(there.place) == from);
         let own: BTreeSet<IpAddr> = own.flat_map(Attached::addresses).collect();
         let to: Vec<(u64, IpAddr)> =

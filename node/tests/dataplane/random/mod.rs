@@ -20,7 +20,7 @@ use netdb_tests::effort::few_or_many;
 
 use self::{
     site::Site,
-    steps::{How, Net, Place, Step, drawn},
+    steps::{How, Member, Net, Step, drawn},
 };
 
 /// Steps between two looks at the laws.
@@ -63,9 +63,9 @@ fn packets_get_where_they_are_to_get_whatever_happened() {
 }
 
 /// The first container of each host.
-const ONE: Place = Place(3);
-const TWO: Place = Place(4);
-const THREE: Place = Place(5);
+const ONE: Member = Member(3);
+const TWO: Member = Member(4);
+const THREE: Member = Member(5);
 
 const PLAIN: How = How { service: None, publishes: false, gw_priority: 0 };
 
@@ -77,7 +77,7 @@ fn serving(service: &'static str) -> How {
 fn two_services_have_one_port_at_two_addresses() {
     let steps = [
         Step::Toggle(THREE, Net::Red, serving("red-at")),
-        Step::Toggle(Place(8), Net::Blue, serving("blue-at")),
+        Step::Toggle(Member(8), Net::Blue, serving("blue-at")),
     ];
     run("two_services_have_one_port_at_two_addresses", "", &steps, 2);
 }
@@ -97,8 +97,8 @@ fn a_host_on_a_network_opens_it_to_nobody() {
         Step::Toggle(ONE, Net::Red, PLAIN),
         Step::Toggle(TWO, Net::Blue, PLAIN),
         Step::Toggle(THREE, Net::Inner, PLAIN),
-        Step::Toggle(Place(0), Net::Blue, PLAIN),
-        Step::Toggle(Place(0), Net::Inner, PLAIN),
+        Step::Toggle(Member(0), Net::Blue, PLAIN),
+        Step::Toggle(Member(0), Net::Inner, PLAIN),
     ];
     run("a_host_on_a_network_opens_it_to_nobody", "", &steps, 5);
 }
@@ -141,10 +141,10 @@ fn a_container_gets_out_whenever_netnode_is_killed() {
 fn a_host_that_starts_alone_balances_over_its_own() {
     let steps = [
         Step::Toggle(ONE, Net::Red, serving("red-at")),
-        Step::Toggle(Place(6), Net::Red, serving("red-at")),
+        Step::Toggle(Member(6), Net::Red, serving("red-at")),
         Step::CutOff(0),
         Step::Restart(0),
-        Step::Toggle(Place(6), Net::Red, PLAIN),
+        Step::Toggle(Member(6), Net::Red, PLAIN),
     ];
     run("a_host_that_starts_alone_balances_over_its_own", "", &steps, 5);
 }

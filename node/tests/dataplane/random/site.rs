@@ -16,7 +16,7 @@ use netnode_api::{
 
 use super::{
     laws::{self, Received},
-    steps::{HOSTS, How, Net, Place, Step},
+    steps::{HOSTS, How, Member, Net, Step},
 };
 use crate::{
     daemon::{Daemon, members, until_known},
@@ -42,14 +42,14 @@ pub(super) struct Site {
     pub(super) lab: Lab,
     pub(super) daemons: Vec<Daemon>,
     /// Where each place is, and what gets there.
-    pub(super) places: BTreeMap<Place, (PathBuf, Received)>,
+    pub(super) places: BTreeMap<Member, (PathBuf, Received)>,
     pub(super) cut_off: Option<usize>,
     told: Vec<String>,
 }
 
 /// A place on a network, as its netnode says.
 pub(super) struct Attached {
-    pub(super) place: Place,
+    pub(super) place: Member,
     pub(super) net: Net,
     pub(super) endpoint: Endpoint,
 }
@@ -83,7 +83,7 @@ impl Request {
         done.map_err(|error| error.to_string())
     }
 
-    fn told(&self) -> String {
+    fn describe(&self) -> String {
         match self {
             Self::Join(wanted) => {
                 let AttachEndpoint { name, network, service, published, gw_priority, .. } =
@@ -102,7 +102,7 @@ impl Site {
         serve(&lab.hosts[HOSTS].namespace, "[::]:80");
         let daemons = members(&lab, HOSTS);
         let mut places = BTreeMap::new();
-        for place in Place::all() {
+        for place in Member::all() {
             let namespace = if place.is_host() {
                 let namespace = lab.hosts[place.0].namespace.clone();
                 // As on each host with Docker.
@@ -137,7 +137,7 @@ impl Site {
         self.told.push(what.into());
     }
 
-    pub(super) fn at(&self, place: Place) -> &Path {
+    pub(super) fn at(&self, place: Member) -> &Path {
         &self.places[&place].0
     }
 
@@ -150,7 +150,7 @@ impl Site {
     pub(super) fn attached(&self) -> Vec<Attached> {
         let all = self.daemons.iter().flat_map(|d| d.ask(d.client.endpoints()).unwrap());
         let of = |endpoint: Endpoint| {
-            let place = Place::all().find(|place| place.name() == endpoint.name)?;
+            let place = Member::all().find(|place| place.name() == endpoint.name)?;
             let name = endpoint.network_name.as_deref();
             let net = Net::ALL.into_iter().find(|net| name == Some(net.name()))?;
             Some(Attached { place, net, endpoint })
@@ -187,7 +187,7 @@ impl Site {
                     sent.join().unwrap()
                 });
                 daemon.start();
-                self.log(format!("  {}: {ended:?}", request.told()));
+                self.log(format!("  {}: {ended:?}", request.describe()));
             }
             Step::Restart(host) => {
                 self.daemons[*host].stop();
@@ -207,7 +207,7 @@ impl Site {
     }
 
     /// What makes a place join those of the networks that it is not on, and leave the others.
-    fn requests(&self, place: Place, all: &[(Net, How)]) -> Vec<Request> {
+    fn requests(&self, place: Member, all: &[(Net, How)]) -> Vec<Request> {
         let attached: Vec<Attached> =
             self.attached().into_iter().filter(|there| there.place == place).collect();
         let port = place.port();
@@ -234,7 +234,7 @@ impl Site {
     }
 
     /// Sends requests to the place's netnode, which work side by side.
-    fn send(&mut self, place: Place, requests: &[Request], pause_ms: u64) {
+    fn send(&mut self, place: Member, requests: &[Request], pause_ms: u64) {
         let socket = self.daemons[place.host()].socket();
         let ended: Vec<Result<(), String>> = thread::scope(|scope| {
             let sent = requests.iter().map(|request| {
@@ -246,7 +246,7 @@ impl Site {
             sent.into_iter().map(|sent| sent.join().unwrap()).collect()
         });
         for (request, ended) in requests.iter().zip(ended) {
-            self.log(format!("  {}: {ended:?}", request.told()));
+            self.log(format!("  {}: {ended:?}", request.describe()));
             // Addresses of a host that is cut off can't be had, nor what it has not said.
             let may_fail = self.cut_off.is_some();
             assert!(ended.is_ok() || may_fail, "a request was refused:\n{}", self.told.join("\n"));

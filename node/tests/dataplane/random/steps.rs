@@ -49,9 +49,9 @@ impl Net {
 
 /// A container or a host, which can be on networks itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place(pub(super) usize);
+pub(super) struct Member(pub(super) usize);
 
-impl Place {
+impl Member {
     pub(super) fn all() -> impl Iterator<Item = Self> {
         (0..HOSTS * (CONTAINERS + 1)).map(Self)
     }
@@ -74,7 +74,7 @@ impl Place {
     }
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.name(), self.host() + 1)
     }
@@ -93,11 +93,11 @@ pub(super) struct How {
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     /// Joins the network, or leaves it.
-    Toggle(Place, Net, How),
+    Toggle(Member, Net, How),
     /// Joins the networks that it lacks and leaves all others, with this many milliseconds from one request to the next.
-    MoveTo(Place, Vec<(Net, How)>, u64),
+    MoveTo(Member, Vec<(Net, How)>, u64),
     /// netnode is killed while the place joins the network or leaves it, and starts again.
-    KillDuring(Place, Net, How, u64),
+    KillDuring(Member, Net, How, u64),
     /// netnode stops as a service manager stops it, and starts again.
     Restart(usize),
     /// Packets from and to the host are dropped, or get through again.
@@ -115,7 +115,7 @@ pub(super) fn drawn(seed: u64, count: usize) -> Vec<Step> {
 }
 
 fn step(draws: &mut ChaCha8Rng, cut_off: &mut Option<usize>) -> Step {
-    let place = Place(draws.random_range(0..HOSTS * (CONTAINERS + 1)));
+    let place = Member(draws.random_range(0..HOSTS * (CONTAINERS + 1)));
     let (net, how) = wish(draws, place);
     let host = draws.random_range(0..HOSTS);
     match draws.random_range(0..20) {
@@ -146,7 +146,7 @@ fn step(draws: &mut ChaCha8Rng, cut_off: &mut Option<usize>) -> Step {
     }
 }
 
-fn wish(draws: &mut ChaCha8Rng, place: Place) -> (Net, How) {
+fn wish(draws: &mut ChaCha8Rng, place: Member) -> (Net, How) {
     // A host is on its own bridges anyway.
     let nets = if place.is_host() { &Net::ALL[..3] } else { &Net::ALL[..] };
     let net = *nets.choose(draws).unwrap();

@@ -9,7 +9,7 @@ use netdb_core::view::Event;
 use netnode_plan::{
     host::dns::{DEFAULT_DOMAIN, Seat, Verdict, View, Zone, Zones},
     records::{Backend, EndpointRecord, Family, NetworkId, ServiceMode, ServiceRecord},
-    tables::Change,
+    tables::RowChange,
 };
 
 use crate::check::rows::{Endpoint, Rows, change};
@@ -24,8 +24,8 @@ pub(super) struct NodeZones(Zones);
 impl NodeZones {
     pub(super) fn handle(&mut self, event: &Event) {
         match change(event) {
-            Some(Change::Service(id, record)) => self.0.put_service(id, record.as_ref()),
-            Some(Change::Endpoint(network, (node, id), row)) => {
+            Some(RowChange::Service(id, record)) => self.0.put_service(id, record.as_ref()),
+            Some(RowChange::Endpoint(network, (node, id), row)) => {
                 let row = row.as_ref().map(|held| (&*held.record, held.state.into()));
                 self.0.put_endpoint(network, node, id, row);
             }

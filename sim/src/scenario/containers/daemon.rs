@@ -18,10 +18,10 @@ use netnode_plan::{
     host::{
         firewall::{self, SeenFirewall},
         lb::Remembered,
-        links::{HOST, Place, SeenLink},
+        links::{HOST, Netns, SeenLink},
         mesh,
         overlay::DEFAULT_PORT,
-        planner::{self, Busy, ETHERNET_MTU, Host, Local, Locals, Planner, WayOut},
+        planner::{self, Busy, ETHERNET_MTU, EgressLink, Host, Local, Locals, Planner},
         policy,
         reconcile::{self, Action, Model, plan_filters},
         tunnels::Tunnels,
@@ -31,7 +31,7 @@ use netnode_plan::{
         IngressRecord, LinkName, MESH, Mac, NetworkId, NetworkOptions, NetworkRecord, PEER_KEY,
         PEERS, PeerRecord, Subnet,
     },
-    tables::{Change, catalog::Catalog, services::Services},
+    tables::{RowChange, catalog::Catalog, services::Services},
 };
 
 use crate::{broken::Outcome, packets::WIRE, world::World};
@@ -125,8 +125,8 @@ impl Daemon {
         let addresses = on_wire(number).into_iter().map(|net| (net, false)).collect();
         let wire = SeenLink { up: true, index: 1, addresses, ..SeenLink::default() };
         let links = LinkName::new(WIRE).ok().map(|name| (name, wire));
-        kernel.seen.insert(Place::Host, links.into_iter().collect());
-        kernel.firewalls.insert(Place::Host, SeenFirewall::default());
+        kernel.seen.insert(Netns::Host, links.into_iter().collect());
+        kernel.firewalls.insert(Netns::Host, SeenFirewall::default());
         let (locals, services) = (Locals::new(), Services::default());
         let (catalog, told) = (Arc::new(catalog()), BTreeMap::new());
         let planner = planner(number, node, &locals, &catalog);
@@ -159,8 +159,8 @@ impl Daemon {
     /// Backends that the packet filters of containers have from before the start.
     fn remembered(&self) -> BTreeMap<NetworkId, Remembered> {
         let mut all = BTreeMap::new();
-        for Local { network, sandbox, .. } in self.locals.values() {
-            let there = self.kernel.firewalls.get(&Place::of_sandbox(sandbox));
+        for Local { network, netns: sandbox, .. } in self.locals.values() {
+            let there = self.kernel.firewalls.get(&Netns::of_sandbox(sandbox));
             let slots = there.map(firewall::slots).unwrap_or_default();
             let own = self.used.iter().filter(|(on, _)| on == network).map(|(_, own)| *own);
             if !slots.is_empty() {
@@ -172,15 +172,15 @@ impl Daemon {
 
     /// A container, whose namespace the runtime has made.
     pub(super) fn add_sandbox(&mut self, name: &str) {
-        let place = Place::of_sandbox(name);
+        let place = Netns::of_sandbox(name);
         let links = LinkName::new("lo").map(|name| (name, SeenLink::default()));
         self.kernel.seen.insert(place.clone(), links.into_iter().collect());
         self.kernel.firewalls.entry(place).or_default();
     }
 
     pub(super) fn handle(&mut self, event: &Event) {
-        match Change::of_event(event) {
-            Some((Change::Service(id, record), _)) => {
+        match RowChange::of_event(event) {
+            Some((RowChange::Service(id, record), _)) => {
                 self.services.handle_row(id, record);
                 self.planner.handle_services(Arc::new(self.services.clone()));
             }
@@ -215,8 +215,8 @@ impl Daemon {
     pub(super) fn leave(&mut self, network: u8, place: u8) {
         let id = Self::endpoint(network, place);
         let Some(gone) = self.locals.remove(&id) else { return };
-        let link = gone.way_out.clone().map(|link| (id, link));
-        planner::settle(&mut self.locals, &gone.sandbox, &self.catalog, link);
+        let link = gone.egress_link.clone().map(|link| (id, link));
+        planner::settle(&mut self.locals, &gone.netns, &self.catalog, link);
     }
 
     /// Gives containers their links on the gateway that lack them.
@@ -225,7 +225,7 @@ impl Daemon {
         for (id, local) in ids.iter().zip(self.locals.values_mut()) {
             if planner::lacks_link(local, &self.catalog) {
                 let [_, place, ..] = id.0;
-                local.way_out = way_out(place - 1);
+                local.egress_link = egress_link(place - 1);
             }
         }
     }
@@ -268,7 +268,7 @@ impl Daemon {
             let seen = &self.kernel.seen;
             let mut steps = plan_filters(&wanted.firewalls, &self.kernel.firewalls, seen);
             steps.extend(reconcile::plan(&wanted.links, seen).actions);
-            let links = seen.get(&Place::Host).cloned().unwrap_or_default();
+            let links = seen.get(&Netns::Host).cloned().unwrap_or_default();
             let rules =
                 policy::plan(wanted.policy.as_ref(), &wanted.routing, &self.kernel.policy, &links);
             steps.extend(rules.into_iter().map(Action::Policy));
@@ -372,8 +372,8 @@ fn mac(network: u8, place: u8) -> Mac {
     Mac([2, 0, 0, 0, network, place])
 }
 
-fn way_out(place: u8) -> Option<WayOut> {
-    Some(WayOut {
+fn egress_link(place: u8) -> Option<EgressLink> {
+    Some(EgressLink {
         network: id(GATEWAY_NETWORK),
         interface: LinkName::new("gw0").ok()?,
         addresses: addresses(GATEWAY_NETWORK, place),

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use netnode_plan::{
     host::{
-        links::{HOST, Place as Namespace, Route, SeenLink},
+        links::{HOST, Netns as Namespace, Route, SeenLink},
         planner::Local,
         reconcile::Model,
     },

@@ -1,7 +1,7 @@
 //! The laws see what is wrong in a kernel.
 
 use netdb_gossip_core::identity::NodeId;
-use netnode_plan::host::{firewall::SeenFirewall, links::Place as Namespace};
+use netnode_plan::host::{firewall::SeenFirewall, links::Netns as Namespace};
 
 use super::{
     Hosts,

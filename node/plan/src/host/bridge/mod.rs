@@ -18,7 +18,7 @@ use crate::{
         firewall::{self, Egress, Firewall},
         lb::Kept,
         links::{
-            Interface, Kind, Link, Mark, Place, Plug, Port, Setting, default_routes, port_name,
+            Interface, Kind, Link, Mark, Netns, Plug, Port, Setting, default_routes, port_name,
         },
         publish::Published,
     },
@@ -76,8 +76,8 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
         return desired;
     };
     let publishes = endpoints.iter().any(|endpoint| endpoint.is_led_to());
-    desired.add_link(Place::Host, name.clone(), bridge(network, publishes));
-    desired.firewalls.insert(Place::Host, firewall(network, name, endpoints, publishes));
+    desired.add_link(Netns::Host, name.clone(), bridge(network, publishes));
+    desired.firewalls.insert(Netns::Host, firewall(network, name, endpoints, publishes));
     desired
 }
 
@@ -97,8 +97,8 @@ pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
     if attached.default_route && !record.options.internal {
         end.routes = default_routes(record, addresses, attached);
     }
-    desired.add_link(Place::Host, name, made);
-    desired.add_link(Place::of_sandbox(&attached.sandbox), attached.interface.clone(), end);
+    desired.add_link(Netns::Host, name, made);
+    desired.add_link(Netns::of_sandbox(&attached.netns), attached.interface.clone(), end);
     desired
 }
 

@@ -35,7 +35,7 @@ fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
         let interface = LinkName::new("eth0").unwrap();
         let sandbox = alloc::format!("/run/{n}");
         let attached = Attached {
-            sandbox,
+            netns: sandbox,
             interface,
             default_route: true,
             handed_over: false,
@@ -62,21 +62,21 @@ fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
 fn the_bridge_is_the_gateway_and_every_station_is_told() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1"), ("fd00::/64", "fd00::1")], false);
     let Desired { links: wanted, firewalls, .. } = wanted(&record, &[2, 3]);
-    let host = &wanted[&Place::Host];
+    let host = &wanted[&Netns::Host];
     let name = bridge_name(ID).unwrap();
     assert_eq!((name.as_str(), host.len()), ("br-abababababab", 3));
     let addresses: Vec<_> = host[&name].addresses.iter().map(ToString::to_string).collect();
     assert_eq!(addresses, ["172.18.0.1/20", "fd00::1/64"]);
     assert_eq!(host[&name].settings[&Setting::Forwarding], 1);
     assert_eq!(host[&name].settings[&Setting::ForwardingV6], 1);
-    let firewall = &firewalls[&Place::Host];
+    let firewall = &firewalls[&Netns::Host];
     assert_eq!(firewall.bridges[&name].egress, Egress::Masqueraded);
     assert_eq!(firewall.published.len(), 2);
     let port = &host[&port_name(EndpointId([3; 16])).unwrap()];
     // So an endpoint reaches itself through its published port.
     assert_eq!(port.port_of, Some((name, Port { hairpin: true, ..Port::STATIC })));
     assert!(port.fdb_local.contains(&Mac([2, 0, 0, 0, 0, 3])));
-    let end = &wanted[&Place::Sandbox("/run/2".into())][&LinkName::new("eth0").unwrap()];
+    let end = &wanted[&Netns::Sandbox("/run/2".into())][&LinkName::new("eth0").unwrap()];
     let routes: Vec<_> = end.routes.iter().map(|route| route.via.unwrap().to_string()).collect();
     // It has no IPv6 address, so it gets no IPv6 route.
     assert_eq!((routes, end.mtu), (vec!["172.18.0.1".to_string()], 1460));
@@ -87,10 +87,10 @@ fn an_internal_network_leads_nowhere() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1")], true);
     let Desired { links: wanted, firewalls, .. } = wanted(&record, &[2]);
     let name = bridge_name(ID).unwrap();
-    assert_eq!(firewalls[&Place::Host].bridges[&name].egress, Egress::Closed);
-    let end = &wanted[&Place::Sandbox("/run/2".into())][&LinkName::new("eth0").unwrap()];
+    assert_eq!(firewalls[&Netns::Host].bridges[&name].egress, Egress::Closed);
+    let end = &wanted[&Netns::Sandbox("/run/2".into())][&LinkName::new("eth0").unwrap()];
     assert!(end.routes.is_empty());
-    let bridge = &wanted[&Place::Host][&name];
+    let bridge = &wanted[&Netns::Host][&name];
     assert_eq!(bridge.settings[&Setting::Forwarding], 0);
     assert_eq!(bridge.settings[&Setting::DisableV6], 1);
 }
@@ -100,7 +100,7 @@ fn sandboxes_do_not_meet_on_the_gateway() {
     let mut record = record(&[("172.18.0.0/20", "172.18.0.1")], false);
     record.name = Name::new(GATEWAY).unwrap();
     let wanted = wanted(&record, &[2]).links;
-    let port = &wanted[&Place::Host][&port_name(EndpointId([2; 16])).unwrap()];
+    let port = &wanted[&Netns::Host][&port_name(EndpointId([2; 16])).unwrap()];
     assert!(port.port_of.as_ref().unwrap().1.isolated);
 }
 
@@ -108,7 +108,7 @@ fn sandboxes_do_not_meet_on_the_gateway() {
 fn it_comes_with_the_first_endpoint_and_goes_with_the_last() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1")], false);
     let mut model = Model::default();
-    for place in [Place::Host, Place::Sandbox("/run/2".into())] {
+    for place in [Netns::Host, Netns::Sandbox("/run/2".into())] {
         let lo = (LinkName::new("lo").unwrap(), SeenLink::default());
         model.seen.insert(place, [lo].into());
     }
@@ -118,7 +118,7 @@ fn it_comes_with_the_first_endpoint_and_goes_with_the_last() {
             model.apply(&action).unwrap();
         }
         assert_eq!(plan(wanted, &model.seen).actions, []);
-        model.seen[&Place::Host].len()
+        model.seen[&Netns::Host].len()
     };
     assert_eq!(settle(&wanted(&record, &[2])), 3);
     assert_eq!(settle(&wanted(&record, &[])), 1, "the loopback");

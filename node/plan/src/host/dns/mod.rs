@@ -32,7 +32,7 @@ pub use order::lookup_order;
 pub use search::{SearchList, Searches};
 pub use shadowed::{Shadowed, shadowed};
 pub use view::{Seat, Verdict, View};
-pub use zone::{Part, Standing, Zone};
+pub use zone::{OwnerStatus, Part, Zone};
 pub use zones::Zones;
 
 /// The domain of our fully qualified names. Nobody has `.internal` in the public DNS (ICANN Board, 29 July 2024).

@@ -30,7 +30,7 @@ fn endpoint(called: &str, addresses: &[&str]) -> EndpointRecord {
         aliases: Vec::new(),
         addresses: addresses.iter().map(|net| net.parse().unwrap()).collect(),
         mac: Mac([2, 0, 0, 0, 0, 1]),
-        sandbox: "/run/netns/x".into(),
+        netns: "/run/netns/x".into(),
         tunnels: Vec::new(),
         moves: 0,
         mtu: 1450,
@@ -52,7 +52,7 @@ fn service(mode: ServiceMode, vips: &[&str], created_us: u64) -> ServiceRecord {
     }
 }
 
-fn put(zone: &mut Zone, node: NodeId, id: u8, record: &EndpointRecord, standing: Standing) {
+fn put(zone: &mut Zone, node: NodeId, id: u8, record: &EndpointRecord, standing: OwnerStatus) {
     zone.put_endpoint(node, EndpointId([id; 16]), Some((record, standing)));
 }
 
@@ -96,7 +96,7 @@ fn an_endpoint_is_known_by_its_names_however_they_are_written_out() {
     let mut site = Site::new();
     let mut record = endpoint("API-1", &["10.0.0.2/24", "fd00::2/64"]);
     record.aliases = vec![name("api")];
-    put(&mut site.zone, A, 1, &record, Standing::Up);
+    put(&mut site.zone, A, 1, &record, OwnerStatus::Up);
     for short in ["api-1", "api"] {
         for end in ["", ".front", ".netnode.internal", ".front.netnode.internal"] {
             let asked = format!("{short}{end}");
@@ -115,7 +115,7 @@ fn an_endpoint_is_known_by_its_names_however_they_are_written_out() {
 #[test]
 fn a_name_without_the_family_has_no_data() {
     let mut site = Site::new();
-    put(&mut site.zone, A, 1, &endpoint("api", &["10.0.0.2/24"]), Standing::Up);
+    put(&mut site.zone, A, 1, &endpoint("api", &["10.0.0.2/24"]), OwnerStatus::Up);
     assert_eq!(site.ask("api", Family::V6), (Verdict::NoData, vec![]));
 }
 
@@ -126,7 +126,7 @@ fn of_two_endpoints_with_one_address_the_older_is_found_by_name() {
     let (old, young) = (EndpointId::new([9; 8], 5), EndpointId::new([1; 8], 6));
     for (node, id, called) in [(A, old, "old"), (B, young, "young")] {
         let record = endpoint(called, &["10.0.0.2/24"]);
-        site.zone.put_endpoint(node, id, Some((&record, Standing::Up)));
+        site.zone.put_endpoint(node, id, Some((&record, OwnerStatus::Up)));
     }
     assert_eq!(site.v4("old"), ["10.0.0.2"]);
     assert_eq!(site.verdict("young"), Verdict::NoData);
@@ -137,8 +137,8 @@ fn of_two_endpoints_with_one_address_the_older_is_found_by_name() {
 #[test]
 fn a_service_is_its_address_or_its_backends() {
     let mut site = Site::new();
-    put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), Standing::Up);
-    put(&mut site.zone, B, 2, &backend("web.2", "10.0.0.3/24"), Standing::Up);
+    put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), OwnerStatus::Up);
+    put(&mut site.zone, B, 2, &backend("web.2", "10.0.0.3/24"), OwnerStatus::Up);
     let both = ["10.0.0.2", "10.0.0.3"];
     // Without a row of its own, its name resolves to the backends.
     assert_eq!(site.v4("web"), both);
@@ -179,7 +179,7 @@ fn only_backends_that_take_new_work_are_told_of_a_service() {
         record.backend = record.backend.map(|b| Backend { weight, health, state, ..b });
         // Compose gives each container the name of its service as an alias.
         record.aliases = vec![name("web")];
-        put(&mut site.zone, A, id, &record, Standing::Up);
+        put(&mut site.zone, A, id, &record, OwnerStatus::Up);
     }
     assert_eq!(site.v4("web"), ["10.0.0.5"]);
     assert_eq!(site.v4("tasks.web"), ["10.0.0.5"]);
@@ -193,7 +193,7 @@ fn suspected_come_last_and_failed_not_at_all() {
     let mut site = Site::new();
     for id in 2..10 {
         let record = backend(&format!("web.{id}"), &format!("10.0.0.{id}/24"));
-        let standing = if id < 6 { Standing::Suspected } else { Standing::Up };
+        let standing = if id < 6 { OwnerStatus::Suspected } else { OwnerStatus::Up };
         put(&mut site.zone, A, id, &record, standing);
     }
     let (_, all) = site.ask("web", Family::V4);
@@ -201,24 +201,26 @@ fn suspected_come_last_and_failed_not_at_all() {
     assert_eq!((all.len(), all.iter().position(suspected)), (8, Some(4)));
     assert!(all[4..].iter().all(suspected));
     let record = backend("web.2", "10.0.0.2/24");
-    put(&mut site.zone, A, 2, &record, Standing::Failed);
+    put(&mut site.zone, A, 2, &record, OwnerStatus::Failed);
     assert_eq!(site.v4("web").len(), 7);
     // The name is still ours: upstream resolvers are not asked.
     assert_eq!(site.verdict("web.2"), Verdict::NoData);
-    put(&mut site.zone, A, 2, &record, Standing::Up);
+    put(&mut site.zone, A, 2, &record, OwnerStatus::Up);
     assert_eq!(site.v4("web.2"), ["10.0.0.2"]);
 }
 
 #[test]
 fn parts_explain_the_answer() {
     let mut site = Site::new();
-    for (id, standing) in [(2, Standing::Up), (3, Standing::Suspected), (4, Standing::Failed)] {
+    for (id, standing) in
+        [(2, OwnerStatus::Up), (3, OwnerStatus::Suspected), (4, OwnerStatus::Failed)]
+    {
         let record = backend(&format!("web.{id}"), &format!("10.0.0.{id}/24"));
         put(&mut site.zone, A, id, &record, standing);
     }
     let mut resting = backend("web.5", "10.0.0.5/24");
     resting.backend = resting.backend.map(|b| Backend { state: BackendState::Draining, ..b });
-    put(&mut site.zone, B, 5, &resting, Standing::Up);
+    put(&mut site.zone, B, 5, &resting, OwnerStatus::Up);
     site.zone.put_service(ServiceId([1; 16]), Some(&service(ServiceMode::Vip, &["10.0.0.9"], 5)));
     site.zone.put_service(ServiceId([2; 16]), Some(&service(ServiceMode::Vip, &["10.0.0.8"], 6)));
     for asked in ["web", "tasks.web", "tasks.web.front", "web.2", "web.5.web", "nobody"] {
@@ -245,7 +247,7 @@ fn the_order_is_another_one_each_time() {
     let mut site = Site::new();
     for id in 2..6 {
         let record = backend(&format!("web.{id}"), &format!("10.0.0.{id}/24"));
-        put(&mut site.zone, A, id, &record, Standing::Up);
+        put(&mut site.zone, A, id, &record, OwnerStatus::Up);
     }
     let mut first = alloc::collections::BTreeMap::new();
     for random in 0..4_000 {
@@ -263,7 +265,7 @@ fn the_order_is_another_one_each_time() {
 #[test]
 fn names_that_may_still_come_are_not_denied() {
     let mut site = Site::new();
-    put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), Standing::Up);
+    put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), OwnerStatus::Up);
     site.synced = false;
     for asked in ["db", "db.front", "tasks.db", "web.2.web", "db.netnode.internal"] {
         assert_eq!(site.verdict(asked), Verdict::Unsure, "{asked}");
@@ -278,8 +280,8 @@ fn names_that_may_still_come_are_not_denied() {
 #[test]
 fn addresses_of_our_networks_have_names_or_none() {
     let mut site = Site::new();
-    put(&mut site.zone, A, 1, &endpoint("API", &["10.0.0.2/24"]), Standing::Up);
-    put(&mut site.zone, A, 2, &endpoint("old", &["10.0.0.3/24"]), Standing::Failed);
+    put(&mut site.zone, A, 1, &endpoint("API", &["10.0.0.2/24"]), OwnerStatus::Up);
+    put(&mut site.zone, A, 2, &endpoint("old", &["10.0.0.3/24"]), OwnerStatus::Failed);
     site.zone.put_service(ServiceId([1; 16]), Some(&service(ServiceMode::Vip, &["fd00::9"], 5)));
     let ask = |address: &str| {
         let mut out = Vec::new();
@@ -315,9 +317,9 @@ fn a_service_is_in_the_zone_of_its_network_alone() {
 #[test]
 fn of_an_endpoint_on_two_nodes_the_one_that_moved_counts() {
     let mut site = Site::new();
-    put(&mut site.zone, B, 1, &endpoint("api", &["10.0.0.2/24"]), Standing::Up);
+    put(&mut site.zone, B, 1, &endpoint("api", &["10.0.0.2/24"]), OwnerStatus::Up);
     let moved = EndpointRecord { moves: 1, ..endpoint("api", &["10.0.0.3/24"]) };
-    put(&mut site.zone, A, 1, &moved, Standing::Up);
+    put(&mut site.zone, A, 1, &moved, OwnerStatus::Up);
     assert_eq!(site.v4("api"), ["10.0.0.3"]);
     site.zone.put_endpoint(A, EndpointId([1; 16]), None);
     assert_eq!(site.v4("api"), ["10.0.0.2"]);
@@ -325,12 +327,13 @@ fn of_an_endpoint_on_two_nodes_the_one_that_moved_counts() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Endpoint(NodeId, u8, Option<(EndpointRecord, Standing)>),
+    Endpoint(NodeId, u8, Option<(EndpointRecord, OwnerStatus)>),
     Service(u8, Option<ServiceRecord>),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let standing = prop::sample::select(vec![Standing::Up, Standing::Suspected, Standing::Failed]);
+    let standing =
+        prop::sample::select(vec![OwnerStatus::Up, OwnerStatus::Suspected, OwnerStatus::Failed]);
     let record =
         (0_u8..4, 2_u8..6, any::<bool>(), 0_u32..3).prop_map(|(named, at, serves, moves)| {
             let (named, at) = (format!("e{named}"), format!("10.0.0.{at}/24"));
@@ -398,10 +401,10 @@ fn a_service_is_found_by_its_further_names() {
     let of_web = service(ServiceMode::Vip, &["10.0.0.9"], 5);
     let labels = [(ALIASES.into(), "www, Front".into())].into();
     site.zone.put_service(ServiceId([1; 16]), Some(&ServiceRecord { labels, ..of_web }));
-    put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), Standing::Up);
+    put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), OwnerStatus::Up);
     // Compose gives the containers that name as well.
     let alias = EndpointRecord { aliases: vec![name("front")], ..backend("two", "10.0.0.2/24") };
-    put(&mut site.zone, A, 2, &alias, Standing::Up);
+    put(&mut site.zone, A, 2, &alias, OwnerStatus::Up);
     for (name, has) in [
         ("www", &["10.0.0.9"][..]),
         ("front", &["10.0.0.9"]),
@@ -428,8 +431,8 @@ fn the_first_network_with_a_name_answers_alone() {
         put(&mut zone, A, 1, &endpoint("db", addresses), standing);
         zone
     };
-    let shop = zone(&["10.0.1.2/24", "fd00::2/64"], Standing::Up);
-    let [up, failed] = [Standing::Up, Standing::Failed].map(|is| zone(&["10.0.0.2/24"], is));
+    let shop = zone(&["10.0.1.2/24", "fd00::2/64"], OwnerStatus::Up);
+    let [up, failed] = [OwnerStatus::Up, OwnerStatus::Failed].map(|is| zone(&["10.0.0.2/24"], is));
     let empty = Zone::default();
     for (blog, synced, asked, family, expected) in [
         (&up, true, "db", Family::V4, "Found [10.0.0.2]"),
@@ -461,12 +464,12 @@ fn a_further_name_of_two_services_leads_to_the_one_with_backends() {
         site.zone.put_service(ServiceId([id; 16]), Some(&record));
     }
     assert_eq!(site.v4("www"), ["10.0.0.8"]);
-    put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), Standing::Up);
+    put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), OwnerStatus::Up);
     assert_eq!(site.v4("www"), ["10.0.0.9"]);
     // A sick backend keeps the name: its clients must not reach another program instead.
     let sick = Backend { health: Health::Unhealthy, ..Backend::new(name("old"), name("two")) };
     let sick = EndpointRecord { backend: Some(sick), ..endpoint("two", &["10.0.0.2/24"]) };
-    put(&mut site.zone, A, 2, &sick, Standing::Up);
+    put(&mut site.zone, A, 2, &sick, OwnerStatus::Up);
     assert_eq!(site.v4("www"), ["10.0.0.8"]);
 }
 
@@ -478,11 +481,11 @@ fn an_alias_of_several_backends_leads_to_those_that_are_ready() {
         EndpointRecord { aliases: vec![name("api")], backend, ..endpoint(task, &[address]) }
     };
     let one = with("one", "10.0.0.1/24", Health::Healthy);
-    put(&mut site.zone, A, 1, &one, Standing::Up);
-    put(&mut site.zone, B, 2, &with("two", "10.0.0.2/24", Health::Unhealthy), Standing::Up);
+    put(&mut site.zone, A, 1, &one, OwnerStatus::Up);
+    put(&mut site.zone, B, 2, &with("two", "10.0.0.2/24", Health::Unhealthy), OwnerStatus::Up);
     assert_eq!(site.v4("api"), ["10.0.0.1"]);
     assert_eq!(site.v4("two"), ["10.0.0.2"]);
-    put(&mut site.zone, A, 1, &one, Standing::Failed);
+    put(&mut site.zone, A, 1, &one, OwnerStatus::Failed);
     assert_eq!(site.v4("api"), ["10.0.0.2"]);
 }
 
@@ -494,9 +497,9 @@ fn a_service_of_stopped_containers_leaves_its_names_to_running_ones() {
     site.zone.put_service(ServiceId([1; 16]), Some(&stopped));
     assert_eq!([site.v4("db"), site.v4("web")], [["10.0.0.9"]; 2]);
     let other = EndpointRecord { aliases: vec![name("web")], ..endpoint("db", &["10.0.0.1/24"]) };
-    put(&mut site.zone, A, 1, &other, Standing::Up);
+    put(&mut site.zone, A, 1, &other, OwnerStatus::Up);
     assert_eq!([site.v4("db"), site.v4("web")], [["10.0.0.1"]; 2]);
-    put(&mut site.zone, A, 2, &backend("one", "10.0.0.2/24"), Standing::Up);
+    put(&mut site.zone, A, 2, &backend("one", "10.0.0.2/24"), OwnerStatus::Up);
     assert_eq!([site.v4("db"), site.v4("web")], [["10.0.0.9"]; 2]);
 }
 

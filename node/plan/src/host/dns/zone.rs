@@ -28,7 +28,7 @@ const OF_ENGINES: &str = "netnode.docker";
 
 /// The state of an endpoint's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum OwnerStatus {
     /// It is up, or restarts.
     Up,
     /// It may have failed: its addresses come last.
@@ -60,7 +60,7 @@ pub enum Part {
         /// All its addresses.
         addresses: Vec<IpAddr>,
         /// The state of its node.
-        standing: Standing,
+        standing: OwnerStatus,
         /// Whether it is found as a backend, or else by a name of its own.
         serves: bool,
         /// Whether its addresses are in the answer.
@@ -70,7 +70,7 @@ pub enum Part {
 
 /// An endpoint, as far as its names and addresses go.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Held {
+struct EndpointNames {
     node: NodeId,
     name: Name,
     aliases: Vec<Name>,
@@ -78,7 +78,7 @@ struct Held {
     /// The service that it is a backend of, its name there, and whether it accepts new connections.
     serves: Option<(Name, Name, bool)>,
     moves: u32,
-    standing: Standing,
+    standing: OwnerStatus,
 }
 
 /// Why an endpoint is behind a name.
@@ -93,7 +93,7 @@ enum Role {
 /// Everything behind one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Meant {
-    endpoints: BTreeMap<(EndpointId, Role), Arc<Held>>,
+    endpoints: BTreeMap<(EndpointId, Role), Arc<EndpointNames>>,
     /// Services with this name, the oldest first: that one has it.
     services: BTreeMap<(u64, ServiceId), Arc<ServiceRecord>>,
 }
@@ -101,7 +101,7 @@ struct Meant {
 /// The names of one network, all in lower case, since DNS ignores case (RFC 4343).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
-    endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, Arc<Held>>>,
+    endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, Arc<EndpointNames>>>,
     /// Aliases beside those in the rows of endpoints, by part. They count while the row of their node does.
     alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
     services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
@@ -125,20 +125,20 @@ impl Zone {
         &mut self,
         node: NodeId,
         id: EndpointId,
-        row: Option<(&EndpointRecord, Standing)>,
+        row: Option<(&EndpointRecord, OwnerStatus)>,
     ) {
-        let before = self.stands(id).cloned();
+        let before = self.current_row(id).cloned();
         let rows = self.endpoints.entry(id).or_default();
         match row {
             Some((record, standing)) => {
-                rows.insert(node, Arc::new(Held::new(node, record, standing)));
+                rows.insert(node, Arc::new(EndpointNames::new(node, record, standing)));
             }
             None => drop(rows.remove(&node)),
         }
         if rows.is_empty() {
             self.endpoints.remove(&id);
         }
-        let after = self.stands(id).cloned();
+        let after = self.current_row(id).cloned();
         if before == after {
             return;
         }
@@ -160,7 +160,7 @@ impl Zone {
         if self.alias_parts.get(&(id, node, part)) == row.as_ref() {
             return;
         }
-        let held = self.stands(id).filter(|held| held.node == node).cloned();
+        let held = self.current_row(id).filter(|held| held.node == node).cloned();
         if let Some(held) = &held {
             self.forget_endpoint(id, held);
         }
@@ -204,17 +204,17 @@ impl Zone {
     }
 
     /// The row that counts for an endpoint, by the same rule as for the overlay's forwarding entries.
-    fn stands(&self, id: EndpointId) -> Option<&Arc<Held>> {
+    fn current_row(&self, id: EndpointId) -> Option<&Arc<EndpointNames>> {
         latest(self.endpoints.get(&id)?, |held| held.moves).map(|(_, held)| held)
     }
 
     /// All names of an endpoint.
-    fn names_of(&self, id: EndpointId, held: &Held) -> BTreeSet<(String, Role)> {
+    fn names_of(&self, id: EndpointId, held: &EndpointNames) -> BTreeSet<(String, Role)> {
         let parts = self.alias_parts.range((id, held.node, 0)..=(id, held.node, u8::MAX));
         held.names(parts.flat_map(|(_, part)| &part.aliases))
     }
 
-    fn learn_endpoint(&mut self, id: EndpointId, held: &Arc<Held>) {
+    fn learn_endpoint(&mut self, id: EndpointId, held: &Arc<EndpointNames>) {
         for (name, role) in self.names_of(id, held) {
             let meant = self.names.entry(name).or_default();
             meant.endpoints.insert((id, role), Arc::clone(held));
@@ -224,7 +224,7 @@ impl Zone {
         }
     }
 
-    fn forget_endpoint(&mut self, id: EndpointId, held: &Held) {
+    fn forget_endpoint(&mut self, id: EndpointId, held: &EndpointNames) {
         for (name, role) in self.names_of(id, held) {
             self.narrow(&name, |meant| drop(meant.endpoints.remove(&(id, role))));
         }
@@ -272,9 +272,9 @@ impl Zone {
         let any_ready = meant.any_ready();
         for ((id, role), held) in &meant.endpoints {
             let out = match held.standing {
-                Standing::Up => &mut *up,
-                Standing::Suspected => &mut *late,
-                Standing::Failed => continue,
+                OwnerStatus::Up => &mut *up,
+                OwnerStatus::Suspected => &mut *late,
+                OwnerStatus::Failed => continue,
             };
             if held.is_told_as(*role, any_ready) {
                 let own = held.addresses.iter().filter(|address| self.has(*id, held, address));
@@ -317,13 +317,13 @@ impl Zone {
 
     /// Whether an endpoint has an address that it claims. If two claim one, packets reach only the winner: clients of
     /// the other would talk to a stranger.
-    fn has(&self, id: EndpointId, held: &Held, address: &IpAddr) -> bool {
-        let rank = |id: EndpointId, held: &Held| {
-            precedence((held.node, id), held.standing != Standing::Failed, held.moves)
+    fn has(&self, id: EndpointId, held: &EndpointNames, address: &IpAddr) -> bool {
+        let rank = |id: EndpointId, held: &EndpointNames| {
+            precedence((held.node, id), held.standing != OwnerStatus::Failed, held.moves)
         };
         let first = |holder: &Holder| match holder {
             Holder::Endpoint(other) if *other != id => self
-                .stands(*other)
+                .current_row(*other)
                 .is_none_or(|other_held| rank(*other, other_held) < rank(id, held)),
             Holder::Endpoint(_) | Holder::Service(_) => true,
         };
@@ -342,16 +342,17 @@ impl Zone {
             let (name, vips) = (service.name.clone(), service.vips.clone());
             Part::Service { name, id: *id, vips, has_name: holder == Some(*id) }
         };
-        let endpoint = |((_, role), held): (&(EndpointId, Role), &Arc<Held>)| Part::Endpoint {
-            name: held.name.clone(),
-            node: held.node,
-            addresses: held.addresses.clone(),
-            standing: held.standing,
-            serves: *role == Role::Serves,
-            told: by_address.is_none()
-                && held.standing != Standing::Failed
-                && held.is_told_as(*role, any_ready),
-        };
+        let endpoint =
+            |((_, role), held): (&(EndpointId, Role), &Arc<EndpointNames>)| Part::Endpoint {
+                name: held.name.clone(),
+                node: held.node,
+                addresses: held.addresses.clone(),
+                standing: held.standing,
+                serves: *role == Role::Serves,
+                told: by_address.is_none()
+                    && held.standing != OwnerStatus::Failed
+                    && held.is_told_as(*role, any_ready),
+            };
         services.map(service).chain(meant.endpoints.iter().map(endpoint)).collect()
     }
 
@@ -363,7 +364,8 @@ impl Zone {
                     out.extend(self.services.get(id).map(|service| lower(&service.name)));
                 }
                 Holder::Endpoint(id) => {
-                    let held = self.stands(*id).filter(|held| held.standing != Standing::Failed);
+                    let held =
+                        self.current_row(*id).filter(|held| held.standing != OwnerStatus::Failed);
                     let held = held.filter(|held| self.has(*id, held, &address));
                     out.extend(held.map(|held| lower(&held.name)));
                 }
@@ -397,7 +399,7 @@ impl Meant {
 
     /// Whether one of its endpoints accepts new connections.
     fn any_ready(&self) -> bool {
-        self.endpoints.values().any(|held| held.standing != Standing::Failed && held.is_ready())
+        self.endpoints.values().any(|held| held.standing != OwnerStatus::Failed && held.is_ready())
     }
 
     /// The service that has a name, if the name resolves to virtual addresses. That of its backends (`tasks.`) never
@@ -421,8 +423,8 @@ fn is_called(service: &ServiceRecord, name: &str) -> bool {
     service.name.as_str().eq_ignore_ascii_case(name)
 }
 
-impl Held {
-    fn new(node: NodeId, record: &EndpointRecord, standing: Standing) -> Self {
+impl EndpointNames {
+    fn new(node: NodeId, record: &EndpointRecord, standing: OwnerStatus) -> Self {
         let serves = record
             .backend
             .as_ref()

@@ -5,7 +5,7 @@ use alloc::{collections::BTreeMap, sync::Arc};
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
 
-use super::{Standing, Zone};
+use super::{OwnerStatus, Zone};
 use crate::records::{
     AliasesRecord, EndpointId, EndpointRecord, NetworkId, ServiceId, ServiceRecord,
 };
@@ -25,7 +25,7 @@ impl Zones {
         network: NetworkId,
         node: NodeId,
         id: EndpointId,
-        row: Option<(&EndpointRecord, Standing)>,
+        row: Option<(&EndpointRecord, OwnerStatus)>,
     ) {
         // A row may go after its network was forgotten.
         if row.is_some() || self.zones.contains_key(&network) {
@@ -75,7 +75,7 @@ impl Zones {
     }
 }
 
-impl From<OwnerState> for Standing {
+impl From<OwnerState> for OwnerStatus {
     fn from(state: OwnerState) -> Self {
         match state {
             OwnerState::Alive | OwnerState::Restarting => Self::Up,

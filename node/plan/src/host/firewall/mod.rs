@@ -66,7 +66,7 @@ use crate::{
     cow_map::CowMap,
     host::{
         lb::{Balance, Kept},
-        links::{Place, SeenLink},
+        links::{Netns, SeenLink},
     },
     records::{Family, LinkName, NetworkId, PortRange},
 };
@@ -323,10 +323,10 @@ impl Firewall {
 
 /// The wanted packet filter of each namespace that we manage. Where it is empty our table is removed; a namespace
 /// that is not listed is left as it is.
-pub type Wanted = CowMap<Place, Firewall>;
+pub type Wanted = CowMap<Netns, Firewall>;
 
 /// The present packet filter of each namespace that could be read.
-pub type Seen = BTreeMap<Place, SeenFirewall>;
+pub type Seen = BTreeMap<Netns, SeenFirewall>;
 
 /// The packet filter of a namespace, as read back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

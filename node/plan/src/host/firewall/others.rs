@@ -15,7 +15,7 @@ use super::{
     state, status,
 };
 use crate::{
-    host::links::{self, LOOPBACK, Place, SeenLink},
+    host::links::{self, LOOPBACK, Netns, SeenLink},
     records::LinkName,
 };
 
@@ -82,7 +82,7 @@ impl Other {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Blocked {
     /// The namespace.
-    pub at: Place,
+    pub at: Netns,
     /// The network's bridge, or the link of the routing mesh.
     pub link: LinkName,
     /// The table, with its family.
@@ -134,7 +134,7 @@ impl Pass {
 
 impl Blocked {
     /// The chains, and one command line with all rules that are missing; `None` if nothing is blocked.
-    pub fn told<'a>(all: impl Iterator<Item = &'a Self>) -> Option<String> {
+    pub fn describe<'a>(all: impl Iterator<Item = &'a Self>) -> Option<String> {
         let (mut chains, mut commands) = (BTreeSet::new(), BTreeSet::new());
         for Self { table, chain, command, .. } in all {
             chains.insert(format!("{table}/{chain}"));

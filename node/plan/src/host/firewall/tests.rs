@@ -36,20 +36,20 @@ fn firewall() -> Firewall {
 
 fn model() -> Model {
     let mut model = Model::default();
-    model.firewalls.insert(Place::Host, SeenFirewall::default());
-    model.seen.insert(Place::Host, [].into());
+    model.firewalls.insert(Netns::Host, SeenFirewall::default());
+    model.seen.insert(Netns::Host, [].into());
     model
 }
 
 /// Carries out the plan, and checks that nothing is left to do.
 fn settle(model: &mut Model, firewall: &Firewall) -> Vec<Edit> {
-    let wanted = [(Place::Host, firewall.clone())].into();
+    let wanted = [(Netns::Host, firewall.clone())].into();
     let actions = plan_filters(&wanted, &model.firewalls, &model.seen);
     for action in &actions {
         model.apply(action).unwrap();
     }
     assert_eq!(plan_filters(&wanted, &model.firewalls, &model.seen), []);
-    assert_eq!(model.firewalls[&Place::Host].ours.get(&Layer::Packets), firewall.table().as_ref());
+    assert_eq!(model.firewalls[&Netns::Host].ours.get(&Layer::Packets), firewall.table().as_ref());
     let edits = actions.into_iter().flat_map(|action| match action {
         Action::Filter { edits, .. } => edits.into_values().flatten().collect(),
         _ => Vec::new(),
@@ -165,14 +165,14 @@ fn an_administrators_rules_are_never_touched_and_asked_first() {
     assert_eq!(firewall().table().unwrap().chains["forward"].rules[0], [jump]);
     let theirs = vec![vec![Expr::Verdict(Verdict::Drop)]];
     let ours = |model: &mut Model| -> Table {
-        let seen = model.firewalls.get_mut(&Place::Host).unwrap();
+        let seen = model.firewalls.get_mut(&Netns::Host).unwrap();
         seen.ours.get_mut(&Layer::Packets).unwrap().clone()
     };
-    let seen = model.firewalls.get_mut(&Place::Host).unwrap();
+    let seen = model.firewalls.get_mut(&Netns::Host).unwrap();
     let table = seen.ours.get_mut(&Layer::Packets).unwrap();
     table.chains.get_mut(USER).unwrap().rules.clone_from(&theirs);
     let change = |model: &mut Model, to: &Firewall| {
-        let wanted = [(Place::Host, to.clone())].into();
+        let wanted = [(Netns::Host, to.clone())].into();
         for action in plan_filters(&wanted, &model.firewalls, &model.seen) {
             model.apply(&action).unwrap();
         }
@@ -226,7 +226,7 @@ fn a_damaged_table_is_repaired() {
     for harm in breaks {
         let mut model = model();
         settle(&mut model, &firewall());
-        let ours = &mut model.firewalls.get_mut(&Place::Host).unwrap().ours;
+        let ours = &mut model.firewalls.get_mut(&Netns::Host).unwrap().ours;
         harm(ours.get_mut(&Layer::Packets).unwrap());
         assert_ne!(settle(&mut model, &firewall()), []);
     }
@@ -235,9 +235,9 @@ fn a_damaged_table_is_repaired() {
 #[test]
 fn a_change_planned_for_an_older_ruleset_is_refused() {
     let mut model = model();
-    let wanted = [(Place::Host, firewall())].into();
+    let wanted = [(Netns::Host, firewall())].into();
     let planned = plan_filters(&wanted, &model.firewalls, &model.seen);
-    model.firewalls.get_mut(&Place::Host).unwrap().generation += 1;
+    model.firewalls.get_mut(&Netns::Host).unwrap().generation += 1;
     assert!(model.apply(&planned[0]).is_err());
 }
 
@@ -316,14 +316,14 @@ mod others {
         let there = SeenFirewall { others: vec![other], ..SeenFirewall::default() };
         let mut firewall = firewall();
         firewall.published.clear();
-        let (wanted, seen) = ([(Place::Host, firewall)].into(), [(Place::Host, there)].into());
-        Blocked::told(blocked(&wanted, &seen, &links()).iter()).into_iter().collect()
+        let (wanted, seen) = ([(Netns::Host, firewall)].into(), [(Netns::Host, there)].into());
+        Blocked::describe(blocked(&wanted, &seen, &links()).iter()).into_iter().collect()
     }
 
     /// The links of a host with one uplink.
     fn links() -> crate::host::links::Seen {
         let links = ["lo", "wan0"].map(|link| (name(link), SeenLink::default()));
-        [(Place::Host, links.into())].into()
+        [(Netns::Host, links.into())].into()
     }
 
     const BLOCKED: &str = "blocked by inet filter/fwd; to let it pass: nft insert rule inet filter \
@@ -408,7 +408,7 @@ mod others {
             let other = Other { scope, name: "filter".into(), table: table.clone(), user: None };
             let there = SeenFirewall { others: vec![other], ..SeenFirewall::default() };
             let (wanted, seen) =
-                ([(Place::Host, firewall())].into(), [(Place::Host, there)].into());
+                ([(Netns::Host, firewall())].into(), [(Netns::Host, there)].into());
             let rule = |blocked: &Blocked| blocked.command.clone();
             blocked(&wanted, &seen, &links()).iter().map(rule).collect::<Vec<_>>()
         };

@@ -127,7 +127,7 @@ pub struct Seen {
 
 /// A step towards the wanted state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum IpsecChange {
     /// Adds a policy.
     AddPolicy(Policy),
     /// Removes a policy.
@@ -142,7 +142,7 @@ pub enum Change {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Steps on this host.
-    pub changes: Vec<Change>,
+    pub changes: Vec<IpsecChange>,
     /// Nodes to ask for keys, by address.
     pub ask: BTreeMap<IpAddr, NodeId>,
     /// Addresses of nodes that are up, where keys are missing in one direction or both.
@@ -174,17 +174,17 @@ pub fn peers<'a>(
 pub fn plan(wanted: Option<&Wanted>, members: &Members, seen: &Seen, now_s: u64) -> Plan {
     let policies = wanted.map(Wanted::policies).unwrap_or_default();
     let mut plan = Plan::default();
-    plan.changes.extend(policies.difference(&seen.policies).copied().map(Change::AddPolicy));
+    plan.changes.extend(policies.difference(&seen.policies).copied().map(IpsecChange::AddPolicy));
     if wanted.is_none_or(|wanted| wanted.settled) {
         let stale = seen.policies.difference(&policies).copied();
-        plan.changes.extend(stale.map(Change::RemovePolicy));
+        plan.changes.extend(stale.map(IpsecChange::RemovePolicy));
         let is_wanted = |association: &Association| {
             wanted.is_some_and(|wanted| wanted.is_with_a_peer(association))
         };
         let stale = seen.associations.iter().filter(|(association, made)| {
             made.at_s.abs_diff(now_s) >= GRACE_S && !is_wanted(association)
         });
-        plan.changes.extend(stale.map(|(association, _)| Change::Remove(*association)));
+        plan.changes.extend(stale.map(|(association, _)| IpsecChange::Remove(*association)));
     }
     let Some(Wanted { tunnels, peers, .. }) = wanted else { return plan };
     let is_there = |(at, node): &(IpAddr, NodeId)| members.get(node) == Some(at);
@@ -246,16 +246,16 @@ impl Association {
 
 impl Seen {
     /// Applies steps as the kernel does, at this second of the host's clock.
-    pub fn apply(&mut self, changes: &[Change], now_s: u64) {
+    pub fn apply(&mut self, changes: &[IpsecChange], now_s: u64) {
         for change in changes {
             match change {
-                Change::AddPolicy(policy) => drop(self.policies.insert(*policy)),
-                Change::RemovePolicy(policy) => drop(self.policies.remove(policy)),
-                Change::Add(association, _, nth) => {
+                IpsecChange::AddPolicy(policy) => drop(self.policies.insert(*policy)),
+                IpsecChange::RemovePolicy(policy) => drop(self.policies.remove(policy)),
+                IpsecChange::Add(association, _, nth) => {
                     let made = Made { at_s: now_s, nth: *nth, used: false };
                     self.associations.insert(*association, made);
                 }
-                Change::Remove(association) => {
+                IpsecChange::Remove(association) => {
                     self.associations.remove(association);
                 }
             }
@@ -263,10 +263,10 @@ impl Seen {
     }
 
     /// The step that adds a new association.
-    pub fn add(&self, new: Association, key: Key) -> Change {
+    pub fn add(&self, new: Association, key: Key) -> IpsecChange {
         let last = self.associations.values().map(|made| made.nth).max();
         // The kernel takes 0 for none.
-        Change::Add(new, key, last.unwrap_or(0).saturating_add(1))
+        IpsecChange::Add(new, key, last.unwrap_or(0).saturating_add(1))
     }
 
     /// The request of `local` to the node at another address.
@@ -287,18 +287,18 @@ impl Seen {
 
     /// The keys that `local` forgets when it makes new ones for the sender of a request: all that the sender doesn't
     /// use.
-    pub fn forgotten(&self, local: IpAddr, question: &Question, now_s: u64) -> Vec<Change> {
+    pub fn forgotten(&self, local: IpAddr, question: &Question, now_s: u64) -> Vec<IpsecChange> {
         let unused = self.between(question.from, local).filter(|(association, made)| {
             Some(association.spi) != question.uses && made.at_s.abs_diff(now_s) >= SETTLE_S
         });
-        unused.map(|(association, _)| Change::Remove(*association)).collect()
+        unused.map(|(association, _)| IpsecChange::Remove(*association)).collect()
     }
 
     /// The keys with which `local` can no longer send to the asking node, since that doesn't know them: its host was
     /// restarted, or they were removed there.
-    pub fn useless(&self, local: IpAddr, question: &Question) -> Vec<Change> {
+    pub fn useless(&self, local: IpAddr, question: &Question) -> Vec<IpsecChange> {
         let sent = self.between(local, question.from).map(|(association, _)| *association);
-        sent.filter(|sent| !question.knows.contains(&sent.spi)).map(Change::Remove).collect()
+        sent.filter(|sent| !question.knows.contains(&sent.spi)).map(IpsecChange::Remove).collect()
     }
 
     /// Whether one host has keys to send to another.
@@ -307,20 +307,20 @@ impl Seen {
     }
 
     /// The steps of `local` when it gets new keys to send with: the old ones go once these are there.
-    pub fn renewed(&self, local: IpAddr, other: IpAddr, answer: Answer) -> Vec<Change> {
+    pub fn renewed(&self, local: IpAddr, other: IpAddr, answer: Answer) -> Vec<IpsecChange> {
         let new = Association { from: local, to: other, spi: answer.spi };
         let old = self.between(local, other).map(|(association, _)| *association);
-        let old = old.filter(|association| *association != new).map(Change::Remove);
+        let old = old.filter(|association| *association != new).map(IpsecChange::Remove);
         core::iter::once(self.add(new, answer.key)).chain(old).collect()
     }
 
     /// A receiver's keys from before the sender began to use its latest ones. They are removed, so that a loss of the
     /// latest keys is noticed.
-    fn superseded(&self, from: IpAddr, to: IpAddr) -> Vec<Change> {
+    fn superseded(&self, from: IpAddr, to: IpAddr) -> Vec<IpsecChange> {
         let latest = self.latest(from, to).filter(|(_, latest)| latest.used);
         let is_older = |made: Made| latest.is_some_and(|(_, latest)| made.nth < latest.nth);
         let older = self.between(from, to).filter(|(_, made)| is_older(*made));
-        older.map(|(association, _)| Change::Remove(*association)).collect()
+        older.map(|(association, _)| IpsecChange::Remove(*association)).collect()
     }
 
     /// The association that was added last.

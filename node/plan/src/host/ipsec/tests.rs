@@ -38,7 +38,7 @@ fn inner_packets_are_as_long_as_they_can_be() {
 fn policies_come_first_and_keys_are_asked_for() {
     let mut seen = Seen::default();
     let first = plan(Some(&wanted(true)), &members(), &seen, 1_000);
-    let added = |change: &Change| matches!(change, Change::AddPolicy(_));
+    let added = |change: &IpsecChange| matches!(change, IpsecChange::AddPolicy(_));
     assert!(first.changes.len() == 3 && first.changes.iter().all(added));
     assert_eq!((first.ask, first.apart), ([(B, ON_B)].into(), [B].into()));
     seen.apply(&first.changes, 1_000);
@@ -48,7 +48,7 @@ fn policies_come_first_and_keys_are_asked_for() {
     let changes = |settled| plan(Some(&moved(settled)), &members(), &seen, 1_000).changes.len();
     assert_eq!((changes(false), changes(true)), (3, 6));
     let last = plan(None, &members(), &seen, 1_000);
-    let removed = |change: &Change| matches!(change, Change::RemovePolicy(_));
+    let removed = |change: &IpsecChange| matches!(change, IpsecChange::RemovePolicy(_));
     assert!(last.changes.len() == 3 && last.changes.iter().all(removed));
 }
 
@@ -85,7 +85,7 @@ fn old_keys_go_once_the_sender_uses_newer_ones() {
     let changes = |seen: &Seen| plan(Some(&wanted(true)), &members(), seen, 2_000).changes;
     assert_eq!(changes(&seen), []);
     seen.associations.insert(new, made(1_000, 2, true));
-    assert_eq!(changes(&seen), [Change::Remove(Association { spi: 900, ..new })]);
+    assert_eq!(changes(&seen), [IpsecChange::Remove(Association { spi: 900, ..new })]);
 }
 
 #[test]

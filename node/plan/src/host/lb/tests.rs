@@ -53,7 +53,7 @@ fn endpoint(number: u8, backend: Option<Backend>, moves: u32) -> EndpointRecord 
         aliases: vec![],
         addresses: vec![format!("10.0.0.{number}/16").parse().unwrap(), v6],
         mac: Mac([2, 0, 0, 0, 0, number]),
-        sandbox: "x".into(),
+        netns: "x".into(),
         tunnels: vec![],
         moves,
         mtu: 1450,

@@ -35,7 +35,7 @@ pub const HOST: &str = "host";
 
 /// A network namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Place {
+pub enum Netns {
     /// The host's own, in which netnode runs.
     Host,
     /// A network's, created by us, so that subnets of two networks may overlap.
@@ -44,14 +44,14 @@ pub enum Place {
     Sandbox(String),
 }
 
-impl Place {
+impl Netns {
     /// The namespace at a sandbox's path; [`HOST`] is the host's own.
     pub fn of_sandbox(path: &str) -> Self {
         if path == HOST { Self::Host } else { Self::Sandbox(path.into()) }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Netns {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Host => f.write_str("the host"),
@@ -74,7 +74,7 @@ pub struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attached {
     /// Path of the sandbox's network namespace, or [`HOST`].
-    pub sandbox: String,
+    pub netns: String,
     /// Name of the interface in the sandbox.
     pub interface: LinkName,
     /// Whether the sandbox's default route leads over this endpoint.
@@ -88,7 +88,7 @@ pub struct Attached {
 impl Attached {
     /// Whether the interface waits on the host for a container runtime.
     pub fn is_waiting(&self) -> bool {
-        self.handed_over && self.sandbox == HOST
+        self.handed_over && self.netns == HOST
     }
 }
 
@@ -112,7 +112,7 @@ pub enum Kind {
     /// The end of a veth pair that we create.
     Veth {
         /// Namespace of the peer end.
-        peer_at: Place,
+        peer_at: Netns,
         /// Name of the peer end.
         peer: LinkName,
     },
@@ -300,10 +300,10 @@ pub struct SeenLink {
 }
 
 /// The wanted links by name, for each namespace that we manage. A sandbox without links is one that we clean up.
-pub type Wanted = CowMap<Place, Links>;
+pub type Wanted = CowMap<Netns, Links>;
 
 /// The wanted links of one namespace.
 pub type Links = CowMap<LinkName, Link>;
 
 /// The present links. A namespace that is not listed does not exist.
-pub type Seen = BTreeMap<Place, BTreeMap<LinkName, SeenLink>>;
+pub type Seen = BTreeMap<Netns, BTreeMap<LinkName, SeenLink>>;

@@ -4,7 +4,7 @@ use alloc::{format, vec::Vec};
 
 use ipnet::IpNet;
 
-use super::{Attached, Kind, Link, Mark, Place, Port, Setting};
+use super::{Attached, Kind, Link, Mark, Netns, Port, Setting};
 use crate::records::{EndpointId, LinkName, Mac, NetworkId};
 
 /// The interface of an endpoint in its sandbox, for any driver.
@@ -53,7 +53,7 @@ impl Plug<'_> {
     pub fn ends(&self) -> (Link, Link) {
         let Interface { id, attached, mac, addresses } = self.interface;
         let mark = Mark::endpoint(self.network, *id);
-        let peer_at = Place::of_sandbox(&attached.sandbox);
+        let peer_at = Netns::of_sandbox(&attached.netns);
         let kind = Kind::Veth { peer_at, peer: attached.interface.clone() };
         let mut port = Link::new(mark, kind, self.mtu).with(Setting::DisableV6, 1);
         port.port_of = Some((self.bridge.clone(), self.port));

@@ -9,7 +9,7 @@ mod tests;
 use crate::{
     host::{
         desired::Desired,
-        links::{Interface, Kind, Link, Mark, Place, Setting, default_routes},
+        links::{Interface, Kind, Link, Mark, Netns, Setting, default_routes},
     },
     records::{NetworkId, NetworkRecord, Parent},
 };
@@ -53,7 +53,7 @@ pub fn desired(network: &Network<'_>) -> Result<Desired, Fault> {
         let link = Link::new(Mark::network(network.id), kind, network.parent_mtu)
             .with(Setting::DisableV6, 1)
             .with(Setting::AcceptRa, 0);
-        desired.add_link(Place::Host, name.clone(), link);
+        desired.add_link(Netns::Host, name.clone(), link);
     }
     Ok(desired)
 }
@@ -79,6 +79,6 @@ pub fn plug(
     if attached.default_route && !options.internal {
         link.routes = default_routes(record, addresses, attached);
     }
-    desired.add_link(Place::of_sandbox(&attached.sandbox), attached.interface.clone(), link);
+    desired.add_link(Netns::of_sandbox(&attached.netns), attached.interface.clone(), link);
     desired
 }

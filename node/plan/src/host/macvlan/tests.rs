@@ -27,7 +27,13 @@ fn interface(n: u8) -> Interface {
     let (default_route, handed_over) = (n == 0, false);
     Interface {
         id: EndpointId([n; 16]),
-        attached: Attached { sandbox, interface, default_route, handed_over, beside_docker: false },
+        attached: Attached {
+            netns: sandbox,
+            interface,
+            default_route,
+            handed_over,
+            beside_docker: false,
+        },
         mac: Mac([2, 0, 0, 0, 0, 3]),
         addresses: vec!["192.168.41.3/16".parse().unwrap()],
     }
@@ -44,24 +50,24 @@ fn wanted(record: &NetworkRecord, parent_is_there: bool, endpoints: u8) -> Resul
 fn the_vlan_is_made_unless_it_is_there() {
     let record = record(Some("eth0.41"));
     let made = wanted(&record, false, 2).unwrap();
-    let vlan = &made[&Place::Host][&LinkName::new("eth0.41").unwrap()];
+    let vlan = &made[&Netns::Host][&LinkName::new("eth0.41").unwrap()];
     assert_eq!(vlan.kind, Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id: 41 });
-    assert!(!wanted(&record, true, 2).unwrap().contains_key(&Place::Host));
-    assert!(!wanted(&self::record(Some("eth0")), true, 2).unwrap().contains_key(&Place::Host));
+    assert!(!wanted(&record, true, 2).unwrap().contains_key(&Netns::Host));
+    assert!(!wanted(&self::record(Some("eth0")), true, 2).unwrap().contains_key(&Netns::Host));
     assert_eq!(wanted(&self::record(None), false, 1), Err(Fault::NoParent));
 }
 
 #[test]
 fn an_endpoint_whose_sandbox_is_not_there_yet_has_no_link() {
     let mut waiting = interface(1);
-    (waiting.attached.sandbox, waiting.attached.handed_over) = (HOST.into(), true);
+    (waiting.attached.netns, waiting.attached.handed_over) = (HOST.into(), true);
     assert_eq!(plug((ID, &record(Some("eth0"))), 1500, &waiting), Desired::default());
 }
 
 #[test]
 fn an_endpoint_is_a_link_on_the_parent() {
     let wanted = wanted(&record(Some("eth0.41")), false, 2).unwrap();
-    let link = |n: u8| &wanted[&Place::Sandbox(alloc::format!("/run/{n}"))];
+    let link = |n: u8| &wanted[&Netns::Sandbox(alloc::format!("/run/{n}"))];
     let link = |n| &link(n)[&LinkName::new("eth0").unwrap()];
     let parent = LinkName::new("eth0.41").unwrap();
     assert_eq!(link(0).kind, Kind::Macvlan { parent, mode: MacvlanMode::Private });

@@ -55,7 +55,7 @@ fn endpoint(number: u8) -> EndpointRecord {
             alloc::format!("fd00::{number}/64").parse().unwrap(),
         ],
         mac: Mac::random([number; 6]),
-        sandbox: "host".into(),
+        netns: "host".into(),
         tunnels: vec![],
         moves: 0,
         mtu: 1450,

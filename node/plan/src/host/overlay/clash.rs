@@ -28,7 +28,7 @@ pub enum Claim {
     /// A hardware address.
     Mac(Mac),
     /// The endpoint itself, which two nodes took over at the same moment.
-    Place,
+    Endpoint,
     /// A name. Both work, and lookups return the addresses of both.
     Name,
 }
@@ -95,7 +95,7 @@ pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
         let (winner, loser) = if wins { (*owner, other) } else { (other, *owner) };
         if row.record.moves == there.record.moves && row.live && there.live {
             let (winner, loser) = ((winner, *id), (loser, *id));
-            settled.clashes.push(Clash { claim: Claim::Place, winner, loser });
+            settled.clashes.push(Clash { claim: Claim::Endpoint, winner, loser });
         }
         if wins {
             places.insert(*id, (*owner, row));

@@ -28,7 +28,7 @@ use crate::{
         firewall::{Egress, Firewall},
         ipsec,
         links::{
-            Attached, HOST, Interface, Kind, Link, Links, Mark, Place, Plug, Port, Setting,
+            Attached, HOST, Interface, Kind, Link, Links, Mark, Netns, Plug, Port, Setting,
             port_name,
         },
         paths::{Path, Way, mac_of},
@@ -130,7 +130,7 @@ fn overhead(local: IpAddr) -> u32 {
 /// The wanted state of a network, without the links of its endpoints: see [`plug`].
 pub fn desired(network: &Network<'_>) -> Outcome {
     let mut outcome = Outcome { mtu: mtu(network), ..Outcome::default() };
-    let place = Place::Network(network.id);
+    let place = Netns::Network(network.id);
     let (Some(vni), Ok(bridge), Ok(vxlan)) =
         (network.record.options.vni, LinkName::new(BRIDGE), LinkName::new(VXLAN))
     else {
@@ -148,7 +148,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     let port = if encrypted { network.sealed_port } else { network.port };
     // What the host itself sends into its tunnel still has a socket of the host, as forged frames do. And IPsec tells
     // tunnels from users by their ports alone.
-    let low_ports = encrypted || network.attached.values().any(|attached| attached.sandbox == HOST);
+    let low_ports = encrypted || network.attached.values().any(|attached| attached.netns == HOST);
     let kind = Kind::Vxlan { vni, port, local: network.tunnels.source(), low_ports };
     // Without IPv6 on the device, the kernel keeps no IPv6 neighbours for it and answers no solicitations.
     let mut tunnel = quiet(Link::new(mark, kind, outcome.mtu))
@@ -167,7 +167,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     let frames = [(vni, network.heard.then(|| hosts(network)))].into();
     let own_links = own_links(network);
     let firewall = Firewall { own_links, tunnels, frames, sealed, ..Firewall::default() };
-    outcome.wanted.firewalls.insert(Place::Host, firewall);
+    outcome.wanted.firewalls.insert(Netns::Host, firewall);
     outcome
 }
 
@@ -211,9 +211,9 @@ pub fn plug(
         .with(Setting::RetransTimeV6, RETRANS_TIME_MS)
         .with(Setting::McastSolicit, MCAST_SOLICIT)
         .with(Setting::McastSolicitV6, MCAST_SOLICIT);
-    let Attached { sandbox, interface, .. } = &interface.attached;
-    desired.add_link(Place::Network(network), port, made);
-    desired.add_link(Place::of_sandbox(sandbox), interface.clone(), end);
+    let Attached { netns: sandbox, interface, .. } = &interface.attached;
+    desired.add_link(Netns::Network(network), port, made);
+    desired.add_link(Netns::of_sandbox(sandbox), interface.clone(), end);
     desired
 }
 
@@ -221,7 +221,7 @@ pub fn plug(
 fn own_links(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
     let internal = network.record.options.internal;
     let egress = if internal { Egress::Closed } else { Egress::Masqueraded };
-    let of_host = network.attached.values().filter(|at| at.sandbox == HOST && !at.is_waiting());
+    let of_host = network.attached.values().filter(|at| at.netns == HOST && !at.is_waiting());
     of_host.map(|attached| (attached.interface.clone(), egress)).collect()
 }
 

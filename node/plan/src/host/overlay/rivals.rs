@@ -31,7 +31,7 @@ pub struct Rival {
 
 impl Rival {
     /// The message for users. `host` is the name of the other endpoint's host.
-    pub fn told(&self, host: &str) -> String {
+    pub fn describe(&self, host: &str) -> String {
         let Self { claim, name, wins, .. } = self;
         let of = |what: String| {
             format!(
@@ -42,7 +42,7 @@ impl Rival {
         match claim {
             Claim::Address(address) => of(address.to_string()),
             Claim::Mac(mac) => of(format!("hardware address {mac}")),
-            Claim::Place => {
+            Claim::Endpoint => {
                 format!(
                     "{host} took this endpoint over at the same moment and has it: detach it here"
                 )

@@ -38,7 +38,7 @@ fn endpoint(n: u8, tunnel: &str, moves: u32) -> EndpointRecord {
             alloc::format!("fd00::{n}/64").parse().unwrap(),
         ],
         mac: Mac([2, 0, 0, 0, 0, n]),
-        sandbox: "x".into(),
+        netns: "x".into(),
         tunnels: vec![tunnel.parse().unwrap()],
         moves,
         mtu: 1450,
@@ -68,7 +68,7 @@ fn network<'a>(
         (
             id(*n),
             Attached {
-                sandbox,
+                netns: sandbox,
                 interface: LinkName::new("eth0").unwrap(),
                 default_route: false,
                 handed_over: false,
@@ -92,7 +92,7 @@ fn network<'a>(
 }
 
 fn vxlan(outcome: &Outcome) -> &Link {
-    &outcome.wanted.links[&Place::Network(NetworkId([9; 16]))][&LinkName::new(VXLAN).unwrap()]
+    &outcome.wanted.links[&Netns::Network(NetworkId([9; 16]))][&LinkName::new(VXLAN).unwrap()]
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn others_are_reached_by_tunnel_and_own_by_port() {
     assert_eq!(tunnels, ["192.0.2.2", "192.0.2.3"]);
     assert_eq!(vxlan(&outcome).neighbours.len(), 4);
     assert_eq!(vxlan(&outcome).mtu, 1450);
-    let sandbox = &outcome.wanted.links[&Place::Sandbox("/run/1".into())];
+    let sandbox = &outcome.wanted.links[&Netns::Sandbox("/run/1".into())];
     let end = &sandbox[&LinkName::new("eth0").unwrap()];
     assert_eq!((end.mac, end.mtu), (Some(Mac([2, 0, 0, 0, 0, 1])), 1450));
     assert_eq!(end.settings[&Setting::AcceptRa], 0);
@@ -124,9 +124,9 @@ fn the_hosts_own_links_are_protected() {
         record.options.internal = internal;
         let mut network = network(&record, &rows);
         for attached in network.attached.values_mut() {
-            (attached.sandbox, attached.handed_over) = (sandbox.into(), handed_over);
+            (attached.netns, attached.handed_over) = (sandbox.into(), handed_over);
         }
-        desired(&network).wanted.firewalls[&Place::Host].own_links.clone()
+        desired(&network).wanted.firewalls[&Netns::Host].own_links.clone()
     };
     let link = LinkName::new("eth0").unwrap();
     assert_eq!(own_links(false, HOST, false), [(link.clone(), Egress::Masqueraded)].into());
@@ -153,7 +153,7 @@ fn a_moved_endpoint_is_where_it_moved_to() {
     let same = [mine, old, (THIRD, 2, true, endpoint(2, "192.0.2.3", 4))];
     let outcome = desired(&network(&record, &same));
     let (winner, loser) = ((THIRD, id(2)), (OTHER, id(2)));
-    assert_eq!(outcome.clashes, [Clash { claim: Claim::Place, winner, loser }]);
+    assert_eq!(outcome.clashes, [Clash { claim: Claim::Endpoint, winner, loser }]);
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_hardware_address_has_one_way_on_every_node() {
         let mut same = endpoint(2, "192.0.2.2", 0);
         same.mac = mine.3.mac;
         let outcome = desired(&network(&record, &[mine.clone(), (owner, 2, live, same)]));
-        let links = &outcome.wanted.links[&Place::Network(NetworkId([9; 16]))];
+        let links = &outcome.wanted.links[&Netns::Network(NetworkId([9; 16]))];
         let ways = links.values().filter(|link| link.fdb_local.contains(&mine.3.mac));
         assert_eq!(ways.count(), 1, "{owner} {live}");
         let (winner, loser, claim) = ((owner, id(2)), (ME, id(1)), Claim::Mac(mine.3.mac));
@@ -239,7 +239,7 @@ fn without_a_vni_or_a_tunnel_the_fault_is_told() {
 fn encrypted_networks_have_a_port_that_needs_ipsec() {
     let mut record = record();
     let rows = [(ME, 1, true, endpoint(1, "192.0.2.1", 0))];
-    let of_host = |outcome: &Outcome| outcome.wanted.firewalls[&Place::Host].clone();
+    let of_host = |outcome: &Outcome| outcome.wanted.firewalls[&Netns::Host].clone();
     let plain = desired(&network(&record, &rows));
     assert_eq!((of_host(&plain).sealed, plain.mtu), ([].into(), 1450));
     record.options.encrypted = true;
@@ -265,14 +265,14 @@ fn until_the_others_were_heard_the_ways_to_them_stay() {
     let all =
         [(ME, 1, true, endpoint(1, "192.0.2.1", 0)), (OTHER, 2, true, endpoint(2, "192.0.2.2", 0))];
     let mut model = Model::default();
-    model.seen.insert(Place::Host, BTreeMap::new());
+    model.seen.insert(Netns::Host, BTreeMap::new());
     let loopback = [(LinkName::new("lo").unwrap(), SeenLink::default())];
-    model.seen.insert(Place::Sandbox("/run/1".into()), loopback.into());
+    model.seen.insert(Netns::Sandbox("/run/1".into()), loopback.into());
     let mut settle = |network: Network<'_>| {
         for action in plan(&desired(&network).wanted.links, &model.seen).actions {
             model.apply(&action).unwrap();
         }
-        let links = &model.seen[&Place::Network(NetworkId([9; 16]))];
+        let links = &model.seen[&Netns::Network(NetworkId([9; 16]))];
         let vxlan = &links[&LinkName::new(VXLAN).unwrap()];
         (vxlan.fdb_remote.len(), vxlan.fdb_local.len(), vxlan.neighbours.len())
     };
@@ -328,7 +328,7 @@ fn the_loser_of_a_conflict_is_told_the_winner_and_its_host() {
     let rows = [(ME, 2, true, young), (OTHER, 3, true, old)];
     let network = network(&record, &rows);
     let lost = winners(ME, &desired(&network).clashes, &network.endpoints);
-    let told = lost[&id(2)].told("host h2");
+    let told = lost[&id(2)].describe("host h2");
     assert!(
         told.starts_with("10.0.0.2 belongs to endpoint web-1 on host h2, which is older"),
         "{told}"
@@ -359,12 +359,12 @@ proptest! {
             let own = map.keys().filter(|(owner, _)| *owner == node);
             let attached = own.map(|(_, id)| {
                 let (sandbox, interface) = (alloc::format!("/{id}"), LinkName::new("eth0").unwrap());
-                (*id, Attached { sandbox, interface, default_route: false, handed_over: false, beside_docker: false })
+                (*id, Attached { netns: sandbox, interface, default_route: false, handed_over: false, beside_docker: false })
             });
             let (endpoints, attached) = (map.clone(), attached.collect());
             let outcome = desired(&Network { node, endpoints, attached, ..network(&network_record, &[]) });
             for (at, links) in &outcome.wanted.links {
-                let Place::Sandbox(path) = at else { continue };
+                let Netns::Sandbox(path) = at else { continue };
                 let holder = (node, path[1..].parse().unwrap());
                 for address in links.values().flat_map(|link| &link.addresses) {
                     with_address.entry(*address).or_default().push(holder);

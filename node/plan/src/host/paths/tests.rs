@@ -236,7 +236,7 @@ fn behind(barriers: &[Barrier]) -> End {
     End { barriers: barriers.to_vec(), ..End::default() }
 }
 
-fn told(troubles: [Option<Trouble>; 2], by: &[Opening], here: &End, there: &End) -> String {
+fn describe(troubles: [Option<Trouble>; 2], by: &[Opening], here: &End, there: &End) -> String {
     let [from, to] = troubles;
     let advice = Troubles { from, to }.advice("host b", by, here, there);
     advice.iter().map(Advice::to_string).collect::<Vec<_>>().join(" | ")
@@ -248,22 +248,22 @@ fn a_trouble_is_told_with_what_to_do() {
     let (silent, open) = (Some(Trouble::Silent), End::default());
     let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
     assert_eq!(
-        told([silent, None], &plain, &behind(&[nft, Barrier::Ufw]), &open),
+        describe([silent, None], &plain, &behind(&[nft, Barrier::Ufw]), &open),
         "nothing comes from host b by UDP port 4789: inet fw/input and ufw drop it; run `nft insert rule inet fw input udp \
          dport 4789 accept && ufw prepend allow 4789/udp`"
     );
     assert_eq!(
-        told([None, silent], &sealed, &open, &behind(&[Barrier::Ufw])),
+        describe([None, silent], &sealed, &open, &behind(&[Barrier::Ufw])),
         "nothing gets to host b by IPsec (IP protocol 50): ufw drops it there; there, run `ufw prepend allow proto esp from any \
          && ufw prepend allow 4790/udp`"
     );
     let unsure = End { is_guess: true, ..behind(&[Barrier::Ufw]) };
-    assert!(told([silent, None], &plain, &unsure, &open).contains("ufw may drop it, or else"));
-    assert!(told([silent, None], &plain, &open, &open).contains("between the hosts"));
-    assert_eq!(told([None, None], &plain, &open, &open), "");
+    assert!(describe([silent, None], &plain, &unsure, &open).contains("ufw may drop it, or else"));
+    assert!(describe([silent, None], &plain, &open, &open).contains("between the hosts"));
+    assert_eq!(describe([None, None], &plain, &open, &open), "");
     let [here, there] = [4789, 4799].map(|port| End { port: Some(port), ..End::default() });
     assert!(
-        told([silent, silent], &plain, &here, &there)
+        describe([silent, silent], &plain, &here, &there)
             .starts_with("vxlan_port is 4799 on host b, and 4789 here")
     );
 }
@@ -272,7 +272,7 @@ fn a_trouble_is_told_with_what_to_do() {
 fn commands_name_the_link_of_each_host() {
     let on = |link: &str| End { link: link.parse().ok(), ..End::default() };
     let narrow =
-        |here, there| told([Some(Trouble::Narrow(1400)), None], &[], &on(here), &on(there));
+        |here, there| describe([Some(Trouble::Narrow(1400)), None], &[], &on(here), &on(there));
     assert_eq!(
         narrow("eth0", "eth0"),
         "packets of more than 1400 bytes get lost on the way from host b; on both hosts, run `ip link set dev eth0 mtu \
@@ -284,6 +284,6 @@ fn commands_name_the_link_of_each_host() {
             && both.contains("there, run `ip link set dev ens3 ")
     );
     assert!(narrow("eth0", "$(reboot)").contains("there, run `ip link set dev LINK "));
-    let damaged = told([Some(Trouble::Damaged), None], &[], &on("eth0"), &on("ens3"));
+    let damaged = describe([Some(Trouble::Damaged), None], &[], &on("eth0"), &on("ens3"));
     assert!(damaged.ends_with("there, run `ethtool --offload ens3 tx off`"), "{damaged}");
 }

@@ -11,7 +11,7 @@ use crate::{
         desired::Desired,
         firewall::{Firewall, Limited, routers},
         lb::Balance,
-        links::{HOST, Interface, Links, Place},
+        links::{HOST, Interface, Links, Netns},
         macvlan,
         overlay::{self, without_lost},
     },
@@ -32,7 +32,7 @@ pub(super) struct Containers {
 /// The share of one container in the plan.
 #[derive(Clone, Debug, Default)]
 struct Part {
-    links: Vec<(Place, LinkName)>,
+    links: Vec<(Netns, LinkName)>,
     on_bridges: Vec<(NetworkId, bridge::Endpoint)>,
 }
 
@@ -58,7 +58,7 @@ impl Containers {
 
     fn remove(&mut self, sandbox: &str) {
         let Some(part) = self.parts.remove(sandbox) else { return };
-        self.desired.firewalls.remove(&Place::of_sandbox(sandbox));
+        self.desired.firewalls.remove(&Netns::of_sandbox(sandbox));
         for (at, name) in part.links {
             self.desired.links.get_mut(&at).and_then(|links| links.remove(&name));
             if self.desired.links.get(&at).is_some_and(Links::is_empty) {
@@ -85,10 +85,9 @@ impl Planner {
         outdated.iter().for_each(|sandbox| containers.remove(sandbox));
         self.update_balances(&mut containers);
         let mut by_sandbox: BTreeMap<&str, Locals> = BTreeMap::new();
-        for (id, local) in
-            self.locals.iter().filter(|(_, it)| all || outdated.contains(&it.sandbox))
+        for (id, local) in self.locals.iter().filter(|(_, it)| all || outdated.contains(&it.netns))
         {
-            by_sandbox.entry(&local.sandbox).or_default().insert(*id, local.clone());
+            by_sandbox.entry(&local.netns).or_default().insert(*id, local.clone());
         }
         for (sandbox, locals) in by_sandbox {
             let (desired, on_bridges) = self.plan_container(&locals, plan);
@@ -108,7 +107,7 @@ impl Planner {
             for local in
                 self.locals.values().filter(|it| it.network == *network && !it.is_waiting())
             {
-                let place = Place::of_sandbox(&local.sandbox);
+                let place = Netns::of_sandbox(&local.netns);
                 if let Some(firewall) = containers.desired.firewalls.get_mut(&place) {
                     firewall.balances.insert(*network, balance.clone());
                 }
@@ -135,7 +134,7 @@ impl Planner {
                 on_bridges.push((network.id, endpoint));
             }
             if !local.is_waiting() {
-                desired.add_firewall(Place::of_sandbox(&local.sandbox), self.firewall(local));
+                desired.add_firewall(Netns::of_sandbox(&local.netns), self.firewall(local));
             }
         }
         self.plan_second_routes(&exits, &mut desired);
@@ -168,7 +167,7 @@ impl Planner {
             firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });
         }
         // The host itself is not answered: it may have a resolver of its own at its bridges.
-        if let Some(at) = self.host.names_at.filter(|_| local.sandbox != HOST) {
+        if let Some(at) = self.host.names_at.filter(|_| local.netns != HOST) {
             let networks = local.networks().filter_map(|network| self.catalog.get(network));
             firewall.names.extend(networks.flat_map(|listed| routers(&listed.record, at)));
             firewall.own_addresses.extend(local.all_addresses().map(|(_, net)| net));

@@ -17,14 +17,14 @@ use core::cmp::Reverse;
 use ipnet::IpNet;
 use netdb_core::view::OwnerState;
 
-use super::{Local, Locals, Plan, Planner, State, WayOut};
+use super::{EgressLink, Local, Locals, Plan, Planner, State};
 use crate::{
     host::{
         bridge,
         desired::Desired,
         host_ports::{HostPorts, NoWay},
         lb::{Kept, kept},
-        links::{Attached, HOST, Interface, Place, default_routes},
+        links::{Attached, HOST, Interface, Netns, default_routes},
         publish::Published,
     },
     records::{EndpointId, LinkName, NetworkId, NetworkRecord},
@@ -41,8 +41,8 @@ pub fn settle(
     locals: &mut Locals,
     sandbox: &str,
     catalog: &Catalog,
-    spare: impl IntoIterator<Item = (EndpointId, WayOut)>,
-) -> Vec<WayOut> {
+    spare: impl IntoIterator<Item = (EndpointId, EgressLink)>,
+) -> Vec<EgressLink> {
     let spare = spare.into_iter();
     if sandbox == HOST {
         return spare.map(|(_, link)| link).collect();
@@ -56,11 +56,11 @@ pub fn settle(
         all.find(|(_, local)| local.handed_over && is_on_overlay(local, catalog)).map(|(id, _)| id)
     };
     let keeper = leading.filter(|(_, on_overlay)| *on_overlay).map(|(id, _)| id).or_else(runtimes);
-    let mut links: Vec<(bool, EndpointId, WayOut)> = Vec::new();
+    let mut links: Vec<(bool, EndpointId, EgressLink)> = Vec::new();
     for id in there {
         let Some(local) = locals.get_mut(&id) else { continue };
         // That of the present default route comes first: connections go through it.
-        links.extend(local.way_out.take().map(|link| (!local.default_route, id, link)));
+        links.extend(local.egress_link.take().map(|link| (!local.default_route, id, link)));
         local.default_route = leading.is_some_and(|(leading, _)| leading == id);
     }
     links.sort_by_key(|(is_new, id, _)| (*is_new, *id));
@@ -69,14 +69,14 @@ pub fn settle(
         && let Some((from, link)) = links.next()
     {
         let id = link.id.or_else(|| (Some(from) != keeper).then_some(from));
-        local.way_out = Some(WayOut { id, ..link });
+        local.egress_link = Some(EgressLink { id, ..link });
     }
     links.map(|(_, link)| link).collect()
 }
 
 /// Whether a container's default route leads over this endpoint, which is on an overlay and has no link on the gateway yet.
 pub fn lacks_link(local: &Local, catalog: &Catalog) -> bool {
-    local.default_route && local.way_out.is_none() && is_on_overlay(local, catalog)
+    local.default_route && local.egress_link.is_none() && is_on_overlay(local, catalog)
 }
 
 /// A port that an endpoint publishes by itself, and that can't lead to its container; with the reason, if it is not that
@@ -100,15 +100,15 @@ pub fn unreached(
 /// All endpoints of the containers that ports of the host may lead to.
 pub(super) fn with_ports(locals: &Locals) -> Locals {
     let sandboxes = locals.values().filter(|local| local.may_have_ports());
-    let sandboxes: BTreeSet<&str> = sandboxes.map(|local| &*local.sandbox).collect();
-    locals.filtered(|_, local| sandboxes.contains(&*local.sandbox))
+    let sandboxes: BTreeSet<&str> = sandboxes.map(|local| &*local.netns).collect();
+    locals.filtered(|_, local| sandboxes.contains(&*local.netns))
 }
 
 fn in_sandbox<'a>(
     locals: &'a Locals,
     sandbox: &'a str,
 ) -> impl Iterator<Item = (EndpointId, &'a Local)> {
-    let there = locals.iter().filter(move |(_, local)| local.sandbox == sandbox);
+    let there = locals.iter().filter(move |(_, local)| local.netns == sandbox);
     there.map(|(id, local)| (*id, local))
 }
 
@@ -132,7 +132,7 @@ fn turn(local: &Local, catalog: &Catalog) -> Option<(bool, Reverse<i32>, bool, L
 fn is_on_overlay(local: &Local, catalog: &Catalog) -> bool {
     match catalog.get(local.network).map(|listed| &listed.record) {
         Some(record) => record.driver.is_tunnelled() && !record.options.internal,
-        None => local.way_out.is_some(),
+        None => local.egress_link.is_some(),
     }
 }
 
@@ -160,17 +160,17 @@ pub(super) struct Exits<'a> {
 impl<'a> Exits<'a> {
     pub(super) fn new(locals: &'a Locals, catalog: &Catalog) -> Self {
         let mut exits = Self { locals, of: BTreeMap::new(), containers: BTreeMap::new() };
-        for (id, local) in locals.iter().filter(|(_, local)| local.sandbox != HOST) {
-            exits.containers.entry(&local.sandbox).or_default().push((*id, local));
+        for (id, local) in locals.iter().filter(|(_, local)| local.netns != HOST) {
+            exits.containers.entry(&local.netns).or_default().push((*id, local));
             let (second, of) = (None, *id);
-            let exit = match &local.way_out {
+            let exit = match &local.egress_link {
                 Some(out) => Exit { of, on: out.network, addresses: out.addresses.clone(), second },
                 None if local.default_route && is_on_bridge(local, catalog) => {
                     Exit { of, on: local.network, addresses: local.addresses.clone(), second }
                 }
                 None => continue,
             };
-            exits.of.insert(&local.sandbox, exit);
+            exits.of.insert(&local.netns, exit);
         }
         for (path, exit) in &mut exits.of {
             let there = exits.containers.get(path).map_or(&[][..], Vec::as_slice);
@@ -194,7 +194,7 @@ impl<'a> Exits<'a> {
         local: &'b Local,
         network: &NetworkRecord,
     ) -> Result<&'b [IpNet], NoWay> {
-        let exit = self.of.get(&*local.sandbox).map(|exit| exit.addresses.as_slice());
+        let exit = self.of.get(&*local.netns).map(|exit| exit.addresses.as_slice());
         match network.driver {
             _ if network.options.internal => Err(NoWay::Internal),
             driver if driver.is_routed() => Ok(exit.unwrap_or(&local.addresses)),
@@ -212,14 +212,14 @@ impl<'a> Exits<'a> {
         ports: &HostPorts,
         is_led_to: impl Fn(EndpointId) -> bool,
     ) -> Option<bridge::Endpoint> {
-        let out = local.way_out.as_ref().filter(|out| out.network == network);
+        let out = local.egress_link.as_ref().filter(|out| out.network == network);
         let (link, attached, mac, addresses) = match out {
             _ if local.network == network => (id, local.attached(), local.mac, &local.addresses),
             None => return None,
             Some(out) => {
-                let (sandbox, interface) = (local.sandbox.clone(), out.interface.clone());
+                let (sandbox, interface) = (local.netns.clone(), out.interface.clone());
                 let attached = Attached {
-                    sandbox,
+                    netns: sandbox,
                     interface,
                     default_route: true,
                     handed_over: false,
@@ -231,11 +231,11 @@ impl<'a> Exits<'a> {
         };
         let own = [(id, local)];
         // Ports lead to a container by one of its interfaces.
-        let exit = self.of.get(&*local.sandbox);
+        let exit = self.of.get(&*local.netns);
         let of = match exit {
             None => &own[..],
             Some(exit) if (exit.of, exit.on) == (id, network) => {
-                self.containers.get(&*local.sandbox).map_or(&own[..], Vec::as_slice)
+                self.containers.get(&*local.netns).map_or(&own[..], Vec::as_slice)
             }
             Some(_) => &[],
         };
@@ -270,10 +270,11 @@ impl Planner {
             let Some((_, leading)) = there.iter().find(|(_, local)| local.default_route) else {
                 continue;
             };
-            let link = leading.way_out.as_ref().map_or(&leading.addresses, |out| &out.addresses);
+            let link =
+                leading.egress_link.as_ref().map_or(&leading.addresses, |out| &out.addresses);
             let second = second(there, link, &self.catalog);
             let Some((_, local, is_v4)) = second else { continue };
-            let place = Place::of_sandbox(&local.sandbox);
+            let place = Netns::of_sandbox(&local.netns);
             if let Some(link) = wanted.link_mut(&place, &local.interface)
                 && let Some(on) = self.catalog.get(local.network)
             {
@@ -294,7 +295,7 @@ impl Planner {
         }
         let lacking = self.locals.iter().filter(|(_, local)| lacks_link(local, &self.catalog));
         for (id, local) in lacking {
-            let state = match self.shut_in.get(&local.sandbox) {
+            let state = match self.shut_in.get(&local.netns) {
                 Some(why) => {
                     State::Error(format!("its container has no access to the outside: {why}"))
                 }

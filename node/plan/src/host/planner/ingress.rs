@@ -18,7 +18,7 @@ use super::{
 use crate::{
     host::{
         firewall::{self, Firewall, RemoteBackends},
-        links::{Place, Setting},
+        links::{Netns, Setting},
         mesh::{self, ByNumber, IngressPorts, Own, Peer},
         policy::Policy,
     },
@@ -88,13 +88,13 @@ impl Planner {
             let away = RemoteBackends { leads, ..RemoteBackends::default() };
             let published = mesh.published;
             return wanted
-                .add_firewall(Place::Host, Firewall { published, away, ..Firewall::default() });
+                .add_firewall(Netns::Host, Firewall { published, away, ..Firewall::default() });
         };
         // What comes with the address of the node that led it here needs no other way back.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
         let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect();
         let policy = Policy { link: local.interface.clone(), families };
-        if let Some(link) = wanted.link_mut(&Place::Host, &local.interface) {
+        if let Some(link) = wanted.link_mut(&Netns::Host, &local.interface) {
             link.settings.extend(settings(local));
             link.neighbours.extend(policy.neighbours());
             // The kernel would ask for them by an address that it needs a second or two to have.
@@ -107,7 +107,7 @@ impl Planner {
         let link = Some(firewall::Mesh { link, addresses, nodes, hosts: mesh.hosts, masquerades });
         let subnets = local.addresses.iter().map(IpNet::trunc).collect();
         // The mesh has rules of its own for its link.
-        wanted.firewalls.update(Place::Host, |host| host.own_links.remove(&local.interface));
+        wanted.firewalls.update(Netns::Host, |host| host.own_links.remove(&local.interface));
         let firewall = Firewall {
             published: mesh.published,
             mesh: link,
@@ -115,7 +115,7 @@ impl Planner {
             away: RemoteBackends { subnets, leads },
             ..Firewall::default()
         };
-        wanted.add_firewall(Place::Host, firewall);
+        wanted.add_firewall(Netns::Host, firewall);
     }
 
     /// Notes ports that nodes of earlier releases lead to other services.

@@ -28,7 +28,8 @@ pub struct Local {
     #[serde(flatten)]
     pub aliases: Aliases,
     /// The path that leads to the sandbox's namespace, or [`HOST`](crate::host::links::HOST).
-    pub sandbox: String,
+    #[serde(rename = "sandbox")]
+    pub netns: String,
     /// Which namespace that is: after a start the path may lead to another one. None if the kernel can't tell.
     #[serde(default)]
     pub namespace: Option<Identity>,
@@ -49,8 +50,8 @@ pub struct Local {
     #[serde(flatten, with = "crate::host::publish::stored")]
     pub published: Vec<Published>,
     /// On an overlay with the default route: its interface on the host's gateway.
-    #[serde(default)]
-    pub way_out: Option<WayOut>,
+    #[serde(default, rename = "way_out")]
+    pub egress_link: Option<EgressLink>,
     /// The service that it serves, and how.
     #[serde(default)]
     pub backend: Option<Backend>,
@@ -77,7 +78,7 @@ pub struct Local {
 
 /// A sandbox's interface on the host's gateway, by which it gets out of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WayOut {
+pub struct EgressLink {
     /// The gateway's network.
     pub network: NetworkId,
     /// The name of the interface in the sandbox.
@@ -148,7 +149,7 @@ pub enum Taken {
 /// All endpoints of this host, by id.
 pub type Locals = CowMap<EndpointId, Local>;
 
-impl WayOut {
+impl EgressLink {
     /// Its addresses, each with the gateway's network.
     pub fn all_addresses(&self) -> impl Iterator<Item = (NetworkId, IpNet)> {
         self.addresses.iter().map(|net| (self.network, *net))
@@ -169,7 +170,7 @@ impl Local {
             network,
             name,
             aliases: Aliases::default(),
-            sandbox,
+            netns: sandbox,
             namespace: None,
             interface,
             addresses,
@@ -178,7 +179,7 @@ impl Local {
             gw_priority: 0,
             moves: 0,
             published: Vec::new(),
-            way_out: None,
+            egress_link: None,
             backend: None,
             drained_s: None,
             resolv_conf: None,
@@ -196,7 +197,7 @@ impl Local {
 
     /// The networks that it is on: its own, and the gateway's.
     pub fn networks(&self) -> impl Iterator<Item = NetworkId> {
-        [self.network].into_iter().chain(self.way_out.iter().map(|out| out.network))
+        [self.network].into_iter().chain(self.egress_link.iter().map(|out| out.network))
     }
 
     /// Whether it is on a network, be it the gateway's.
@@ -211,13 +212,13 @@ impl Local {
 
     /// The interfaces that it has in its sandbox.
     pub fn interfaces(&self) -> impl Iterator<Item = &LinkName> {
-        [&self.interface].into_iter().chain(self.way_out.iter().map(|out| &out.interface))
+        [&self.interface].into_iter().chain(self.egress_link.iter().map(|out| &out.interface))
     }
 
     /// All its addresses, each with its network.
     pub fn all_addresses(&self) -> impl Iterator<Item = (NetworkId, IpNet)> {
         let own = self.addresses.iter().map(|net| (self.network, *net));
-        own.chain(self.way_out.iter().flat_map(WayOut::all_addresses))
+        own.chain(self.egress_link.iter().flat_map(EgressLink::all_addresses))
     }
 
     /// Whether it can be beside another one, which has also been `given` ports of services.
@@ -240,7 +241,7 @@ impl Local {
                 return Err(Taken::Published { port, to, by });
             }
         }
-        let mut taken = other.interfaces().filter(|_| other.sandbox == self.sandbox);
+        let mut taken = other.interfaces().filter(|_| other.netns == self.netns);
         if let Some(taken) = taken.find(|taken| self.interfaces().any(|own| own == *taken)) {
             let (interface, with) = (taken.clone(), other.name.clone());
             return Err(Taken::Interface { interface, with });
@@ -251,7 +252,7 @@ impl Local {
     /// Its place on its own network.
     pub fn attached(&self) -> Attached {
         Attached {
-            sandbox: self.sandbox.clone(),
+            netns: self.netns.clone(),
             interface: self.interface.clone(),
             default_route: self.default_route,
             handed_over: self.handed_over,
@@ -273,7 +274,7 @@ impl Local {
             aliases: self.aliases.short().to_vec(),
             addresses: self.addresses.clone(),
             mac: self.mac,
-            sandbox: self.sandbox.clone(),
+            netns: self.netns.clone(),
             tunnels: tunnels.to_vec(),
             moves: self.moves,
             mtu,

@@ -46,7 +46,7 @@ use containers::Containers;
 use egress::{Exits, with_ports};
 pub use egress::{lacks_link, settle, unreached};
 pub use ingress::{mesh_rows, shares};
-pub use local::{Local, Locals, ResolvConf, Taken, WayOut};
+pub use local::{EgressLink, Local, Locals, ResolvConf, Taken};
 pub use networks::ETHERNET_MTU;
 use networks::NetworkPlan;
 use outdated::Outdated;
@@ -60,7 +60,7 @@ use crate::{
         host_ports::HostPorts,
         ipsec,
         lb::{Balance, Balances, Explained, Remembered},
-        links::{HOST, Links, Place},
+        links::{HOST, Links, Netns},
         mesh::IngressPorts,
         overlay::{self, Claim, Rival},
         paths::{Path, Way},
@@ -68,7 +68,7 @@ use crate::{
         tunnels::Tunnels,
     },
     records::{EndpointId, LinkName, NetworkId, ServiceId},
-    tables::{Change, Tables, catalog::Catalog, services::Services},
+    tables::{RowChange, Tables, catalog::Catalog, services::Services},
 };
 
 /// With more endpoints changed at once, planning their networks again is quicker than looking for rivals of each.
@@ -226,9 +226,9 @@ impl Planner {
     }
 
     /// Takes a row that changed. Whether it makes a difference.
-    pub fn handle_change(&mut self, change: Change) -> bool {
-        let mut matters = !matches!(change, Change::Aliases(..));
-        if let Change::Endpoint(network, place, row) = &change {
+    pub fn handle_change(&mut self, change: RowChange) -> bool {
+        let mut matters = !matches!(change, RowChange::Aliases(..));
+        if let RowChange::Endpoint(network, place, row) = &change {
             let row = row.as_ref().map(|held| (&*held.record, held.state));
             let seen = row.map(|(record, state)| (record, seen_as(&self.cut_off, place.0, state)));
             self.balances.put_endpoint(*network, place.0, place.1, seen);
@@ -238,8 +238,8 @@ impl Planner {
             matters = place.0 != self.host.node || serves;
         }
         let network = match &change {
-            Change::Endpoint(network, (node, _), _) if *node != self.host.node => Some(*network),
-            Change::Peer(network, ..) => Some(*network),
+            RowChange::Endpoint(network, (node, _), _) if *node != self.host.node => Some(*network),
+            RowChange::Peer(network, ..) => Some(*network),
             _ => None,
         };
         let changed = self.tables.handle(change);
@@ -299,13 +299,13 @@ impl Planner {
         let before = Arc::clone(&self.locals);
         let changes = locals.differences(&before);
         for (id, was, is) in &changes {
-            if let Some(was) = was.filter(|was| is.is_none_or(|is| is.sandbox != was.sandbox)) {
-                self.left.insert(was.sandbox.clone());
+            if let Some(was) = was.filter(|was| is.is_none_or(|is| is.netns != was.netns)) {
+                self.left.insert(was.netns.clone());
             }
             for (local, among) in [(was, &before), (is, &locals)] {
                 let Some(local) = local else { continue };
-                self.outdated.containers.insert(local.sandbox.clone());
-                if local.sandbox == HOST
+                self.outdated.containers.insert(local.netns.clone());
+                if local.netns == HOST
                     || changes.len() > MAX_SEARCHES
                     || self.is_contested(among, **id, local)
                 {
@@ -381,7 +381,7 @@ impl Planner {
         self.update_networks();
         self.update_containers(&plan);
         let mut wanted = self.containers.desired.clone();
-        for place in self.left.iter().map(|sandbox| Place::of_sandbox(sandbox)) {
+        for place in self.left.iter().map(|sandbox| Netns::of_sandbox(sandbox)) {
             if !wanted.links.contains_key(&place) {
                 wanted.links.insert(place.clone(), Links::new());
             }
@@ -392,7 +392,7 @@ impl Planner {
         let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
         let yielded = in_use.map(|(port, _)| port.front.clone()).collect();
         // Always listed, so that stale rules go.
-        wanted.add_firewall(Place::Host, Firewall { yielded, ..Firewall::default() });
+        wanted.add_firewall(Netns::Host, Firewall { yielded, ..Firewall::default() });
         plan.desired = Arc::new(wanted);
         self.add_networks(&mut plan);
         self.plan_ingress(&exits, &mut plan);
@@ -444,7 +444,7 @@ impl Planner {
     /// Endpoints that share their name with one of another host, and the text for people about it.
     pub fn namesakes(&self) -> BTreeMap<EndpointId, String> {
         let named =
-            |of: &Vec<Rival>| of.iter().find(|r| r.claim == Claim::Name).map(|r| self.told(r));
+            |of: &Vec<Rival>| of.iter().find(|r| r.claim == Claim::Name).map(|r| self.describe(r));
         self.plan.rivals.iter().filter_map(|(id, of)| Some((*id, named(of)?))).collect()
     }
 }

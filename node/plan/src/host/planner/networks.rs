@@ -18,7 +18,7 @@ use crate::{
         bridge,
         desired::Desired,
         ipsec,
-        links::{Kind, Place},
+        links::{Kind, Netns},
         macvlan,
         overlay::{self, Clash, Lost, Rival},
         paths::{Path, Way},
@@ -152,7 +152,7 @@ impl Planner {
 
     /// The rows of this host's endpoints on a network, as they are to be published.
     pub(super) fn own_records(&self, network: NetworkId) -> BTreeMap<EndpointId, EndpointRecord> {
-        let (tunnels, mtu) = (self.host.tunnels.told(), self.host.tunnel_mtu());
+        let (tunnels, mtu) = (self.host.tunnels.advertised(), self.host.tunnel_mtu());
         // Links on the gateway have no names, and no rows.
         let own = self.on(network).filter(|(_, local)| local.network == network);
         own.map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
@@ -253,7 +253,7 @@ impl Planner {
     ) {
         let node = self.host.node;
         for (id, rival) in overlay::winners(node, clashes, rows) {
-            plan.faults.insert(id, State::Conflict(self.told(&rival)));
+            plan.faults.insert(id, State::Conflict(self.describe(&rival)));
             plan.rivals.entry(id).or_default().push(rival);
         }
         for (id, rival) in overlay::namesakes(node, rows) {
@@ -262,10 +262,10 @@ impl Planner {
     }
 
     /// The text for people about a conflict.
-    pub fn told(&self, rival: &Rival) -> String {
+    pub fn describe(&self, rival: &Rival) -> String {
         match self.host.names.get(&rival.node) {
-            Some(host) => rival.told(host),
-            None => rival.told(&overlay::unnamed_host(rival.node)),
+            Some(host) => rival.describe(host),
+            None => rival.describe(&overlay::unnamed_host(rival.node)),
         }
     }
 
@@ -279,7 +279,7 @@ impl Planner {
 
 /// Leaves a VNI to the network that has it. Containers keep their interfaces, and reach those of this host.
 fn remove_tunnel(network: NetworkId, wanted: &mut Desired) {
-    if let Some(links) = wanted.links.get_mut(&Place::Network(network)) {
+    if let Some(links) = wanted.links.get_mut(&Netns::Network(network)) {
         *links = links.filtered(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));
     }
     wanted.firewalls.values_mut().for_each(|firewall| firewall.frames.clear());

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 
 use super::{Plan, Planner};
 use crate::host::{
-    links::{Links, Place},
+    links::{Links, Netns},
     policy::{Fit, HostSetup},
 };
 
@@ -26,11 +26,11 @@ impl Planner {
     /// Comes last, when all links are planned.
     pub(super) fn plan_setup(&self, plan: &mut Plan) {
         let wanted = Arc::make_mut(&mut plan.desired);
-        let links = wanted.links.get(&Place::Host).into_iter().flat_map(Links::values);
+        let links = wanted.links.get(&Netns::Host).into_iter().flat_map(Links::values);
         let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc).collect();
         let fit = Fit::new(&self.setup, &ours);
         wanted.routing = fit.routing.clone();
-        wanted.firewalls.update(Place::Host, |host| host.uplinks = fit.uplinks.clone());
+        wanted.firewalls.update(Netns::Host, |host| host.uplinks = fit.uplinks.clone());
         plan.fit = Arc::new(fit);
     }
 }

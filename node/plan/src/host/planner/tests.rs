@@ -19,7 +19,7 @@ use crate::{
         Backend, Driver, EndpointRecord, Mac, NetworkOptions, NetworkRecord, PeerRecord, Protocol,
         PublishMode, PublishedPort, ServiceMode, ServiceRecord, Subnet,
     },
-    tables::Held,
+    tables::OwnedRow,
 };
 
 const ME: NodeId = NodeId([1; 16]);
@@ -97,7 +97,7 @@ fn local(network: NetworkId, n: u8) -> Local {
     let subnet = if network == WEB { "10.0.0" } else { "10.0.1" };
     Local {
         default_route: true,
-        way_out: Some(WayOut {
+        egress_link: Some(EgressLink {
             network: HOSTED,
             interface: LinkName::new("gw0").unwrap(),
             addresses: vec![format!("172.18.0.{n}/24").parse().unwrap()],
@@ -166,20 +166,20 @@ impl Step {
     fn happen(&self, planner: &mut Planner) {
         match self.clone() {
             Self::Endpoint { network, node, n, row } => {
-                let row = row.map(|(address, moves, state)| Held {
+                let row = row.map(|(address, moves, state)| OwnedRow {
                     state,
                     record: Arc::new(record(network, node, n, address, moves)),
                 });
                 let place = (NodeId([node; 16]), id(n));
-                planner.handle_change(Change::Endpoint(network, place, row));
+                planner.handle_change(RowChange::Endpoint(network, place, row));
             }
             Self::Peer { network, node, mtu } => {
                 let tunnels = vec![format!("192.0.2.{node}").parse().unwrap()];
-                let row = mtu.map(|mtu| Held {
+                let row = mtu.map(|mtu| OwnedRow {
                     state: OwnerState::Alive,
                     record: Arc::new(PeerRecord { tunnels, mtu }),
                 });
-                planner.handle_change(Change::Peer(network, NodeId([node; 16]), row));
+                planner.handle_change(RowChange::Peer(network, NodeId([node; 16]), row));
             }
             Self::Local { network, n, is_there } => {
                 let mut locals = Locals::clone(planner.locals());
@@ -194,7 +194,7 @@ impl Step {
 }
 
 /// The share of each backend of a virtual address.
-type Shares = BTreeMap<(Place, IpAddr), BTreeMap<IpAddr, usize>>;
+type Shares = BTreeMap<(Netns, IpAddr), BTreeMap<IpAddr, usize>>;
 
 /// A plan without what depends on its history: which of several equal slots a backend has, and ports of the mesh that wait
 /// for another one.
@@ -203,7 +203,7 @@ fn comparable(planner: &mut Planner) -> (Plan, Shares) {
     let mut shares = Shares::new();
     plan.mesh.entrances.clear();
     let firewalls = &mut Arc::make_mut(&mut plan.desired).firewalls;
-    let places: Vec<Place> = firewalls.keys().cloned().collect();
+    let places: Vec<Netns> = firewalls.keys().cloned().collect();
     for (place, firewall) in places.iter().zip(firewalls.values_mut()) {
         for (vip, spread) in firewall.balances.values().flat_map(Balance::iter) {
             let of = shares.entry((place.clone(), vip)).or_default();
@@ -250,10 +250,10 @@ proptest! {
     fn a_change_is_compared_by_itself(steps in steps()) {
         let (mut planner, mut before) = (planner(), links::Wanted::new());
         let mut model = reconcile::Model::default();
-        model.seen.insert(Place::Host, BTreeMap::new());
+        model.seen.insert(Netns::Host, BTreeMap::new());
         for n in 1..7 {
             let lo = (LinkName::new("lo").unwrap(), links::SeenLink::default());
-            model.seen.insert(Place::Sandbox(format!("/run/netns/{n}")), [lo].into());
+            model.seen.insert(Netns::Sandbox(format!("/run/netns/{n}")), [lo].into());
         }
         for step in steps {
             step.happen(&mut planner);
@@ -275,9 +275,9 @@ fn an_endpoint_has_links_balances_and_a_port() {
     let port = |text: &str| text.parse::<crate::host::publish::Published>().unwrap();
     assert_eq!(planner.ports_to_try(), [port("8080:80"), port("8081:80")].into());
     let plan = planner.plan(&Busy::new());
-    let sandbox = Place::Sandbox("/run/netns/2".into());
+    let sandbox = Netns::Sandbox("/run/netns/2".into());
     assert_eq!(plan.desired.links[&sandbox].len(), 2, "its own interface and the one for egress");
-    let tunnels = plan.desired.links[&Place::Network(WEB)].values();
+    let tunnels = plan.desired.links[&Netns::Network(WEB)].values();
     assert!(tunnels.into_iter().any(|link| matches!(link.kind, Kind::Vxlan { vni: 5000, .. })));
     assert_eq!(plan.desired.firewalls[&sandbox].balances[&WEB].len(), 1);
     assert_eq!(plan.ports.given[&id(2)], [port("8080:80")]);
@@ -306,7 +306,7 @@ fn a_sandbox_that_is_left_is_cleared_until_nothing_is_there() {
     planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
     planner.plan(&Busy::new());
     planner.handle_locals(Arc::default());
-    let sandbox = Place::Sandbox("/run/netns/1".into());
+    let sandbox = Netns::Sandbox("/run/netns/1".into());
     assert_eq!(planner.plan(&Busy::new()).desired.links[&sandbox], Links::new());
     planner.handle_settled();
     assert_eq!(planner.plan(&Busy::new()).desired.links.get(&sandbox), None);
@@ -319,7 +319,7 @@ fn endpoints_that_claim_the_same_are_told_apart() {
         planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
         planner
     };
-    let other = Local { sandbox: "/run/netns/other".into(), ..local(WEB, 1) };
+    let other = Local { netns: "/run/netns/other".into(), ..local(WEB, 1) };
     assert!(matches!(planner.check(planner.locals(), id(3), &other), Err(Taken::Name { .. })));
     assert_eq!(planner.check(planner.locals(), id(1), &other), Ok(()), "it is what it was");
     let beside = Local { name: name("beside"), ..local(SEALED, 1) };
@@ -334,11 +334,15 @@ fn new_connections_prefer_hosts_that_packets_get_to() {
     let mut planner = planner();
     let vip = "10.0.0.200".parse().unwrap();
     for node in [2, 3] {
-        let row = Held {
+        let row = OwnedRow {
             state: OwnerState::Alive,
             record: Arc::new(record(WEB, node, node * 2, node, 0)),
         };
-        planner.handle_change(Change::Endpoint(WEB, (NodeId([node; 16]), id(node * 2)), Some(row)));
+        planner.handle_change(RowChange::Endpoint(
+            WEB,
+            (NodeId([node; 16]), id(node * 2)),
+            Some(row),
+        ));
     }
     let shares = |planner: &Planner| {
         let spread = planner.balance(WEB).get(vip).cloned().unwrap();
@@ -365,24 +369,24 @@ fn publish(planner: &mut Planner, row: OwnRow) {
     match row {
         OwnRow::Endpoint(network, id) => {
             let local = locals.get(&id).filter(|local| local.network == network);
-            let row = local.map(|l| Held { state, record: Arc::new(l.record(&tunnels, mtu)) });
-            planner.handle_change(Change::Endpoint(network, (ME, id), row));
+            let row = local.map(|l| OwnedRow { state, record: Arc::new(l.record(&tunnels, mtu)) });
+            planner.handle_change(RowChange::Endpoint(network, (ME, id), row));
         }
         OwnRow::Peer(network) => {
             let record = Arc::new(PeerRecord { tunnels: tunnels.to_vec(), mtu });
-            let row = on(network).then_some(Held { state, record });
-            planner.handle_change(Change::Peer(network, ME, row));
+            let row = on(network).then_some(OwnedRow { state, record });
+            planner.handle_change(RowChange::Peer(network, ME, row));
         }
         OwnRow::Shares(network) => {
             let entrances = &planner.latest().mesh.entrances;
             let rows = mesh_rows(&planner.services, planner.catalog(), &locals, entrances);
             for (id, record) in rows.shares {
-                let row = Held { state, record: Arc::new(record) };
-                planner.handle_change(Change::Share(network, (ME, id), Some(row)));
+                let row = OwnedRow { state, record: Arc::new(record) };
+                planner.handle_change(RowChange::Share(network, (ME, id), Some(row)));
             }
             for (id, record) in rows.announced {
-                let row = Held { state, record: Arc::new(record) };
-                planner.handle_change(Change::IngressPorts(network, (ME, id), Some(row)));
+                let row = OwnedRow { state, record: Arc::new(record) };
+                planner.handle_change(RowChange::IngressPorts(network, (ME, id), Some(row)));
             }
         }
     }
@@ -419,7 +423,7 @@ fn weights_in_the_mesh_are_compared_where_this_host_takes_part() {
     let mesh = (ingress, network("ingress", Driver::Overlay, "10.0.2.0/24", Some(5002)));
     let own = (HOSTED, all.get(HOSTED).unwrap().record.clone());
     planner.handle_catalog(Arc::new(Catalog::new(shared.into_iter().chain([mesh]), [own])));
-    let link = Local { network: ingress, sandbox: HOST.into(), ..local(WEB, 9) };
+    let link = Local { network: ingress, netns: HOST.into(), ..local(WEB, 9) };
     planner.handle_locals(Arc::new([(id(2), local(WEB, 2)), (id(9), link)].into()));
     let tunnels = [IpAddr::from(TUNNEL)];
     let differing = planner.differing_rows(&tunnels);

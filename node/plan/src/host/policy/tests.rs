@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     host::{
-        links::{Mark, Place},
+        links::{Mark, Netns},
         reconcile::{Action, Model},
     },
     records::NetworkId,
@@ -22,17 +22,17 @@ fn model() -> Model {
     let mark = Some(Mark::network(NetworkId([1; 16])));
     let link = SeenLink { mark, up: true, ..SeenLink::default() };
     let mut model = Model::default();
-    model.seen.insert(Place::Host, [(name("mesh0"), link)].into());
+    model.seen.insert(Netns::Host, [(name("mesh0"), link)].into());
     model
 }
 
 /// Carries out the plan, and checks that nothing is left to do.
-fn settle(model: &mut Model, wanted: Option<&Policy>) -> Vec<Change> {
-    let changes = plan(wanted, &Routing::default(), &model.policy, &model.seen[&Place::Host]);
+fn settle(model: &mut Model, wanted: Option<&Policy>) -> Vec<PolicyChange> {
+    let changes = plan(wanted, &Routing::default(), &model.policy, &model.seen[&Netns::Host]);
     for change in &changes {
         model.apply(&Action::Policy(change.clone())).unwrap();
     }
-    assert_eq!(plan(wanted, &Routing::default(), &model.policy, &model.seen[&Place::Host]), []);
+    assert_eq!(plan(wanted, &Routing::default(), &model.policy, &model.seen[&Netns::Host]), []);
     changes
 }
 
@@ -51,10 +51,10 @@ fn it_comes_stays_and_goes() {
 fn a_rule_leads_to_what_is_there() {
     let mut model = model();
     let changes = settle(&mut model, Some(&policy()));
-    let rules = changes.iter().skip_while(|change| matches!(change, Change::PutRoute(_)));
+    let rules = changes.iter().skip_while(|change| matches!(change, PolicyChange::PutRoute(_)));
     assert_eq!(rules.count(), 4);
     let changes = settle(&mut model, None);
-    let routes = changes.iter().skip_while(|change| matches!(change, Change::RemoveRule(_)));
+    let routes = changes.iter().skip_while(|change| matches!(change, PolicyChange::RemoveRule(_)));
     assert_eq!(routes.count(), 2);
 }
 
@@ -65,16 +65,16 @@ fn lost_and_surplus_rules_are_repaired() {
     for nth in 0..whole.policy.rules.len() {
         let mut model = whole.clone();
         let lost = model.policy.rules.remove(nth);
-        assert_eq!(settle(&mut model, Some(&policy())), [Change::AddRule(lost.clone())]);
+        assert_eq!(settle(&mut model, Some(&policy())), [PolicyChange::AddRule(lost.clone())]);
         model.policy.rules.push(lost.clone());
-        assert_eq!(settle(&mut model, Some(&policy())), [Change::RemoveRule(lost.clone())]);
+        assert_eq!(settle(&mut model, Some(&policy())), [PolicyChange::RemoveRule(lost.clone())]);
         let old = Rule { priority: 7, ..lost };
         model.policy.rules.push(old.clone());
-        assert_eq!(settle(&mut model, Some(&policy())), [Change::RemoveRule(old)]);
+        assert_eq!(settle(&mut model, Some(&policy())), [PolicyChange::RemoveRule(old)]);
     }
     let mut model = whole.clone();
     let lost = model.policy.routes.pop_first().unwrap();
-    assert_eq!(settle(&mut model, Some(&policy())), [Change::PutRoute(lost.clone())]);
+    assert_eq!(settle(&mut model, Some(&policy())), [PolicyChange::PutRoute(lost.clone())]);
     model.policy.routes.insert(TableRoute { table: 7, ..lost });
     assert_eq!(settle(&mut model, Some(&policy())).len(), 1);
     assert_eq!(model.policy.routes, whole.policy.routes);
@@ -84,7 +84,7 @@ fn lost_and_surplus_rules_are_repaired() {
 fn it_waits_for_its_link_and_goes_with_it() {
     let mut model = model();
     let link = |model: &mut Model, change: fn(&mut SeenLink)| {
-        change(model.seen.get_mut(&Place::Host).unwrap().get_mut(&name("mesh0")).unwrap());
+        change(model.seen.get_mut(&Netns::Host).unwrap().get_mut(&name("mesh0")).unwrap());
     };
     for harm in [|link: &mut SeenLink| link.up = false, |link: &mut SeenLink| link.mark = None] {
         link(&mut model, harm);
@@ -95,7 +95,7 @@ fn it_waits_for_its_link_and_goes_with_it() {
         });
     }
     settle(&mut model, Some(&policy()));
-    let gone = Action::RemoveLink { at: Place::Host, name: name("mesh0") };
+    let gone = Action::RemoveLink { at: Netns::Host, name: name("mesh0") };
     model.apply(&gone).unwrap();
     assert_eq!(settle(&mut model, Some(&policy())).len(), 4, "rules alone are left");
 }
@@ -115,5 +115,5 @@ fn our_copy_of_a_rule_moves_behind_the_original() {
     let seen =
         Seen { rules: routing.rules.clone(), ahead: [copy.clone()].into(), ..Seen::default() };
     let changes = plan(None, &routing, &seen, &BTreeMap::new());
-    assert_eq!(changes, [Change::AddRule(copy.clone()), Change::RemoveRule(copy)]);
+    assert_eq!(changes, [PolicyChange::AddRule(copy.clone()), PolicyChange::RemoveRule(copy)]);
 }

@@ -10,7 +10,7 @@ use crate::{
     host::{
         firewall::{ConntrackFlush, Edits},
         lb::Balance,
-        links::{Implied, Link, Mark, Place, Port, Route, Setting},
+        links::{Implied, Link, Mark, Netns, Port, Route, Setting},
         policy,
     },
     records::{LinkName, Mac, NetworkId},
@@ -26,7 +26,7 @@ pub enum Action {
     /// Creates a link, still down, with its hardware address and MTU. [`Action::Change`] sets the rest.
     AddLink {
         /// The namespace.
-        at: Place,
+        at: Netns,
         /// The link's name.
         name: LinkName,
         /// Its kind, and the properties it is created with.
@@ -35,35 +35,35 @@ pub enum Action {
     /// Removes a link.
     RemoveLink {
         /// The namespace.
-        at: Place,
+        at: Netns,
         /// The link's name.
         name: LinkName,
     },
     /// Changes one property or entry of a link.
     Change {
         /// The namespace.
-        at: Place,
+        at: Netns,
         /// The link's name.
         name: LinkName,
         /// The change.
-        change: Change,
+        change: LinkChange,
     },
     /// Changes our nftables tables in one transaction.
     Filter {
         /// The namespace.
-        at: Place,
+        at: Netns,
         /// The ruleset generation that the edits were planned for.
         generation: u32,
         /// Edits of each table.
         edits: Edits,
     },
     /// Changes the host's policy routing.
-    Policy(policy::Change),
+    Policy(policy::PolicyChange),
     /// Flushes conntrack entries of virtual addresses that lead to a backend which their balance no longer keeps, or
     /// to none.
     EndFlows {
         /// The namespace.
-        at: Place,
+        at: Netns,
         /// The balance of each network.
         balances: Vec<Balance>,
         /// Addresses that are no longer balanced.
@@ -72,7 +72,7 @@ pub enum Action {
     /// Flushes conntrack entries that contradict the host's published ports.
     FlushConntrack {
         /// The namespace.
-        at: Place,
+        at: Netns,
         /// Decides which entries stay.
         flush: ConntrackFlush,
     },
@@ -82,9 +82,9 @@ impl Action {
     /// The path of the sandbox in which this step changes a link.
     pub fn sandbox(&self) -> Option<&str> {
         match self {
-            Self::AddLink { at: Place::Sandbox(path), .. }
-            | Self::RemoveLink { at: Place::Sandbox(path), .. }
-            | Self::Change { at: Place::Sandbox(path), .. } => Some(path),
+            Self::AddLink { at: Netns::Sandbox(path), .. }
+            | Self::RemoveLink { at: Netns::Sandbox(path), .. }
+            | Self::Change { at: Netns::Sandbox(path), .. } => Some(path),
             _ => None,
         }
     }
@@ -94,7 +94,9 @@ impl Action {
         let Self::Change { change, .. } = self else { return false };
         matches!(
             change,
-            Change::RemoveFdbRemote(_) | Change::RemoveFdbLocal(_) | Change::RemoveNeighbour(_)
+            LinkChange::RemoveFdbRemote(_)
+                | LinkChange::RemoveFdbLocal(_)
+                | LinkChange::RemoveNeighbour(_)
         )
     }
 
@@ -103,14 +105,14 @@ impl Action {
         let Self::Change { change, .. } = self else { return false };
         matches!(
             change,
-            Change::PutFdbRemote(..)
-                | Change::RemoveFdbRemote(..)
-                | Change::PutFdbLocal(..)
-                | Change::RemoveFdbLocal(..)
-                | Change::PutNeighbour(..)
-                | Change::RemoveNeighbour(..)
-                | Change::CorrectNeighbour(..)
-                | Change::Announce(_)
+            LinkChange::PutFdbRemote(..)
+                | LinkChange::RemoveFdbRemote(..)
+                | LinkChange::PutFdbLocal(..)
+                | LinkChange::RemoveFdbLocal(..)
+                | LinkChange::PutNeighbour(..)
+                | LinkChange::RemoveNeighbour(..)
+                | LinkChange::CorrectNeighbour(..)
+                | LinkChange::Announce(_)
         )
     }
 }
@@ -118,8 +120,8 @@ impl Action {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AddNamespace(network) => write!(f, "making {}", Place::Network(*network)),
-            Self::RemoveNamespace(network) => write!(f, "removing {}", Place::Network(*network)),
+            Self::AddNamespace(network) => write!(f, "making {}", Netns::Network(*network)),
+            Self::RemoveNamespace(network) => write!(f, "removing {}", Netns::Network(*network)),
             Self::AddLink { at, name, .. } => write!(f, "making {name} in {at}"),
             Self::RemoveLink { at, name } => write!(f, "removing {name} from {at}"),
             Self::Change { at, name, change } => write!(f, "{change} of {name} in {at}"),
@@ -138,7 +140,7 @@ impl fmt::Display for Action {
 
 /// A change to a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum LinkChange {
     /// Its alias, which carries the mark.
     Mark(Mark),
     /// A kernel setting. Skipped if the kernel lacks it.
@@ -181,7 +183,7 @@ pub enum Change {
     Announce(Vec<Neighbour>),
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for LinkChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Mark(_) => f.write_str("setting the alias"),

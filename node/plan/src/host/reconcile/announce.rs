@@ -13,9 +13,9 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use super::{Action, Change};
+use super::{Action, LinkChange};
 use crate::{
-    host::links::{Kind, Link, Place, SeenLink},
+    host::links::{Kind, Link, Netns, SeenLink},
     records::{LinkName, Mac},
 };
 
@@ -31,14 +31,17 @@ const ICMPV6: u8 = 58;
 pub type Neighbour = (IpAddr, Mac);
 
 /// A wanted link beside its present state.
-pub(super) type Kept<'a> = (&'a Place, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
+pub(super) type Kept<'a> = (&'a Netns, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
 
 /// The announcements that these changes make necessary.
 pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
-    let mut by_link: BTreeMap<(&Place, &LinkName), Vec<&Change>> = BTreeMap::new();
+    let mut by_link: BTreeMap<(&Netns, &LinkName), Vec<&LinkChange>> = BTreeMap::new();
     for action in changes {
         let Action::Change { at, name, change } = action else { continue };
-        if matches!(change, Change::Mac(_) | Change::AddAddress(_) | Change::PutNeighbour(..)) {
+        if matches!(
+            change,
+            LinkChange::Mac(_) | LinkChange::AddAddress(_) | LinkChange::PutNeighbour(..)
+        ) {
             by_link.entry((at, name)).or_default().push(change);
         }
     }
@@ -57,7 +60,7 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
         _ => None,
     });
     let ports: BTreeMap<_, _> = ports.collect();
-    let mut tell = |at: &Place, name: &LinkName, change| {
+    let mut tell = |at: &Netns, name: &LinkName, change| {
         actions.push(Action::Change { at: at.clone(), name: name.clone(), change });
     };
     for (at, name, link, there) in kept {
@@ -65,28 +68,28 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
         match (&link.kind, &link.port_of) {
             (Kind::Vxlan { .. }, Some((bridge, _))) if there.mark.is_some() => {
                 let put = changes.iter().filter_map(|change| match change {
-                    Change::PutNeighbour(address, mac) => Some((*address, *mac)),
+                    LinkChange::PutNeighbour(address, mac) => Some((*address, *mac)),
                     _ => None,
                 });
                 let put: Vec<Neighbour> = put.collect();
                 if !put.is_empty() {
-                    tell(at, bridge, Change::Announce(put));
+                    tell(at, bridge, LinkChange::Announce(put));
                 }
             }
             (Kind::Macvlan { .. }, _) => {
                 let own = own(link, changes);
                 if !own.is_empty() {
-                    tell(at, name, Change::Announce(own));
+                    tell(at, name, LinkChange::Announce(own));
                 }
             }
             (Kind::VethEnd, _) => {
                 let Some((bridge_at, bridge, port)) = ports.get(&(*at, *name)) else { continue };
                 let own = own(link, changes);
-                for (address, mac) in own.iter().filter(|_| **bridge_at == Place::Host) {
-                    tell(bridge_at, bridge, Change::CorrectNeighbour(*address, *mac));
+                for (address, mac) in own.iter().filter(|_| **bridge_at == Netns::Host) {
+                    tell(bridge_at, bridge, LinkChange::CorrectNeighbour(*address, *mac));
                 }
                 if !port.isolated && !own.is_empty() {
-                    tell(at, name, Change::Announce(own));
+                    tell(at, name, LinkChange::Announce(own));
                 }
             }
             _ => {}
@@ -96,11 +99,13 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
 }
 
 /// The link's own addresses that are new, or all of them if its hardware address is new.
-fn own(link: &Link, changes: &[&Change]) -> Vec<Neighbour> {
+fn own(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
     let Some(mac) = link.mac else { return Vec::new() };
-    let all = changes.iter().any(|change| matches!(change, Change::Mac(_)));
+    let all = changes.iter().any(|change| matches!(change, LinkChange::Mac(_)));
     let is_new = |net: &&IpNet| {
-        all || changes.iter().any(|change| matches!(change, Change::AddAddress(new) if new == *net))
+        all || changes
+            .iter()
+            .any(|change| matches!(change, LinkChange::AddAddress(new) if new == *net))
     };
     link.addresses.iter().filter(is_new).map(|net| (net.addr(), mac)).collect()
 }

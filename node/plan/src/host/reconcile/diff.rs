@@ -11,9 +11,9 @@ use alloc::{
 };
 use core::{cmp::Ordering, iter};
 
-use super::{Action, Change, announce, fresh::fresh};
+use super::{Action, LinkChange, announce, fresh::fresh};
 use crate::{
-    host::links::{Kind, LOOPBACK, Link, Links, Mark, Place, Seen, SeenLink, Setting, Wanted},
+    host::links::{Kind, LOOPBACK, Link, Links, Mark, Netns, Seen, SeenLink, Setting, Wanted},
     records::LinkName,
 };
 
@@ -33,7 +33,7 @@ pub enum Obstacle {
     #[error("a link {name} that is not netnode's is in the way in {at}")]
     Foreign {
         /// The namespace.
-        at: Place,
+        at: Netns,
         /// The name.
         name: LinkName,
     },
@@ -46,21 +46,21 @@ pub enum Obstacle {
 pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
     let mut plan = Plan::default();
     let obstacles = obstacles(wanted, seen);
-    let blocked = |at: &Place, name: &LinkName| {
+    let blocked = |at: &Netns, name: &LinkName| {
         obstacles.iter().any(|obstacle| match obstacle {
             Obstacle::Foreign { at: place, name: taken } => place == at && taken == name,
-            Obstacle::SandboxGone(path) => matches!(at, Place::Sandbox(gone) if gone == path),
+            Obstacle::SandboxGone(path) => matches!(at, Netns::Sandbox(gone) if gone == path),
         })
     };
     let both = Both::new(wanted, seen);
     both.remove_links(&mut plan.actions);
-    let missing = |place: &Place| !seen.contains_key(place);
+    let missing = |place: &Netns| !seen.contains_key(place);
     for place in wanted.keys().filter(|place| missing(place)) {
-        if let Place::Network(network) = place {
+        if let Netns::Network(network) = place {
             plan.actions.push(Action::AddNamespace(*network));
         }
     }
-    let mut links: Vec<(&Place, &LinkName, &Link)> = wanted
+    let mut links: Vec<(&Netns, &LinkName, &Link)> = wanted
         .iter()
         .flat_map(|(place, links)| links.iter().map(move |(name, link)| (place, name, link)))
         .filter(|(place, name, link)| match &link.kind {
@@ -93,7 +93,7 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
     plan.actions.extend(announce::plan(&kept, &plan.actions));
     loopbacks(&mut plan.actions, wanted, seen);
     for place in seen.keys().filter(|place| !wanted.contains_key(*place)) {
-        if let Place::Network(network) = place {
+        if let Netns::Network(network) = place {
             plan.actions.push(Action::RemoveNamespace(*network));
         }
     }
@@ -105,7 +105,7 @@ fn obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
     let mut found = Vec::new();
     for (at, links) in wanted {
         let Some(there) = seen.get(at) else {
-            if let (Place::Sandbox(path), false) = (at, links.is_empty()) {
+            if let (Netns::Sandbox(path), false) = (at, links.is_empty()) {
                 found.push(Obstacle::SandboxGone(path.clone()));
             }
             continue;
@@ -130,7 +130,7 @@ struct Both<'a> {
 }
 
 /// A link by its namespace and name.
-type End<'a> = (&'a Place, &'a LinkName);
+type End<'a> = (&'a Netns, &'a LinkName);
 
 impl<'a> Both<'a> {
     fn new(wanted: &'a Wanted, seen: &'a Seen) -> Self {
@@ -216,10 +216,10 @@ fn rank(kind: &Kind) -> u8 {
 }
 
 /// Properties of a link that must be right before it carries anything.
-fn nature(link: &Link, there: &SeenLink) -> Vec<Change> {
+fn nature(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let mut changes = Vec::new();
     if there.mark != Some(link.mark) {
-        changes.push(Change::Mark(link.mark));
+        changes.push(LinkChange::Mark(link.mark));
     }
     // Before the link is up, or it could accept a router advertisement.
     let new = there.settings.is_empty() && !there.up;
@@ -227,33 +227,33 @@ fn nature(link: &Link, there: &SeenLink) -> Vec<Change> {
         // A setting that the kernel lacks was not read back, and can't be set.
         let seen = there.settings.get(setting);
         if seen.is_some_and(|seen| seen != value) || (seen.is_none() && new) {
-            changes.push(Change::Setting(*setting, *value));
+            changes.push(LinkChange::Setting(*setting, *value));
         }
     }
     if let Some(mac) = link.mac.filter(|mac| there.mac != Some(*mac)) {
-        changes.push(Change::Mac(mac));
+        changes.push(LinkChange::Mac(mac));
     }
     if there.mtu != link.mtu {
-        changes.push(Change::Mtu(link.mtu));
+        changes.push(LinkChange::Mtu(link.mtu));
     }
     let bridge = link.port_of.as_ref().map(|(bridge, _)| bridge);
     let seen_bridge = there.port_of.as_ref().map(|(bridge, _)| bridge);
     if bridge != seen_bridge {
-        changes.push(Change::PortOf(bridge.cloned()));
+        changes.push(LinkChange::PortOf(bridge.cloned()));
     }
     if let Some((_, port)) = &link.port_of
         && there.port_of.as_ref().is_none_or(|(seen, how)| Some(seen) != bridge || how != port)
     {
-        changes.push(Change::Port(*port));
+        changes.push(LinkChange::Port(*port));
     }
     if !there.up && !link.handed_over {
-        changes.push(Change::Up);
+        changes.push(LinkChange::Up);
     }
     changes
 }
 
 /// Addresses, routes, forwarding entries and neighbour entries of a link.
-fn entries(link: &Link, there: &SeenLink) -> Vec<Change> {
+fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let mut changes = Vec::new();
     // The kernel drops entries when IPv6 is switched on or off, or the bridge changes: they are set again.
     let v6 = |settings: &BTreeMap<Setting, u32>| settings.get(&Setting::DisableV6).copied();
@@ -263,50 +263,50 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<Change> {
         there.port_of.as_ref().map(|(b, _)| b) == link.port_of.as_ref().map(|(b, _)| b);
     for address in &link.addresses {
         if !there.addresses.contains_key(address) || (address.addr().is_ipv6() && !kept_v6) {
-            changes.push(Change::AddAddress(*address));
+            changes.push(LinkChange::AddAddress(*address));
         }
     }
     for (address, ours) in &there.addresses {
         if *ours && !link.addresses.contains(address) {
-            changes.push(Change::RemoveAddress(*address));
+            changes.push(LinkChange::RemoveAddress(*address));
         }
     }
     // Before our routes, whose gateways are reached by these.
     let lost = there.lost.iter().filter(|lost| lost.is_needed_by(link));
-    changes.extend(lost.copied().map(Change::Restore));
-    changes.extend(link.routes.difference(&there.routes).cloned().map(Change::PutRoute));
-    changes.extend(there.routes.difference(&link.routes).cloned().map(Change::RemoveRoute));
+    changes.extend(lost.copied().map(LinkChange::Restore));
+    changes.extend(link.routes.difference(&there.routes).cloned().map(LinkChange::PutRoute));
+    changes.extend(there.routes.difference(&link.routes).cloned().map(LinkChange::RemoveRoute));
     // There may be ten thousand of each: both maps are walked once, in order.
     let mut stale = Vec::new();
     for (mac, wanted, seen) in beside(&link.fdb_remote, &there.fdb_remote) {
         match (wanted, seen) {
             (Some(to), seen) if seen.is_none_or(|(seen, _)| seen != to) => {
-                changes.push(Change::PutFdbRemote(*mac, *to));
+                changes.push(LinkChange::PutFdbRemote(*mac, *to));
             }
-            (None, Some((_, true))) => stale.push(Change::RemoveFdbRemote(*mac)),
+            (None, Some((_, true))) => stale.push(LinkChange::RemoveFdbRemote(*mac)),
             _ => {}
         }
     }
     if same_bridge {
         let new = link.fdb_local.difference(&there.fdb_local);
-        changes.extend(new.copied().map(Change::PutFdbLocal));
+        changes.extend(new.copied().map(LinkChange::PutFdbLocal));
     } else {
-        changes.extend(link.fdb_local.iter().copied().map(Change::PutFdbLocal));
+        changes.extend(link.fdb_local.iter().copied().map(LinkChange::PutFdbLocal));
     }
     for (address, wanted, seen) in beside(&link.neighbours, &there.neighbours) {
         let lost = address.is_ipv6() && !kept_v6;
         match (wanted, seen) {
             (Some(mac), seen) if lost || seen.is_none_or(|(seen, _)| seen != mac) => {
-                changes.push(Change::PutNeighbour(*address, *mac));
+                changes.push(LinkChange::PutNeighbour(*address, *mac));
             }
-            (None, Some((_, true))) => stale.push(Change::RemoveNeighbour(*address)),
+            (None, Some((_, true))) => stale.push(LinkChange::RemoveNeighbour(*address)),
             _ => {}
         }
     }
     if !link.partial {
         changes.append(&mut stale);
         let gone = there.fdb_local.difference(&link.fdb_local);
-        changes.extend(gone.copied().map(Change::RemoveFdbLocal));
+        changes.extend(gone.copied().map(LinkChange::RemoveFdbLocal));
     }
     changes
 }
@@ -333,15 +333,15 @@ fn beside<'a, K: Ord, A, B>(
 /// Sets loopback up in namespaces with links of ours, for processes that talk to themselves.
 fn loopbacks(actions: &mut Vec<Action>, wanted: &Wanted, seen: &Seen) {
     let Ok(name) = LinkName::new(LOOPBACK) else { return };
-    let ours = wanted.iter().filter(|(at, links)| **at != Place::Host && !links.is_empty());
+    let ours = wanted.iter().filter(|(at, links)| **at != Netns::Host && !links.is_empty());
     for (at, _) in ours {
         let up = seen.get(at).map(|links| links.get(&name).is_some_and(|link| link.up));
         let needed = match up {
             Some(up) => !up,
-            None => matches!(at, Place::Network(_)),
+            None => matches!(at, Netns::Network(_)),
         };
         if needed {
-            let change = Change::Up;
+            let change = LinkChange::Up;
             actions.push(Action::Change { at: at.clone(), name: name.clone(), change });
         }
     }

@@ -10,7 +10,7 @@ mod part;
 #[cfg(test)]
 mod tests;
 
-pub use action::{Action, Change};
+pub use action::{Action, LinkChange};
 pub use announce::{Neighbour, frame};
 pub use diff::{Obstacle, Plan, plan};
 pub use filters::plan_filters;

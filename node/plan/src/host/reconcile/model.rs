@@ -3,11 +3,11 @@
 
 use alloc::vec::Vec;
 
-use super::{Action, Change};
+use super::{Action, LinkChange};
 use crate::{
     host::{
         firewall::{self, Edit, Hook, Layer},
-        links::{Kind, Link, Mark, Place, Seen, SeenLink},
+        links::{Kind, Link, Mark, Netns, Seen, SeenLink},
         policy,
     },
     records::LinkName,
@@ -49,10 +49,10 @@ impl Model {
         match action {
             Action::AddNamespace(network) => {
                 let links = [(LinkName::new("lo").ok()?, SeenLink::default())].into();
-                self.seen.insert(Place::Network(*network), links).is_none().then_some(())
+                self.seen.insert(Netns::Network(*network), links).is_none().then_some(())
             }
             Action::RemoveNamespace(network) => {
-                let place = Place::Network(*network);
+                let place = Netns::Network(*network);
                 let links: Vec<LinkName> = self.seen.get(&place)?.keys().cloned().collect();
                 for name in &links {
                     self.remove(&place, name);
@@ -69,7 +69,7 @@ impl Model {
                 apply_change(link, change);
                 Some(())
             }
-            Action::Policy(change) => self.policy.apply(change, self.seen.get(&Place::Host)?),
+            Action::Policy(change) => self.policy.apply(change, self.seen.get(&Netns::Host)?),
             // The model tracks no connections.
             Action::EndFlows { at, .. } | Action::FlushConntrack { at, .. } => {
                 self.seen.get(at).map(drop)
@@ -93,7 +93,7 @@ impl Model {
         }
     }
 
-    fn add(&mut self, at: &Place, name: &LinkName, link: &Link) -> Option<()> {
+    fn add(&mut self, at: &Netns, name: &LinkName, link: &Link) -> Option<()> {
         let taken = |seen: &Seen, at, name| seen.get(at).map(|links| links.contains_key(name));
         if taken(&self.seen, at, name)? {
             return None;
@@ -118,7 +118,7 @@ impl Model {
         SeenLink { index: self.next_index, ..SeenLink::default() }
     }
 
-    fn remove(&mut self, at: &Place, name: &LinkName) {
+    fn remove(&mut self, at: &Netns, name: &LinkName) {
         let Some(link) = self.seen.get_mut(at).and_then(|links| links.remove(name)) else { return };
         self.release(at, name);
         if let Some(Kind::Veth { peer_at, peer }) = &link.kind {
@@ -135,8 +135,8 @@ impl Model {
     }
 
     /// Removes what goes with a link: its routes, and before Linux 6.16 chains of the `netdev` table.
-    fn release(&mut self, at: &Place, name: &LinkName) {
-        if *at == Place::Host {
+    fn release(&mut self, at: &Netns, name: &LinkName) {
+        if *at == Netns::Host {
             self.policy.routes.retain(|route| route.link != *name);
         }
         let tables = self.firewalls.get_mut(at).map(|firewall| &mut firewall.ours);
@@ -149,38 +149,40 @@ impl Model {
     }
 }
 
-fn apply_change(link: &mut SeenLink, change: &Change) {
+fn apply_change(link: &mut SeenLink, change: &LinkChange) {
     match change {
-        Change::Mark(mark) => link.mark = Some(*mark),
-        Change::Setting(setting, value) => drop(link.settings.insert(*setting, *value)),
-        Change::Mtu(mtu) => link.mtu = *mtu,
-        Change::Mac(mac) => link.mac = Some(*mac),
-        Change::PortOf(bridge) => {
+        LinkChange::Mark(mark) => link.mark = Some(*mark),
+        LinkChange::Setting(setting, value) => drop(link.settings.insert(*setting, *value)),
+        LinkChange::Mtu(mtu) => link.mtu = *mtu,
+        LinkChange::Mac(mac) => link.mac = Some(*mac),
+        LinkChange::PortOf(bridge) => {
             link.port_of =
                 bridge.clone().map(|bridge| (bridge, crate::host::links::Port::LEARNING));
             link.fdb_local.clear();
         }
-        Change::Port(how) => {
+        LinkChange::Port(how) => {
             if let Some((_, port)) = &mut link.port_of {
                 *port = *how;
             }
         }
-        Change::Up => link.up = true,
-        Change::AddAddress(address) => drop(link.addresses.insert(*address, true)),
-        Change::RemoveAddress(address) => drop(link.addresses.remove(address)),
-        Change::Restore(lost) => drop(link.lost.remove(lost)),
-        Change::PutRoute(route) => drop(link.routes.insert(route.clone())),
-        Change::RemoveRoute(route) => drop(link.routes.remove(route)),
-        Change::PutFdbRemote(mac, tunnel) => {
+        LinkChange::Up => link.up = true,
+        LinkChange::AddAddress(address) => drop(link.addresses.insert(*address, true)),
+        LinkChange::RemoveAddress(address) => drop(link.addresses.remove(address)),
+        LinkChange::Restore(lost) => drop(link.lost.remove(lost)),
+        LinkChange::PutRoute(route) => drop(link.routes.insert(route.clone())),
+        LinkChange::RemoveRoute(route) => drop(link.routes.remove(route)),
+        LinkChange::PutFdbRemote(mac, tunnel) => {
             let ours = link.fdb_remote.get(mac).is_none_or(|(_, ours)| *ours);
             link.fdb_remote.insert(*mac, (*tunnel, ours));
         }
-        Change::RemoveFdbRemote(mac) => drop(link.fdb_remote.remove(mac)),
-        Change::PutFdbLocal(mac) => drop(link.fdb_local.insert(*mac)),
-        Change::RemoveFdbLocal(mac) => drop(link.fdb_local.remove(mac)),
-        Change::PutNeighbour(address, mac) => drop(link.neighbours.insert(*address, (*mac, true))),
-        Change::RemoveNeighbour(address) => drop(link.neighbours.remove(address)),
+        LinkChange::RemoveFdbRemote(mac) => drop(link.fdb_remote.remove(mac)),
+        LinkChange::PutFdbLocal(mac) => drop(link.fdb_local.insert(*mac)),
+        LinkChange::RemoveFdbLocal(mac) => drop(link.fdb_local.remove(mac)),
+        LinkChange::PutNeighbour(address, mac) => {
+            link.neighbours.insert(*address, (*mac, true));
+        }
+        LinkChange::RemoveNeighbour(address) => drop(link.neighbours.remove(address)),
         // Neighbour caches of others, and what the host learnt by itself, are not modelled.
-        Change::CorrectNeighbour(..) | Change::Announce(_) => {}
+        LinkChange::CorrectNeighbour(..) | LinkChange::Announce(_) => {}
     }
 }

@@ -5,7 +5,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 
 use super::{Plan, plan};
 use crate::{
-    host::links::{LOOPBACK, Link, Links, Mark, Place, Seen, SeenLink, Wanted},
+    host::links::{LOOPBACK, Link, Links, Mark, Netns, Seen, SeenLink, Wanted},
     records::LinkName,
 };
 
@@ -14,7 +14,7 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     wanted: Wanted,
-    names: BTreeMap<Place, BTreeSet<LinkName>>,
+    names: BTreeMap<Netns, BTreeSet<LinkName>>,
     marks: BTreeSet<Mark>,
 }
 
@@ -23,7 +23,7 @@ impl Part {
     pub fn new(before: &Wanted, now: &Wanted) -> Self {
         let (mut names, mut marks) = changed(before, now);
         let of_sandboxes = now.iter().filter(|(at, links)| {
-            matches!(at, Place::Sandbox(_)) && links.values().any(|link| marks.contains(&link.mark))
+            matches!(at, Netns::Sandbox(_)) && links.values().any(|link| marks.contains(&link.mark))
         });
         let beside: BTreeSet<Mark> =
             of_sandboxes.flat_map(|(_, links)| links.values().map(|link| link.mark)).collect();
@@ -39,7 +39,7 @@ impl Part {
         for names in names.values_mut() {
             names.extend(LinkName::new(LOOPBACK));
         }
-        let of = |(at, names): (&Place, &BTreeSet<LinkName>)| {
+        let of = |(at, names): (&Netns, &BTreeSet<LinkName>)| {
             Some((at.clone(), now.get(at)?.filtered(|name, _| names.contains(name))))
         };
         Self { wanted: names.iter().filter_map(of).collect(), names, marks }
@@ -47,9 +47,9 @@ impl Part {
 
     /// The same steps as for all links, if all others are as they are wanted.
     pub fn plan(&self, seen: &Seen) -> Plan {
-        let of = |(at, names): (&Place, &BTreeSet<LinkName>)| {
+        let of = |(at, names): (&Netns, &BTreeSet<LinkName>)| {
             let links = seen.get(at)?;
-            if !matches!(at, Place::Sandbox(_)) {
+            if !matches!(at, Netns::Sandbox(_)) {
                 return Some((at.clone(), some(links, names)));
             }
             // It may have been read anew. What else of ours is there a container runtime has moved.
@@ -62,7 +62,7 @@ impl Part {
 }
 
 /// The links that differ and their marks, and the namespaces that come or go.
-fn changed(before: &Wanted, now: &Wanted) -> (BTreeMap<Place, BTreeSet<LinkName>>, BTreeSet<Mark>) {
+fn changed(before: &Wanted, now: &Wanted) -> (BTreeMap<Netns, BTreeSet<LinkName>>, BTreeSet<Mark>) {
     let (mut names, mut marks) = (BTreeMap::new(), BTreeSet::new());
     let none = Links::new();
     for (at, was, is) in now.changes_since(before) {

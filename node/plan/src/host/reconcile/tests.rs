@@ -10,7 +10,7 @@ use alloc::{
 use super::*;
 use crate::{
     host::links::{
-        Kind, Link, Links, Mark, NotAMark, Place, Port, Route, SeenLink, Setting, Wanted,
+        Kind, Link, Links, Mark, Netns, NotAMark, Port, Route, SeenLink, Setting, Wanted,
     },
     records::{EndpointId, LinkName, Mac, NetworkId},
 };
@@ -21,8 +21,8 @@ fn name(text: &str) -> LinkName {
     LinkName::new(text).unwrap()
 }
 
-fn sandbox() -> Place {
-    Place::Sandbox("/run/x".into())
+fn sandbox() -> Netns {
+    Netns::Sandbox("/run/x".into())
 }
 
 fn mac(last: u8) -> Mac {
@@ -53,12 +53,12 @@ fn wanted() -> Wanted {
     });
     let links = [(name("br0"), bridge), (name("vxlan0"), vxlan), (name("p3"), port)];
     let ends = [(name("eth0"), end)];
-    [(Place::Network(NETWORK), links.into()), (sandbox(), ends.into())].into()
+    [(Netns::Network(NETWORK), links.into()), (sandbox(), ends.into())].into()
 }
 
 fn model() -> Model {
     let mut model = Model::default();
-    model.seen.insert(Place::Host, [(name("eth0"), SeenLink::default())].into());
+    model.seen.insert(Netns::Host, [(name("eth0"), SeenLink::default())].into());
     model.seen.insert(sandbox(), [(name("lo"), SeenLink::default())].into());
     model
 }
@@ -79,7 +79,7 @@ fn missing_links_are_created_and_unwanted_ones_removed() {
     let mut model = model();
     settle(&mut model, &wanted());
     let mut left = wanted();
-    left.remove(&Place::Network(NETWORK));
+    left.remove(&Netns::Network(NETWORK));
     left.insert(sandbox(), Links::new());
     settle(&mut model, &left);
     // Loopback stays up; nothing else of it is left.
@@ -101,10 +101,10 @@ fn one_change_is_one_step() {
     settle(&mut model, &wanted());
     let mut moved = wanted();
     let to = "192.0.2.8".parse().unwrap();
-    let links = moved.get_mut(&Place::Network(NETWORK)).unwrap();
+    let links = moved.get_mut(&Netns::Network(NETWORK)).unwrap();
     links.get_mut(&name("vxlan0")).unwrap().fdb_remote.insert(mac(9), to);
-    let change = Change::PutFdbRemote(mac(9), to);
-    let (at, link) = (Place::Network(NETWORK), name("vxlan0"));
+    let change = LinkChange::PutFdbRemote(mac(9), to);
+    let (at, link) = (Netns::Network(NETWORK), name("vxlan0"));
     assert_eq!(settle(&mut model, &moved), vec![Action::Change { at, name: link, change }]);
 }
 
@@ -129,17 +129,17 @@ fn lost_links_are_created_again() {
 
 #[test]
 fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
-    let (network, waiting) = (Place::Network(NETWORK), name("n3"));
+    let (network, waiting) = (Netns::Network(NETWORK), name("n3"));
     let mut on_host = wanted();
     let mut end = on_host.remove(&sandbox()).unwrap()[&name("eth0")].clone();
     (end.handed_over, end.addresses, end.routes) = (true, BTreeSet::new(), BTreeSet::new());
-    let kind = Kind::Veth { peer_at: Place::Host, peer: waiting.clone() };
+    let kind = Kind::Veth { peer_at: Netns::Host, peer: waiting.clone() };
     on_host.get_mut(&network).unwrap().get_mut(&name("p3")).unwrap().kind = kind;
-    on_host.insert(Place::Host, Links::from([(waiting.clone(), end)]));
+    on_host.insert(Netns::Host, Links::from([(waiting.clone(), end)]));
     let mut model = model();
     settle(&mut model, &on_host);
     // The runtime has it, and sets it up under another name. Nothing changes until that is told.
-    let mut link = model.seen.get_mut(&Place::Host).unwrap().remove(&waiting).unwrap();
+    let mut link = model.seen.get_mut(&Netns::Host).unwrap().remove(&waiting).unwrap();
     (link.up, link.settings) = (true, BTreeMap::new());
     link.addresses.insert("10.0.0.3/24".parse().unwrap(), false);
     model.seen.get_mut(&sandbox()).unwrap().insert(name("eth0"), link);
@@ -163,7 +163,7 @@ fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
     on_host.insert(sandbox(), Links::new());
     assert_eq!(settle(&mut model, &on_host), []);
     on_host.remove(&network);
-    on_host.remove(&Place::Host);
+    on_host.remove(&Netns::Host);
     settle(&mut model, &on_host);
     assert_eq!(model.seen[&sandbox()].len(), 1);
 }
@@ -173,7 +173,7 @@ fn another_kind_is_another_link() {
     let mut model = model();
     settle(&mut model, &wanted());
     let mut other = wanted();
-    let links = other.get_mut(&Place::Network(NETWORK)).unwrap();
+    let links = other.get_mut(&Netns::Network(NETWORK)).unwrap();
     let local = "192.0.2.1".parse().unwrap();
     links.get_mut(&name("vxlan0")).unwrap().kind =
         Kind::Vxlan { vni: 10, port: 4789, local, low_ports: false };
@@ -185,7 +185,7 @@ fn another_kind_is_another_link() {
 fn foreign_links_and_entries_stay() {
     let mut model = model();
     settle(&mut model, &wanted());
-    let place = Place::Network(NETWORK);
+    let place = Netns::Network(NETWORK);
     let links = model.seen.get_mut(&place).unwrap();
     links.insert(name("theirs"), SeenLink { kind: Some(Kind::Bridge), ..SeenLink::default() });
     let vxlan = links.get_mut(&name("vxlan0")).unwrap();
@@ -210,8 +210,8 @@ fn a_foreign_link_in_the_way_is_told_and_the_rest_goes_on() {
     for action in &plan.actions {
         model.apply(action).unwrap();
     }
-    assert!(model.seen[&Place::Network(NETWORK)].contains_key(&name("vxlan0")));
-    assert!(!model.seen[&Place::Network(NETWORK)].contains_key(&name("p3")));
+    assert!(model.seen[&Netns::Network(NETWORK)].contains_key(&name("vxlan0")));
+    assert!(!model.seen[&Netns::Network(NETWORK)].contains_key(&name("p3")));
 }
 
 #[test]
@@ -240,13 +240,16 @@ fn a_vlan_stays_while_another_network_lies_on_it() {
     let vlan = |network| {
         let kind = Kind::Vlan { parent: name("eth0"), id: 41 };
         let link = Link::new(Mark::network(network), kind, 1500);
-        Wanted::from([(Place::Host, [(name("eth0.41"), link)].into())])
+        Wanted::from([(Netns::Host, [(name("eth0.41"), link)].into())])
     };
     let mut model = model();
     settle(&mut model, &vlan(NETWORK));
     // The first network's last endpoint is gone.
     let steps = settle(&mut model, &vlan(NetworkId([8; 16])));
-    assert!(matches!(&steps[..], [Action::Change { change: Change::Mark(_), .. }]), "{steps:?}");
+    assert!(
+        matches!(&steps[..], [Action::Change { change: LinkChange::Mark(_), .. }]),
+        "{steps:?}"
+    );
 }
 
 #[test]
@@ -254,7 +257,7 @@ fn neighbours_are_told_of_another_hardware_address() {
     let mut model = model();
     let told = |actions: Vec<Action>| -> Vec<(LinkName, Vec<Neighbour>)> {
         let told = actions.into_iter().filter_map(|action| match action {
-            Action::Change { name, change: Change::Announce(told), .. } => Some((name, told)),
+            Action::Change { name, change: LinkChange::Announce(told), .. } => Some((name, told)),
             _ => None,
         });
         told.collect()
@@ -262,12 +265,12 @@ fn neighbours_are_told_of_another_hardware_address() {
     // On a new bridge nobody has stale entries.
     assert_eq!(told(settle(&mut model, &wanted())), []);
     let mut other = wanted();
-    let at = Place::Network(NETWORK);
+    let at = Netns::Network(NETWORK);
     let elsewhere = "10.0.0.9".parse().unwrap();
     let links = other.get_mut(&at).unwrap();
     links.get_mut(&name("vxlan0")).unwrap().neighbours.insert(elsewhere, mac(8));
     assert_eq!(told(settle(&mut model, &other)), [(name("br0"), vec![(elsewhere, mac(8))])]);
-    let (place, mark) = (Place::Sandbox("/run/y".into()), Mark::network(NETWORK));
+    let (place, mark) = (Netns::Sandbox("/run/y".into()), Mark::network(NETWORK));
     model.seen.insert(place.clone(), [(name("lo"), SeenLink::default())].into());
     let kind = Kind::Veth { peer_at: place.clone(), peer: name("eth0") };
     let mut port = Link::new(mark, kind, 1450);

@@ -12,13 +12,13 @@ use crate::{
     records::{
         Driver, EndpointId, LinkName, Mac, NetworkOptions, ServiceMode, ServiceRecord, Subnet,
     },
-    tables::Held,
+    tables::OwnedRow,
 };
 
 const NODE: NodeId = NodeId([7; 16]);
 
 /// A network, or a service or an endpoint with an address on it, comes or goes.
-fn change(kind: u8, on: u8, number: u8, is_there: bool) -> Change {
+fn change(kind: u8, on: u8, number: u8, is_there: bool) -> RowChange {
     let (network, name) = (NetworkId([on; 16]), Name::new(&format!("n{on}-{number}")).unwrap());
     let address: IpNet = format!("10.0.{on}.{number}/24").parse().unwrap();
     let key = [on * 16 + number; 16];
@@ -27,19 +27,19 @@ fn change(kind: u8, on: u8, number: u8, is_there: bool) -> Change {
             let (subnets, options) = (vec![Subnet::of(address.trunc())], NetworkOptions::default());
             let record =
                 NetworkRecord { name, driver: Driver::Overlay, subnets, options, created_us: 1 };
-            Change::Network(network, is_there.then_some(record))
+            RowChange::Network(network, is_there.then_some(record))
         }
         1 => {
             let record = ServiceRecord::new(name, network, ServiceMode::Vip);
             let record = ServiceRecord { vips: vec![address.addr()], ..record };
-            Change::Service(ServiceId(key), is_there.then_some(record))
+            RowChange::Service(ServiceId(key), is_there.then_some(record))
         }
         _ => {
             let interface = LinkName::new("eth0").unwrap();
             let local =
                 Local::new(network, name, "x".into(), interface, vec![address], Mac([2; 6]));
-            let row = Held { state: OwnerState::Alive, record: Arc::new(local.record(&[], 0)) };
-            Change::Endpoint(network, (NODE, EndpointId(key)), is_there.then_some(row))
+            let row = OwnedRow { state: OwnerState::Alive, record: Arc::new(local.record(&[], 0)) };
+            RowChange::Endpoint(network, (NODE, EndpointId(key)), is_there.then_some(row))
         }
     }
 }

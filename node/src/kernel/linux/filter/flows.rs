@@ -13,7 +13,7 @@ use std::{
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
-    host::{links::Place, overlay::VXLAN},
+    host::{links::Netns, overlay::VXLAN},
     records::NetworkId,
 };
 
@@ -111,7 +111,7 @@ impl FlowCounters {
     /// # Errors
     /// The network has no bridge on this host, or the kernel is older than Linux 5.12.
     pub fn start(&self, network: NetworkId) -> io::Result<FlowCounter> {
-        let there = self.0.open(&Place::Network(network))?;
+        let there = self.0.open(&Netns::Network(network))?;
         let mut socket = inside(&there, Socket::netfilter)??;
         let new = |kind, flags, attributes: Attributes| {
             message(kind, NLM_F_CREATE | flags, BRIDGE, &attributes.end())
@@ -142,7 +142,7 @@ impl FlowCounters {
 
     /// Whether a counter counts in the namespace that a network has now: it may have been made anew.
     pub fn is_of(&self, counter: &FlowCounter, network: NetworkId) -> bool {
-        let there = self.0.open(&Place::Network(network)).and_then(|there| there.metadata());
+        let there = self.0.open(&Netns::Network(network)).and_then(|there| there.metadata());
         there.is_ok_and(|there| NamespaceId::of(&there) == counter.at)
     }
 }

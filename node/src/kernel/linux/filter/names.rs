@@ -32,11 +32,11 @@ use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
 pub(super) const TABLE: &str = "netnode-names";
 /// `NF_INET_LOCAL_IN`, after all other chains.
-pub(super) const IN: Place = Place { name: "in", hook: 1, priority: 305 };
+pub(super) const IN: BaseChain = BaseChain { name: "in", hook: 1, priority: 305 };
 /// `NF_INET_LOCAL_OUT`, before all other chains.
-pub(super) const OUT: Place = Place { name: "out", hook: 3, priority: -305 };
+pub(super) const OUT: BaseChain = BaseChain { name: "out", hook: 3, priority: -305 };
 /// The same after address translation, and before the chains that filter.
-const AFTER_NAT: Place = Place { name: "after-nat", hook: 3, priority: -90 };
+const AFTER_NAT: BaseChain = BaseChain { name: "after-nat", hook: 3, priority: -90 };
 /// The only register that is needed.
 pub(super) const FIRST: Register = Register(0);
 /// The first byte of IPv4 addresses of the loopback.
@@ -49,7 +49,7 @@ pub(super) const ENGINE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The mark of our own questions to that resolver.
 pub(in super::super) const ENGINE_MARK: u32 = 0x6e6e_0035;
 
-pub(super) struct Place {
+pub(super) struct BaseChain {
     pub(super) name: &'static str,
     hook: u32,
     priority: i32,
@@ -60,7 +60,7 @@ struct Part(u32, Vec<u8>);
 
 /// A rule that writes one port over by another.
 struct Rewrite {
-    at: &'static Place,
+    at: &'static BaseChain,
     address: Part,
     port: Part,
     to: [u8; 2],
@@ -80,7 +80,7 @@ pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16)
     let mut messages = vec![batch(BATCH_BEGIN, &[]), message(NEWTABLE, new, family, &own.end())];
     let places = [&IN, &OUT, &AFTER_NAT].into_iter().take(if at == ENGINE { 3 } else { 2 });
     messages.extend(places.map(|place| message(NEWCHAIN, new, family, &place.chain().end())));
-    let mut add = |place: &Place, expressions| {
+    let mut add = |place: &BaseChain, expressions| {
         let rule = place.rule(expressions).end();
         messages.push(message(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, &rule));
     };
@@ -100,7 +100,7 @@ pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16)
     })
 }
 
-impl Place {
+impl BaseChain {
     fn chain(&self) -> Attributes {
         let hook = Attributes::default()
             .number(chain::HOOKNUM, self.hook)

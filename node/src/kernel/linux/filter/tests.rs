@@ -130,7 +130,7 @@ fn truncated_messages_do_no_harm() {
 }
 
 /// The messages of a dump of these elements, with `each` of them in a message.
-fn told(elements: &Elements, each: usize) -> Vec<Vec<u8>> {
+fn dump_messages(elements: &Elements, each: usize) -> Vec<Vec<u8>> {
     let elements: Vec<_> = elements.iter().collect();
     let parts = elements.chunks(each).flat_map(|part| {
         let part = part.iter().map(|(key, value)| ((*key).clone(), (*value).clone())).collect();
@@ -147,7 +147,7 @@ fn elements_that_one_dump_skips_are_found_by_the_next() {
             !lost.contains(&u32::from_be_bytes(key[..4].try_into().unwrap()))
         };
         let left = all.iter().filter(is_told).map(|(k, v)| (k.clone(), v.clone())).collect();
-        Ok(told(&left, 200))
+        Ok(dump_messages(&left, 200))
     });
     let mut set = Set::default();
     fill(&mut set, || looks.next().unwrap()).unwrap();
@@ -158,7 +158,7 @@ fn elements_that_one_dump_skips_are_found_by_the_next() {
     let mut look = |each| {
         times += 1;
         let few = all.iter().skip(times).map(|(k, v)| (k.clone(), v.clone())).take(400).collect();
-        Ok(told(&few, each))
+        Ok(dump_messages(&few, each))
     };
     fill(&mut set, || look(400)).unwrap();
     assert_eq!(set.elements.len(), 400);

@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     host::{
         firewall::{Bridge, Edit, Egress, Firewall, Layer, SeenFirewall, Tables, rebalance},
-        links::{Mark, Place},
+        links::{Mark, Netns},
         reconcile::{Action, Model, plan_filters},
     },
     records::NetworkId,
@@ -31,8 +31,8 @@ fn firewall(nodes: &[u8]) -> Firewall {
 /// A host, with or without the link.
 fn model(link: bool) -> Model {
     let mut model = Model::default();
-    model.firewalls.insert(Place::Host, SeenFirewall::default());
-    model.seen.insert(Place::Host, BTreeMap::new());
+    model.firewalls.insert(Netns::Host, SeenFirewall::default());
+    model.seen.insert(Netns::Host, BTreeMap::new());
     if link {
         add_link(&mut model, true);
     }
@@ -42,12 +42,12 @@ fn model(link: bool) -> Model {
 fn add_link(model: &mut Model, ours: bool) {
     let mark = ours.then_some(Mark::network(NetworkId([1; 16])));
     let link = SeenLink { mark, ..SeenLink::default() };
-    model.seen.get_mut(&Place::Host).unwrap().insert(name("mesh0"), link);
+    model.seen.get_mut(&Netns::Host).unwrap().insert(name("mesh0"), link);
 }
 
 /// Carries out the plan, and checks that nothing is left to do.
 fn settle(model: &mut Model, firewall: &Firewall) -> Vec<(Layer, Edit)> {
-    let wanted = [(Place::Host, firewall.clone())].into();
+    let wanted = [(Netns::Host, firewall.clone())].into();
     let actions = plan_filters(&wanted, &model.firewalls, &model.seen);
     for action in &actions {
         model.apply(action).unwrap();
@@ -61,7 +61,7 @@ fn settle(model: &mut Model, firewall: &Firewall) -> Vec<(Layer, Edit)> {
 }
 
 fn ours(model: &Model) -> &Tables {
-    &model.firewalls[&Place::Host].ours
+    &model.firewalls[&Netns::Host].ours
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn frames_have_a_table_while_the_link_is_there() {
     add_link(&mut model, true);
     assert!(settle(&mut model, &wanted).iter().all(|(layer, _)| *layer == Layer::Frames));
     assert!(ours(&model).keys().eq([&Layer::Packets, &Layer::Frames]));
-    let gone = Action::RemoveLink { at: Place::Host, name: name("mesh0") };
+    let gone = Action::RemoveLink { at: Netns::Host, name: name("mesh0") };
     model.apply(&gone).unwrap();
     assert_eq!(settle(&mut model, &wanted), [(Layer::Frames, Edit::RemoveTable)]);
     // A foreign link is left alone.
@@ -87,7 +87,7 @@ fn a_chain_that_went_with_its_link_comes_back() {
     let mut model = model(true);
     settle(&mut model, &wanted);
     let whole = ours(&model).clone();
-    let gone = Action::RemoveLink { at: Place::Host, name: name("mesh0") };
+    let gone = Action::RemoveLink { at: Netns::Host, name: name("mesh0") };
     model.apply(&gone).unwrap();
     add_link(&mut model, true);
     assert_ne!(settle(&mut model, &wanted), []);

@@ -76,7 +76,7 @@ impl Host {
             aliases: vec![],
             addresses: [format!("10.255.0.{n}/24"), format!("fd00::{n}/64")].map(net).into(),
             mac: Mac::random([n; 6]),
-            sandbox: "host".into(),
+            netns: "host".into(),
             tunnels: vec![],
             moves: 0,
             mtu: 1450,

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     host::{
-        links::{Place, Route},
+        links::{Netns, Route},
         planner::{Busy, Host, Planner},
         tunnels::Tunnels,
     },
@@ -83,8 +83,8 @@ fn local(n: u8, on: u8, sandbox: u8, gw_priority: i32) -> Local {
     }
 }
 
-fn link(n: u8) -> WayOut {
-    WayOut {
+fn link(n: u8) -> EgressLink {
+    EgressLink {
         network: GATEWAY,
         interface: "gw0".parse().unwrap(),
         addresses: vec![format!("10.9.0.{n}/16").parse().unwrap()],
@@ -95,25 +95,25 @@ fn link(n: u8) -> WayOut {
 
 /// Attaches as the daemon does: with a link if the container needs one.
 fn attach(locals: &mut Locals, n: u8, mut new: Local, catalog: &Catalog) {
-    let sandbox = new.sandbox.clone();
+    let sandbox = new.netns.clone();
     let mut there = locals.clone();
     there.insert(id(n), new.clone());
     settle(&mut there, &sandbox, catalog, None);
-    new.way_out = there.values().any(|local| lacks_link(local, catalog)).then(|| link(n));
+    new.egress_link = there.values().any(|local| lacks_link(local, catalog)).then(|| link(n));
     locals.insert(id(n), new);
     settle(locals, &sandbox, catalog, None);
 }
 
 fn detach(locals: &mut Locals, n: u8, catalog: &Catalog) {
     let Some(gone) = locals.remove(&id(n)) else { return };
-    let links = [gone.way_out.clone(), Some(link(n + 100))].into_iter().flatten();
-    settle(locals, &gone.sandbox, catalog, links.map(|link| (id(n), link)));
+    let links = [gone.egress_link.clone(), Some(link(n + 100))].into_iter().flatten();
+    settle(locals, &gone.netns, catalog, links.map(|link| (id(n), link)));
 }
 
 /// Default routes in a sandbox, by what is planned for the kernel.
 fn default_routes(planner: &mut Planner, sandbox: &str, is_v4: bool) -> usize {
     let plan = planner.plan(&Busy::new());
-    let links = plan.desired.links.get(&Place::Sandbox(sandbox.to_string()));
+    let links = plan.desired.links.get(&Netns::Sandbox(sandbox.to_string()));
     let routes = links.into_iter().flatten().flat_map(|(_, link)| &link.routes);
     let all = routes.filter(|Route { to, .. }| to.prefix_len() == 0);
     all.filter(|route| route.to.addr().is_ipv4() == is_v4).count()
@@ -157,7 +157,7 @@ proptest! {
             }
             planner.handle_locals(Arc::new(locals.clone()));
             for sandbox in ["/run/netns/0", "/run/netns/1"] {
-                let there: Vec<&Local> = locals.values().filter(|l| l.sandbox == sandbox).collect();
+                let there: Vec<&Local> = locals.values().filter(|l| l.netns == sandbox).collect();
                 let is_open = |l: &&&Local| l.network != NetworkId([6; 16]);
                 let open = usize::from(there.iter().any(|l| is_open(&l)));
                 prop_assert_eq!(default_routes(&mut planner, sandbox, true), open, "{:?}", there);
@@ -166,7 +166,7 @@ proptest! {
                 let highest = there.iter().filter(is_open).map(|l| l.gw_priority).max();
                 let leading = there.iter().find(|l| l.default_route);
                 prop_assert_eq!(leading.map(|l| l.gw_priority), highest);
-                prop_assert!(there.iter().filter(|l| l.way_out.is_some()).count() <= 1);
+                prop_assert!(there.iter().filter(|l| l.egress_link.is_some()).count() <= 1);
             }
         }
     }
@@ -177,7 +177,7 @@ fn connections_to_the_outside_survive_the_network_that_they_began_with() {
     let (catalog, mut locals) = (catalog(), Locals::new());
     attach(&mut locals, 1, local(1, 1, 0, 0), &catalog);
     attach(&mut locals, 2, local(2, 2, 0, 0), &catalog);
-    let before = locals[&id(1)].way_out.clone().unwrap();
+    let before = locals[&id(1)].egress_link.clone().unwrap();
     let mut planner = planner(&catalog);
     let mut links = |locals: &Locals| {
         planner.handle_locals(Arc::new(locals.clone()));
@@ -189,8 +189,8 @@ fn connections_to_the_outside_survive_the_network_that_they_began_with() {
     };
     let before_it = links(&locals);
     detach(&mut locals, 1, &catalog);
-    let after = locals[&id(2)].way_out.clone().unwrap();
-    assert_eq!(after, WayOut { id: Some(id(1)), ..before });
+    let after = locals[&id(2)].egress_link.clone().unwrap();
+    assert_eq!(after, EgressLink { id: Some(id(1)), ..before });
     assert_eq!(links(&locals), before_it, "the kernel has nothing to change");
 }
 
@@ -203,7 +203,7 @@ fn ports_lead_to_a_container_whichever_network_has_the_default_route() {
         planner.handle_locals(Arc::new(locals.clone()));
         let plan = planner.plan(&Busy::new());
         assert_eq!(plan.faults, BTreeMap::new());
-        let host = &plan.desired.firewalls[&Place::Host];
+        let host = &plan.desired.firewalls[&Netns::Host];
         host.published.iter().map(|(front, to)| (front.port, to.v4[0].to_string())).collect()
     };
     attach(&mut locals, 1, publishes("8081:80", local(1, 1, 0, 0)), &catalog);

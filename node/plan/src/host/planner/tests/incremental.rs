@@ -10,7 +10,7 @@ const LAN: NetworkId = NetworkId([5; 16]);
 enum Input {
     Other(Step),
     Row { network: NetworkId, n: u8, claims: [u8; 3], moves: u32, is_there: bool },
-    Local { network: NetworkId, n: u8, claims: [u8; 3], sandbox: u8, publishes: bool },
+    Local { network: NetworkId, n: u8, claims: [u8; 3], netns: u8, publishes: bool },
     Catalog { web_vni: Option<u32>, has_gateway: bool },
     Services(bool),
     Mtu(u32),
@@ -28,7 +28,7 @@ fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
             |(network, n, claims, moves, is_there)| Input::Row { network, n, claims, moves, is_there }
         ),
         6 => (network(), 1..7_u8, claims(), 0..5_u8, bool()).prop_map(
-            |(network, n, claims, sandbox, publishes)| Input::Local { network, n, claims, sandbox, publishes }
+            |(network, n, claims, sandbox, publishes)| Input::Local { network, n, claims, netns: sandbox, publishes }
         ),
         1 => (proptest::option::of(5000..5002_u32), bool())
             .prop_map(|(web_vni, has_gateway)| Input::Catalog { web_vni, has_gateway }),
@@ -46,13 +46,14 @@ fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
 /// An endpoint with the name, the address and the hardware address that have these numbers.
 fn claiming(network: NetworkId, n: u8, [called, address, mac]: [u8; 3]) -> Local {
     let plain = local(network, n);
-    let way_out = plain.way_out.clone().filter(|_| [WEB, SEALED].contains(&network));
+    let egress_link = plain.egress_link.clone().filter(|_| [WEB, SEALED].contains(&network));
     Local {
         name: name(&format!("name-{called}")),
         addresses: vec![format!("10.0.0.{address}/24").parse().unwrap()],
         mac: Mac([2, 0, 0, 0, 0, mac]),
         interface: format!("eth{n}").parse().unwrap(),
-        way_out: way_out.map(|out| WayOut { interface: format!("gw{n}").parse().unwrap(), ..out }),
+        egress_link: egress_link
+            .map(|out| EgressLink { interface: format!("gw{n}").parse().unwrap(), ..out }),
         ..plain
     }
 }
@@ -77,16 +78,19 @@ impl Input {
             Self::Row { network, n, claims, moves, is_there } => {
                 let local = Local { moves, ..claiming(network, n, claims) };
                 let record = Arc::new(local.record(&["192.0.2.2".parse().unwrap()], 1400));
-                let row = is_there.then_some(Held { state: OwnerState::Alive, record });
-                planner.handle_change(Change::Endpoint(network, (NodeId([2; 16]), id(n)), row));
+                let row = is_there.then_some(OwnedRow { state: OwnerState::Alive, record });
+                planner.handle_change(RowChange::Endpoint(network, (NodeId([2; 16]), id(n)), row));
             }
-            Self::Local { network, n, claims, sandbox, publishes } => {
+            Self::Local { network, n, claims, netns: sandbox, publishes } => {
                 let mut locals = Locals::clone(planner.locals());
                 let sandbox =
                     if sandbox == 0 { HOST.into() } else { format!("/run/netns/{sandbox}") };
                 let published = publishes.then(|| format!("900{n}:80").parse().unwrap());
                 let published = published.into_iter().collect();
-                locals.insert(id(n), Local { sandbox, published, ..claiming(network, n, claims) });
+                locals.insert(
+                    id(n),
+                    Local { netns: sandbox, published, ..claiming(network, n, claims) },
+                );
                 planner.handle_locals(Arc::new(locals));
             }
             Self::Catalog { web_vni, has_gateway } => {
