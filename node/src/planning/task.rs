@@ -89,8 +89,6 @@ impl Reconciler {
 impl Planning {
     /// Works until the last handle or the node is gone.
     pub(super) async fn run(mut self) {
-        self.tables.catalog.mark_changed();
-        self.tables.services.mark_changed();
         self.take_tables();
         let mut commands = Vec::new();
         let mut again = interval(AGAIN);
@@ -206,12 +204,8 @@ impl Planning {
     /// Hands the planner the latest snapshots.
     pub(super) fn take_tables(&mut self) {
         let Tables { catalog, services, rows, .. } = &mut self.tables;
-        if catalog.has_changed().unwrap_or(false) {
-            self.planner.handle_catalog(catalog.borrow_and_update().clone());
-        }
-        if services.has_changed().unwrap_or(false) {
-            self.planner.handle_services(services.borrow_and_update().clone());
-        }
+        self.planner.handle_catalog(catalog.borrow_and_update().clone());
+        self.planner.handle_services(services.borrow_and_update().clone());
         let rows = rows.borrow_and_update().clone();
         self.planner.handle_tables(&rows);
     }

@@ -274,6 +274,9 @@ impl Planner {
 
     /// The networks are these from now on.
     pub fn handle_catalog(&mut self, catalog: Arc<Catalog>) {
+        if Arc::ptr_eq(&self.catalog, &catalog) {
+            return;
+        }
         for (network, listed) in self.networks.keys().map(|id| (*id, catalog.get(*id))) {
             if listed != self.catalog.get(network) {
                 self.outdated.note_containers_on(network, &self.locals);
@@ -289,6 +292,9 @@ impl Planner {
 
     /// The services are these from now on.
     pub fn handle_services(&mut self, services: Arc<Services>) {
+        if Arc::ptr_eq(&self.services, &services) {
+            return;
+        }
         self.balances.put_services(&services);
         self.services = services;
         self.stale = true;

@@ -271,7 +271,8 @@ impl Planner {
 
     /// Endpoints of this host that another node has by now.
     fn moved(&self, network: NetworkId) -> BTreeMap<EndpointId, NodeId> {
-        let own = self.on(network).map(|(id, local)| (id, local.moves)).collect();
+        let own = self.on(network).filter(|(_, local)| local.network == network);
+        let own = own.map(|(id, local)| (id, local.moves)).collect();
         let rows = self.tables.of(network).into_iter().flat_map(Rows::records);
         overlay::moved_away(rows, self.host.node, &own)
     }
