@@ -27,7 +27,7 @@ use crate::{
 const PERIOD: Duration = Duration::from_secs(10);
 /// Members that join together cause one look, and so do changes of links and addresses.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// The shortest time between two looks because of links and addresses: each container brings some.
+/// The shortest time between two looks because of links and addresses: containers of others bring some.
 const SPACING: Duration = Duration::from_millis(500);
 
 impl Endpoints {

@@ -42,6 +42,16 @@ pub(super) fn dump(socket: &mut Socket) -> io::Result<Vec<RawLink>> {
 }
 
 impl RawLink {
+    /// The link in the body of a notification.
+    pub(super) fn of(body: &[u8]) -> Self {
+        Self(body.to_vec())
+    }
+
+    /// Whether it only tells the state of a bridge port (`AF_BRIDGE`). A change of the link itself is told apart.
+    pub(super) fn is_bridge_port_notice(&self) -> bool {
+        self.0.first().is_some_and(|family| i32::from(*family) == nix::libc::AF_BRIDGE)
+    }
+
     pub(super) fn index(&self) -> u32 {
         number(self.0.get(INDEX..))
     }

@@ -34,6 +34,7 @@ use tokio::{
 
 use super::{
     filter,
+    links::RawLink,
     namespace::{Namespaces, inside},
     policy,
     removals::Removals,
@@ -263,7 +264,8 @@ impl HostChanges {
     pub fn new() -> io::Result<Self> {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         let host = File::open("/proc/self/ns/net")?;
-        let open = || Notices::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTING, |_, _| true);
+        let open =
+            || Notices::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTING, is_not_our_link);
         #[allow(
             deprecated,
             reason = "what is owned here stays open; its successor is unsafe to call"
@@ -277,11 +279,22 @@ impl HostChanges {
     /// # Errors
     /// The kernel's notifications can't be waited for.
     pub async fn next(&self) -> io::Result<()> {
-        let mut ready = self.0.readable().await?;
-        self.0.get_ref().forget();
-        ready.clear_ready();
-        Ok(())
+        loop {
+            let mut ready = self.0.readable().await?;
+            let is_change = self.0.get_ref().about_ours();
+            ready.clear_ready();
+            if is_change {
+                return Ok(());
+            }
+        }
     }
+}
+
+/// Each container brings notifications about its links, and reading all links of a full host makes the next one wait.
+fn is_not_our_link(kind: u16, message: &[u8]) -> bool {
+    let link = message.get(super::socket::HEADER..).map(RawLink::of);
+    let is_link = matches!(kind, nix::libc::RTM_NEWLINK | nix::libc::RTM_DELLINK);
+    !(is_link && link.is_some_and(|link| link.is_bridge_port_notice() || link.mark().is_some()))
 }
 
 impl AsRawFd for Notices {
