@@ -92,8 +92,12 @@ impl Kept {
         let locals: Locals = rows.filter_map(|row| Some((row.id, local(&row.record)?))).collect();
         self.planner.handle_host(Host { node, ..self.planner.host().clone() });
         self.planner.handle_locals(Arc::new(locals));
-        self.planner.handle_settled();
         self.planner.handle_catalog(Arc::new(catalog(networks)));
+        if !self.planner.left().is_empty() {
+            // The kernel clears the sandboxes that were left.
+            self.planner.plan(&Busy::new());
+            self.planner.handle_settled();
+        }
         let mut plan = self.planner.plan(&Busy::new()).clone();
         let wanted = Arc::make_mut(&mut plan.desired);
         wanted.firewalls.values_mut().for_each(|firewall| firewall.balances.clear());

@@ -364,10 +364,10 @@ impl Planner {
         self.heard = true;
     }
 
-    /// The kernel is as the last plan wants it: nothing is left in sandboxes without endpoints.
+    /// The kernel is as the last plan wants it: nothing is left in sandboxes that had no endpoints in that plan.
     pub fn handle_settled(&mut self) {
         self.stale |= !self.left.is_empty();
-        self.left.clear();
+        self.left.retain(|sandbox| self.outdated.containers.contains(sandbox));
     }
 
     /// Whether another plan may follow from what changed since the last one. Ports that could not be had are tried again

@@ -313,6 +313,17 @@ fn a_sandbox_that_is_left_is_cleared_until_nothing_is_there() {
 }
 
 #[test]
+fn a_report_on_an_older_plan_does_not_clear_a_sandbox() {
+    let mut planner = planner();
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
+    planner.plan(&Busy::new());
+    planner.handle_locals(Arc::default());
+    planner.handle_settled();
+    let sandbox = Netns::Sandbox("/run/netns/1".into());
+    assert_eq!(planner.plan(&Busy::new()).desired.links.get(&sandbox), Some(&Links::new()));
+}
+
+#[test]
 fn endpoints_that_claim_the_same_are_told_apart() {
     let planner = {
         let mut planner = planner();
