@@ -201,12 +201,12 @@ impl Planning {
         self.replan();
     }
 
-    /// Hands the planner the latest snapshots.
+    /// Hands the planner the latest snapshots. They are not marked as seen: the loop still wakes up to plan for them.
     pub(super) fn take_tables(&mut self) {
-        let Tables { catalog, services, rows, .. } = &mut self.tables;
-        self.planner.handle_catalog(catalog.borrow_and_update().clone());
-        self.planner.handle_services(services.borrow_and_update().clone());
-        let rows = rows.borrow_and_update().clone();
+        let Tables { catalog, services, rows, .. } = &self.tables;
+        self.planner.handle_catalog(catalog.borrow().clone());
+        self.planner.handle_services(services.borrow().clone());
+        let rows = rows.borrow().clone();
         self.planner.handle_tables(&rows);
     }
 

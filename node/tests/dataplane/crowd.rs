@@ -1,6 +1,9 @@
 //! Many endpoints on one host, endpoints that come and go, and hosts and sandboxes that are cut off or gone.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    thread,
+};
 
 use netdb_tests::effort::few_or_many;
 use netnode_api::endpoints::AttachEndpoint;
@@ -160,4 +163,27 @@ fn a_host_holds_no_rows_of_networks_that_it_has_no_endpoint_on() {
     daemons[0].kill();
     daemons[0].start();
     until("it has left", || !takes_part(&daemons[0]));
+}
+
+#[test]
+fn refused_attaches_do_not_hide_endpoints_of_other_hosts() {
+    let test = "refused_attaches_do_not_hide_endpoints_of_other_hosts";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = cluster(&lab, 2);
+    let near = lab.namespace("near");
+    daemons[0].attach("web", "near", &near);
+    let (network, name, netns) = ("web".into(), "twin".into(), near.to_str().unwrap().into());
+    let interface = Some("eth0".into());
+    let twin = AttachEndpoint { network, name, netns, interface, ..AttachEndpoint::default() };
+    for nth in 0..8 {
+        let far = lab.namespace(&format!("far{nth}"));
+        let endpoint = thread::scope(|scope| {
+            let attach = scope.spawn(|| daemons[1].attach("web", &format!("far{nth}"), &far));
+            while !attach.is_finished() {
+                daemons[0].ask(daemons[0].client.attach_endpoint(&twin)).unwrap_err();
+            }
+            attach.join().unwrap()
+        });
+        until("it is reached", || answers(&near, addresses(&endpoint)[0], 56));
+    }
 }
