@@ -243,7 +243,7 @@ impl Endpoints {
             return Err(AttachError::NoV6(subnet.prefix));
         }
         // Ended sandboxes are withdrawn first: a restarted container finds its name, ports and addresses free.
-        self.withdraw_ended(|local| wish.may_collide(network, local)).await;
+        let withdrawals = self.withdraw_ended(|local| wish.may_collide(network, local)).await;
         if let Some(known) = self.with_key(wish.key.as_deref()) {
             return Ok(known);
         }
@@ -251,7 +251,7 @@ impl Endpoints {
             return Err(AttachError::Exists { name: wish.name, id });
         }
         // Keeps the namespace open until the endpoint does.
-        let sandbox = self.sandbox_at(&wish.netns)?;
+        let sandbox = self.live_sandbox_at(&wish.netns).await?;
         sandbox.name().clone_into(&mut wish.netns);
         let for_host = wish.netns == HOST && !wish.hand_over;
         if for_host {
@@ -279,7 +279,7 @@ impl Endpoints {
         let mut taken = Vec::new();
         let mut attached = self.attach_with(network, &listed, wish.clone(), &mut taken).await;
         if matches!(attached, Err(AttachError::NoAddress { .. }))
-            && self.withdraw_ended(|_| true).await
+            && self.withdraw_ended(|_| true).await != withdrawals
         {
             self.give_back_unused(mem::take(&mut taken)).await?;
             attached = self.attach_with(network, &listed, wish, &mut taken).await;

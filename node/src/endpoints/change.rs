@@ -117,7 +117,7 @@ impl Endpoints {
         loop {
             let found = interface_at(path.to_owned(), mark, is_ours).await;
             if let Some(interface) = found {
-                let hold = self.sandbox_at(path)?;
+                let hold = self.live_sandbox_at(path).await?;
                 let netns = hold.name().to_owned();
                 let namespace = self.identity_of(&netns).await;
                 let interface = match interface {

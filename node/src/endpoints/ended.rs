@@ -41,8 +41,8 @@ const MAX_ENDED: usize = 1024;
 #[derive(Clone, Debug)]
 pub(super) struct SandboxHandles {
     pub(super) sandboxes: Sandboxes,
-    /// Held while ended sandboxes are withdrawn.
-    ending: Arc<Mutex<()>>,
+    /// Held while ended sandboxes are withdrawn. Counts the withdrawals.
+    ending: Arc<Mutex<u64>>,
     /// Recently ended endpoints, the oldest first.
     ended: Arc<Mutex<VecDeque<(NetworkId, Name)>>>,
     /// Tells of each as it ends. A listener that is [`MAX_ENDED`] behind misses the oldest.
@@ -117,22 +117,22 @@ impl Endpoints {
     }
 
     /// Looks at the sandboxes of these endpoints, and withdraws all endpoints of those that have ended. When this returns,
-    /// their names, ports and addresses are free. Returns whether there were any.
-    pub(super) async fn withdraw_ended(&self, is_suspect: impl Fn(&Local) -> bool) -> bool {
+    /// their names, ports and addresses are free. Returns the number of withdrawals so far, by whichever task.
+    pub(super) async fn withdraw_ended(&self, is_suspect: impl Fn(&Local) -> bool) -> u64 {
         // An attach waits here for a withdrawal that began before it.
-        let _ending = self.held.ending.lock().await;
+        let mut count = self.held.ending.lock().await;
         // Read before the look: endpoints that are attached meanwhile must not be judged by it.
         let locals = self.locals();
         let suspects = locals.values().filter(|local| local.netns != HOST && is_suspect(local));
         let suspects: BTreeSet<String> = suspects.map(|local| local.netns.clone()).collect();
         if suspects.is_empty() {
-            return false;
+            return *count;
         }
-        let Ok(there) = self.sandboxes_there(Some(suspects.clone())).await else { return false };
+        let Ok(there) = self.sandboxes_there(Some(suspects.clone())).await else { return *count };
         let gone = &suspects - &there;
         let ended = locals.filtered(|_, local| gone.contains(&local.netns));
         if ended.is_empty() {
-            return false;
+            return *count;
         }
         if let Err(error) = self.let_go(&ended).await {
             tracing::warn!("endpoints of sandboxes that have ended are still there: {error}");
@@ -141,7 +141,8 @@ impl Endpoints {
         let locals = self.locals();
         let is_used = |path: &str| locals.values().any(|local| local.netns == path);
         self.held.sandboxes.release(|path| !gone.contains(path) || is_used(path));
-        true
+        *count += 1;
+        *count
     }
 
     /// The sandboxes that still exist, of `only` these or of all.

@@ -46,8 +46,20 @@ impl Endpoints {
         self.held.sandboxes.clone()
     }
 
-    /// Opens the namespace at a path, and keeps it open as a sandbox.
-    pub(super) fn sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
+    /// Opens the namespace at a path, and keeps it open as a sandbox. If it is held under another name that has ended,
+    /// the endpoints of that name are withdrawn first: a new endpoint would go with them.
+    pub(super) async fn live_sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
+        let sandbox = self.sandbox_at(path)?;
+        if sandbox.name() == path || sandbox.name() == HOST {
+            return Ok(sandbox);
+        }
+        let other_name = sandbox.name().to_owned();
+        drop(sandbox);
+        self.withdraw_ended(|local| local.netns == other_name).await;
+        self.sandbox_at(path)
+    }
+
+    fn sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
         let there = Namespace::open(path)
             .map_err(|error| SandboxError::Path { path: path.to_owned(), error })?;
         self.held.sandboxes.hold(path, there).map_err(|_| SandboxError::Called(path.to_owned()))

@@ -1,14 +1,15 @@
 //! Sandboxes that end, and paths that lead to other ones afterwards.
 
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command},
+    thread,
 };
 
 use netnode_api::{endpoints::AttachEndpoint, services::CreateService};
 
 use crate::{
-    daemon::{Daemon, addresses, cluster, serving, until},
+    daemon::{Daemon, addresses, cluster, create_small, serving, until},
     gone_clients::in_use,
     lab::{Lab, by_hand, inside, links},
     names::{short, site},
@@ -238,4 +239,42 @@ fn addresses_are_free_when_the_disk_fills_up_while_sandboxes_end() {
     std::fs::remove_dir(&unfinished).unwrap();
     until("all have gone", || names(&daemons[0]).is_empty());
     until("their addresses are free", || in_use(&daemons[0]).iter().all(|(_, used)| used == "0"));
+}
+
+#[test]
+fn containers_that_replace_ended_ones_all_get_an_address_of_a_full_subnet() {
+    let test = "containers_that_replace_ended_ones_all_get_an_address_of_a_full_subnet";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = cluster(&lab, 2);
+    create_small(&daemons);
+    let mut old: Vec<PathBuf> = Vec::new();
+    for round in 0..6 {
+        let names: Vec<_> = (0..5).map(|nth| format!("box{round}x{nth}")).collect();
+        let new: Vec<_> = names.iter().map(|name| lab.namespace(name)).collect();
+        for sandbox in &old {
+            lab.remove_namespace(sandbox);
+        }
+        thread::scope(|scope| {
+            for (name, sandbox) in names.iter().zip(&new) {
+                scope.spawn(|| daemons[0].attach_slowly("small", name, sandbox));
+            }
+        });
+        old = new;
+    }
+}
+
+#[test]
+fn a_namespace_that_lost_its_path_is_attached_by_its_process() {
+    let test = "a_namespace_that_lost_its_path_is_attached_by_its_process";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let daemons = cluster(&lab, 1);
+    for round in 0..6 {
+        let pod = lab.namespace(&format!("pod{round}"));
+        let process = sleep_in(&pod);
+        daemons[0].attach("web", "by-path", &pod);
+        lab.remove_namespace(&pod);
+        let path = format!("/proc/{}/ns/net", process.0.id());
+        assert_eq!(daemons[0].attach("web", "by-process", Path::new(&path)).netns, path);
+        assert_eq!(names(&daemons[0]), ["by-process"]);
+    }
 }
