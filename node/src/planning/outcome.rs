@@ -110,6 +110,13 @@ fn refused(Failure { action, error }: &Failure, wanted: &Desired) -> State {
              vSwitch's: free it, or set another vxlan_port on all nodes"
         ));
     }
+    if is(Errno::EXFULL) {
+        return State::Error(
+            "the bridge is full: Linux allows 1,023 ports on one, so a host has that many endpoints of a network at \
+             most, and that many containers with egress; detach some, or use another host"
+                .into(),
+        );
+    }
     if let Action::AddLink { link, .. } = action {
         if is(Errno::EOPNOTSUPP)
             && let Some(feature) = missing_feature(&link.kind)

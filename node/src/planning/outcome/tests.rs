@@ -63,6 +63,8 @@ fn what_the_kernel_refuses_is_said_in_words() {
     assert!(told.starts_with("this kernel has no macvlans (CONFIG_MACVLAN)"), "{told}");
     let [_, State::Error(told)] = after(Errno::EBUSY) else { panic!("no error") };
     assert!(told.contains("eth9 is in use as a port of a bridge"), "{told}");
+    let [_, State::Error(told)] = after(Errno::EXFULL) else { panic!("no error") };
+    assert!(told.starts_with("the bridge is full: Linux allows 1,023 ports"), "{told}");
     let [_, State::Pending(told)] = after(Errno::EINVAL) else { panic!("not pending") };
     assert_eq!(told, "making eth0 in /run/other: Invalid argument (os error 22)");
 }
