@@ -77,7 +77,12 @@ impl Planner {
     pub fn handle_port_in_use(&mut self, port: &Published) {
         let has = |had: &Published| had.single(port.front.port).as_ref() == Some(port);
         self.plan.mesh.open.retain(|open| !has(&Published::from(*open)));
-        self.plan.ports.given.values_mut().for_each(|given| given.retain(|had| !has(had)));
+        for (id, given) in &mut self.plan.ports.given {
+            if given.extract_if(.., |had| has(had)).count() > 0 {
+                // The next plan can't tell any more that this container had the port.
+                self.outdated.note_container_of(*id, &self.locals);
+            }
+        }
     }
 
     /// Gives endpoints the ports that their services publish on each host that has a backend.
