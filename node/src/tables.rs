@@ -239,7 +239,7 @@ impl Reader {
             let what = What::Subnet { network, name, subnet: subnet.prefix };
             match spaces::addresses(subnet) {
                 Ok(space) => {
-                    self.ipam.open(SpaceId::Subnet(network, place), &what, space, role).await?
+                    self.ipam.open(SpaceId::Subnet(network, place), &what, space, role).await?;
                 }
                 Err(error) => tracing::warn!(%network, subnet = %subnet.prefix, "{error}"),
             }

@@ -225,7 +225,8 @@ fn copy_directory(from: &Path, to: &Path) {
     // Files of an earlier tree would make its modules ambiguous.
     for stale in fs::read_dir(to).into_iter().flatten().flatten() {
         if !from.join(stale.file_name()).exists() {
-            let removed = fs::remove_dir_all(stale.path()).or_else(|_| fs::remove_file(stale.path()));
+            let removed =
+                fs::remove_dir_all(stale.path()).or_else(|_| fs::remove_file(stale.path()));
             removed.expect("the copy is ours");
         }
     }

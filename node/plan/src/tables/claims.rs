@@ -77,7 +77,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
         let places: BTreeSet<C::Key> = before.iter().chain(&now).map(Claim::place).collect();
         let mut changed = BTreeSet::new();
         for place in places {
-            let there = self.places.get(&place).map(|there| there.as_slice()).unwrap_or_default();
+            let there = self.places.get(&place).map(Vec::as_slice).unwrap_or_default();
             let mut there: Vec<_> = there.iter().filter(|of| of.id != id).cloned().collect();
             for claim in now.iter().filter(|claim| claim.place() == place).cloned() {
                 there.extend(age.clone().map(|age| Claimed { age, id, claim, with: None }));

@@ -54,7 +54,9 @@ fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
     let endpoints: Vec<Endpoint> = numbers.iter().map(endpoint).collect();
     let network = Network { id: ID, record, uplink_mtu: 1460, filters_bridges: false };
     let mut wanted = desired(&network, &endpoints.iter().collect::<Vec<_>>());
-    endpoints.iter().for_each(|endpoint| wanted.absorb(&plug(&network, endpoint)));
+    for endpoint in endpoints {
+        wanted.absorb(&plug(&network, &endpoint));
+    }
     wanted
 }
 

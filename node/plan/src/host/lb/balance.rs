@@ -119,7 +119,7 @@ impl Balance {
             return;
         }
         let tier = |spread: &Spread| (Family::of(address), spread.slots.len());
-        if let Some(tier) = before.map(|before| tier(before))
+        if let Some(tier) = before.map(&tier)
             && let Some(count) = self.tiers.get_mut(&tier)
         {
             *count -= 1;

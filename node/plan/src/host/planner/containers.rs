@@ -82,7 +82,9 @@ impl Planner {
             containers = Containers::default();
         }
         // First, since a link may have gone from one to another.
-        outdated.iter().for_each(|sandbox| containers.remove(sandbox));
+        for sandbox in outdated {
+            containers.remove(sandbox);
+        }
         self.update_balances(&mut containers);
         let mut by_sandbox: BTreeMap<&str, Locals> = BTreeMap::new();
         for (id, local) in self.locals.iter().filter(|(_, it)| all || outdated.contains(&it.netns))

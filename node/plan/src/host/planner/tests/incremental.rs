@@ -97,7 +97,7 @@ impl Input {
                 planner.handle_catalog(catalog_with(web_vni, has_gateway));
             }
             Self::Services(any) => {
-                planner.handle_services(if any { services() } else { Arc::default() })
+                planner.handle_services(if any { services() } else { Arc::default() });
             }
             Self::Mtu(uplink_mtu) => planner.handle_host(Host { uplink_mtu, ..host() }),
             Self::FiltersBridges(filters_bridges) => {
