@@ -99,9 +99,9 @@ const OTHERS: [Break; 10] = [
     },
     Break {
         what: "keyring: the old key is removed while others still use it",
-        file: "netdb/core/src/node/keys.rs",
-        rule: "if stage == KeyStage::RemoveOlder && keyring",
-        broken: "if stage >= KeyStage::Use && keyring",
+        file: "netdb/core/src/node/rotation.rs",
+        rule: "if step.is_finished() && keyring",
+        broken: "if step.stage >= KeyStage::Use && keyring",
         shows: "rotation",
     },
 ];

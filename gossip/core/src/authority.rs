@@ -88,6 +88,19 @@ impl fmt::Display for AuthorityId {
     }
 }
 
+/// The text is not the id of an authority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected the id of an authority: 64 hexadecimal digits")]
+pub struct ParseAuthorityIdError;
+
+impl core::str::FromStr for AuthorityId {
+    type Err = ParseAuthorityIdError;
+    fn from_str(text: &str) -> Result<Self, ParseAuthorityIdError> {
+        let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok();
+        bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(ParseAuthorityIdError)
+    }
+}
+
 impl fmt::Debug for AuthorityId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().take(4).try_for_each(|byte| write!(f, "{byte:02x}"))

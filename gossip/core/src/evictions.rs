@@ -44,7 +44,7 @@ pub struct Eviction {
 /// All evictions that a node knows, and the secret that came with the latest.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evictions {
-    /// In a cluster that was founded without an authority: the first that this node heard of.
+    /// In a cluster that was founded without an authority: the first that was named to this node.
     authority: Option<AuthorityId>,
     /// In order of their number. None of them repeats another.
     known: Vec<Eviction>,
@@ -99,12 +99,24 @@ impl Evictions {
         self.known.iter().any(|one| one.out.binary_search(&node).is_ok())
     }
 
+    /// Whether a node is out that the maker of the latest eviction took for a member, and may have given its secret.
+    pub fn are_split(&self) -> bool {
+        let Some((latest, beside)) = self.known.split_last() else { return false };
+        beside.iter().flat_map(|one| &one.out).any(|node| latest.out.binary_search(node).is_err())
+    }
+
+    /// The nodes that stay by every eviction.
+    pub fn staying_in_all(&self) -> impl Iterator<Item = NodeId> {
+        let first = self.known.first().into_iter().flat_map(|one| one.stay.iter().copied());
+        first.filter(|node| self.known.iter().all(|one| one.stay.binary_search(node).is_ok()))
+    }
+
     /// The authority that this node obeys in a cluster that was founded without one.
     pub fn authority(&self) -> Option<AuthorityId> {
         self.authority
     }
 
-    /// Whether evictions by this authority count.
+    /// Whether evictions by this authority count, or will once it is [named](Self::hear_of).
     pub fn obeys(&self, cluster: ClusterId, authority: AuthorityId) -> bool {
         if cluster.names_authority() {
             return authority.cluster() == cluster;
@@ -112,7 +124,7 @@ impl Evictions {
         self.authority.is_none_or(|first| first == authority)
     }
 
-    /// Hears of an authority. In a cluster that was founded without one, the first counts from then on.
+    /// Takes an authority that an administrator names. In a cluster that was founded without one, the first counts from then on.
     /// Returns whether that changed anything.
     pub fn hear_of(&mut self, cluster: ClusterId, authority: AuthorityId) -> bool {
         let is_first = !cluster.names_authority() && self.authority.is_none();
@@ -157,13 +169,13 @@ impl Evictions {
         told: Vec<Eviction>,
         secret: Option<AdmissionSecret>,
     ) -> bool {
-        let mut authority = self.authority;
+        if !cluster.names_authority() && self.authority.is_none() {
+            return false;
+        }
         let mut all = self.known.clone();
         for one in told {
             let is_news = !all.contains(&one) && !all.iter().any(|known| known.repeats(&one));
             if is_news && self.obeys(cluster, one.authority) && one.is_whole(cluster) {
-                authority =
-                    authority.or(Some(one.authority).filter(|_| !cluster.names_authority()));
                 all.retain(|known| !one.repeats(known));
                 all.push(one);
             }
@@ -176,7 +188,7 @@ impl Evictions {
         if all == self.known || all.len() > MAX_BESIDE || secret.is_none() {
             return false;
         }
-        (self.authority, self.known, self.secret) = (authority, all, secret);
+        (self.known, self.secret) = (all, secret);
         true
     }
 
@@ -301,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_founded_without_an_authority_obeys_the_first() {
+    fn a_cluster_founded_without_an_authority_obeys_the_first_that_is_named() {
         let cluster = ClusterId([1; 16]);
         let (secret, stay) = ([7; 32], nodes(&[2]));
         let mut here = Evictions::default();
@@ -313,8 +325,8 @@ mod tests {
         assert!(!here.merge(cluster, [second].into(), Some(secret)));
         assert!(here.merge(cluster, [first.clone()].into(), Some(secret)));
         let mut other = Evictions::default();
-        assert!(other.merge(cluster, [first].into(), Some(secret)));
-        assert_eq!(other.authority(), Some(authority(2).id()));
+        assert!(!other.merge(cluster, [first].into(), Some(secret)), "any member can sign one");
+        assert_eq!(other.authority(), None);
         let mut new = Evictions::default();
         assert!(!new.hear_of(authority(1).id().cluster(), authority(2).id()));
     }

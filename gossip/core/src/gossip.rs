@@ -10,9 +10,10 @@ use rand::CryptoRng;
 
 pub use self::{duplicate::Duplicate, proof::Agreement};
 use crate::{
+    address::may_name_socket,
     config::Config,
     identity::{ClusterId, Generation, Identity, NodeId},
-    keyring::Keyring,
+    keyring::{KeyId, Keyring},
     link::{Fate, Kind, Links, Packed, Unconfirmed},
     membership::Membership,
     nodes::Seed,
@@ -144,7 +145,8 @@ pub enum Output {
         addr: SocketAddr,
         /// It asks for an introduction in return.
         asks: bool,
-        /// The body that its owner gave to [`Gossip::introduce`].
+        /// The body that its owner gave to [`Gossip::introduce`]; empty under a key that
+        /// [doesn't count](Gossip::hear_newcomers_under).
         body: Vec<u8>,
     },
 }
@@ -196,8 +198,12 @@ pub struct Gossip {
     /// The number that a duplicate has to repeat in its answer; 0 if none was drawn yet.
     duplicate_number: u64,
     silent: bool,
-    /// The protocol version of outgoing packets, and since when it applies.
-    version: (u8, Time),
+    /// The protocol version of outgoing packets.
+    version: u8,
+    /// Until when packets of older versions are accepted.
+    grace_ends: Time,
+    /// The keys under which introductions keep their body; all by default.
+    newcomer_keys: Option<Vec<KeyId>>,
     /// Works out the secrets shared with others; by default from this node's own keys.
     agreement: Option<Agreement>,
     /// Packets of nodes whose keys are not known yet.
@@ -223,7 +229,9 @@ impl Gossip {
             identity: None,
             duplicate_number: 0,
             silent: false,
-            version: (packet::FIRST_VERSION, now.mono),
+            version: packet::FIRST_VERSION,
+            grace_ends: Time(0),
+            newcomer_keys: None,
             agreement: None,
             early: VecDeque::new(),
             introduced: Pauses::default(),
@@ -257,13 +265,17 @@ impl Gossip {
         if self.silent {
             return None;
         }
-        let (me, version) = (*self.membership.me(), self.version.0);
+        let (me, version) = (*self.membership.me(), self.version);
         let proves = version >= PROVEN_SINCE;
         let view = self.membership.view();
         let member = |id| view.get(id).map(|known| (known.member.addr, known.state));
-        let (id, to, draft) = match self.links.pack(now, &me, proves, member)? {
-            Packed::Draft(id, to, draft) => (id, to, draft.of_version(version)),
-            Packed::Unmet(of, addr) => return Some(Output::KeysWanted { of, addr }),
+        let (id, to, draft) = loop {
+            match self.links.pack(now, &me, proves, member)? {
+                // Lost, as on the way: the peer is found to be down.
+                Packed::Draft(_, to, _) if !may_name_socket(me.addr.ip(), to) => {}
+                Packed::Draft(id, to, draft) => break (id, to, draft.of_version(version)),
+                Packed::Unmet(of, addr) => return Some(Output::KeysWanted { of, addr }),
+            }
         };
         let (key, entropy) = (self.keyring.primary(), &mut *self.entropy);
         let shared = self.links.shared_key((me.id, id), key).filter(|_| proves);
@@ -323,9 +335,14 @@ impl Gossip {
     /// goes down.
     pub fn follow_version(&mut self, now: Now, version: u8) {
         let version = version.min(packet::LAST_VERSION);
-        if version > self.version.0 {
-            self.version = (version, now.mono);
+        if version > self.version {
+            (self.version, self.grace_ends) = (version, now.mono + VERSION_GRACE);
         }
+    }
+
+    /// Refuses older versions at once: the version is no news, as after a restart.
+    pub fn end_grace(&mut self) {
+        self.grace_ends = Time(0);
     }
 
     /// Queues a small frame for a live member. With `acked` it is retransmitted until the peer confirms
@@ -424,6 +441,16 @@ impl Gossip {
     pub fn route(&self, id: NodeId) -> Option<SocketAddr> {
         let told = || self.membership.view().get(id).map(|known| known.member.addr);
         self.links.route(id).or_else(told)
+    }
+
+    /// Whether this node sends anything to an address that a peer [names](crate::address::may_name).
+    pub fn may_contact(&self, addr: SocketAddr) -> bool {
+        may_name_socket(self.me().addr.ip(), addr)
+    }
+
+    /// The source address of the last packet of `id`. From version 3 of the protocol on it was that node's own packet.
+    pub fn source(&self, id: NodeId) -> Option<SocketAddr> {
+        self.links.source(id)
     }
 
     /// The smoothed round trip to `id`, once it was measured.

@@ -170,6 +170,15 @@ impl Keyring {
         self.others.retain(|(of, _), _| *of <= epoch);
     }
 
+    /// Forgets all removals above the primary, and the keys there that are not `kept`.
+    pub fn forget_newer_unless(&mut self, kept: impl Fn(&Key) -> bool) {
+        let primary = self.primary.rank();
+        self.struck = false;
+        self.others.retain(|rank, record| {
+            *rank < primary || matches!(record, Record::Live(key) if kept(key))
+        });
+    }
+
     /// Merges another keyring of the same cluster; `true` if that changed anything.
     pub fn merge(&mut self, other: &Self) -> bool {
         let mut records = self.records();

@@ -8,6 +8,7 @@
 
 extern crate alloc;
 
+pub mod address;
 pub mod authority;
 pub mod codec;
 pub mod config;

@@ -230,6 +230,10 @@ impl Links {
         self.peers.get(&id).map(|peer| peer.info())
     }
 
+    pub(crate) fn source(&self, id: NodeId) -> Option<SocketAddr> {
+        self.peers.get(&id)?.source
+    }
+
     pub(crate) fn offset(&self) -> i64 {
         self.offset
     }

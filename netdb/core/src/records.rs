@@ -6,6 +6,7 @@
 //! | `_attachments` | owner | network name | [`AttachmentRecord`]: the node takes part in the network |
 //! | `_admitted` | cluster | node id | [`AdmittedRecord`]: the node is admitted to the cluster |
 //! | `_absent` | cluster | node id | [`AbsenceRecord`]: the member is down, or was given up |
+//! | `_leaves` | cluster | node id | [`LeaveRecord`]: the token was replaced after the node left |
 //! | `_leases` | owner | `self` | [`LeaseRecord`]: the node is given up after another time than the default |
 //! | `_keys` | cluster | key id | [`KeyRecord`]: the rotation stage of a key |
 //! | `_sealed_keys` | cluster | key id, node id | the key, sealed to the node |
@@ -35,6 +36,8 @@ pub const ATTACHMENTS: &str = "_attachments";
 pub const ADMITTED: &str = "_admitted";
 /// Table of [`AbsenceRecord`]s.
 pub const ABSENT: &str = "_absent";
+/// Table of [`LeaveRecord`]s.
+pub const LEAVES: &str = "_leaves";
 /// Table of [`LeaseRecord`]s.
 pub const LEASES: &str = "_leases";
 /// Table of [`KeyRecord`]s.
@@ -127,6 +130,15 @@ pub struct AbsenceRecord {
     pub given_up: bool,
     /// Its own setting: it is not given up sooner.
     pub give_up_after: Option<Duration>,
+}
+
+/// The answer to a leave: the join token was replaced, and keys up to an epoch have to be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaveRecord {
+    /// The stamp of the row with which the node ended its admission.
+    pub left_at: u64,
+    /// The highest epoch of a key that it may hold.
+    pub epoch: u64,
 }
 
 /// How long a node relies on not being given up.
@@ -284,6 +296,11 @@ pub fn describe(table: &str, key: &[u8], value: &[u8]) -> Option<Vec<(&'static s
             ])
         }
         ABSENT => describe_absence(key.try_into().map(NodeId).ok()?, value),
+        LEAVES => {
+            let (node, LeaveRecord { epoch, .. }) =
+                (key.try_into().map(NodeId).ok()?, decode(value).ok()?);
+            Some(alloc::vec![("node", node.to_string()), ("epoch", epoch.to_string())])
+        }
         LEASES => {
             let LeaseRecord { give_up_after } = decode(value).ok()?;
             Some(alloc::vec![(

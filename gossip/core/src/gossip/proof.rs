@@ -11,6 +11,7 @@ use core::net::SocketAddr;
 use super::{Gossip, Output};
 use crate::{
     identity::{Generation, NodeId, PublicIdentity},
+    keyring::KeyId,
     link::Kind,
     membership::Member,
     packet::{self, Agreed, Draft, DropReason, Opened, PROVEN_SINCE},
@@ -92,16 +93,24 @@ impl Gossip {
         asks: bool,
         body: &[u8],
     ) {
-        if self.silent || to.is_some_and(|id| !self.introduced.is_over(now.mono, id)) {
+        if self.silent
+            || to
+                .is_some_and(|id| !self.may_contact(addr) || !self.introduced.is_over(now.mono, id))
+        {
             return;
         }
         let me = *self.membership.me();
         let mut draft = Draft::new(self.config.mtu, me.id, me.generation, 0);
         if draft.push_parts(Kind::Introduction as u8, &[&[u8::from(asks)], body]) {
-            let draft = draft.of_version(self.version.0.max(PROVEN_SINCE));
+            let draft = draft.of_version(self.version.max(PROVEN_SINCE));
             let bytes = draft.seal(self.keyring.primary(), self.cluster, to, &mut *self.entropy);
             self.outputs.push_back(Output::Packet { to: addr, bytes });
         }
+    }
+
+    /// Names the keys under which the body of an introduction is handed on. A former member may hold the others.
+    pub fn hear_newcomers_under(&mut self, keys: Vec<KeyId>) {
+        self.newcomer_keys = Some(keys);
     }
 
     /// Announces this node to another one at an address where that may be now.
@@ -161,10 +170,12 @@ impl Gossip {
 
     /// Handles a packet that proves no sender where all others do: only introductions count.
     pub(super) fn hear_introduction(&mut self, addr: SocketAddr, opened: &Opened) {
+        let counts = self.newcomer_keys.as_ref().is_none_or(|keys| keys.contains(&opened.key));
         for frame in opened.frames.clone() {
             match frame.body.split_first() {
                 Some((asks, body)) if frame.kind == Kind::Introduction as u8 => {
-                    let (from, asks, body) = (opened.sender, *asks != 0, body.to_vec());
+                    let body = if counts { body.to_vec() } else { Vec::new() };
+                    let (from, asks) = (opened.sender, *asks != 0);
                     self.outputs.push_back(Output::Introduced { from, addr, asks, body });
                 }
                 _ => self.stats.frames_ignored += 1,

@@ -2,7 +2,7 @@
 
 use core::net::SocketAddr;
 
-use super::{Gossip, MemberState, Output, UNKNOWN_KEY_PERIOD, VERSION_GRACE};
+use super::{Gossip, MemberState, Output, UNKNOWN_KEY_PERIOD};
 use crate::{
     identity::NodeId,
     link::Kind,
@@ -69,11 +69,11 @@ impl Gossip {
     /// Whether the packet's protocol version is no longer accepted. Reports a version above this node's
     /// own.
     fn is_outdated(&mut self, now: Now, opened: &Opened) -> bool {
-        let (version, since) = self.version;
+        let version = self.version;
         if opened.version > version {
             self.outputs.push_back(Output::NewerVersion(opened.version));
         }
-        opened.version < version && now.mono >= since + VERSION_GRACE
+        opened.version < version && now.mono >= self.grace_ends
     }
 
     /// Checks whether a packet comes for the first time, and from the present generation of its sender.

@@ -16,7 +16,7 @@ impl Gossip {
         let (me, number) = (*self.membership.me(), self.links.number_for_all());
         let mut draft = Draft::new(self.config.mtu, me.id, me.generation, number);
         if draft.push(Kind::Membership as u8, &self.membership.announcement()) {
-            let draft = draft.of_version(self.version.0);
+            let draft = draft.of_version(self.version);
             let bytes = draft.seal(self.keyring.primary(), self.cluster, None, &mut *self.entropy);
             self.outputs.push_back(Output::Packet { to: addr, bytes });
         }

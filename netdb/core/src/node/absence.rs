@@ -43,6 +43,7 @@ pub(super) struct Absences {
     pub(super) records: BTreeMap<NodeId, AbsenceRecord>,
     /// Nodes that ended their admission, with the stamp of that.
     pub(super) left: BTreeMap<NodeId, u64>,
+    pub(super) leaves: super::leaves::Leaves,
     /// Nodes that an administrator declared lost.
     pub(super) lost: BTreeSet<NodeId>,
     /// When records arrived that were new then: no jump of the wall clocks shortens these absences.
@@ -144,6 +145,9 @@ impl Node {
             Due::Forget => (records::ADMITTED, None),
         };
         self.write_record(now, table, &node.0, value);
+        if table == records::ADMITTED {
+            self.forget_leave(now, node);
+        }
     }
 
     fn changes_due(&self, now: Now) -> Vec<(NodeId, Due)> {

@@ -77,7 +77,7 @@ impl Node {
         let value = change.new.as_ref().and_then(|new| new.value.as_ref());
         let record: Option<AddressesRecord> = value.and_then(|value| records::decode(value).ok());
         let mut further = record.map(|record| record.further).unwrap_or_default();
-        further.retain(|to| !to.ip().is_unspecified() && !to.ip().is_multicast() && to.port() != 0);
+        further.retain(|to| self.gossip.may_contact(*to));
         if node != self.id {
             self.gossip.set_further(node, further);
         }

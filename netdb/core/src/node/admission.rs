@@ -9,6 +9,7 @@ use netdb_gossip_core::{
     gossip::{Member, MemberState as Seen},
     identity::{ClusterId, Generation, Name, NodeId, PublicIdentity},
     keyring::Keyring,
+    packet::{FIRST_VERSION, LAST_VERSION},
     time::{Now, Time, Wall, micros},
     token::{Token, TokenId},
 };
@@ -24,7 +25,7 @@ use crate::{
     clock::MAX_AHEAD,
     entry::{Dot, Entry, Lifetime, MAX_VALUE, RowKey, Writer},
     presence::Presence,
-    records::{self, AdmittedRecord, KeyRecord, KeyStage, TokenRecord},
+    records::{self, AdmittedRecord, KeyRecord, KeyStage, ProtocolRecord, TokenRecord},
     replica::Replica,
     wire::Batch,
 };
@@ -77,12 +78,28 @@ pub struct Adopted {
 
 /// The welcome was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the answer to the join request is malformed: do both sides run the same version?")]
+#[error(
+    "the answer to the join request is malformed, or names another cluster than the token: do both sides run the same \
+     version, and is that address a member's?"
+)]
 pub struct JoinRejected;
 
 impl Node {
-    /// Founds a new cluster of one node: the changes to commit to its disk before the first start.
+    /// [Founds](Self::found_at) a cluster at the first version of the protocol.
     pub fn found(
+        cluster: ClusterId,
+        entropy: &mut dyn CryptoRng,
+        identity: &PublicIdentity,
+        name: &Name,
+        now: Wall,
+    ) -> Vec<DiskOp> {
+        Self::found_at(FIRST_VERSION, cluster, entropy, identity, name, now)
+    }
+
+    /// Founds a new cluster of one node that follows this version of the protocol, or the nearest one that exists: the
+    /// changes to commit to its disk before the first start.
+    pub fn found_at(
+        version: u8,
         cluster: ClusterId,
         entropy: &mut dyn CryptoRng,
         identity: &PublicIdentity,
@@ -105,6 +122,9 @@ impl Node {
             (records::KEYS, keyring.primary().id().0.to_vec(), records::encode(&key)),
             (records::TOKENS, records::CURRENT_TOKEN.to_vec(), records::encode(&token)),
         ];
+        let protocol = records::encode(&ProtocolRecord { version: version.min(LAST_VERSION) });
+        let protocol = (records::PROTOCOL, records::AGREED.to_vec(), protocol);
+        let rows = rows.into_iter().chain((version > FIRST_VERSION).then_some(protocol));
         let mut disk = first_disk(ClusterRecord { cluster, node: id }, &keyring, &[]);
         let generation = Generation(now.unix_secs());
         disk.put_generation(generation);
@@ -166,9 +186,8 @@ impl Node {
     }
 
     fn token_record(&self) -> Option<(Token, Option<Wall>)> {
-        let rows = self.record_rows(records::TOKENS);
-        let value = rows.iter().find(|e| *e.row.key == *records::CURRENT_TOKEN)?.value.clone()?;
-        let record: TokenRecord = records::decode(&value).ok()?;
+        let record = self.current_record(records::TOKENS).filter(|_| !self.evictions.are_split());
+        let (_, record): (_, TokenRecord) = record?;
         let secret = self.evictions.token_secret(record.secret);
         Some((Token::new(self.cluster, secret), self.token_expiry()))
     }
@@ -188,7 +207,8 @@ impl Node {
         }
     }
 
-    /// The token with which nodes join; `None` until the cluster's tables have arrived.
+    /// The token with which nodes join; `None` until the cluster's tables have arrived, and while evictions are
+    /// [split](Self::are_evictions_split).
     pub fn token(&self) -> Option<TokenInfo> {
         let (token, expires) = self.token_record()?;
         Some(TokenInfo { text: token.to_text().to_string(), id: token.id(), expires })
@@ -207,6 +227,20 @@ impl Node {
         self.begin_token_term(now);
         let info = TokenInfo { text: token.to_text().to_string(), id: token.id(), expires };
         (info, self.disk.next_commit())
+    }
+
+    /// Replaces the token with one that expires at the same time.
+    pub(super) fn replace_token_secret(&mut self, now: Now) {
+        let Some((_, mut record)) = self.current_record::<TokenRecord>(records::TOKENS) else {
+            return;
+        };
+        self.gossip.entropy().fill_bytes(&mut record.secret);
+        self.write_record(
+            now,
+            records::TOKENS,
+            records::CURRENT_TOKEN,
+            Some(records::encode(&record)),
+        );
     }
 
     /// Admits a node that has proven its token. Returns the welcome, to be sent to that node alone, or

@@ -58,7 +58,7 @@ impl Node {
     }
 
     /// The stamp and the record of a table's row about the current token.
-    fn current_record<T: DeserializeOwned>(&self, table: &str) -> Option<(u64, T)> {
+    pub(super) fn current_record<T: DeserializeOwned>(&self, table: &str) -> Option<(u64, T)> {
         let cluster = self.networks.get(&*self.cluster_name)?;
         let entry = cluster.replica.get(&RowKey::shared(table, CURRENT_TOKEN))?;
         Some((entry.at, records::decode(entry.value.as_ref()?).ok()?))

@@ -36,6 +36,8 @@ pub(super) struct EvictionState {
     /// When this node learnt of the latest.
     since: Time,
     told: Pauses,
+    /// The authority's key, if this node holds it.
+    key: Option<Authority>,
 }
 
 impl EvictionState {
@@ -131,12 +133,11 @@ impl Node {
         if nodes.contains(&self.id) {
             return Err(EvictError::Oneself);
         }
-        let is_member =
-            |node: &&NodeId| self.admitted.contains(node) || self.evictions.is_out(**node);
+        let is_member = |node: &&NodeId| self.admitted.contains(node) || self.has_left(**node);
         if let Some(unknown) = nodes.iter().find(|node| !is_member(node)) {
             return Err(EvictError::NoMember(*unknown));
         }
-        let stay: BTreeSet<NodeId> = self.admitted.difference(nodes).copied().collect();
+        let stay = &self.undisputed_members() - nodes;
         let members = self.counted().count();
         let staying = self.counted().filter(|node| stay.contains(node)).count();
         match nodes.len() {
@@ -149,17 +150,58 @@ impl Node {
             }
             _ => {}
         }
-        let mut secret: AdmissionSecret = [0; 32];
-        self.gossip.entropy().fill_bytes(&mut secret);
-        let eviction = self.evictions.sign(self.cluster, authority, nodes, &stay, &secret);
-        self.learn_evictions(now, [eviction].into(), Some(secret));
-        // At once: the others would first wait for this node to do it.
-        let _ = self.make_key(now);
+        self.obey(now, authority.id())?;
+        self.sign_eviction(now, authority, nodes, &stay);
         Ok(())
     }
 
-    /// Obeys this authority from now on, if the cluster was founded without one and none is known yet.
-    /// Returns the one that counts.
+    fn sign_eviction(
+        &mut self,
+        now: Now,
+        authority: &Authority,
+        nodes: &BTreeSet<NodeId>,
+        stay: &BTreeSet<NodeId>,
+    ) {
+        let mut secret: AdmissionSecret = [0; 32];
+        self.gossip.entropy().fill_bytes(&mut secret);
+        let eviction = self.evictions.sign(self.cluster, authority, nodes, stay, &secret);
+        self.learn_evictions(now, [eviction].into(), Some(secret));
+        // At once: the others would first wait for this node to do it.
+        let _ = self.make_key(now);
+    }
+
+    /// The members, less those that a node which another side has evicted may have let in.
+    fn undisputed_members(&self) -> BTreeSet<NodeId> {
+        if self.evictions.are_split() {
+            self.evictions.staying_in_all().chain([self.id]).collect()
+        } else {
+            BTreeSet::clone(&self.admitted)
+        }
+    }
+
+    /// Gives this node the authority's key, or takes it away. With it, the node unites evictions that are
+    /// [split](Self::are_evictions_split).
+    pub fn hold_authority(&mut self, now: Now, key: Option<Authority>) {
+        self.evictions.key = key;
+        self.timers.set(now.mono, Timer::Evictions);
+    }
+
+    /// Whether two sides of a partition evicted different nodes, so that one of these may know the admission secret.
+    /// Nobody can join until a node with the authority's key has signed an eviction of them all.
+    pub fn are_evictions_split(&self) -> bool {
+        self.evictions.are_split()
+    }
+
+    /// Members that would ignore an eviction, in a cluster that was founded without an authority: they don't show the one
+    /// that this node obeys.
+    pub fn not_obeying(&self) -> Vec<NodeId> {
+        let Some(authority) = self.evictions.authority() else { return Vec::new() };
+        let shows = |known: KnownEvictions| known.authority == Some(authority);
+        self.not_showing(shows).collect()
+    }
+
+    /// Obeys this authority from now on, if the cluster was founded without one and none is known yet. Every node has to
+    /// be told: none takes another's word for it. Returns the one that counts.
     ///
     /// # Errors
     /// The cluster follows a version of the protocol that knows no authorities.
@@ -187,6 +229,7 @@ impl Node {
         self.evictions.since = now.mono;
         self.disk.put_evictions(&self.evictions);
         self.expel(now);
+        self.limit_introductions();
         self.publish_version(now);
         self.timers.set(now.mono, Timer::Evictions);
         self.timers.set(now.mono, Timer::Keys);
@@ -241,24 +284,21 @@ impl Node {
     /// Handles what another node shows of the evictions that it knows.
     pub(super) fn compare_evictions(&mut self, now: Now, entry: &Entry) {
         let shown = entry.value.as_deref().map(known_in);
-        let Some(KnownEvictions { hash, authority }) = shown.filter(|_| self.proves()) else {
-            return;
-        };
-        if hash != self.evictions.hash() {
+        if self.proves() && shown.is_some_and(|shown| shown.hash != self.evictions.hash()) {
             self.timers.set(now.mono + TELL_EVERY, Timer::Evictions);
-        }
-        if let Some(authority) = authority
-            && self.evictions.set.hear_of(self.cluster, authority)
-        {
-            self.disk.put_evictions(&self.evictions);
-            self.publish_version(now);
         }
     }
 
-    /// Tells some of the live nodes that know other evictions.
+    /// Unites split evictions, and tells some of the live nodes that know other ones.
     pub(super) fn evictions_due(&mut self, now: Now) {
         if !self.proves() || self.evictions.is_empty() {
             return;
+        }
+        if let Some(key) = self.evictions.key.clone().filter(|_| self.evictions.are_split())
+            && self.evictions.obeys(self.cluster, key.id())
+            && self.admitted.contains(&self.id)
+        {
+            self.sign_eviction(now, &key, &BTreeSet::new(), &self.undisputed_members());
         }
         let mut others = self.unconfirmed(|state| state == MemberState::Alive);
         if !others.is_empty() {
@@ -276,15 +316,16 @@ impl Node {
     /// Members in such a state that don't show the evictions that this node knows.
     fn unconfirmed(&self, state: impl Fn(MemberState) -> bool) -> Vec<NodeId> {
         let hash = self.evictions.hash();
-        let rows = self.record_rows(records::VERSIONS);
-        let shows = |row: &&alloc::sync::Arc<Entry>| {
-            row.value.as_deref().is_some_and(|value| known_in(value).hash == hash)
-        };
-        let confirmed: BTreeSet<NodeId> =
-            rows.iter().filter(shows).map(|row| row.dot.writer.node).collect();
-        let lacks = |node: &NodeId| *node != self.id && !confirmed.contains(node);
-        let members = self.counted().filter(lacks);
+        let members = self.not_showing(|known| known.hash == hash);
         members.filter(|node| state(self.presences.state(*node))).collect()
+    }
+
+    /// The other members, less those whose row of versions shows this.
+    fn not_showing(&self, wanted: impl Fn(KnownEvictions) -> bool) -> impl Iterator<Item = NodeId> {
+        let rows = self.record_rows(records::VERSIONS).into_iter();
+        let rows = rows.filter(|row| row.value.as_deref().map(known_in).is_some_and(&wanted));
+        let showing: BTreeSet<NodeId> = rows.map(|row| row.dot.writer.node).collect();
+        self.counted().filter(move |node| *node != self.id && !showing.contains(node))
     }
 
     /// The members that a node let in, according to their admissions.

@@ -1,23 +1,27 @@
 //! Public keys of others, which packets need from version 3 of the protocol on.
 //!
 //! They are in the admissions. A node whose admission has not arrived yet presents it itself: an
-//! introduction is that row. Nothing is believed but what the row proves.
+//! introduction is that row. The cluster's key that seals it is what vouches for the node, so it counts only under keys
+//! that no former member holds. It is judged before it is stored.
 
 use alloc::vec::Vec;
 use core::{net::SocketAddr, time::Duration};
 
 use netdb_gossip_core::{
-    codec, gossip::Agreement, identity::NodeId, packet::PROVEN_SINCE, time::Now,
+    codec, gossip::Agreement, identity::NodeId, keyring::Key, packet::PROVEN_SINCE, time::Now,
 };
 use serde::Serialize;
 
 use super::{Node, Phase};
 use crate::{
-    entry::RowKey,
+    entry::{Entry, RowKey},
     presence::Presence,
     records,
     wire::{Batch, BatchBuilder},
 };
+
+/// The most bytes of an admission that a newcomer presents: keys, name and voucher take less.
+const MAX_ADMISSION: usize = 512;
 
 impl Node {
     /// Whether packets prove their sender in this cluster, and rows may carry proofs.
@@ -69,12 +73,9 @@ impl Node {
         let cluster = self.cluster_name.clone();
         let batch: Option<Batch> = codec::decode(body).ok();
         let rows = batch.and_then(|batch| self.unpack(&cluster, batch)).map(|(_, rows)| rows);
-        let is_own = |row: &crate::wire::Unpacked| {
-            let row = &row.entry.row;
-            *row.table == *records::ADMITTED && *row.key == from.0
-        };
-        let rows: Vec<_> = rows.into_iter().flatten().filter(is_own).take(1).collect();
-        self.handle_rows(now, from, &cluster, rows);
+        let row =
+            rows.into_iter().flatten().next().filter(|row| self.is_newcomer(from, &row.entry));
+        self.handle_rows(now, from, &cluster, row.into_iter().collect());
         let Some(record) = self.admission(from) else { return };
         self.gossip.meet(now, &record.identity);
         if asks {
@@ -84,6 +85,27 @@ impl Node {
             // It may have a new address that nobody told.
             self.gossip.announce_at(from, addr);
         }
+    }
+
+    /// Whether a row is the valid admission of a node that is not known yet, written by another member.
+    fn is_newcomer(&self, node: NodeId, entry: &Entry) -> bool {
+        let writer = entry.dot.writer.node;
+        let is_valid =
+            |value: &[u8]| value.len() <= MAX_ADMISSION && self.is_admission(node, value);
+        entry.row == RowKey::shared(records::ADMITTED, &node.0)
+            && !self.admits(node)
+            && writer != self.id
+            && self.admits(writer)
+            && entry.value.as_deref().is_some_and(is_valid)
+    }
+
+    /// Lets newcomers present their admission under the keys that no former member holds.
+    pub(super) fn limit_introductions(&mut self) {
+        let (exposed, depth) = (self.exposed_epoch(), self.evictions.depth());
+        let is_safe = |key: &&Key| key.epoch() > exposed && self.depth_of_key(key.id()) >= depth;
+        let keys = self.gossip.keyring().iter().filter(|_| !self.is_token_exposed());
+        let keys = keys.filter(is_safe).map(Key::id).collect();
+        self.gossip.hear_newcomers_under(keys);
     }
 
     /// Announces this node at a broadcast address, in case all other members have new addresses.

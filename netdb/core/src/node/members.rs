@@ -170,6 +170,7 @@ impl Node {
                 self.timers.set(now.mono, Timer::Keys);
             }
             records::ABSENT => self.absence_changed(now, change),
+            records::LEAVES => self.leave_changed(now, change),
             records::PROTOCOL => self.protocol_changed(now),
             records::KEYS | records::SEALED_KEYS => self.timers.set(now.mono, Timer::Keys),
             records::VERSIONS => self.compare_evictions(now, entry),

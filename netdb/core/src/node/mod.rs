@@ -21,8 +21,10 @@ mod gone;
 mod inspect;
 mod introductions;
 pub mod io;
+mod keyrings;
 mod keys;
 mod lease;
+mod leaves;
 mod members;
 mod network;
 mod networks;
@@ -36,6 +38,7 @@ mod requests;
 mod retired;
 mod roll;
 mod roster;
+mod rotation;
 mod rows;
 mod start;
 #[cfg(test)]
@@ -72,14 +75,15 @@ pub use self::{
         RequestFailure,
     },
     roster::{Roster, RosterEntry},
+    rotation::STRAGGLER_WAIT,
     versions::{UPGRADE_SETTLE, VersionsInfo},
 };
 use self::{
     disk::Disk,
-    keys::Rotation,
     network::Network,
     push::Outbox,
     relayed_pushes::RelayedPushes,
+    rotation::Rotation,
     timers::{Timer, Timers},
 };
 use crate::{
@@ -138,6 +142,7 @@ pub struct Node {
     unsaved: BTreeSet<(Arc<Name>, Writer)>,
     timers: Timers,
     rotation: Rotation,
+    exchanges: keyrings::Exchanges,
     versions: versions::Versions,
     /// Until then, a stored peer may still answer.
     boot_until: Time,
@@ -459,6 +464,7 @@ impl Node {
         let addr = self.gossip.route(to).or_else(|| Some(self.last_known(to)?.addr));
         // A member that never ran before is answered on the stream that it has opened.
         let addr = addr.or(self.absences.records.contains_key(&to).then_some(peers::NO_ADDRESS));
+        let addr = addr.filter(|addr| *addr == peers::NO_ADDRESS || self.gossip.may_contact(*addr));
         let addr = addr.filter(|_| !self.gossip.is_silent() && !self.is_dismissed(to));
         match addr {
             Some(addr) if message.len() <= MAX_STREAM_MESSAGE => {

@@ -107,7 +107,12 @@ impl Node {
 
     /// Whether the last valid admission of a node still counts, after an eviction.
     pub(super) fn is_vouched_for(&self, node: NodeId) -> bool {
-        self.roll.get(&node).is_some_and(|value| self.judge_admission(node, value) == Word::Member)
+        self.roll.get(&node).is_some_and(|value| self.is_admission(node, value))
+    }
+
+    /// Whether the content of a row makes a node a member.
+    pub(super) fn is_admission(&self, node: NodeId, value: &[u8]) -> bool {
+        self.judge_admission(node, value) == Word::Member
     }
 
     /// Handles a changed row of the admission table; returns the node concerned.
@@ -119,6 +124,10 @@ impl Node {
             Some(row) => self.absences.left.insert(node, row.at),
             None => self.absences.left.remove(&node),
         };
+        if word == Word::Left {
+            // At once: the timer that decides it anew comes after further packets.
+            self.gossip.hear_newcomers_under(Vec::new());
+        }
         match (word, value) {
             (Word::Member, Some(value)) => {
                 self.roll.insert(node, Arc::clone(value));

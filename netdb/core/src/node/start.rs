@@ -14,10 +14,11 @@ use super::{
     Node, NodeStats, Phase, Setup, StartError, decisions,
     disk::{self, Disk, Loaded, LoadedRow, LoadedWriter},
     io::CLUSTER_NETWORK,
-    keys::{Rotation, believed},
+    keys::believed,
     network::Network,
     push::Outbox,
     relayed_pushes::RelayedPushes,
+    rotation::Rotation,
     timers::{Timer, Timers},
 };
 use crate::{clock::Clock, entry::Entry, watch::Watchers};
@@ -55,6 +56,7 @@ impl Node {
             },
             now,
         );
+        gossip.hear_newcomers_under(Vec::new());
         gossip.set_identity(setup.identity.clone());
         let mut node = Self {
             identity: setup.identity,
@@ -87,6 +89,7 @@ impl Node {
             unsaved: alloc::collections::BTreeSet::new(),
             timers: Timers::default(),
             rotation: Rotation::default(),
+            exchanges: super::keyrings::Exchanges::default(),
             versions: super::versions::Versions::default(),
             boot_until: now.mono + BOOT_WAIT,
             reborn_at: None,
@@ -163,7 +166,9 @@ impl Node {
         for change in rows {
             self.record_changed(now, &change);
         }
+        self.gossip.end_grace();
         self.expel(now);
+        self.timers.set(now.mono, Timer::Evictions);
         // They may have left just before this node ended.
         self.drop_peers_that_left();
         self.publish_everything(now);

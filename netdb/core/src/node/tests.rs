@@ -9,9 +9,11 @@ mod growth;
 mod hosts;
 mod laws;
 mod learn;
+mod leaves;
 mod net;
 mod parity;
 mod requests;
+mod stragglers;
 mod versions;
 
 use alloc::{string::ToString, vec::Vec};

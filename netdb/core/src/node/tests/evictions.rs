@@ -14,24 +14,25 @@ use crate::{
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 
-fn authority() -> Authority {
+pub(super) fn authority() -> Authority {
     Authority::from_bytes(&[1; 32])
 }
 
 /// Nodes that follow the last version and are attached to a network, each with a row.
-fn members(count: usize) -> Net {
+pub(super) fn members(count: usize) -> Net {
     let mut net = Net::with(count, |config| config.key_retire_after = SECOND);
     net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);
     net.attach_all();
     for index in 0..count {
+        net.call(index, |node, now| node.obey(now, authority().id())).unwrap();
         net.write(index, Lifetime::Owner, &index.to_string(), Operation::Create, b"1").unwrap();
     }
     net.until(SECOND * 5, |net| (0..count).all(|index| net.values(index).len() == count));
     net
 }
 
-fn evict(net: &mut Net, by: usize, nodes: &[usize]) -> Result<(), EvictError> {
+pub(super) fn evict(net: &mut Net, by: usize, nodes: &[usize]) -> Result<(), EvictError> {
     let nodes = nodes.iter().map(|index| net.id(*index)).collect();
     net.call(by, |node, now| node.evict(now, &authority(), &nodes, false))
 }
@@ -40,12 +41,12 @@ fn all_know(net: &Net, of: &[usize]) -> bool {
     of.iter().all(|index| net.node(*index).evictions().unconfirmed.is_empty())
 }
 
-fn epochs(net: &Net, index: usize) -> Vec<u64> {
+pub(super) fn epochs(net: &Net, index: usize) -> Vec<u64> {
     net.node(index).gossip().keyring().iter().map(Key::epoch).collect()
 }
 
 /// Whether a node sees another one as a member that answers.
-fn sees(net: &Net, at: usize, of: usize) -> bool {
+pub(super) fn sees(net: &Net, at: usize, of: usize) -> bool {
     net.node(at).presences.state(net.id(of)) == MemberState::Alive
         && net.node(at).admits(net.id(of))
 }
@@ -103,8 +104,7 @@ fn an_eviction_is_refused_where_it_would_do_harm() {
     let missing = net.call(0, |node, now| node.evict(now, &authority(), &[stranger].into(), false));
     assert_eq!(missing, Err(EvictError::NoMember(stranger)));
     let other = Authority::from_bytes(&[2; 32]);
-    assert_eq!(net.call(1, |node, now| node.obey(now, authority().id())), Ok(authority().id()));
-    net.run(SECOND);
+    assert_eq!(net.call(0, |node, now| node.obey(now, authority().id())), Ok(authority().id()));
     let refused = net.call(0, |node, now| node.evict(now, &other, &[node.id].into(), false));
     assert_eq!(refused, Err(EvictError::OtherAuthority(authority().id())), "the first counts");
 }
@@ -250,4 +250,66 @@ fn a_newcomer_presents_its_own_admission() {
     let (empty, addr) = (codec::encode(&Batch::default()), net.hosts[2].addr);
     net.call(0, |node, now| node.introduced(now, (stranger, addr), true, &empty));
     assert!(!net.node(0).admits(stranger));
+}
+
+#[test]
+fn no_member_makes_itself_the_authority() {
+    let mut net = Net::new(4);
+    net.call(0, Node::finish_upgrade).unwrap();
+    net.run(SECOND);
+    let (own, victim) = (Authority::from_bytes(&[2; 32]), net.id(1));
+    net.call(3, |node, now| node.evict(now, &own, &[victim].into(), false)).unwrap();
+    net.run(SECOND * 5);
+    for index in [0, 2] {
+        assert_eq!(net.node(index).evictions().authority, None);
+        assert!(net.node(index).admits(victim));
+    }
+    // The administrator names the real one, host by host.
+    for index in 0..3 {
+        assert_eq!(
+            net.call(index, |node, now| node.obey(now, authority().id())),
+            Ok(authority().id())
+        );
+    }
+    net.until(MINUTE * 3, |net| net.node(0).not_obeying() == [net.id(3)]);
+    evict(&mut net, 0, &[3]).unwrap();
+    net.until(MINUTE * 5, |net| (0..3).all(|i| !sees(net, i, 3) && (i == 1 || sees(net, i, 1))));
+}
+
+#[test]
+fn after_evictions_on_both_sides_no_evicted_node_knows_a_secret_that_counts() {
+    let mut net = members(6);
+    let (one, other) = ([0, 1, 5], [2, 3, 4]);
+    for (a, b) in one.iter().flat_map(|a| other.map(|b| (*a, b))) {
+        net.cut.extend([(a, b), (b, a)]);
+    }
+    // Each side evicts a node of the other, where that stays and lets a friend in.
+    evict(&mut net, 0, &[4]).unwrap();
+    evict(&mut net, 2, &[5]).unwrap();
+    net.run(SECOND * 20);
+    let friends = [4, 5].map(|index| {
+        let friend = Identity::generate(&mut net::entropy(index as u64)).public();
+        let request = Node::join_request(&name("friend"), net.hosts[index].addr, net.now().wall);
+        net.call(index, |node, now| node.admit(now, &friend, &request)).unwrap();
+        friend
+    });
+    net.run(SECOND);
+    net.cut.clear();
+    net.until(MINUTE * 2, |net| (0..4).all(|index| net.node(index).are_evictions_split()));
+    assert!((0..4).all(|index| net.node(index).token().is_none()), "nobody joins meanwhile");
+
+    for index in [0, 2] {
+        net.call(index, |node, now| node.hold_authority(now, Some(authority())));
+    }
+    net.run(MINUTE);
+    for (index, out) in (0..4).flat_map(|index| [(index, 4), (index, 5)]) {
+        let (node, out) = (net.node(index), net.node(out));
+        assert_ne!(node.evictions.to_tell().1, out.evictions.to_tell().1);
+        assert_eq!(node.token().unwrap().id, net.node(0).token().unwrap().id);
+        assert!(
+            node.gossip().keyring().iter().all(|k| out.gossip().keyring().get(k.id()).is_none())
+        );
+        assert!(friends.iter().all(|friend| !node.is_admitted(friend)));
+        assert!((0..4).all(|other| sees(&net, index, other)));
+    }
 }

@@ -139,12 +139,12 @@ fn packets_under_unknown_keys_lead_to_few_exchanges() {
         announce(&mut net, 0, 1, Generation(1), unknown);
         net.run(Duration::from_secs(1));
     }
-    assert_eq!(asked(&net), u64::from(keys::MAX_UNPROVEN));
-    assert_eq!(net.node(0).stats().unproven_ignored, 60 - u64::from(keys::MAX_UNPROVEN));
+    assert_eq!(asked(&net), u64::from(keyrings::MAX_UNPROVEN));
+    assert_eq!(net.node(0).stats().unproven_ignored, 60 - u64::from(keyrings::MAX_UNPROVEN));
     net.run(Duration::from_mins(5));
     announce(&mut net, 0, 1, Generation(1), Keyring::generate(&mut entropy(6)));
     net.run(Duration::from_secs(1));
-    assert_eq!(asked(&net), u64::from(keys::MAX_UNPROVEN) + 1);
+    assert_eq!(asked(&net), u64::from(keyrings::MAX_UNPROVEN) + 1);
 }
 
 #[test]

@@ -75,6 +75,10 @@ pub(super) struct Net {
     wire: BTreeMap<(Time, u64), (usize, Arrival)>,
     sequence: u64,
     pub(super) cut: BTreeSet<(usize, usize)>,
+    /// Hosts that no stream reaches.
+    pub(super) no_streams: BTreeSet<usize>,
+    /// Every address that anything was sent to.
+    pub(super) contacted: BTreeSet<SocketAddr>,
     pub(super) config: Config,
 }
 
@@ -106,6 +110,8 @@ impl Net {
             wire: BTreeMap::new(),
             sequence: 0,
             cut: BTreeSet::new(),
+            no_streams: BTreeSet::new(),
+            contacted: BTreeSet::new(),
             config: Config::lan(),
         };
         settings(&mut net.config);
@@ -233,10 +239,13 @@ impl Net {
                 }
                 _ => continue,
             };
+            self.contacted.insert(to);
             for target in 0..self.hosts.len() {
                 let is_there =
                     self.hosts[target].addr == to || (to == EVERYBODY && target != index);
-                if is_there && !self.cut.contains(&(index, target)) {
+                let is_barred =
+                    matches!(arrival, Arrival::Stream { .. }) && self.no_streams.contains(&target);
+                if is_there && !is_barred && !self.cut.contains(&(index, target)) {
                     self.sequence += 1;
                     let arrival = (target, arrival.clone());
                     self.wire.insert((self.now + delay, self.sequence), arrival);

@@ -1,0 +1,56 @@
+//! The addresses that a peer may name as its own.
+//!
+//! Others send packets there, and connect. So a member must not point them at what only they can reach: their loopback,
+//! their links, or the metadata service of their cloud.
+
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+/// Metadata services: of most clouds, of Alibaba's, and of Amazon's by IPv6.
+const METADATA: [IpAddr; 3] = [
+    IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// Whether a peer may name an address to the node at `own`. Loopback and link-local addresses count only among nodes that
+/// have such an address themselves.
+pub fn may_name(own: IpAddr, named: IpAddr) -> bool {
+    let (own, named) = (own.to_canonical(), named.to_canonical());
+    !named.is_unspecified()
+        && !named.is_multicast()
+        && named != Ipv4Addr::BROADCAST
+        && !METADATA.contains(&named)
+        && (!named.is_loopback() || own.is_loopback())
+        && (!is_link_local(named) || is_link_local(own))
+}
+
+pub(crate) fn may_name_socket(own: IpAddr, named: SocketAddr) -> bool {
+    named.port() != 0 && may_name(own, named.ip())
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => v4.is_link_local(),
+        IpAddr::V6(v6) => v6.is_unicast_link_local(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_name_no_address_that_only_the_receiver_reaches() {
+        let may = |own: &str, named: &str| may_name(own.parse().unwrap(), named.parse().unwrap());
+        for named in ["10.0.0.2", "203.0.113.7", "2001:db8::1", "::ffff:10.0.0.2"] {
+            assert!(may("10.0.0.1", named) && may("127.0.0.1", named), "{named}");
+        }
+        let local = ["127.0.0.53", "::1", "::ffff:127.0.0.1", "169.254.0.7", "fe80::1"];
+        let nobodys = ["0.0.0.0", "::", "224.0.0.1", "ff02::1", "255.255.255.255", "fd00:ec2::254"];
+        for named in local.into_iter().chain(nobodys) {
+            assert!(!may("10.0.0.1", named), "{named}");
+        }
+        assert!(may("127.0.0.1", "127.0.0.2") && may("169.254.0.1", "169.254.0.7"));
+        assert!(!may("169.254.0.1", "169.254.169.254"));
+    }
+}

@@ -1,0 +1,153 @@
+//! Former members, and copies of their disks, that try to let others in.
+
+use netdb_gossip_core::{
+    codec,
+    packet::{ClusterTag, Draft, LAST_VERSION},
+};
+
+use super::{
+    evictions::{epochs, evict, members, sees},
+    *,
+};
+use crate::{entry::RowKey, records::AdmittedRecord, wire::BatchBuilder};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn leave(net: &mut Net, index: usize) {
+    net.call(index, |node, now| node.farewell(now, Farewell::Leaving));
+    net.run(DELAY * 50);
+    net.hosts[index].node = None;
+}
+
+/// Presents the admission of an invented node to node 0, as written by `writer`. Returns whether its row was stored.
+fn introduce(net: &mut Net, key: &Key, seed: u64, writer: NodeId) -> bool {
+    let identity = Identity::generate(&mut net::entropy(seed)).public();
+    let (id, wall) = (identity.node_id(), net.now().wall);
+    let record =
+        records::encode(&AdmittedRecord { identity, name: name("friend"), admitted: true });
+    let writer = Writer {
+        node: writer,
+        lifetime: Lifetime::Cluster,
+        generation: Generation(seed),
+        attachment: 1,
+    };
+    let row = RowKey::shared(records::ADMITTED, &id.0);
+    let mut batch = BatchBuilder::new(1000);
+    batch.add(
+        &Entry::new(row.clone(), Dot { writer, sequence: 1 }, wall.0, Some(record.into())),
+        Duration::ZERO,
+    );
+    let mut draft = Draft::new(1400, id, Generation(1), 0).of_version(LAST_VERSION);
+    assert!(draft.push(9, &[&[0], codec::encode(&batch.finish()).as_slice()].concat()));
+    let tag = ClusterTag::of(net.node(0).cluster);
+    let mut packet = draft.seal(key, tag, None, &mut net::entropy(seed));
+    net.call(0, |node, now| node.handle_packet(now, ([192, 0, 2, 1], 1).into(), &mut packet));
+    net.node(0).networks[&name(CLUSTER_NETWORK)].replica.get(&row).is_some()
+}
+
+fn primary(net: &Net, index: usize) -> Key {
+    net.node(index).gossip().keyring().primary().clone()
+}
+
+#[test]
+fn a_node_that_left_holds_nothing_that_lets_another_in() {
+    let mut net = members(4);
+    let (key, token, member) = (primary(&net, 3), net.node(3).token().unwrap(), net.id(1));
+    assert!(introduce(&mut net, &key, 50, member), "a member's key vouches");
+    leave(&mut net, 3);
+    assert!(net.node(0).is_token_exposed());
+    for seed in 51..80 {
+        assert!(!introduce(&mut net, &key, seed, member), "after {} s", seed - 51);
+        net.run(SECOND);
+        let answer = |index| net.node(index).token_answer(token.id, net.now().wall);
+        assert!((0..3).all(|index| answer(index) == TokenAnswer::Unknown));
+    }
+    assert!((0..3).all(|index| epochs(&net, index) == [2]));
+    let new = net.node(0).token().unwrap();
+    assert!(new.expires == token.expires && net.node(1).token().unwrap().id == new.id);
+    let key = primary(&net, 0);
+    assert!(introduce(&mut net, &key, 80, member), "the new key does");
+}
+
+#[test]
+fn several_leaves_make_one_rotation_and_restarts_none() {
+    let mut net = members(7);
+    net.hosts[2].node = None;
+    for index in 3..7 {
+        leave(&mut net, index);
+        net.run(SECOND);
+    }
+    net.run(SECOND * 90);
+    let token = net.node(0).token().unwrap().id;
+    for index in [2, 0, 1] {
+        net.start(index);
+        net.run(SECOND * 60);
+    }
+    assert!((0..3).all(|i| epochs(&net, i) == [2] && net.node(i).token().unwrap().id == token));
+}
+
+#[test]
+fn a_leave_is_answered_though_all_stop_at_once() {
+    let mut net = members(3);
+    let token = net.node(0).token().unwrap().id;
+    leave(&mut net, 2);
+    (net.hosts[0].node, net.hosts[1].node) = (None, None);
+    net.run(SECOND * 60);
+    (0..2).for_each(|index| net.start(index));
+    net.run(SECOND * 90);
+    assert!((0..2).all(|i| epochs(&net, i) == [2] && net.node(i).token().unwrap().id != token));
+}
+
+#[test]
+fn introductions_are_judged_before_they_are_stored() {
+    let mut net = members(4);
+    let (old, [own, member, out]) = (primary(&net, 3), [0, 1, 3].map(|index| net.id(index)));
+    for (seed, writer) in [(50, own), (51, NodeId([9; 16]))] {
+        assert!(!introduce(&mut net, &old, seed, writer));
+    }
+    evict(&mut net, 0, &[3]).unwrap();
+    assert!(!introduce(&mut net, &old, 52, member) && !introduce(&mut net, &old, 53, out));
+    net.until(SECOND * 20, |net| epochs(net, 0) == [2]);
+    let new = primary(&net, 0);
+    assert!(!introduce(&mut net, &new, 54, member), "it has no voucher");
+    assert!(!net.hosts[0].events.iter().any(|event| matches!(event, NodeEvent::Reborn(_))));
+}
+
+#[test]
+fn a_node_that_left_can_be_evicted() {
+    let mut net = members(4);
+    leave(&mut net, 3);
+    evict(&mut net, 0, &[3]).unwrap();
+    net.until(SECOND * 5, |net| (0..3).all(|index| net.node(index).evictions.is_out(net.id(3))));
+}
+
+#[test]
+fn a_restart_brings_no_grace_for_old_versions() {
+    let mut net = members(3);
+    let victim = net.id(2);
+    net.hosts[2].node = None;
+    net.start(0);
+    let mut draft = Draft::new(1400, victim, Generation(net.now().wall.unix_secs()), 1 << 40);
+    assert!(draft.push(5, b"lie"));
+    let (tag, to, from) = (ClusterTag::of(net.node(0).cluster), net.id(0), net.hosts[1].addr);
+    let mut packet = draft.seal(&primary(&net, 1), tag, Some(to), &mut net::entropy(1));
+    net.call(0, |node, now| node.handle_packet(now, from, &mut packet));
+    assert_eq!(net.node(0).gossip().stats().outdated, 1);
+}
+
+#[test]
+fn nothing_is_sent_to_loopback_or_metadata_on_a_members_word() {
+    let mut net = members(3);
+    let named: [SocketAddr; 3] =
+        ["127.0.0.1:22", "169.254.169.254:80", "[fe80::1]:7940"].map(|text| text.parse().unwrap());
+    net.call(2, |node, now| node.set_further_addresses(now, named.into()));
+    for addr in named {
+        net.call(2, |node, now| node.change_address(now, addr));
+        net.call(0, Node::rotate).ok();
+        net.run(SECOND * 20);
+        assert_eq!(net.node(0).last_known(net.id(2)).unwrap().addr, addr);
+        net.call(0, |node, now| node.ask_keys(now, node.last_at(addr).unwrap()));
+        assert!(!net.contacted.contains(&addr), "{addr}");
+    }
+    assert!(sees(&net, 0, 1));
+}

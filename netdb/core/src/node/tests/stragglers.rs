@@ -1,0 +1,127 @@
+//! Members that hold up a rotation of the key, stuck or on purpose.
+
+use netdb_gossip_core::keyring::KeyId;
+
+use super::{
+    evictions::{epochs, members, sees},
+    *,
+};
+use crate::wire::Batch;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_mins(1);
+
+/// Node 0 begins a rotation whose key node 3 can't get.
+fn rotate_without_one(net: &mut Net) -> Key {
+    let stuck = net.id(3);
+    net.no_streams.insert(3);
+    net.call(0, |node, now| {
+        node.rotate(now).unwrap();
+        let row = records::sealed_key_row(node.newest_key().unwrap().0, stuck);
+        node.write_record(now, records::SEALED_KEYS, &row, None);
+    });
+    net.run(SECOND);
+    net.node(0).gossip().keyring().iter().nth(1).unwrap().clone()
+}
+
+/// Node 3 does this every two seconds, until no other node holds the first key.
+fn despite(net: &mut Net, limit: Duration, mut lie: impl FnMut(&mut Net, u8)) {
+    let end = net.now + limit;
+    for round in (0..=u8::MAX).cycle() {
+        if (0..3).all(|index| !epochs(net, index).contains(&1)) {
+            return;
+        }
+        assert!(net.now < end, "the first key is still there after {limit:?}");
+        lie(net, round);
+        net.run(SECOND * 2);
+    }
+}
+
+fn announce(net: &mut Net, id: KeyId, epoch: u64) {
+    let record = KeyRecord { epoch, stage: KeyStage::Install, made_at: net.now().wall.0 };
+    net.call(3, |node, now| {
+        node.write_record(now, records::KEYS, &id.0, Some(records::encode(&record)));
+    });
+}
+
+fn send_keyring(net: &mut Net, keyring: &netdb_gossip_core::keyring::Keyring) {
+    let message =
+        wire::encode(&Message::Keys { keyring: keyring.clone(), admitted: Batch::default() });
+    let from = net.id(3);
+    (0..3).for_each(|index| net.call(index, |node, now| node.handle_stream(now, from, &message)));
+}
+
+#[test]
+fn a_rotation_goes_on_without_a_straggler_which_fetches_the_key_later() {
+    let mut net = members(4);
+    rotate_without_one(&mut net);
+    net.run(STRAGGLER_WAIT.saturating_sub(SECOND * 2));
+    assert_eq!(epochs(&net, 0), [1, 2], "it has its time");
+    assert_eq!(net.node(0).stragglers(net.now()), []);
+    net.until(SECOND * 3, |net| net.node(1).stragglers(net.now()) == [net.id(3)]);
+    despite(&mut net, STRAGGLER_WAIT + SECOND * 30, |_, _| {});
+    assert_eq!(epochs(&net, 3), [1]);
+    net.no_streams.clear();
+    net.until(MINUTE * 2, |net| epochs(net, 3) == epochs(net, 0) && sees(net, 0, 3));
+    net.run(SECOND * 5);
+    assert_eq!(net.node(0).stragglers(net.now()), []);
+}
+
+#[test]
+fn keys_that_nobody_has_hold_up_no_rotation() {
+    let mut net = members(4);
+    announce(&mut net, KeyId([0; 8]), 2);
+    net.run(SECOND);
+    assert_eq!(net.call(0, Node::rotate), Err(RotateError::UnderWay));
+    despite(&mut net, MINUTE * 6, |net, round| {
+        let epoch = net.node(3).highest_epoch() + 1;
+        announce(net, KeyId([round; 8]), epoch);
+    });
+    let asked = net.node(0).stats().sent.iter().find(|(kind, _)| kind.name() == "keys_wanted");
+    assert!(asked.unwrap().1.messages < 60, "not once a second");
+}
+
+#[test]
+fn no_keyring_strikes_or_crowds_out_the_new_key() {
+    let mut net = members(4);
+    let new = rotate_without_one(&mut net);
+    let mut struck = net.node(3).gossip().keyring().clone();
+    let mut crowded = struck.clone();
+    struck.install(new.clone()).unwrap();
+    struck.remove(new.id()).unwrap();
+    for epoch in 10..17 {
+        crowded.install(Key::generate(epoch, &mut net::entropy(epoch))).unwrap();
+    }
+    despite(&mut net, MINUTE * 3, |net, _| {
+        send_keyring(net, &struck);
+        send_keyring(net, &crowded);
+    });
+    assert_eq!(net.node(1).gossip().keyring().primary(), &new);
+}
+
+#[test]
+fn rows_that_are_turned_back_or_deleted_hold_up_no_rotation() {
+    let mut net = members(4);
+    let new = rotate_without_one(&mut net);
+    despite(&mut net, MINUTE * 3, |net, round| {
+        // Through a node that is still heard.
+        let record = KeyRecord { epoch: 2, stage: KeyStage::Install, made_at: 0 };
+        let value = (round % 2 == 0).then(|| records::encode(&record));
+        net.call(2, |node, now| node.write_record(now, records::KEYS, &new.id().0, value));
+    });
+}
+
+#[test]
+fn new_keys_without_end_keep_no_old_one_alive() {
+    let mut net = members(4);
+    net.config.key_retire_after = MINUTE;
+    for index in 0..4 {
+        let config = net.config.clone();
+        net.call(index, |node, now| node.reconfigure(now, config));
+    }
+    despite(&mut net, MINUTE * 5, |net, round| {
+        if round % 15 == 0 {
+            net.call(3, Node::make_key).unwrap();
+        }
+    });
+}
