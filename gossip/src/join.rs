@@ -57,7 +57,7 @@ pub enum JoinError {
     NotNetnode(SocketAddr),
     /// The two programs share no protocol version.
     #[error(
-        "{addr} speaks version {theirs} of the protocol, this program none above {LAST_VERSION}: upgrade the older one"
+        "{addr} speaks version {theirs} of the protocol, this program none above {LAST_VERSION}: upgrade the older one, or found the cluster with `netnode init --protocol {LAST_VERSION}`"
     )]
     Version {
         /// The node's address.

@@ -127,15 +127,39 @@ impl NetDb {
         Ok(AuthorityInfo { id: obeyed.or(held), is_here: held.is_some(), is_missing })
     }
 
-    /// Makes the key for a cluster that was founded without one. Nodes obey the first that they hear of.
+    /// Makes the key for a cluster that was founded without one. Every other node has to [trust](Self::trust_authority) it.
     pub async fn create_authority(&self) -> Result<AuthorityId, AuthorityError> {
         let known = self.authority().await?;
         if !known.is_missing {
             return Err(known.id.map_or(AuthorityError::NotHere, AuthorityError::Exists));
         }
         let authority = Authority::generate(&mut entropy::system());
-        self.install_authority(&authority).await?;
+        self.trust_authority(authority.id()).await?;
         self.store_authority(authority).await
+    }
+
+    /// Has this node obey an authority that was made elsewhere, in a cluster that was founded without one.
+    pub async fn trust_authority(&self, id: AuthorityId) -> Result<(), AuthorityError> {
+        if self.cluster().names_authority() {
+            return if id.cluster() == self.cluster() {
+                Ok(())
+            } else {
+                Err(AuthorityError::OtherCluster)
+            };
+        }
+        let obeyed = self.change(move |node, now| node.obey(now, id)).await?;
+        if obeyed == id { Ok(()) } else { Err(AuthorityError::Exists(obeyed)) }
+    }
+
+    /// Members that would ignore an eviction, since they don't [trust](Self::trust_authority) this node's authority.
+    pub async fn not_obeying(&self) -> Result<Vec<NodeId>, Stopped> {
+        self.call(|driver| driver.node.not_obeying()).await
+    }
+
+    /// Whether two sides of a partition evicted different nodes. Nobody can join until a node with the authority's key
+    /// has heard of both, and has signed them anew; it does that by itself.
+    pub async fn are_evictions_split(&self) -> Result<bool, Stopped> {
+        self.call(|driver| driver.node.are_evictions_split()).await
     }
 
     /// The key under a passphrase, for [`NetDb::import_authority`] on another node. It also stays here.
@@ -158,19 +182,13 @@ impl NetDb {
         let text = Zeroizing::new(text.trim().to_owned());
         let passphrase = Zeroizing::new(passphrase.to_owned());
         let authority = blocking(move || unlock(&text, &passphrase)).await?;
-        let cluster = self.cluster();
-        if cluster.names_authority() {
-            if authority.id().cluster() != cluster {
-                return Err(AuthorityError::OtherCluster);
-            }
-        } else {
-            self.install_authority(&authority).await?;
-        }
+        self.trust_authority(authority.id()).await?;
         self.store_authority(authority).await
     }
 
     /// Deletes the key here, after it was moved to another node.
     pub async fn forget_authority(&self) -> Result<(), AuthorityError> {
+        self.hold_authority(None).await?;
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
         blocking(move || {
             let Some(dir) = StateDir::find(&dir)? else { return Err(AuthorityError::NotHere) };
@@ -184,11 +202,12 @@ impl NetDb {
         .await
     }
 
-    /// Has the cluster obey this authority, unless it obeys another one.
-    async fn install_authority(&self, authority: &Authority) -> Result<(), AuthorityError> {
-        let id = authority.id();
-        let obeyed = self.change(move |node, now| node.obey(now, id)).await?;
-        if obeyed == id { Ok(()) } else { Err(AuthorityError::Exists(obeyed)) }
+    async fn hold_authority(&self, key: Option<Authority>) -> Result<(), Stopped> {
+        self.call(move |driver| {
+            let now = driver.now();
+            driver.node.hold_authority(now, key);
+        })
+        .await
     }
 
     async fn authority_key(&self) -> Result<Option<Authority>, AuthorityError> {
@@ -202,15 +221,17 @@ impl NetDb {
 
     async fn store_authority(&self, authority: Authority) -> Result<AuthorityId, AuthorityError> {
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
-        blocking(move || {
+        let id = authority.id();
+        let stored = blocking(move || {
             let dir = StateDir::create(&dir)?;
             match load(&dir, cluster)? {
                 Some(kept) if kept.id() == authority.id() => {}
                 _ => save(&dir, cluster, &authority)?,
             }
-            Ok(authority.id())
-        })
-        .await
+            Ok(authority)
+        });
+        self.hold_authority(Some(stored.await?)).await?;
+        Ok(id)
     }
 }
 
@@ -221,7 +242,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Reads the key, if this node holds it.
-fn load(dir: &StateDir, cluster: ClusterId) -> Result<Option<Authority>, StateDirError> {
+pub(crate) fn load(dir: &StateDir, cluster: ClusterId) -> Result<Option<Authority>, StateDirError> {
     let path = dir.authority(cluster);
     if !path.try_exists().map_err(|error| StateDirError::io("look at", &path, &error))? {
         return Ok(None);

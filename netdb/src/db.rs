@@ -22,9 +22,13 @@ use netdb_core::{
 };
 use netdb_gossip_core::{
     identity::{ClusterId, Name, NodeId},
+    packet::LAST_VERSION,
     time::Wall,
 };
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::{
+    sync::{broadcast, mpsc, oneshot, watch},
+    time::{Instant, sleep},
+};
 
 use crate::{
     Settings,
@@ -40,6 +44,9 @@ use crate::{
 
 /// The most rows in one page, so that no page keeps the node busy for long.
 pub const MAX_PAGE: usize = 1024;
+
+/// How long [`NetDb::token`] waits for the token that follows a leave.
+const TOKEN_WAIT: Duration = Duration::from_secs(5);
 
 /// The node was stopped, through this handle or another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -238,6 +245,11 @@ impl NetDb {
         self.call(routes).await
     }
 
+    /// The source address of a node's last packet, whatever address that node tells.
+    pub async fn source_of(&self, node: NodeId) -> Result<Option<SocketAddr>, Stopped> {
+        self.call(move |driver| driver.node.gossip().source(node)).await
+    }
+
     /// The address of another running node with this node's keys, because the state directory was
     /// copied, and whether this one stands aside for it, cut off from the cluster.
     pub async fn duplicate(&self) -> Result<Option<(SocketAddr, bool)>, Stopped> {
@@ -269,6 +281,11 @@ impl NetDb {
         self.call(|driver| driver.node.keys()).await
     }
 
+    /// Live nodes that have not taken the newest key in time. The rotation goes on without them.
+    pub async fn stragglers(&self) -> Result<Vec<NodeId>, Stopped> {
+        self.call(|driver| driver.node.stragglers(driver.now())).await
+    }
+
     /// Starts a rotation of the cluster key. [`NetDb::keys`] shows its progress.
     pub async fn rotate_keys(&self) -> Result<(), ChangeError<RotateError>> {
         self.change(netdb_core::node::Node::rotate).await
@@ -294,12 +311,20 @@ impl NetDb {
     /// automatically once all nodes have spoken it for ten minutes. Absent nodes that don't speak it
     /// are left out until they are upgraded. This can't be undone. Returns that version.
     pub async fn finish_upgrade(&self) -> Result<u8, ChangeError<UpgradeError>> {
-        self.change(netdb_core::node::Node::finish_upgrade).await
+        match self.change(netdb_core::node::Node::finish_upgrade).await {
+            // As every new cluster does.
+            Err(ChangeError::Refused(UpgradeError::Finished(LAST_VERSION))) => Ok(LAST_VERSION),
+            other => other,
+        }
     }
 
-    /// The token with which nodes join, or `None` if it has not reached this node yet. Anyone who has
-    /// it can join.
+    /// The token with which nodes join, or `None` if it has not reached this node yet, and while evictions are
+    /// [split](Self::are_evictions_split). Anyone who has it can join. After a leave this waits a moment for the new one.
     pub async fn token(&self) -> Result<Option<TokenInfo>, Stopped> {
+        let end = Instant::now() + TOKEN_WAIT;
+        while Instant::now() < end && self.call(|driver| driver.node.is_token_exposed()).await? {
+            sleep(TOKEN_WAIT / 100).await;
+        }
         self.call(|driver| driver.node.token()).await
     }
 
@@ -384,7 +409,7 @@ impl NetDb {
     }
 
     /// Leaves the cluster for good: the node's rows go, its admission ends, and its state directory can
-    /// only be used for a new `init` or `join`.
+    /// only be used for a new `init` or `join`. The others change the join token and the cluster's key.
     pub async fn leave(&self) -> Result<(), StopError> {
         self.stop(Farewell::Leaving).await
     }

@@ -130,7 +130,7 @@ impl Driver {
                 stop = self.handle_ready();
             }
             if let Some(stop) = stop {
-                return self.finish(stop).await;
+                return Box::pin(self.finish(stop)).await;
             }
         }
     }

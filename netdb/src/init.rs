@@ -8,6 +8,7 @@ use netdb_core::node::{DiskOp, Node, Setup, StartError, TokenInfo};
 use netdb_gossip_core::{
     authority::Authority,
     identity::{ClusterId, Identity, Name},
+    packet::LAST_VERSION,
 };
 
 use crate::{
@@ -44,7 +45,7 @@ pub enum InitError {
 }
 
 impl NetDb {
-    /// Founds a new cluster with this node as the first member, and returns the token with which others
+    /// Founds a new cluster at the newest version of the protocol, and returns the token with which others
     /// join. The key that can [evict](NetDb::evict) nodes stays in the state directory. The node is not
     /// started: [`NetDb::open`] does that.
     pub async fn init(config: &Config) -> Result<TokenInfo, InitError> {
@@ -58,13 +59,27 @@ impl NetDb {
         config: &Config,
         prepare: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> Result<TokenInfo, InitError> {
+        Self::init_at(LAST_VERSION, config, prepare).await
+    }
+
+    /// The same for a cluster that hosts with an older release are to join: it follows this version of the protocol, or
+    /// the nearest one that exists, until all members have spoken a higher one for ten minutes.
+    pub async fn init_at(
+        version: u8,
+        config: &Config,
+        prepare: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> Result<TokenInfo, InitError> {
         let config = config.clone();
-        let made = tokio::task::spawn_blocking(move || init(&config, prepare));
+        let made = tokio::task::spawn_blocking(move || init(version, &config, prepare));
         made.await.unwrap_or_else(|error| Err(InitError::Internal(error.to_string())))
     }
 }
 
-fn init(config: &Config, prepare: impl FnOnce() -> io::Result<()>) -> Result<TokenInfo, InitError> {
+fn init(
+    version: u8,
+    config: &Config,
+    prepare: impl FnOnce() -> io::Result<()>,
+) -> Result<TokenInfo, InitError> {
     config.validate()?;
     let name = config.node_name()?;
     if let Some(dir) = StateDir::find(&config.state_dir)? {
@@ -79,7 +94,7 @@ fn init(config: &Config, prepare: impl FnOnce() -> io::Result<()>) -> Result<Tok
     let mut entropy = entropy::system();
     let authority = Authority::generate(&mut entropy);
     let cluster = authority.id().cluster();
-    let ops = Node::found(cluster, &mut entropy, &identity.public(), &name, wall());
+    let ops = Node::found_at(version, cluster, &mut entropy, &identity.public(), &name, wall());
     let token = read_token(&identity, &name, &ops)?;
     if kept.is_none() {
         identity_file::save(&dir, &identity)?;

@@ -171,6 +171,10 @@ impl NetDb {
         };
         let request = || Node::join_request(&name, addr, wall());
         let adopted = Node::adopt(&ask(&token, &identity, peers, request).await?, wall())?;
+        if adopted.cluster != token.cluster() {
+            // The cluster's id names its authority: whoever else has the token could name his own.
+            return Err(JoinRejected.into());
+        }
         if let Some(old) = old.filter(|_| replaced.is_none()) {
             replaced = Some(adopted.predecessor(old)?);
         }

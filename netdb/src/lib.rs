@@ -155,13 +155,14 @@ pub use netdb_core::{
 };
 pub use netdb_gossip::{BindError, JoinError as JoinAttemptError, Stats as TransportStats};
 pub use netdb_gossip_core::{
+    address::may_name,
     authority::AuthorityId,
     config::Config as GossipSettings,
     gossip::{LinkInfo, Member},
     identity::{ClusterId, Generation, Name, NameError, NodeId},
     keyring::KeyId,
     link::MAX_FURTHER,
-    packet::{DropReason, Drops},
+    packet::{DropReason, Drops, LAST_VERSION},
     stats::{LinkStats, MembershipStats, Stats as GossipStats},
     time::Wall,
     token::{PREFIX as TOKEN_PREFIX, ParseTokenError, TokenId},

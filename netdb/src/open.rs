@@ -4,6 +4,7 @@
 
 use netdb_core::node::{Node, Output, Setup, StartError, stored_peers};
 use netdb_gossip::{BindError, Inbox, Incoming, Limits, Transport};
+use netdb_gossip_core::authority::Authority;
 use netdb_gossip_core::identity::Identity;
 use tokio::{
     sync::{broadcast, mpsc, watch},
@@ -59,6 +60,7 @@ struct State {
     identity: Identity,
     storage: Storage,
     contents: Contents,
+    authority: Option<Authority>,
 }
 
 impl NetDb {
@@ -68,7 +70,7 @@ impl NetDb {
         config.validate()?;
         let name = config.node_name()?;
         let state_dir = config.state_dir.clone();
-        let State { lock, identity, storage, contents } = {
+        let State { lock, identity, storage, contents, authority } = {
             let path = state_dir.clone();
             let read = tokio::task::spawn_blocking(move || read(&path));
             let store = state_dir.join("netdb.redb");
@@ -102,6 +104,7 @@ impl NetDb {
             StartError::NotAMember => OpenError::NotAMember(state_dir.display().to_string()),
             error @ StartError::Damaged { .. } => OpenError::Start { path, error },
         })?;
+        node.hold_authority(clock.now(), authority);
         let mut disk = Disk::new(storage);
         commit_generation(&mut node, &mut disk, clock).await?;
         look_for_duplicate(&mut node, &mut disk, (&transport, &mut inbox), clock).await;
@@ -142,7 +145,9 @@ fn read(path: &std::path::Path) -> Result<State, OpenError> {
         identity.ok_or_else(|| StateDirError::IdentityMissing { path: dir.identity() })?;
     check_file(&store)?;
     let (storage, contents) = Storage::open(&store)?;
-    Ok(State { lock, identity, storage, contents })
+    // The node runs without a damaged key; whoever uses it is told.
+    let authority = crate::authority::load(&dir, contents.cluster).ok().flatten();
+    Ok(State { lock, identity, storage, contents, authority })
 }
 
 /// Makes the new generation durable. The node sends nothing before that, and can't run without it.

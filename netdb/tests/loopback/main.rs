@@ -6,6 +6,7 @@ mod cluster;
 mod examples;
 #[cfg(target_os = "linux")]
 mod full_disk;
+mod impostor;
 mod kill;
 mod lives;
 mod requests;
