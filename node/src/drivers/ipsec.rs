@@ -11,9 +11,9 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use netdb::{AskError, NetDb, NodeId, Request, Requests, ServeError};
+use netdb::{AskError, Generation, MemberState, NetDb, NodeId, Request, Requests, ServeError};
 use netnode_plan::host::ipsec::{
-    self, Answer, Association, IpsecChange, Members, Question, Seen, Wanted,
+    self, Answer, Association, History, IpsecChange, Members, Question, Seen, Wanted,
 };
 use tokio::{
     sync::watch,
@@ -69,6 +69,8 @@ pub(crate) async fn start(
         wants,
         progress,
         members: Members::new(),
+        history: History::default(),
+        life: None,
         seen: Seen::default(),
         looked: None,
         asking: JoinSet::new(),
@@ -83,6 +85,9 @@ struct KeyExchange {
     wants: watch::Receiver<Wants>,
     progress: watch::Sender<Progress>,
     members: Members,
+    history: History,
+    /// This node's generation and revision, and whether a copy of it runs, when that was last looked at.
+    life: Option<(Generation, u16, bool)>,
     /// The kernel's state as it was read last, with all changes since.
     seen: Seen,
     looked: Option<Instant>,
@@ -149,8 +154,9 @@ impl KeyExchange {
         }
         if news || is_due {
             self.find_members(wanted).await;
+            self.look_for_copy(wanted).await?;
         }
-        let plan = ipsec::plan(wanted, &self.members, &self.seen, now_s());
+        let plan = ipsec::plan(wanted, &self.members, &self.history, &self.seen, now_s());
         self.act(plan.changes).await?;
         self.asked.retain(|at, asked| asked.open || plan.ask.contains_key(at));
         // A user who had taken the port first would get what was encrypted for the tunnels.
@@ -176,15 +182,37 @@ impl KeyExchange {
         let Ok(all) = self.db.members().await else { return };
         self.members = all.iter().map(|info| (info.member.id, info.member.addr.ip())).collect();
         self.members.extend(wanted.iter().flat_map(|wanted| &wanted.tunnels.routes));
+        let up = all
+            .iter()
+            .filter(|info| !matches!(info.state, MemberState::Failed | MemberState::Left));
+        let up = up.map(|info| info.member.id).collect();
+        self.history.review(&self.members, &up, &self.seen, now_s());
+    }
+
+    /// A machine that was resumed from memory repeats the nonces of its keys. It finds that the others count it as down,
+    /// hold later writes of it, or hear its twin: then it renews its keys. A twin that stands aside can't, and drops them.
+    async fn look_for_copy(&mut self, wanted: Option<&Wanted>) -> io::Result<()> {
+        // They fail only if the node is stopping.
+        let (Ok(info), Ok(twin)) = (self.db.info().await, self.db.duplicate().await) else {
+            return Ok(());
+        };
+        let life = (info.node.member.generation, info.node.member.revision, twin.is_some());
+        if self.life.replace(life).is_some_and(|before| before != life) {
+            self.history.note_copy(&self.seen);
+        }
+        match wanted.filter(|_| twin.is_some_and(|(_, stands_aside)| stands_aside)) {
+            Some(wanted) => self.act(self.seen.without_sending(&wanted.tunnels.advertised())).await,
+            None => Ok(()),
+        }
     }
 
     /// Whether a member may have keys for this address.
     async fn is_owner(&mut self, wanted: &Wanted, node: NodeId, at: IpAddr) -> bool {
         // The member may be new, or have another address by now.
-        if !wanted.is_owner(node, at, &self.members) {
+        if !wanted.is_owner(node, at, &self.members, &self.history) {
             self.find_members(Some(wanted)).await;
         }
-        wanted.is_owner(node, at, &self.members)
+        wanted.is_owner(node, at, &self.members, &self.history)
     }
 
     fn update_progress(&self, change: impl FnOnce(&mut Progress)) {
@@ -236,6 +264,7 @@ impl KeyExchange {
         if let Some(answer) = answer
             && self.is_owner(&wanted, node, at).await
         {
+            self.history.note_keys(node, at, now_s());
             let changes = self.seen.renewed(local, at, answer);
             if let Err(error) = self.act(changes).await {
                 tracing::warn!(%at, "new keys can't be installed: {error}");
@@ -254,6 +283,7 @@ impl KeyExchange {
         };
         let (at, now_s) = (question.from, now_s());
         let local = wanted.tunnels.from(at);
+        self.history.note_own_word(asker, at);
         if !holds(wanted.port) {
             tracing::debug!(%asker, port = wanted.port, "no keys: there is no tunnel at this port yet");
             return refuse(request).await;
@@ -262,6 +292,7 @@ impl KeyExchange {
             tracing::debug!(%asker, %at, "no keys for an address that is not its own alone");
             return refuse(request).await;
         }
+        self.history.note_keys(asker, at, now_s);
         match self.make_keys(local, &question, now_s).await {
             // It fails only if the node is stopping.
             Ok(answer) => drop(request.answer(answer.encode()).await),

@@ -8,7 +8,7 @@ use core::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use netdb_gossip_core::identity::NodeId;
+use netdb_gossip_core::{address::may_name, identity::NodeId};
 
 /// The ends of a host's tunnels.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +56,9 @@ impl Tunnels {
 
     /// The end at another host, which tells these addresses.
     pub fn to(&self, node: NodeId, told: &[IpAddr]) -> Option<IpAddr> {
-        let answers = self.routes.get(&node).filter(|at| told.contains(at) && self.reaches(at));
-        answers.or_else(|| told.iter().find(|at| self.reaches(at))).copied()
+        let is_usable = |at: &&IpAddr| self.reaches(at) && may_name(self.local, **at);
+        let answers = self.routes.get(&node).filter(|at| told.contains(at)).filter(is_usable);
+        answers.or_else(|| told.iter().find(is_usable)).copied()
     }
 
     /// Whether an address is of the IP version of the tunnels.
@@ -90,6 +91,7 @@ mod tests {
         let mut tunnels = Tunnels::at(ip("192.0.2.1"));
         assert_eq!(tunnels.to(node, &[v6, far, near]), Some(far));
         assert_eq!((tunnels.to(node, &[v6]), tunnels.source()), (None, ip("192.0.2.1")));
+        assert_eq!(tunnels.to(node, &["127.0.0.1", "169.254.169.254"].map(ip)), None);
         tunnels.routes.insert(node, near);
         assert_eq!(tunnels.to(node, &[far, near]), Some(near));
         assert_eq!(tunnels.to(node, &[far]), Some(far), "its rows are not here yet");

@@ -9,6 +9,7 @@
 //! it already uses; the receiver forgets all others. So both ends have keys in common at every moment, whatever gets
 //! lost, and nobody but the kernel has to remember anything.
 
+mod history;
 mod message;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use core::net::IpAddr;
 
 use netdb_gossip_core::identity::NodeId;
 
+pub use history::{HEARSAY_S, History};
 pub use message::{Answer, Key, MIN_SPI, Question};
 
 use crate::{
@@ -171,7 +173,13 @@ pub fn peers<'a>(
 
 /// Compares the wanted state with the present one. After these steps, and once all nodes that are asked have
 /// answered, another comparison gives none.
-pub fn plan(wanted: Option<&Wanted>, members: &Members, seen: &Seen, now_s: u64) -> Plan {
+pub fn plan(
+    wanted: Option<&Wanted>,
+    members: &Members,
+    history: &History,
+    seen: &Seen,
+    now_s: u64,
+) -> Plan {
     let policies = wanted.map(Wanted::policies).unwrap_or_default();
     let mut plan = Plan::default();
     plan.changes.extend(policies.difference(&seen.policies).copied().map(IpsecChange::AddPolicy));
@@ -186,19 +194,31 @@ pub fn plan(wanted: Option<&Wanted>, members: &Members, seen: &Seen, now_s: u64)
         });
         plan.changes.extend(stale.map(|(association, _)| IpsecChange::Remove(*association)));
     }
-    let Some(Wanted { tunnels, peers, .. }) = wanted else { return plan };
+    let Some(wanted @ Wanted { tunnels, peers, .. }) = wanted else { return plan };
     let is_there = |(at, node): &(IpAddr, NodeId)| members.get(node) == Some(at);
     for ((at, node), _) in peers.iter().filter(|(claim, live)| **live && is_there(claim)) {
         let local = tunnels.from(*at);
+        if wanted.is_disputed(*node, *at, members) && history.first_owner(*at).is_none() {
+            // Once for each address: the keys may be shared with the wrong one of the two.
+            if plan.apart.insert(*at) {
+                let both = seen.between(local, *at).chain(seen.between(*at, local));
+                plan.changes.extend(both.map(|(association, _)| IpsecChange::Remove(*association)));
+            }
+            continue;
+        }
+        if history.is_anothers(*at, *node) {
+            continue;
+        }
         plan.changes.extend(seen.superseded(*at, local));
         let sent = seen.latest(local, *at);
         let is_apart = sent.is_none() || !seen.has_keys(*at, local);
         if is_apart {
             plan.apart.insert(*at);
         }
-        let is_due =
-            is_apart || sent.is_some_and(|(association, made)| association.is_old(made, now_s));
-        if is_due && wanted.is_some_and(|wanted| wanted.is_owner(*node, *at, members)) {
+        let is_stale =
+            |(of, made): (&Association, Made)| of.is_old(made, now_s) || history.is_copied(of);
+        if (is_apart || sent.is_some_and(is_stale)) && wanted.is_owner(*node, *at, members, history)
+        {
             plan.ask.insert(*at, *node);
         }
     }
@@ -206,12 +226,19 @@ pub fn plan(wanted: Option<&Wanted>, members: &Members, seen: &Seen, now_s: u64)
 }
 
 impl Wanted {
-    /// Whether a member may have keys for an address, as sender or receiver: it answers there, and no other live node
-    /// of encrypted overlays does. Where two do, one of them may want to read what is meant for the other.
-    pub fn is_owner(&self, node: NodeId, at: IpAddr, members: &Members) -> bool {
-        let is_there = |node| members.get(node) == Some(&at);
-        let mut others = self.claims(at).filter(|(other, live)| *live && **other != node);
-        at != self.tunnels.local && is_there(&node) && !others.any(|(other, _)| is_there(other))
+    /// Whether a member may have keys for an address, as sender or receiver: it answers there, and had the address first
+    /// or is the only live node of encrypted overlays there. Of two, one may want to read what is meant for the other.
+    pub fn is_owner(&self, node: NodeId, at: IpAddr, members: &Members, history: &History) -> bool {
+        at != self.tunnels.local
+            && members.get(&node) == Some(&at)
+            && !history.is_anothers(at, node)
+            && (history.first_owner(at) == Some(node) || !self.is_disputed(node, at, members))
+    }
+
+    /// Whether another live node claims the address of this one, and answers there.
+    fn is_disputed(&self, node: NodeId, at: IpAddr, members: &Members) -> bool {
+        self.claims(at)
+            .any(|(other, live)| live && *other != node && members.get(other) == Some(&at))
     }
 
     /// The nodes that claim a tunnel address, and whether each is up.
@@ -299,6 +326,12 @@ impl Seen {
     pub fn useless(&self, local: IpAddr, question: &Question) -> Vec<IpsecChange> {
         let sent = self.between(local, question.from).map(|(association, _)| *association);
         sent.filter(|sent| !question.knows.contains(&sent.spi)).map(IpsecChange::Remove).collect()
+    }
+
+    /// The steps after which these addresses of this host send nothing.
+    pub fn without_sending(&self, own: &[IpAddr]) -> Vec<IpsecChange> {
+        let sent = self.associations.keys().filter(|association| own.contains(&association.from));
+        sent.copied().map(IpsecChange::Remove).collect()
     }
 
     /// Whether one host has keys to send to another.

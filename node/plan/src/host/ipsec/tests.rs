@@ -20,6 +20,11 @@ fn members() -> Members {
     [(ON_A, A), (ON_B, B)].into()
 }
 
+/// The plan of a netnode that has just started.
+fn plan(wanted: Option<&Wanted>, members: &Members, seen: &Seen, now_s: u64) -> Plan {
+    super::plan(wanted, members, &History::default(), seen, now_s)
+}
+
 fn made(at_s: u64, nth: u32, used: bool) -> Made {
     Made { at_s, nth, used }
 }
@@ -109,15 +114,53 @@ fn no_keys_are_for_an_address_that_two_live_nodes_claim() {
     let wanted =
         |live| Wanted { peers: [((B, ON_B), live), ((B, other), true)].into(), ..wanted(true) };
     let members = [members(), [(other, B)].into()].into_iter().flatten().collect();
-    let owns = |live, node| wanted(live).is_owner(node, B, &members);
+    let owns = |live, node| wanted(live).is_owner(node, B, &members, &History::default());
     assert!(!owns(true, ON_B) && !owns(true, other), "one of them is not the host");
     assert!(owns(false, other), "the host was set up anew");
-    assert!(!wanted(true).is_owner(ON_A, A, &members), "our own address");
+    assert!(!wanted(true).is_owner(ON_A, A, &members, &History::default()), "our own address");
     let plan = |seen: Seen, now_s| plan(Some(&wanted(true)), &members, &seen, now_s);
     let first = plan(Seen::default(), 1_000);
     assert_eq!((first.ask, first.apart), ([].into(), [B].into()));
-    // Keys from before stay in use.
-    assert_eq!(plan(keyed(1_000), 1_000 + 2 * RENEW_S), Plan::default());
+    assert_eq!(plan(keyed(1_000), 1_000).changes.len(), 2, "keys of an unknown owner end");
+}
+
+#[test]
+fn an_address_stays_with_its_first_owner_whatever_others_say() {
+    let (liar, seen) = (NodeId([3; 16]), keyed(1_000));
+    let both = Wanted { peers: [((B, ON_B), true), ((B, liar), true)].into(), ..wanted(true) };
+    let (up, mut history) = ([ON_B, liar].into(), History::default());
+    history.note_keys(ON_B, B, 1_000);
+    let disputed: Members = [(ON_B, B), (liar, B)].into();
+    let moved: Members = [(ON_B, "192.0.2.9".parse().unwrap()), (liar, B)].into();
+    for members in [&disputed, &moved] {
+        history.review(members, &up, &seen, 1_000 + HEARSAY_S - 1);
+        assert!(!both.is_owner(liar, B, members, &history));
+        assert_eq!(super::plan(Some(&both), members, &history, &seen, 1_100), Plan::default());
+    }
+    assert!(both.is_owner(ON_B, B, &disputed, &history));
+    // A real move counts at once by the node's own word, and else after a while.
+    let mut said = history.clone();
+    said.note_own_word(ON_B, moved[&ON_B]);
+    assert!(both.is_owner(liar, B, &moved, &said));
+    history.review(&moved, &up, &seen, 1_000 + 2 * HEARSAY_S);
+    assert!(both.is_owner(liar, B, &moved, &history));
+    // If the first owner is there after all, the keys of the second end.
+    history.note_keys(liar, B, 1_200);
+    history.review(&disputed, &up, &seen, 1_200);
+    let ended = super::plan(Some(&both), &disputed, &history, &seen, 1_200);
+    assert_eq!((ended.changes.len(), ended.ask.len(), ended.apart), (2, 0, [B].into()));
+}
+
+#[test]
+fn keys_that_a_copy_of_the_host_may_have_used_are_renewed_once() {
+    let (mut seen, mut history) = (keyed(1_000), History::default());
+    history.note_copy(&seen);
+    let ask = |seen: &Seen| super::plan(Some(&wanted(true)), &members(), &history, seen, 1_000).ask;
+    assert_eq!(ask(&seen), [(B, ON_B)].into());
+    seen.apply(&seen.renewed(A, B, Answer { spi: 300, key: Key([0; 20]) }), 1_000);
+    assert_eq!(ask(&seen), [].into());
+    seen.apply(&seen.without_sending(&[A]), 1_000);
+    assert!(!seen.has_keys(A, B) && seen.has_keys(B, A));
 }
 
 #[test]
