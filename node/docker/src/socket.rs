@@ -15,12 +15,12 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     Request, Response, StatusCode, body::Incoming, header, server::conn::http1, service::service_fn,
 };
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::Value;
 use tokio::{
     net::{UnixListener, UnixStream},
     task::JoinSet,
-    time::{interval, sleep},
+    time::{interval, sleep, timeout},
 };
 
 use crate::protocol::failed;
@@ -29,6 +29,8 @@ use crate::protocol::failed;
 const MAX_CONNECTIONS: usize = 256;
 /// The most bytes of a request. Engines send a few hundred.
 const MAX_BODY: usize = 1 << 20;
+/// How long the head of a request may take, and its body: clients that stall must not keep out the engine.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Period of looks whether the socket's file is still there.
 const PERIOD: Duration = Duration::from_secs(2);
 /// Pause after a connection could not be accepted: the process is out of files or memory.
@@ -135,6 +137,8 @@ where
     // One request each: the engine would repeat a request without its body if we closed an idle connection just then.
     let served = http1::Builder::new()
         .keep_alive(false)
+        .timer(TokioTimer::new())
+        .header_read_timeout(READ_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
@@ -150,7 +154,8 @@ where
     A: Future<Output = Value> + Send + 'static,
 {
     let method = request.uri().path().trim_matches('/').to_owned();
-    let value = match Limited::new(request.into_body(), MAX_BODY).collect().await {
+    let body = timeout(READ_TIMEOUT, Limited::new(request.into_body(), MAX_BODY).collect()).await;
+    let value = match body.unwrap_or_else(|late| Err(late.into())) {
         Ok(body) => {
             // A task of its own: it is not left half done if the engine hangs up.
             let done = tokio::spawn(answer(method.clone(), body.to_bytes())).await;

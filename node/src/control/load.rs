@@ -14,7 +14,7 @@ use netnode_api::{
     error::{Code, Problem},
     rows::{Load, LoadRow, Loaded, MAX_REFUSALS, Operation, Refusal, Unsaved},
 };
-use tokio::time::timeout;
+use tokio::{sync::SemaphorePermit, time::timeout};
 
 use super::{
     Control, MAX_BODY, convert,
@@ -28,6 +28,9 @@ const IN_FLIGHT: usize = 256;
 /// response.
 const DRAIN: Duration = Duration::from_secs(5);
 
+/// The most loads at a time: each keeps its connection for as long as its client likes.
+pub(super) const MAX_LOADS: usize = 32;
+
 pub(super) async fn load(
     State(control): State<Arc<Control>>,
     query: Result<Query<Load>, QueryRejection>,
@@ -35,7 +38,7 @@ pub(super) async fn load(
 ) -> Result<Json<Loaded>, Refused> {
     let mut lines = Lines { body: body.into_data_stream(), buffer: Vec::new(), number: 0 };
     let loaded = match begin(&control, query).await {
-        Ok((table, load)) => Loading::new(table, &load).run(&mut lines).await,
+        Ok((table, load, _place)) => Loading::new(table, &load).run(&mut lines).await,
         Err(refused) => Err(refused),
     };
     // A client that sends for longer is cut off.
@@ -46,13 +49,17 @@ pub(super) async fn load(
 async fn begin(
     control: &Control,
     query: Result<Query<Load>, QueryRejection>,
-) -> Result<(Table, Load), Refused> {
+) -> Result<(Table, Load, SemaphorePermit<'_>), Refused> {
     let Query(load) = query?;
     if load.operation == Operation::Delete {
         return Err(Problem::new(Code::Invalid, "a load creates, updates or upserts").into());
     }
     let table = control.table(&load.network, &load.table, load.lifetime).await?;
-    Ok((table, load))
+    let place = control.loads.try_acquire().map_err(|_| {
+        let problem = Problem::new(Code::Full, format!("{MAX_LOADS} loads are running already"));
+        problem.with_hint("try again when one has ended")
+    })?;
+    Ok((table, load, place))
 }
 
 /// A finished write: its line, its key and its result.

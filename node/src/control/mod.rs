@@ -56,7 +56,7 @@ use netnode_api::{
     node::{Left, Reloaded},
     settings::Setting,
 };
-use tokio::sync::{Mutex, mpsc, oneshot, watch as signal};
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
 use crate::{dns::Dns, endpoints::Endpoints, networks::Networks, services::Services};
 use journal::{ASKER, Journal};
@@ -106,6 +106,8 @@ pub(crate) struct Control {
     journal: Journal,
     /// When a row was last written to see how it spreads.
     wrote: Arc<Mutex<Option<Instant>>>,
+    /// A place for each load of rows.
+    loads: Arc<Semaphore>,
     started: Instant,
     orders: mpsc::Sender<Order>,
     /// True once the daemon stops: long responses, such as watches, have to end.
@@ -130,6 +132,7 @@ impl Control {
             docker,
             journal,
             wrote: Arc::default(),
+            loads: Arc::new(Semaphore::new(load::MAX_LOADS)),
             started,
             orders,
             stopping,
@@ -159,6 +162,7 @@ pub(crate) fn router(control: Arc<Control>) -> Router {
         .layer(DefaultBodyLimit::max(MAX_BODY))
         .layer(middleware::from_fn_with_state(Arc::clone(&control), journal::note_refusal))
         .layer(middleware::from_fn(finish_changes))
+        .layer(middleware::from_fn(serve::limit_body_time))
         .with_state(control)
 }
 

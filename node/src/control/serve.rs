@@ -4,19 +4,29 @@
 
 use std::{io, time::Duration};
 
-use axum::Router;
+use axum::{
+    Router,
+    body::{Body, HttpBody as _},
+    extract::Request,
+    middleware::Next,
+    response::Response,
+};
+use futures_util::{TryStreamExt as _, stream};
 use hyper::server::conn::http1;
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
-use netnode_api::error::{Code, Problem};
+use netnode_api::{
+    error::{Code, Problem},
+    paths,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream, UnixStream},
     sync::watch as signal,
     task::{JoinHandle, JoinSet},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -34,6 +44,9 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The same when there are too many connections already.
 const HEAD_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(1);
+
+/// How long a client may take to send the body of a request. Loads of rows may take any time, and are limited in number.
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long requests may take to finish once the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -142,6 +155,22 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
     }
     connections.shutdown().await;
     refused.shutdown().await;
+}
+
+/// Ends the body of a request with an error when its time is over.
+pub(super) async fn limit_body_time(request: Request, next: Next) -> Response {
+    if request.uri().path() == paths::LOAD || request.body().is_end_stream() {
+        return next.run(request).await;
+    }
+    let end = Instant::now() + BODY_TIMEOUT;
+    let limited = |body: Body| {
+        Body::from_stream(stream::try_unfold(body.into_data_stream(), move |mut body| async move {
+            let late = |_| axum::Error::new(format!("it did not arrive within {BODY_TIMEOUT:?}"));
+            let data = timeout_at(end, body.try_next()).await.map_err(late)??;
+            Ok::<_, axum::Error>(data.map(|data| (data, body)))
+        }))
+    };
+    next.run(request.map(limited)).await
 }
 
 fn too_many(name: &str) -> Refused {

@@ -89,3 +89,26 @@ fn a_connection_over_the_limit_is_told_so_and_a_freed_one_is_served() {
     open.clear();
     until("connections are served again", || host.ctl("status").code == 0);
 }
+
+#[test]
+fn clients_that_stall_in_a_body_lose_their_connections() {
+    let host = Host::running("a");
+    host.ok("scope attach blue --wait");
+    let load = "/v1/rows/load?network=blue&table=t&lifetime=owner&operation=upsert";
+    let stall = |nth: usize| {
+        let path = if nth.is_multiple_of(2) { "/v1/rows" } else { load };
+        let mut stream = UnixStream::connect(host.socket()).unwrap();
+        // Those above the limit are closed at once.
+        let _ = write!(stream, "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n{{");
+        stream
+    };
+    let mut stalled: Vec<UnixStream> = (0..300).map(stall).collect();
+    until("others are served", || host.ctl("status").code == 0);
+    let mut answer = String::new();
+    stalled[0].set_read_timeout(Some(Duration::from_mins(1))).unwrap();
+    stalled[0].read_to_string(&mut answer).unwrap();
+    assert!(answer.contains("did not arrive within 5s"), "{answer}");
+    let mut row = std::io::Cursor::new("k\tv\n");
+    let refused = host.ctl_with("table load blue t -", &mut row, None);
+    assert!(refused.err.contains("32 loads are running already"), "{refused:?}");
+}
