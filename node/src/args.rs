@@ -4,6 +4,7 @@ use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
+use netdb::LAST_VERSION;
 
 use crate::settings::{
     DEFAULT_CONFIG, Sources,
@@ -21,7 +22,10 @@ pub(crate) struct CommandLine {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Run,
-    Init,
+    Init {
+        /// The version of the protocol that the cluster begins with.
+        protocol: u8,
+    },
     Join {
         token: String,
         peers: Vec<String>,
@@ -65,8 +69,13 @@ const AFTER_INIT: &str = "\
 Makes the node's keys and a cluster of one node in the state directory, which must not hold one yet.
 The join token goes to standard output: it is a secret.
 
+The cluster follows the newest version of the protocol, and refuses hosts that don't speak it. With
+--protocol it moves on once all its members have spoken a newer one for ten minutes: have an older
+host join before that.
+
 Examples:
   netnode init
+  netnode init --protocol 1
   netnode init --state-dir /srv/netnode --name host-1
   netnode init --subnet-pool 172.20.0.0/14/24";
 
@@ -144,7 +153,10 @@ Examples:
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandLine, clap::Error> {
     let matches = command().try_get_matches_from(args)?;
     let (deepest, action) = match matches.subcommand() {
-        Some(("init", sub)) => (sub, Action::Init),
+        Some(("init", sub)) => {
+            let protocol = sub.get_one("protocol").copied().unwrap_or(LAST_VERSION);
+            (sub, Action::Init { protocol })
+        }
         Some(("join", sub)) => {
             let token = sub.get_one::<String>("token").cloned().unwrap_or_default();
             let peers = sub.get_many::<String>("address").unwrap_or_default().cloned().collect();
@@ -201,8 +213,7 @@ pub(crate) fn command() -> Command {
         )
         .args(SETTINGS.iter().map(flag))
         .subcommand(Command::new("run").about("Run (also without a command)").after_help(AFTER))
-        .subcommand(Command::new("init").about("Make a new cluster").after_help(AFTER_INIT))
-        .subcommands([join(), config()])
+        .subcommands([init(), join(), config()])
         .subcommand(
             Command::new("cleanup")
                 .about("Remove what netnode made on this host, while it is stopped")
@@ -216,6 +227,17 @@ fn without_settings(command: Command) -> Command {
     let config = Arg::new("config").long("config").value_parser(value_parser!(PathBuf));
     let settings = SETTINGS.iter().map(|setting| flag(setting).global(false));
     command.args(settings.chain([config]).map(|arg| arg.hide(true)))
+}
+
+fn init() -> Command {
+    let protocol = Arg::new("protocol")
+        .long("protocol")
+        .value_name("VERSION")
+        .value_parser(value_parser!(u8).range(1..=i64::from(LAST_VERSION)))
+        .help(
+            "Begin with this version of the protocol, so that hosts with an older netnode can join",
+        );
+    Command::new("init").about("Make a new cluster").arg(protocol).after_help(AFTER_INIT)
 }
 
 fn join() -> Command {

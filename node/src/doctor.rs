@@ -5,6 +5,7 @@ pub(crate) mod endpoints;
 mod firewall;
 mod host;
 mod identity;
+pub(crate) mod keys;
 pub(crate) mod networks;
 mod ports;
 mod reach;
@@ -185,6 +186,8 @@ pub(crate) async fn of_node(
     let alive = members.iter().filter(|member| member.state == MemberState::Alive).count();
     findings.extend(identity::clock(info.node.clock_offset, alive.saturating_sub(1)));
     findings.extend(identity::namesakes(db, members).await?);
+    findings.extend(identity::unusable_addresses(info.node.member.addr, members));
+    findings.extend(keys::examine(db, members).await?);
     Ok(findings)
 }
 

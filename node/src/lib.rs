@@ -68,6 +68,7 @@ use std::{
 
 use args::{Action, CommandLine};
 use netnode_api::{DEFAULT_SOCKET, start_failure::StartFailure};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 /// The exit code of a wrong command line or wrong settings.
 pub const EXIT_USAGE: u8 = 2;
@@ -159,6 +160,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
         }
         resolved => resolved?,
     };
+    forbid_core_dumps();
     let out = &mut io::stdout().lock();
     match action {
         Action::ConfigCheck => {
@@ -175,7 +177,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
         Action::Openapi => Ok(out.write_all(control::openapi().as_bytes())?),
         Action::Completions(shell) => generated::completions(shell, out),
         Action::Man(dir) => generated::man(&dir, out),
-        Action::Init => block_on(setup::init(&resolved, out)),
+        Action::Init { protocol } => block_on(setup::init(&resolved, protocol, out)),
         Action::Join { token, peers, replaces } => {
             block_on(setup::join(&resolved, &token, &peers, replaces.as_deref(), out))
         }
@@ -186,7 +188,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
                 // From the first moment to the last: an engine that finds no plugin waits for it, and starts nothing.
                 let plugin = docker.clone().map(|config| tokio::spawn(netnode_docker::run(config)));
                 let socket = resolved.settings.socket.clone();
-                let ran = daemon::run(sources, resolved, logging, docker).await;
+                let ran = Box::pin(daemon::run(sources, resolved, logging, docker)).await;
                 let ran = ran.inspect_err(|failure| leave_reason(&socket, failure));
                 if let Some(plugin) = plugin {
                     plugin.abort();
@@ -197,6 +199,14 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
             })
         }
     }
+}
+
+/// A core dump would hold the cluster's keys. The kernel ignores the limit if it pipes dumps to a program, so they are
+/// emptied as well.
+fn forbid_core_dumps() {
+    // Lowering a limit can't fail, and the filter is missing only without `/proc`.
+    let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
+    let _ = std::fs::write("/proc/self/coredump_filter", "0");
 }
 
 /// Leaves the reason why netnode does not run where its clients look, unless another netnode answers there.

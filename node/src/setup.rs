@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{DEFAULT_PORT, NetDb, NodeId, TOKEN_PREFIX};
+use netdb::{DEFAULT_PORT, LAST_VERSION, NetDb, NodeId, TOKEN_PREFIX};
 use netnode_api::{client::Client, settings::Setting, start_failure::StartFailure};
 use netnode_plan::records::{ParsePoolError, Pool};
 use serde::{Deserialize, Serialize};
@@ -82,17 +82,27 @@ fn remark(setting: &Setting) -> String {
     remark
 }
 
-pub(crate) async fn init(resolved: &Resolved, out: &mut dyn Write) -> Result<(), Failure> {
+pub(crate) async fn init(
+    resolved: &Resolved,
+    protocol: u8,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
     resolved.check_founding()?;
     warn(resolved);
     let config = resolved.settings.to_node_config();
     let (dir, founding) = (config.state_dir.clone(), Founding::from(&resolved.settings));
     let prepare = move || replace::forget(&dir).and_then(|()| mark_founder(&dir, founding));
-    let token = NetDb::init_prepared(&config, prepare).await.map_err(Failure::new)?;
+    let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
     writeln!(out, "{}", token.text)?;
     out.flush()?;
     note(&format!("made a cluster in {}.", config.state_dir.display()));
     start_service(resolved).await?;
+    if protocol < LAST_VERSION {
+        note(&format!(
+            "The cluster leaves version {protocol} of the protocol ten minutes after its start, unless an older host has \
+             joined by then."
+        ));
+    }
     note(
         "Others join within a day with `netnode join TOKEN ADDRESS`, where TOKEN is the secret above.",
     );

@@ -88,6 +88,8 @@ pub enum Cause {
     Disk,
     /// This host's clock is wrong.
     Clock,
+    /// A host lacks the cluster's key, or hosts can't be evicted.
+    Keys,
     /// Members don't answer at all.
     Down,
     /// The kernel lacks a feature.
@@ -96,7 +98,7 @@ pub enum Cause {
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Conntrack,
         Self::Address,
         Self::Copy,
@@ -113,6 +115,7 @@ impl Cause {
         Self::Container,
         Self::Disk,
         Self::Clock,
+        Self::Keys,
         Self::Down,
         Self::Kernel,
     ];
@@ -136,6 +139,7 @@ impl Cause {
             Self::Container => "container",
             Self::Disk => "disk",
             Self::Clock => "clock",
+            Self::Keys => "keys",
             Self::Down => "down",
             Self::Kernel => "kernel",
         }

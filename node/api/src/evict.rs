@@ -14,7 +14,7 @@ pub struct Evict {
     /// The members that they let in as well, and those that these let in.
     #[serde(default)]
     pub with_let_in: bool,
-    /// Even if fewer than half of the members would stay.
+    /// Even if fewer than half of the members would stay, or some don't trust the key.
     #[serde(default)]
     pub force: bool,
     /// Only say who would go.
@@ -52,6 +52,17 @@ pub struct Authority {
     pub here: bool,
     /// The cluster was founded by an older release, and has no such key yet.
     pub missing: bool,
+    /// Members of such a cluster that don't trust the key yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_trusted_by: Vec<Who>,
+}
+
+/// The authority that the answering node is to obey, in a cluster that was founded without one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TrustAuthority {
+    /// Its public key, in hexadecimal.
+    pub id: String,
 }
 
 /// A passphrase to protect the key with.

@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::node::Who;
+
 /// The keys that a node holds and where the running rotation stands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Keys {
@@ -12,6 +14,9 @@ pub struct Keys {
     pub rotation: Rotation,
     /// Live nodes, this one included.
     pub live: usize,
+    /// Live nodes that have not taken the newest key in time. The rotation goes on without them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stragglers: Vec<Who>,
 }
 
 /// One key.

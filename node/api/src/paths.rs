@@ -101,6 +101,8 @@ pub const AUTHORITY: &str = "/v1/authority";
 pub const EXPORT_AUTHORITY: &str = "/v1/authority/export";
 /// `POST` of an [`ImportAuthority`](crate::evict::ImportAuthority): the [`Authority`](crate::evict::Authority).
 pub const IMPORT_AUTHORITY: &str = "/v1/authority/import";
+/// `POST` of a [`TrustAuthority`](crate::evict::TrustAuthority): the [`Authority`](crate::evict::Authority).
+pub const TRUST_AUTHORITY: &str = "/v1/authority/trust";
 /// `GET`: [`Token`](crate::keys::Token); a new one if the last has expired.
 pub const TOKEN: &str = "/v1/token";
 /// `POST` of a [`RotateToken`](crate::keys::RotateToken): [`Token`](crate::keys::Token).

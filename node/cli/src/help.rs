@@ -379,7 +379,8 @@ Examples:
   netdbctl authority show
   netdbctl authority export > authority.txt
   (cat authority.txt; echo PASSPHRASE) | netdbctl authority import
-  netdbctl authority create  (in a cluster that an older release founded)";
+  netdbctl authority create  (in a cluster that an older release founded)
+  netdbctl authority trust ID  (then, on every other host)";
 
 pub(crate) const TOKEN: &str = "\
 The token is a secret: whoever has it can join the cluster. It is good for a
@@ -405,7 +406,8 @@ pub(crate) const LEAVE: &str = "\
 Disconnects the containers of this host, hands its addresses over to others,
 removes what netnode made here, and stops netnode. The host can only return by
 joining again. Addresses that nobody takes within 15 s are left for `netdbctl
-ipam reclaim`, with a warning.
+ipam reclaim`, with a warning. The other hosts change the join token and the
+cluster's key.
 
 To stop netnode for a while, stop the process instead.
 

@@ -20,7 +20,8 @@ use netnode_plan::host::firewall::SOURCE_PORTS;
 use tokio::sync::oneshot;
 
 use super::{
-    Control, Order, convert, docker, endpoints, evict,
+    Control, Order, convert, docker, endpoints,
+    names::Names,
     problem::{self, Refused},
     upgrade,
 };
@@ -52,7 +53,6 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     warnings.extend(duplicates::warnings(&control.db, &infos).await?);
     let upgrade = upgrade::shown(&control.db, &infos).await?;
     warnings.extend(upgrade::warnings(&upgrade));
-    warnings.extend(evict::warnings(&control).await?);
     let node = info.node;
     Ok(Json(Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -64,7 +64,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         uptime_ms: convert::millis(control.started.elapsed()),
         members,
         networks: networks.iter().map(convert::scope).collect(),
-        keys: convert::keys(&keys),
+        keys: control.shown_keys().await?,
         local_health: node.local_health,
         clock_offset_us: node.clock_offset,
         warnings,
@@ -171,7 +171,7 @@ pub(super) async fn stats(State(control): State<Arc<Control>>) -> Result<Json<St
 }
 
 pub(super) async fn keys(State(control): State<Arc<Control>>) -> Result<Json<Keys>, Refused> {
-    Ok(Json(convert::keys(&control.db.keys().await?)))
+    Ok(Json(control.shown_keys().await?))
 }
 
 pub(super) async fn rotate_keys(
@@ -179,7 +179,7 @@ pub(super) async fn rotate_keys(
 ) -> Result<Json<Keys>, Refused> {
     control.db.rotate_keys().await?;
     control.note(Kind::Cluster, "keys", None, "rotation begun").await;
-    Ok(Json(convert::keys(&control.db.keys().await?)))
+    Ok(Json(control.shown_keys().await?))
 }
 
 pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<Token>, Refused> {
@@ -187,6 +187,7 @@ pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<To
         let message = "this node has not heard of the cluster's join token yet";
         Problem::new(Code::Starting, message).with_hint("try again in a moment")
     };
+    control.refuse_while_split().await?;
     let mut token = control.db.token().await?.ok_or_else(missing)?;
     let now = control.db.cluster_time().await?;
     if token.expires.is_some_and(|at| at <= now) {
@@ -204,12 +205,32 @@ pub(super) async fn rotate_token(
     let request: RotateToken = problem::body(body)?;
     let lasts = request.expires_after_secs.map_or(TOKEN_LASTS, Duration::from_secs);
     let expires = Some(lasts).filter(|lasts| !lasts.is_zero());
+    control.refuse_while_split().await?;
     let token = control.db.rotate_token(expires).await?;
     control.note(Kind::Cluster, "token", None, "a new one, the old one ended").await;
     control.shown_token(token).await
 }
 
 impl Control {
+    async fn shown_keys(&self) -> Result<Keys, Refused> {
+        let mut keys = convert::keys(&self.db.keys().await?);
+        let stragglers = self.db.stragglers().await?;
+        if !stragglers.is_empty() {
+            let names = Names::ask_all(&self.db).await?;
+            keys.stragglers = names.all(stragglers);
+        }
+        Ok(keys)
+    }
+
+    async fn refuse_while_split(&self) -> Result<(), Refused> {
+        let is_split = self.db.are_evictions_split().await?;
+        if is_split {
+            Err(Problem::new(Code::Conflict, doctor::keys::SPLIT).into())
+        } else {
+            Ok(())
+        }
+    }
+
     async fn shown_token(&self, token: TokenInfo) -> Result<Json<Token>, Refused> {
         let address = self.db.info().await?.node.member.addr.to_string();
         let (id, expires_us) = (token.id.to_string(), token.expires.map(|wall| wall.0));

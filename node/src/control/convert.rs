@@ -183,7 +183,7 @@ pub(super) fn keys(info: &KeysInfo) -> keys::Keys {
         })
         .collect();
     keys.sort_by_key(|key| (!key.primary, std::cmp::Reverse(key.epoch)));
-    keys::Keys { keys, rotation: rotation(&info.rotation), live: info.live }
+    keys::Keys { keys, rotation: rotation(&info.rotation), live: info.live, stragglers: Vec::new() }
 }
 
 fn rotation(step: &RotationStep) -> keys::Rotation {

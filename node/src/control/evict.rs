@@ -12,6 +12,7 @@ use netnode_api::{
     error::{Code, Problem},
     evict::{
         Authority, Evict, Evicted, Evictions, ExportAuthority, ExportedAuthority, ImportAuthority,
+        TrustAuthority,
     },
     hosts::Kind,
     node::Who,
@@ -22,6 +23,7 @@ use super::{
     names::Names,
     problem::{Refused, body},
 };
+use crate::members::{in_short, unnamed};
 
 pub(super) async fn evict(
     State(control): State<Arc<Control>>,
@@ -38,6 +40,19 @@ pub(super) async fn evict(
     let (out, stay) =
         if with_let_in { (&wanted | &let_in, BTreeSet::new()) } else { (wanted, let_in) };
     let members = control.db.evictions().await?.members;
+    let mut deaf = control.db.not_obeying().await?;
+    deaf.retain(|node| !out.contains(node));
+    if !force && !deaf.is_empty() {
+        let hosts = in_short(
+            deaf.iter().map(|node| names.of(*node).map_or_else(|| unnamed(*node), str::to_owned)),
+        );
+        let problem = Problem::new(
+            Code::Conflict,
+            format!("{hosts} would ignore an eviction, and be cut off"),
+        );
+        let hint = "`netdbctl authority show` prints the command to run there; --force evicts all the same";
+        return Err(problem.with_hint(hint).into());
+    }
     let who = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| names.who(*node)).collect();
     let answer = Evicted {
         evicted: who(&out),
@@ -85,36 +100,14 @@ pub(super) async fn evictions(
     Ok(Json(Evictions { evicted: evicted.collect(), unconfirmed: unconfirmed.collect() }))
 }
 
-/// Warnings about members that an evicted node can still talk to, and about two authorities.
-pub(super) async fn warnings(control: &Control) -> Result<Vec<String>, Stopped> {
-    let EvictionsInfo { unconfirmed, authority, other_authority, .. } =
-        control.db.evictions().await?;
-    let mut warnings = Vec::new();
-    if !unconfirmed.is_empty() {
-        let names = Names::ask_all(&control.db).await?;
-        let called =
-            |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
-        let called: Vec<String> = unconfirmed.iter().map(called).collect();
-        warnings.push(format!(
-            "evictions not confirmed yet by {}: evicted nodes may still talk to them",
-            called.join(", ")
-        ));
-    }
-    if let (Some(one), Some(other)) = (authority, other_authority) {
-        warnings.push(format!(
-            "two keys were made to evict nodes with: this node obeys {one}, others {other}. Keep one of them, and \
-             have the hosts that obey the other one join anew"
-        ));
-    }
-    Ok(warnings)
-}
-
 pub(super) async fn authority(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Authority>, Refused> {
     let AuthorityInfo { id, is_here, is_missing } = control.db.authority().await?;
     let id = id.map(|id| id.to_string());
-    Ok(Json(Authority { id, here: is_here, missing: is_missing }))
+    let names = Names::ask_all(&control.db).await?;
+    let not_trusted_by = names.all(control.db.not_obeying().await?);
+    Ok(Json(Authority { id, here: is_here, missing: is_missing, not_trusted_by }))
 }
 
 pub(super) async fn create_authority(
@@ -142,6 +135,18 @@ pub(super) async fn import_authority(
     let ImportAuthority { text, passphrase } = body(bytes)?;
     control.db.import_authority(&text, &passphrase).await?;
     tracing::info!("the key that evicts nodes was imported");
+    authority(State(control)).await
+}
+
+pub(super) async fn trust_authority(
+    State(control): State<Arc<Control>>,
+    bytes: Result<Bytes, BytesRejection>,
+) -> Result<Json<Authority>, Refused> {
+    let TrustAuthority { id } = body(bytes)?;
+    let hint = "`netdbctl authority show` prints it on the host that holds the key";
+    let id = id.parse().map_err(|error| Problem::new(Code::Invalid, error).with_hint(hint))?;
+    control.db.trust_authority(id).await?;
+    tracing::info!(%id, "this node obeys a key that evicts nodes");
     authority(State(control)).await
 }
 

@@ -293,6 +293,14 @@ fn eviction_routes() -> Vec<Route> {
         )
         .body::<api_evict::ImportAuthority>()
         .json::<api_evict::Authority>(),
+        Route::new(
+            POST,
+            paths::TRUST_AUTHORITY,
+            ("trustAuthority", "Have this node obey the key that was made on another one"),
+            evict::trust_authority,
+        )
+        .body::<api_evict::TrustAuthority>()
+        .json::<api_evict::Authority>(),
     ]
 }
 

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use netdb::{MemberInfo, MemberState, NetDb};
+use netdb::{MemberInfo, MemberState, NetDb, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::sync::Semaphore;
 
@@ -17,7 +17,7 @@ const TRYING: Duration = Duration::from_secs(1);
 /// Attempts for others at a time; further ones are refused.
 const AT_ONCE: usize = 16;
 
-/// Connects to those who ask, at the address that they advertise, until the node stops.
+/// Connects to those who ask, at the address that they advertise and send from, until the node stops.
 pub(crate) async fn serve(db: NetDb) {
     let mut requests = match db.serve(TOPIC).await {
         Ok(requests) => requests,
@@ -29,6 +29,18 @@ pub(crate) async fn serve(db: NetDb) {
         let Ok(members) = db.members().await else { return };
         let asker = members.iter().find(|info| info.member.id == request.from());
         let Some(at) = asker.map(|info| info.member.addr) else { continue };
+        let (Ok(source), Ok(info)) = (db.source_of(request.from()).await, db.info().await) else {
+            return;
+        };
+        let at = db.routes().await.unwrap_or_default().get(&request.from()).copied().unwrap_or(at);
+        // Otherwise a member could have this host try any port anywhere.
+        let is_own =
+            source.is_some_and(|source| source.ip().to_canonical() == at.ip().to_canonical());
+        if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
+            // It fails only if the node is stopping.
+            let _ = request.answer([]).await;
+            continue;
+        }
         tokio::spawn(async move {
             let is_open = is_open(at, TRYING).await;
             // It fails only if the node is stopping.

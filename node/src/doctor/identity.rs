@@ -1,12 +1,16 @@
 //! This host's clock, and live members with one name or one address.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use netdb::{MemberInfo, NetDb, Stopped};
+use netdb::{MemberInfo, MemberState, NetDb, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding, Place};
 
 use super::fault;
-use crate::{members::called, service::UNIT, settings::DEFAULT_CONFIG};
+use crate::{
+    members::{called, in_short},
+    service::UNIT,
+    settings::DEFAULT_CONFIG,
+};
 
 /// A clock that is further off is a fault: stamps settle concurrent writes, and tokens expire by it.
 const CLOCK_OFF_US: u64 = 60_000_000;
@@ -66,6 +70,24 @@ pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<
         }
     }
     Ok(findings)
+}
+
+/// Members whose address this host sends nothing to.
+pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Option<Finding> {
+    let is_unusable = |info: &&MemberInfo| {
+        let addr = info.member.addr;
+        info.state != MemberState::Left && addr.port() != 0 && !may_name(own.ip(), addr.ip())
+    };
+    let named = |info: &MemberInfo| format!("{} ({})", called(info), info.member.addr.ip());
+    let hosts: Vec<String> = members.iter().filter(is_unusable).map(named).collect();
+    (!hosts.is_empty()).then(|| {
+        let hosts = in_short(hosts.into_iter());
+        let what = format!(
+            "nothing is sent to {hosts}: loopback, link-local and metadata addresses lead elsewhere from here. Set \
+             `advertise` there to an address that all hosts reach"
+        );
+        fault(Cause::Address, what)
+    })
 }
 
 #[cfg(test)]

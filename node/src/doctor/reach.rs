@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure};
+use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::{task::JoinSet, time::sleep};
 
@@ -156,6 +156,7 @@ fn named(found: &[&MemberInfo]) -> String {
 async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
     let routes = db.routes().await.unwrap_or_default();
     let (mut connecting, mut connected) = (JoinSet::new(), BTreeSet::new());
+    let Ok(own) = db.info().await.map(|info| info.node.member.addr.ip()) else { return connected };
     for info in others {
         if connecting.len() >= AT_ONCE
             && let Some(Ok((node, true))) = connecting.join_next().await
@@ -164,6 +165,9 @@ async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
         }
         let node = info.member.id;
         let at = routes.get(&node).copied().unwrap_or(info.member.addr);
+        if !may_name(own, at.ip()) {
+            continue;
+        }
         connecting.spawn(async move { (node, is_open(at, CONNECTING).await) });
     }
     let rest = connecting.join_all().await.into_iter();

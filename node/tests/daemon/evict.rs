@@ -1,10 +1,14 @@
 //! Throwing hosts out of a cluster, with the key that stays where it was founded.
 
-use std::io::Cursor;
+use std::{
+    io::{Cursor, Read},
+    net::{SocketAddr, TcpListener, UdpSocket},
+    time::Duration,
+};
 
 use serde_json::Value;
 
-use crate::harness::{Host, until};
+use crate::harness::{Host, text, until};
 
 fn state(host: &Host, of: &str) -> String {
     let members: Value = serde_json::from_str(&host.ok("members --json")).unwrap();
@@ -27,10 +31,7 @@ fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
     three.ok("table create blue t k v --lifetime owner");
     until("the row is there", || two.ok("table dump --network blue").contains("three"));
 
-    let early = one.ctl("node evict --yes three");
-    assert!(early.code != 0 && early.err.contains("upgrade finish"), "{early:?}");
-    one.ok("upgrade finish");
-    until("all follow", || [&one, &two, &three].into_iter().all(follows_the_last_protocol));
+    assert!([&one, &two, &three].into_iter().all(follows_the_last_protocol));
 
     let elsewhere = two.ctl("node evict --yes three");
     assert!(elsewhere.code == 3 && elsewhere.err.contains("authority export"), "{elsewhere:?}");
@@ -70,5 +71,83 @@ fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
     two.ok("node evict --yes one");
     until("the founder is out", || {
         state(&two, "one") == "left" && one.ok("status").contains("cut off")
+    });
+}
+
+#[test]
+fn a_cluster_for_older_hosts_evicts_once_it_has_moved_on() {
+    let mut one = Host::bare("one");
+    assert_eq!(one.netnode(&["init", "--protocol", "99"]).status.code(), Some(2));
+    assert!(one.netnode(&["init", "--protocol", "1"]).status.success());
+    one.start(&[]);
+    let two = Host::joined("two", &one);
+    let early = one.ctl("node evict --yes two");
+    assert!(early.code != 0 && early.err.contains("upgrade finish"), "{early:?}");
+    until("all speak the last version", || one.ctl("upgrade finish").code == 0);
+    until("all follow", || [&one, &two].into_iter().all(follows_the_last_protocol));
+    one.ok("upgrade finish");
+    one.ok("node evict --yes two");
+}
+
+#[test]
+fn a_leave_changes_token_and_key_and_says_so() {
+    let one = Host::running("one");
+    let mut two = Host::joined("two", &one);
+    let old = one.ok("token show");
+    let left = two.ctl("leave --yes");
+    assert!(left.code == 0 && left.err.contains("`netdbctl token show` there"), "{left:?}");
+    assert!(two.ended().success());
+    // At once, for a script that adds the next host.
+    assert_ne!(one.ok("token show"), old);
+    let address = one.ok("join").split_whitespace().last().unwrap().to_owned();
+    let refused = Host::bare("friend").netnode(&["join", old.trim(), &address]);
+    assert!(text(&refused.stderr).contains("token"), "{refused:?}");
+    assert!(!refused.status.success());
+    let _three = Host::joined("three", &one);
+    until("the key changes", || one.ok("status").contains("epoch 2"));
+}
+
+#[test]
+fn netnode_leaves_no_core_dump() {
+    let one = Host::running("one");
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", one.pid())).unwrap();
+    let limits = read("limits");
+    let core = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();
+    assert_eq!(core.split_whitespace().skip(4).take(2).collect::<Vec<_>>(), ["0", "0"]);
+    assert_eq!(read("coredump_filter").trim(), "00000000");
+}
+
+#[test]
+fn nobody_has_a_port_tried_at_anothers_address() {
+    let one = Host::running("one");
+    let mut two = Host::joined("two", &one);
+    let status: Value = serde_json::from_str(&two.ok("status --json")).unwrap();
+    let own = status["address"].as_str().unwrap();
+    two.stop();
+    // It tells the address of a port that it wants tried, and its own packets are answered through a relay there.
+    let victim = TcpListener::bind("127.0.0.9:0").unwrap();
+    let named = victim.local_addr().unwrap();
+    relay(named, own.parse().unwrap());
+    two.start(&["--listen", own, "--advertise", &named.to_string()]);
+    until("it is believed", || {
+        one.ok("members").contains(&named.to_string()) && state(&two, "one") == "alive"
+    });
+    victim.set_nonblocking(true).unwrap();
+    two.ctl("doctor");
+    // A stream between members begins with a hello; a test of the port says nothing.
+    while let Ok((mut stream, _)) = victim.accept() {
+        assert_ne!(stream.read(&mut [0]).unwrap(), 0, "the port was tried");
+    }
+}
+
+/// Passes datagrams on, until none has come for a while.
+fn relay(at: SocketAddr, to: SocketAddr) {
+    let socket = UdpSocket::bind(at).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    std::thread::spawn(move || {
+        let mut packet = [0; 2_000];
+        while let Ok(length) = socket.recv(&mut packet) {
+            let _ = socket.send_to(&packet[..length], to);
+        }
     });
 }

@@ -25,7 +25,7 @@ const PLUGS: [&str; 6] = [
 const LASTING: [&str; 1] = ["dashboard"];
 
 /// Commands about evictions that need another cluster or another input; `evict` has tests of its own.
-const EVICTIONS: [&str; 2] = ["authority create", "authority import"];
+const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority trust"];
 
 /// A command line for each command, in an order that works.
 const LINES: [&str; 52] = [

@@ -102,6 +102,7 @@ fn example(operation: &str) -> (&'static str, String) {
         "ipamReclaim" => ("", json!({ "nodes": ["c"], "check": true }).to_string()),
         "evict" => ("", json!({ "nodes": ["b"], "check": true }).to_string()),
         "exportAuthority" => ("", json!({ "passphrase": "x" }).to_string()),
+        "trustAuthority" => ("", json!({ "id": "" }).to_string()),
         "importAuthority" => ("", json!({ "text": "", "passphrase": "" }).to_string()),
         "rotateToken" => ("", json!({ "expires_after_secs": 3600 }).to_string()),
         "dnsQuery" => ("?endpoint=e&name=web", String::new()),
@@ -193,7 +194,8 @@ fn every_path_answers_as_described() {
         let is_of_one = operation.path.contains("{endpoint}");
         let of_endpoints = is_of_one || ["attachEndpoint", "dnsQuery"].contains(&&*operation.id);
         // The cluster has its authority already, and nothing was exported elsewhere.
-        let of_authority = ["createAuthority", "importAuthority"].contains(&&*operation.id);
+        let of_authority =
+            ["createAuthority", "importAuthority", "trustAuthority"].contains(&&*operation.id);
         check(&document, operation, &answer, !of_endpoints && !of_authority);
     }
     assert!(all.iter().any(|operation| operation.id == "leave"));

@@ -49,7 +49,8 @@ async fn a_node_leaves_and_may_join_again() {
     let run = cluster.nodes[2].netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
     assert!(run.stderr.contains("belongs to no cluster"), "{}", run.describe());
     let peers = [cluster.nodes[0].address()];
-    cluster.nodes[2].join(cluster.token(), &peers).await.unwrap();
+    let token = cluster.nodes[0].client().token().await.unwrap().text;
+    cluster.nodes[2].join(&token, &peers).await.unwrap();
     cluster.nodes[2].start().await.unwrap();
     cluster.wait_whole().await.unwrap();
 }

@@ -31,6 +31,7 @@ use crate::{
     error::{ErrorBody, Problem},
     evict::{
         Authority, Evict, Evicted, Evictions, ExportAuthority, ExportedAuthority, ImportAuthority,
+        TrustAuthority,
     },
     hosts::{AllEndpoints, AllFound},
     ipam::{Reclaim, Takeovers, Usage},
@@ -406,6 +407,14 @@ impl Client {
         request: &ImportAuthority,
     ) -> Result<Authority, ClientError> {
         self.call(Method::POST, paths::IMPORT_AUTHORITY, json(request)?).await
+    }
+
+    /// Has this node obey an authority that was made on another one.
+    pub async fn trust_authority(
+        &self,
+        request: &TrustAuthority,
+    ) -> Result<Authority, ClientError> {
+        self.call(Method::POST, paths::TRUST_AUTHORITY, json(request)?).await
     }
 
     /// Deletes the key that evicts nodes on this host.

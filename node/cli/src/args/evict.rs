@@ -47,6 +47,14 @@ pub(crate) enum Authority {
         #[command(flatten)]
         json: Json,
     },
+    /// Obey the key that `create` made on another host
+    #[command(after_help = help::AUTHORITY)]
+    Trust {
+        /// Its id, as `create` or `show` print it there
+        id: String,
+        #[command(flatten)]
+        json: Json,
+    },
     /// Print the key under a passphrase
     #[command(after_help = help::AUTHORITY)]
     Export {

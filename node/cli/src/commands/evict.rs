@@ -4,7 +4,7 @@ use std::io::stdin;
 
 use netnode_api::{
     client::Client,
-    evict::{Authority, Evict, Evicted, ExportAuthority, ImportAuthority},
+    evict::{Authority, Evict, Evicted, ExportAuthority, ImportAuthority, TrustAuthority},
     node::Who,
 };
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
@@ -85,6 +85,9 @@ pub(super) async fn authority(
     let (authority, json) = match command {
         Command::Show { json } => (client.authority().await?, json),
         Command::Create { json } => (client.create_authority().await?, json),
+        Command::Trust { id, json } => {
+            (client.trust_authority(&TrustAuthority { id }).await?, json)
+        }
         Command::Export { remove, json } => {
             if !client.authority().await?.here {
                 let told =
@@ -121,14 +124,20 @@ pub(super) async fn authority(
     if json.json {
         return print_json(io, &authority);
     }
-    Ok(writeln!(io.out, "{}", summary(&authority))?)
+    writeln!(io.out, "{}", summary(&authority))?;
+    if let Some(id) = authority.id.filter(|_| !authority.not_trusted_by.is_empty()) {
+        writeln!(io.out, "run this on {}:", list(&authority.not_trusted_by))?;
+        writeln!(io.out, "  netdbctl authority trust {}", text::escaped(&id))?;
+    }
+    Ok(())
 }
 
 fn summary(authority: &Authority) -> String {
     let id = authority.id.as_deref().map(text::short);
     match (authority.missing, authority.here, id) {
         (true, ..) => {
-            "nobody can evict nodes yet: `netdbctl authority create` makes the key".to_owned()
+            "this host obeys no key that evicts nodes: `netdbctl authority create` makes one, and `trust` takes that of \
+             another host".to_owned()
         }
         (_, true, Some(id)) => format!("this host can evict nodes, with key {id}"),
         (_, _, Some(id)) => format!("another host holds key {id}, which evicts nodes"),

@@ -7,7 +7,7 @@ use netnode_api::{
     keys::{Keys as Keyring, RotateToken, Rotation, RotationStep, Token as JoinToken},
 };
 
-use super::{print_json, print_list};
+use super::{called, print_json, print_list};
 use crate::{
     Io,
     args::{
@@ -58,7 +58,27 @@ async fn list(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fa
     if format.jsonl || keys.rotation == Rotation::Idle {
         return Ok(());
     }
-    Ok(writeln!(io.out, "{}", step(&keys.rotation))?)
+    writeln!(io.out, "{}", step(&keys.rotation))?;
+    if let Some(hosts) = stragglers(&keys) {
+        writeln!(io.out, "not taken in time by {hosts}: the rotation goes on without them")?;
+    }
+    Ok(())
+}
+
+fn stragglers(keys: &Keyring) -> Option<String> {
+    let hosts: Vec<_> = keys.stragglers.iter().map(called).collect();
+    (!hosts.is_empty()).then(|| hosts.join(", "))
+}
+
+/// Whether nothing is left of a rotation but to wait for stragglers.
+fn has_ended(keys: &Keyring) -> bool {
+    match &keys.rotation {
+        Rotation::Idle => true,
+        Rotation::Removing(step) => {
+            step.waiting_for.iter().all(|id| keys.stragglers.iter().any(|who| who.id == *id))
+        }
+        Rotation::Installing(_) | Rotation::Using(_) => false,
+    }
 }
 
 async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Result<(), Failure> {
@@ -71,7 +91,7 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
         return Ok(writeln!(io.out, "the rotation is under way; `keys list` shows how far")?);
     }
     let mut told = String::new();
-    while now.rotation != Rotation::Idle || epoch(&now) <= epoch(&before) {
+    while !has_ended(&now) || epoch(&now) <= epoch(&before) {
         let step = step(&now.rotation);
         if step != told {
             writeln!(io.err, "{step}")?;
@@ -84,7 +104,8 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
         return print_json(io, &now);
     }
     let key = now.keys.iter().find(|key| key.primary).map_or("?", |key| &key.id);
-    Ok(writeln!(io.out, "every live node seals with key {key} (epoch {})", epoch(&now))?)
+    let but = stragglers(&now).map(|hosts| format!(" but {hosts}")).unwrap_or_default();
+    Ok(writeln!(io.out, "every live node{but} seals with key {key} (epoch {})", epoch(&now))?)
 }
 
 /// The epoch of the key that seals.

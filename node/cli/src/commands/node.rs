@@ -199,7 +199,9 @@ pub(super) async fn leave(
     for warning in &left.warnings {
         writeln!(io.err, "{label} {}", text::escaped(warning))?;
     }
-    Ok(writeln!(io.out, "left the cluster; netnode stops")?)
+    writeln!(io.out, "left the cluster; netnode stops")?;
+    let changes = "the other hosts change the cluster's key and the join token: `netdbctl token show` there prints the new one";
+    Ok(writeln!(io.err, "{changes}")?)
 }
 
 async fn confirm_leave(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -219,7 +219,12 @@ pub(super) mod tests {
                 uptime_ms: 60_000,
                 members: states.map(|state| (state, 2)).into(),
                 networks: Vec::new(),
-                keys: Keys { keys: Vec::new(), rotation: Rotation::Idle, live: 1 },
+                keys: Keys {
+                    keys: Vec::new(),
+                    rotation: Rotation::Idle,
+                    live: 1,
+                    stragglers: Vec::new(),
+                },
                 local_health: 0,
                 clock_offset_us: 0,
                 warnings: vec!["look at this".to_owned()],
