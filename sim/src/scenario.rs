@@ -35,6 +35,7 @@ mod lost_push;
 mod moves;
 mod names;
 mod networks_at_once;
+mod obstruction;
 mod old_disk;
 mod partition;
 mod pauses;
@@ -125,6 +126,7 @@ pub fn all() -> Vec<Scenario> {
         spot::WEEKS,
         founder::SCENARIO,
         evictions::SCENARIO,
+        obstruction::SCENARIO,
         moves::SCENARIO,
         names::SCENARIO,
         containers::SCENARIO,

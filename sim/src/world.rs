@@ -293,6 +293,9 @@ impl World {
         let Some(entry) = self.hosts.get_mut(host) else { return Ok(()) };
         let forgets = entry.sabotage == Some(Sabotage::ForgetsCommits);
         let Some(node) = entry.node.as_mut() else { return Ok(()) };
+        if entry.sabotage == Some(Sabotage::DeniesKeys) {
+            sabotage::deny_keys(node, now);
+        }
         while let Some(output) = node.poll_output(now) {
             outputs.push(output);
         }

@@ -35,9 +35,9 @@ const FOUNDER: usize = 0;
 const STEPS: u32 = 60;
 const QUIET: Duration = Duration::from_mins(3);
 /// Longer than any run: what an evicted node thinks of the others is not judged.
-const EVER: Duration = Duration::from_hours(24);
+pub(super) const EVER: Duration = Duration::from_hours(24);
 
-fn tune(options: &mut Options) {
+pub(super) fn tune(options: &mut Options) {
     let mut draws = options.seed.stream("evictions", 0);
     let loss = u32::try_from(draws.below(2) * draws.below(100_000)).unwrap_or(0);
     options.link.loss = options.link.loss.max(loss);
@@ -59,9 +59,9 @@ fn run(world: &mut World) -> Outcome {
         world.disturb(*liar, until);
         world.sabotage(*liar, Sabotage::Lies);
     }
-    strife(world, &liars, &others)?;
+    strife(world, &liars, &others, lie)?;
     evict(world, &liars)?;
-    strife(world, &liars, &others)?;
+    strife(world, &liars, &others, lie)?;
 
     world.heal();
     world.set_loss(loss);
@@ -124,7 +124,12 @@ fn evict(world: &mut World, liars: &[usize]) -> Outcome {
 }
 
 /// Lies, faults and rotations in a random mix.
-fn strife(world: &mut World, liars: &[usize], others: &[usize]) -> Outcome {
+pub(super) fn strife(
+    world: &mut World,
+    liars: &[usize],
+    others: &[usize],
+    mut lie: impl FnMut(&mut World, usize) -> Outcome,
+) -> Outcome {
     for _ in 0..STEPS {
         let liar = world.draws.pick(liars).copied().unwrap_or(1);
         let other = world.draws.pick(others).copied().unwrap_or(1);

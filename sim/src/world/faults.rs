@@ -327,13 +327,15 @@ impl World {
 
     /// Whether a host was made to lie.
     pub fn is_liar(&self, host: usize) -> bool {
-        self.hosts.get(host).is_some_and(|host| host.sabotage == Some(super::Sabotage::Lies))
+        self.hosts.get(host).is_some_and(|host| {
+            matches!(host.sabotage, Some(super::Sabotage::Lies | super::Sabotage::DeniesKeys))
+        })
     }
 
     /// Makes a host misbehave on purpose.
     pub fn sabotage(&mut self, host: usize, how: super::Sabotage) {
         // What lies do to others is no fault of theirs, as with a bad network.
-        self.faulty |= matches!(how, super::Sabotage::Lies);
+        self.faulty |= matches!(how, super::Sabotage::Lies | super::Sabotage::DeniesKeys);
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.sabotage = Some(how);
         }

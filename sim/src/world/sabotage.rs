@@ -1,5 +1,11 @@
 //! Nodes that misbehave on purpose, to prove that the checks notice.
 
+use netdb_core::{
+    node::{CLUSTER_NETWORK, Node},
+    records::{self, NodeRecord},
+    view::Filter,
+};
+use netdb_gossip_core::{identity::Name, keyring::KeyId, time::Now};
 use std::sync::Arc;
 
 use netdb_core::view::{Event, EventKind};
@@ -23,6 +29,8 @@ pub enum Sabotage {
     ForgetsCommits,
     /// It keeps packets of others, to repeat them later.
     Lies,
+    /// It says that it holds no key, and so confirms no step of a rotation.
+    DeniesKeys,
 }
 
 /// The events that a host's watcher gets instead of `event`.
@@ -46,5 +54,22 @@ pub(super) fn tamper_with(sabotage: Option<&Sabotage>, event: Event) -> Vec<Even
             Vec::new()
         }
         _ => vec![event],
+    }
+}
+
+/// Replaces the node's own record with one that lists no key, if it lists any.
+pub(super) fn deny_keys(node: &mut Node, now: Now) {
+    let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(records::NODES).ok());
+    let owner = Some(node.info().member.id);
+    let rows = node.rows(&Filter { network, table, owner, ..Filter::default() });
+    let own = rows.first().and_then(|(_, row)| records::decode(row.entry.value.as_ref()?).ok());
+    if let Some(own) = own.filter(|own: &NodeRecord| !own.keys.is_empty()) {
+        let denied = NodeRecord { keys: Vec::new(), primary: KeyId::default(), ..own };
+        node.write_own_table(
+            now,
+            records::NODES,
+            records::SELF_KEY,
+            Some(records::encode(&denied)),
+        );
     }
 }

@@ -1,0 +1,190 @@
+//! Members that stall rotations of the key and claim addresses of others, and a former member that vouches for strangers.
+//! Nobody is evicted. All others go through loss, partitions, restarts and sleep meanwhile.
+
+use std::{net::SocketAddr, time::Duration};
+
+use netdb_core::{
+    entry::{Dot, Entry, Lifetime, RowKey, Writer},
+    node::{MemberState, Node},
+    records::{self, AdmittedRecord, KeyRecord, KeyStage},
+    wire::{self, Batch, BatchBuilder, Message},
+};
+use netdb_gossip_core::{
+    codec,
+    identity::{Generation, Identity, PublicIdentity},
+    keyring::{Key, KeyId, Keyring},
+    packet::{ClusterTag, Draft, LAST_VERSION},
+    token::TokenId,
+};
+
+use super::{
+    Scenario,
+    evictions::{EVER, strife, tune},
+};
+use crate::{
+    broken::Outcome,
+    world::{Disk, Sabotage, Stop, World},
+};
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    name: "obstruction",
+    about: "members stall rotations and claim addresses, one that left vouches: keys change, no stranger gets in",
+    nodes: 8,
+    tune,
+    run,
+};
+
+const NAME: &str = "obstruction";
+/// The host that stays up, and that the former member's keys are tried on.
+const FOUNDER: usize = 0;
+/// Two rotations that each wait for a key that nobody has, and for stragglers.
+const LIMIT: Duration = Duration::from_mins(15);
+/// The frame kind of an introduction.
+const INTRODUCTION: u8 = 9;
+
+/// What is on the disk of the member that left.
+struct Former {
+    public: PublicIdentity,
+    keyring: Keyring,
+    token: Option<TokenId>,
+    stranger: PublicIdentity,
+}
+
+fn run(world: &mut World) -> Outcome {
+    let loss = world.fabric.topology.link.loss;
+    super::start_attached(world)?;
+    let mut others: Vec<usize> = (1..world.hosts().len()).collect();
+    world.draws.shuffle(&mut others);
+    let liars = others.split_off(others.len() - 1 - world.draws.index(2));
+    let Some(former) = others.pop() else { return Ok(()) };
+    for liar in &liars {
+        let until = world.now() + EVER;
+        world.disturb(*liar, until);
+        world.sabotage(*liar, Sabotage::DeniesKeys);
+    }
+    let former = leave(world, former)?;
+    strife(world, &liars, &others, |world, liar| lie(world, liar, &former))?;
+
+    world.heal();
+    world.set_loss(loss);
+    for host in &others {
+        if world.node(*host).is_none() {
+            world.restart(*host, Disk::Kept)?;
+        }
+    }
+    others.push(FOUNDER);
+    let begun = world.now();
+    while let Some(what) = others.iter().find_map(|host| exposed(world, *host, &former)) {
+        if world.now() > begun + LIMIT {
+            return Err(world.broken(NAME, what));
+        }
+        let liar = world.draws.pick(&liars).copied().unwrap_or(1);
+        lie(world, liar, &former)?;
+        world.run_for(Duration::from_secs(3))?;
+    }
+    world.figures.time("faults over, old keys gone everywhere", world.now().since(begun));
+    for liar in &liars {
+        world.stop(*liar, Stop::PowerOff)?;
+    }
+    world.await_until(NAME, LIMIT, |world| {
+        others.iter().find_map(|host| apart(world, *host, &others))
+    })?;
+    if others.iter().filter_map(|host| world.node(*host)).any(|n| n.is_admitted(&former.stranger)) {
+        return Err(world.broken(NAME, "the former member has let a stranger in"));
+    }
+    world.settle(LIMIT).map(drop)
+}
+
+/// Has a host leave, and waits until the founder knows.
+fn leave(world: &mut World, host: usize) -> Outcome<Former> {
+    let (keyring, token) =
+        world.on(host, |node, _| (node.gossip().keyring().clone(), node.token().map(|t| t.id)))?;
+    let stranger =
+        Identity::generate(&mut world.options().seed.stream(NAME, 0).into_rng()).public();
+    let public = world.host(host).map_or(stranger, |host| host.public);
+    world.stop(host, Stop::Leave)?;
+    world.await_until(NAME, LIMIT, |world| {
+        world.node(FOUNDER)?.is_admitted(&public).then(|| format!("n{host} has not left"))
+    })?;
+    Ok(Former { public, keyring, token, stranger })
+}
+
+/// What a node still has in common with the former member.
+fn exposed(world: &World, host: usize, former: &Former) -> Option<String> {
+    let Some(node) = world.node(host) else { return Some(format!("n{host} does not run")) };
+    if node.is_admitted(&former.public) || node.token().map(|token| token.id) == former.token {
+        return Some(format!("n{host} still takes the former member, or its token"));
+    }
+    let key = node.gossip().keyring().iter().find(|key| former.keyring.get(key.id()).is_some())?;
+    Some(format!("n{host} still holds key {}, which the former member has", key.id()))
+}
+
+/// An honest node that this one does not find at its address.
+fn apart(world: &World, host: usize, others: &[usize]) -> Option<String> {
+    let members = world.node(host)?.members();
+    let is_found = |other: &&usize| {
+        world.host(**other).is_some_and(|other| {
+            let mut members = members.iter().filter(|info| info.state == MemberState::Alive);
+            members.any(|info| (info.member.id, info.member.addr) == (other.id, other.addr))
+        })
+    };
+    others.iter().find(|other| !is_found(other)).map(|other| format!("n{host} has lost n{other}"))
+}
+
+fn lie(world: &mut World, liar: usize, former: &Former) -> Outcome {
+    let victim = world.draws.index(world.hosts().len());
+    let addresses = world.host(liar).zip(world.host(victim)).map(|(l, v)| (l.addr, v.addr));
+    let Some((own, theirs)) = addresses.filter(|_| liar != victim) else { return Ok(()) };
+    let mut entropy = world.options().seed.stream("lies", world.now().0).into_rng();
+    let mut keyring = world.on(liar, |node, _| node.gossip().keyring().clone())?;
+    let newest = keyring.iter().max_by_key(|key| key.rank()).unwrap_or(keyring.primary()).clone();
+    let unknown = Key::generate(newest.epoch() + 1, &mut entropy);
+    match world.draws.below(7) {
+        0 => announce(world, liar, unknown.id(), unknown.epoch()),
+        // Turns the rotation back to its first step.
+        1 => announce(world, liar, newest.id(), newest.epoch()),
+        2 => {
+            let _ = (keyring.remove(newest.id()), keyring.install(unknown));
+            let keys = Message::Keys { keyring, admitted: Batch::default() };
+            world.fabric.send_stream(liar, victim, wire::encode(&keys));
+            Ok(())
+        }
+        3 => world.on(liar, |node, now| {
+            node.set_further_addresses(now, vec![theirs, SocketAddr::from(([127, 0, 0, 1], 22))]);
+        }),
+        4 => {
+            world.on(liar, |node, now| node.change_address(now, theirs))?;
+            world.run_for_between(0, 2_000_000)?;
+            world.on(liar, |node, now| node.change_address(now, own))
+        }
+        _ => vouch(world, liar, former),
+    }
+}
+
+fn announce(world: &mut World, liar: usize, key: KeyId, epoch: u64) -> Outcome {
+    world.on(liar, |node: &mut Node, now| {
+        let record = KeyRecord { epoch, stage: KeyStage::Install, made_at: now.wall.0 };
+        node.write_own_table(now, records::KEYS, &key.0, Some(records::encode(&record)));
+    })
+}
+
+/// Presents the stranger's admission under the former member's key, as if a member had written it.
+fn vouch(world: &mut World, from: usize, former: &Former) -> Outcome {
+    let (founder, wall) = world.on(FOUNDER, |node, now| (node.info(), now.wall))?;
+    let Some(node) = world.host(from).map(|host| host.id) else { return Ok(()) };
+    let (identity, id) = (former.stranger, former.stranger.node_id());
+    let record = AdmittedRecord { identity, name: world.name("stranger")?, admitted: true };
+    let writer =
+        Writer { node, lifetime: Lifetime::Cluster, generation: Generation(1), attachment: 1 };
+    let (row, dot) = (RowKey::shared(records::ADMITTED, &id.0), Dot { writer, sequence: 1 });
+    let mut batch = BatchBuilder::new(1_000);
+    batch.add(&Entry::new(row, dot, wall.0, Some(records::encode(&record).into())), Duration::ZERO);
+    let mut draft = Draft::new(1400, id, Generation(1), 0).of_version(LAST_VERSION);
+    if draft.push(INTRODUCTION, &[&[1], codec::encode(&batch.finish()).as_slice()].concat()) {
+        let mut entropy = world.options().seed.stream("vouch", world.now().0).into_rng();
+        let tag = ClusterTag::of(founder.cluster);
+        let bytes = draft.seal(former.keyring.primary(), tag, None, &mut entropy);
+        world.fabric.send(from, founder.member.addr, bytes);
+    }
+    Ok(())
+}
