@@ -1,4 +1,4 @@
-//! Hosts of two releases side by side: a cluster of the released version is upgraded host by host, and taken back, while
+//! Hosts of two releases side by side: a cluster of a released version is upgraded host by host, and taken back, while
 //! containers use it.
 //!
 //! `cargo xtask test --lane upgrade` finds or builds the released programs, and names them in `$NETDB_RELEASED`.
@@ -31,6 +31,8 @@ use crate::{
 
 /// Names the directory with the released netnode and netdbctl.
 const RELEASED: &str = "NETDB_RELEASED";
+/// If it is set, the cluster moves to the last version of the protocol that the released programs speak.
+const FINISHED: &str = "NETDB_RELEASED_FINISHED";
 
 #[test]
 fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
@@ -39,6 +41,9 @@ fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
         let mut site = Site::new(both).await;
+        if env::var_os(FINISHED).is_some() {
+            versions::finish_released(&mut site).await;
+        }
         let same = replace_all(&mut site, 1, "restarted as they are", false).await;
         let new = replace_all(&mut site, 2, "upgraded", true).await;
         let back = replace_all(&mut site, 3, "taken back", false).await;

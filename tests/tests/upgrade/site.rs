@@ -63,6 +63,8 @@ pub(crate) struct Site {
     pub(crate) releases: Releases,
     /// Which of its hosts have the current release.
     pub(crate) is_new: [bool; HOSTS],
+    /// The version of the protocol that the cluster follows, and the last that the released programs speak.
+    pub(crate) protocol: (u8, u8),
     /// A container of each host that asks.
     pub(crate) clients: Vec<PathBuf>,
     /// Addresses of the containers that serve, in order.
@@ -122,7 +124,11 @@ impl Site {
         let known = cluster.nodes[0].client().networks().await.unwrap();
         let networks = known.into_iter().filter(|n| n.driver == "overlay").map(|n| n.id).collect();
         let is_new = [false; HOSTS];
-        let site = Self { cluster, hosts, releases, is_new, clients, backends, vip, networks };
+        // The first release knows no versions.
+        let told = cluster.nodes[0].client().upgrade().await;
+        let protocol = told.map_or((1, 1), |told| (told.protocol, told.speaks));
+        let site =
+            Self { cluster, hosts, releases, is_new, protocol, clients, backends, vip, networks };
         for table in still() {
             for node in &site.cluster.nodes {
                 table.load(node.client(), rows_of(node)).await.unwrap();

@@ -1,7 +1,7 @@
-//! What two nodes of version 2d38d57 had on disk is whole with the programs of now: networks, services, rows, and keys
+//! What two nodes of each released version had on disk is whole with the programs of now: networks, services, rows, and keys
 //! that were changed.
 //!
-//! The archive has the state directories `h1` and `h2`, and what `netdbctl` of that version said of them.
+//! Each archive has the state directories `h1` and `h2`, and what `netdbctl` of that version said of them.
 
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
@@ -19,7 +19,6 @@ use netnode_api::{keys::Rotation, networks::Network, rows::Row, services::Servic
 use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
 
-const STATE: &[u8] = include_bytes!("state-2d38d57.tar.gz");
 /// Where its nodes were.
 const ADDRESSES: [&str; 2] = ["10.77.9.1:7940", "10.77.9.2:7940"];
 /// The old key was still kept, and both are older than a key may get.
@@ -28,12 +27,27 @@ const FLAGS: &[&str] = &["--key-retire-after", "1s", "--key-rotation", "never"];
 const ROTATIONS: u64 = 1;
 
 #[test]
-fn the_state_of_the_released_version_opens_whole() {
+fn the_state_of_2d38d57_opens_whole() {
+    opens_whole("the_state_of_2d38d57_opens_whole", include_bytes!("state-2d38d57.tar.gz"));
+}
+
+#[test]
+fn the_state_of_ede4904_opens_whole() {
+    opens_whole("the_state_of_ede4904_opens_whole", include_bytes!("state-ede4904.tar.gz"));
+}
+
+#[test]
+fn the_state_of_ede4904_at_protocol_3_opens_whole() {
+    let state = include_bytes!("state-ede4904-protocol-3.tar.gz");
+    opens_whole("the_state_of_ede4904_at_protocol_3_opens_whole", state);
+}
+
+fn opens_whole(test: &str, state: &[u8]) {
     if let Err(why) = set_apart() {
-        return left_out("the_state_of_the_released_version_opens_whole", &why);
+        return left_out(test, &why);
     }
     let folder = tempfile::tempdir().unwrap();
-    unpack(folder.path());
+    unpack(folder.path(), state);
     let hosts = Hosts::new(2).unwrap();
     Runtime::new().unwrap().block_on(async {
         let mut nodes = Vec::new();
@@ -87,9 +101,9 @@ fn said<T: DeserializeOwned>(folder: &Path, file: &str) -> Vec<T> {
     serde_json::from_slice(&fs::read(folder.join(file)).unwrap()).unwrap()
 }
 
-fn unpack(folder: &Path) {
+fn unpack(folder: &Path, state: &[u8]) {
     let archive = folder.join("state.tar.gz");
-    fs::write(&archive, STATE).unwrap();
+    fs::write(&archive, state).unwrap();
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder).status();
     assert!(unpacked.unwrap().success());
 }

@@ -1,6 +1,6 @@
 //! What people do on hosts of two releases, while some have one and some have the other.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::ensure;
 use netdb_tests::{
@@ -8,9 +8,9 @@ use netdb_tests::{
     endpoints::{addresses, create_overlay, move_here, plug},
     node::Node,
     ping::answers,
-    wait::until,
+    wait::{until, until_in},
 };
-use netnode_api::{endpoints::AttachEndpoint, services::CreateService};
+use netnode_api::{endpoints::AttachEndpoint, keys::Rotation, services::CreateService};
 
 use crate::site::{HOSTS, NETWORK, SERVICE, Site, v4};
 
@@ -51,7 +51,8 @@ pub(crate) async fn joins(site: &Site) {
         let place = site.is_new.iter().position(|other| *other != is_new).unwrap();
         let by = &site.cluster.nodes[place];
         let mut node = site.newcomer(is_new);
-        node.join(site.cluster.token(), &[by.address()]).await.unwrap();
+        let token = by.client().token().await.unwrap();
+        node.join(&token.text, &[by.address()]).await.unwrap();
         node.start().await.unwrap();
         node.wait_alive(HOSTS + 1).await.unwrap();
         until("it knows the networks", async || Ok(node.client().network(NETWORK).await?))
@@ -61,9 +62,25 @@ pub(crate) async fn joins(site: &Site) {
         if is_new {
             on_nodes(site, NETWORK, [&node, by]).await;
         }
+        let epoch = by.client().keys().await.unwrap().keys[0].epoch;
         node.client().leave().await.unwrap();
         node.wait_end().await.unwrap();
         site.cluster.wait_whole().await.unwrap();
+        for member in &site.cluster.nodes {
+            until_in(
+                Duration::from_mins(1),
+                "hosts of both releases have a new token and a new key",
+                async || {
+                    let (now, keys) =
+                        (member.client().token().await?, member.client().keys().await?);
+                    ensure!(now.id != token.id && keys.rotation == Rotation::Idle, "{keys:?}");
+                    ensure!(keys.keys.iter().all(|key| key.epoch > epoch), "{keys:?}");
+                    Ok(())
+                },
+            )
+            .await
+            .unwrap();
+        }
     }
 }
 

@@ -13,8 +13,7 @@ use crate::{
     uses,
 };
 
-/// The version that every release speaks, and the one that the current speaks besides.
-const FIRST: u8 = 1;
+/// The last version that the current release speaks.
 const NEXT: u8 = 4;
 /// How netdbctl ends where the cluster is not as far.
 const IN_THE_WAY: i32 = 5;
@@ -34,12 +33,12 @@ pub(crate) async fn check(site: &Site) {
             behind.sort_unstable();
             let waits = told.moves_in_ms.is_none();
             ensure!(behind == old && waits != old.is_empty(), "{told:?}");
-            ensure!((told.protocol, told.speaks) == (FIRST, NEXT), "{told:?}");
+            ensure!((told.protocol, told.speaks) == (site.protocol.0, NEXT), "{told:?}");
             Ok(())
         })
         .await
         .unwrap();
-        if !old.is_empty() {
+        if !old.is_empty() && site.protocol.0 == site.protocol.1 {
             // Nobody that is here is left behind.
             node.netdbctl(&["upgrade", "finish"]).await.unwrap().failed_with(IN_THE_WAY).unwrap();
             let status = node.netdbctl(&["status"]).await.unwrap().succeeded().unwrap();
@@ -48,12 +47,21 @@ pub(crate) async fn check(site: &Site) {
     }
 }
 
+/// All hosts have the released programs, and follow their last version.
+pub(crate) async fn finish_released(site: &mut Site) {
+    site.cluster.nodes[0].client().finish_upgrade().await.unwrap();
+    site.protocol.0 = site.protocol.1;
+    for node in &site.cluster.nodes {
+        follows(node, site.protocol.0).await;
+    }
+}
+
 /// All hosts have the current release, and follow its version at once. Who comes back without it is left out until it is
 /// upgraded.
 pub(crate) async fn finish(site: &mut Site) {
     site.cluster.nodes[0].netdbctl(&["upgrade", "finish"]).await.unwrap().succeeded().unwrap();
     for node in &site.cluster.nodes {
-        follows(node).await;
+        follows(node, NEXT).await;
     }
     uses::all(site, 0, 1, HOSTS).await;
     let (old, new) = (site.binaries(false), site.binaries(true));
@@ -76,14 +84,14 @@ pub(crate) async fn finish(site: &mut Site) {
     late.terminate().await.unwrap();
     late.set_binaries(new);
     late.start().await.unwrap();
-    follows(&site.cluster.nodes[LATE]).await;
+    follows(&site.cluster.nodes[LATE], NEXT).await;
     site.check().await;
 }
 
-async fn follows(node: &Node) {
+async fn follows(node: &Node, version: u8) {
     until(&format!("{} follows the next version", node.name()), async || {
         let told = node.client().upgrade().await?;
-        ensure!(told.protocol == NEXT, "{told:?}");
+        ensure!(told.protocol == version, "{told:?}");
         Ok(())
     })
     .await

@@ -1,4 +1,4 @@
-//! A lane of long runs: upgrades a cluster of the released version host by host, and downgrades it
+//! A lane of long runs: upgrades a cluster of each released version host by host, and downgrades it
 //! again.
 //!
 //! Must never be part of CI: building the released programs would take as long as everything else.
@@ -21,46 +21,55 @@ use crate::{
 
 /// The test file that this lane runs.
 const TEST: &str = "upgrade";
-/// The commit that counts as the released version.
-const RELEASED: &str = "2d38d57";
-/// The environment variable with a directory of its netnode and netdbctl, for this lane and for the
-/// test.
+/// The commits that count as released versions, and whether the cluster first moves to their last version of the protocol.
+const RUNS: [(&str, bool); 3] = [("2d38d57", false), ("ede4904", false), ("ede4904", true)];
+/// The environment variable with a directory of a netnode and netdbctl: for the test, and for this lane in place of all
+/// released ones.
 const NAMED: &str = "NETDB_RELEASED";
-/// The default place of the packed programs, beside the clone.
-const PACKED_BESIDE: &str = "../shared/releases/2d38d57/binaries-x86_64.tar.xz";
+/// The environment variable that has the test move to the last version of the released programs.
+const FINISHED: &str = "NETDB_RELEASED_FINISHED";
+/// The default place of the packed programs of each version, beside the clone.
+const PACKED_BESIDE: &str = "../shared/releases";
 
 pub(crate) const LANE: Lane = Lane {
     name: TEST,
-    about: "a cluster of released nodes is upgraded host by host and taken back, in use (only in a long run)",
-    // The time limit includes the build of the released version.
-    limit: Duration::from_mins(45),
+    about: "clusters of each released version are upgraded host by host and taken back, in use (only in a long run)",
+    // The time limit includes the builds of the released versions.
+    limit: Duration::from_mins(90),
     run: |shell| {
-        let released = match env::var_os(NAMED) {
-            Some(named) => path::absolute(named)?,
-            None => match released(shell) {
-                Ok(released) => released,
-                Err(why) => return Ok(Verdict::Skipped(lacking(&why))),
-            },
-        };
         tools::clients(shell);
         shell.build_all()?;
-        let mut test = cargo(["test", "--workspace", "--test", TEST, "--", "--nocapture"]);
-        shell.run(test.env(NAMED, released))?;
+        let test = || cargo(["test", "--workspace", "--test", TEST, "--", "--nocapture"]);
+        if let Some(named) = env::var_os(NAMED) {
+            shell.run(test().env(NAMED, path::absolute(named)?))?;
+            return Ok(Verdict::Passed);
+        }
+        for (commit, is_finished) in RUNS {
+            let folder = match released(shell, commit) {
+                Ok(folder) => folder,
+                Err(why) => return Ok(Verdict::Skipped(lacking(commit, &why))),
+            };
+            println!(
+                "from version {commit}{}",
+                if is_finished { ", at its last protocol" } else { "" }
+            );
+            shell.run(test().env(NAMED, folder).envs(is_finished.then_some((FINISHED, "1"))))?;
+        }
         Ok(Verdict::Passed)
     },
 };
 
-fn lacking(why: &anyhow::Error) -> String {
+fn lacking(commit: &str, why: &anyhow::Error) -> String {
     format!(
-        "there are no programs of the released version {RELEASED}: {why:#}. Name a directory with its netnode and \
+        "there are no programs of the released version {commit}: {why:#}. Name a directory with its netnode and \
          netdbctl in ${NAMED}"
     )
 }
 
 /// A directory with the released programs: unpacked, or built from the history.
-fn released(shell: &Shell) -> Result<PathBuf> {
-    let folder = target_dir().join("released").join(RELEASED);
-    let packed = root().join(PACKED_BESIDE);
+fn released(shell: &Shell, commit: &str) -> Result<PathBuf> {
+    let folder = target_dir().join("released").join(commit);
+    let packed = root().join(PACKED_BESIDE).join(commit).join("binaries-x86_64.tar.xz");
     if Binaries::within(&folder).is_ok() {
         // Left from an earlier run.
     } else if cfg!(target_arch = "x86_64") && packed.is_file() {
@@ -68,17 +77,17 @@ fn released(shell: &Shell) -> Result<PathBuf> {
         shell.run(Command::new("tar").arg("-xJf").arg(packed).arg("-C").arg(&folder))?;
     } else {
         println!(
-            "version {RELEASED} is built from the history, once: a quarter of an hour on two cores"
+            "version {commit} is built from the history, once: a quarter of an hour on two cores"
         );
-        build(shell, &folder)?;
+        build(shell, commit, &folder)?;
     }
     Binaries::within(&folder).map(|_| folder)
 }
 
 /// Builds them separately from this tree and its programs.
-fn build(shell: &Shell, folder: &Path) -> Result<()> {
+fn build(shell: &Shell, commit: &str, folder: &Path) -> Result<()> {
     let (tree, target) = (folder.join("tree"), folder.join("target"));
-    copy_of_then(&tree)?;
+    copy_of_then(commit, &tree)?;
     let mut build = cargo(["build", "--locked", "--package=netnode", "--package=netnode-cli"]);
     build.arg("--manifest-path").arg(tree.join("Cargo.toml")).arg("--target-dir").arg(&target);
     shell.run(build.env("CARGO_PROFILE_DEV_DEBUG", "0"))?;
@@ -90,16 +99,16 @@ fn build(shell: &Shell, folder: &Path) -> Result<()> {
 }
 
 /// Extracts the released tree.
-fn copy_of_then(tree: &Path) -> Result<()> {
+fn copy_of_then(commit: &str, tree: &Path) -> Result<()> {
     fs::create_dir_all(tree)?;
     let mut archive = Command::new("git");
-    archive.args(["archive", RELEASED]).current_dir(root()).stdin(Stdio::null());
+    archive.args(["archive", commit]).current_dir(root()).stdin(Stdio::null());
     let mut archive = archive.stdout(Stdio::piped()).spawn().context("starting git")?;
     let from = archive.stdout.take().context("git has an output")?;
     let unpacked = Command::new("tar").arg("-x").arg("-C").arg(tree).stdin(from).status()?;
     ensure!(
         archive.wait()?.success() && unpacked.success(),
-        "this clone has no commit {RELEASED}: `git fetch --unshallow` brings it"
+        "this clone has no commit {commit}: `git fetch --unshallow` brings it"
     );
     Ok(())
 }
