@@ -83,7 +83,8 @@ const SYSTEMD: &str = "/run/systemd/system";
 /// The tools that boot a Debian.
 const DEBIAN: [Tool; 2] = [("/lib/systemd/systemd", "systemd"), ("unshare", "util-linux")];
 /// The tools for a virtual machine with another kernel.
-const MACHINE: [Tool; 5] = [
+const MACHINE: [Tool; 6] = [
+    ("wg-quick", "wireguard-tools"),
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("busybox", "busybox-static"),
     ("cpio", "cpio"),

@@ -70,5 +70,6 @@ mod strays;
 mod talk;
 mod uplinks;
 mod upstreams;
+mod vpn;
 mod ways;
 mod without_v6;

@@ -32,7 +32,7 @@ const LONG_LARGEST: [&str; 2] = ["50", "100"];
 /// The time limit of a virtual machine, and its tests: those that other lanes skip in favour of this
 /// one, and those that depend on the kernel.
 const VM_LIMIT: &str = "-t 540";
-const VM_TESTS: &[&str] = &["macvlan::", "legacy::", "ipsec::", "sites::encrypted"];
+const VM_TESTS: &[&str] = &["macvlan::", "legacy::", "ipsec::", "sites::encrypted", "vpn::"];
 const VM_TESTS_WITHOUT_V6: &[&str] = &["without_v6::", "macvlan::missing_kernel_features"];
 /// The same in a long run.
 const VM_LONG_LIMIT: &str = "-t 3000";
@@ -86,7 +86,7 @@ pub(crate) const LANES: &[Lane] = &[
     },
     Lane {
         name: "vm",
-        about: "the data plane on Debian's stock kernel, in a virtual machine: VLANs, IPsec, and no IPv6",
+        about: "the data plane on Debian's stock kernel, in a virtual machine: VLANs, IPsec, WireGuard, and no IPv6",
         limit: Duration::from_mins(15),
         run: machine,
     },
