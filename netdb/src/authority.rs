@@ -24,10 +24,11 @@ use chacha20poly1305::{
     aead::{Aead, KeyInit},
 };
 use data_encoding::{BASE32_NOPAD_NOCASE, HEXLOWER_PERMISSIVE};
-use netdb_core::node::{EvictError, EvictionsInfo};
+use netdb_core::node::{EvictError, EvictionsInfo, Node};
 use netdb_gossip_core::{
     authority::{Authority, AuthorityId},
     identity::{ClusterId, Name, NodeId},
+    time::Now,
 };
 use zeroize::Zeroizing;
 
@@ -97,9 +98,7 @@ impl NetDb {
     /// than half would stay.
     pub async fn evict(&self, nodes: BTreeSet<NodeId>, force: bool) -> Result<(), AuthorityError> {
         let authority = self.authority_key().await?.ok_or(AuthorityError::NotHere)?;
-        let evict = move |node: &mut netdb_core::node::Node, now| {
-            node.evict(now, &authority, &nodes, force)
-        };
+        let evict = move |node: &mut Node, now| node.evict(now, &authority, &nodes, force);
         Ok(self.change(evict).await?)
     }
 
@@ -124,7 +123,8 @@ impl NetDb {
         let held = self.authority_key().await?.map(|key| key.id());
         let obeyed = self.evictions().await?.authority;
         let is_missing = !self.cluster().names_authority() && obeyed.is_none();
-        Ok(AuthorityInfo { id: obeyed.or(held), is_here: held.is_some(), is_missing })
+        let id = obeyed.or(held);
+        Ok(AuthorityInfo { id, is_here: held.is_some() && held == id, is_missing })
     }
 
     /// Makes the key for a cluster that was founded without one. Every other node has to [trust](Self::trust_authority) it.
@@ -134,12 +134,21 @@ impl NetDb {
             return Err(known.id.map_or(AuthorityError::NotHere, AuthorityError::Exists));
         }
         let authority = Authority::generate(&mut entropy::system());
-        self.trust_authority(authority.id()).await?;
+        self.name_authority(authority.id(), Node::obey).await?;
         self.store_authority(authority).await
     }
 
-    /// Has this node obey an authority that was made elsewhere, in a cluster that was founded without one.
+    /// Has this node obey an authority that was made elsewhere, in a cluster that was founded without one. It replaces
+    /// another one that has evicted nobody.
     pub async fn trust_authority(&self, id: AuthorityId) -> Result<(), AuthorityError> {
+        self.name_authority(id, Node::obey_instead).await
+    }
+
+    async fn name_authority(
+        &self,
+        id: AuthorityId,
+        obey: fn(&mut Node, Now, AuthorityId) -> Result<AuthorityId, EvictError>,
+    ) -> Result<(), AuthorityError> {
         if self.cluster().names_authority() {
             return if id.cluster() == self.cluster() {
                 Ok(())
@@ -147,13 +156,23 @@ impl NetDb {
                 Err(AuthorityError::OtherCluster)
             };
         }
-        let obeyed = self.change(move |node, now| node.obey(now, id)).await?;
+        let obeyed = self.change(move |node, now| obey(node, now, id)).await?;
         if obeyed == id { Ok(()) } else { Err(AuthorityError::Exists(obeyed)) }
     }
 
     /// Members that would ignore an eviction, since they don't [trust](Self::trust_authority) this node's authority.
     pub async fn not_obeying(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.not_obeying()).await
+    }
+
+    /// Other members that say they obey an authority, in a cluster that was founded without one.
+    pub async fn obeying_any(&self) -> Result<Vec<NodeId>, Stopped> {
+        self.call(|driver| driver.node.obeying_any()).await
+    }
+
+    /// The nodes that left and can still be evicted, with the names that they were let in by.
+    pub async fn former_members(&self) -> Result<Vec<(NodeId, Name)>, Stopped> {
+        self.call(|driver| driver.node.former_members()).await
     }
 
     /// Whether two sides of a partition evicted different nodes. Nobody can join until a node with the authority's key
@@ -182,7 +201,7 @@ impl NetDb {
         let text = Zeroizing::new(text.trim().to_owned());
         let passphrase = Zeroizing::new(passphrase.to_owned());
         let authority = blocking(move || unlock(&text, &passphrase)).await?;
-        self.trust_authority(authority.id()).await?;
+        self.name_authority(authority.id(), Node::obey).await?;
         self.store_authority(authority).await
     }
 

@@ -319,10 +319,13 @@ impl NetDb {
     }
 
     /// The token with which nodes join, or `None` if it has not reached this node yet, and while evictions are
-    /// [split](Self::are_evictions_split). Anyone who has it can join. After a leave this waits a moment for the new one.
+    /// [split](Self::are_evictions_split). Anyone who has it can join. After a leave this waits five seconds for the new one.
     pub async fn token(&self) -> Result<Option<TokenInfo>, Stopped> {
         let end = Instant::now() + TOKEN_WAIT;
-        while Instant::now() < end && self.call(|driver| driver.node.is_token_exposed()).await? {
+        while self.call(|driver| driver.node.is_token_exposed()).await? {
+            if Instant::now() >= end {
+                return Ok(None);
+            }
             sleep(TOKEN_WAIT / 100).await;
         }
         self.call(|driver| driver.node.token()).await

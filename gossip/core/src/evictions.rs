@@ -124,6 +124,12 @@ impl Evictions {
         self.authority.is_none_or(|first| first == authority)
     }
 
+    /// Whether these evictions are by the authority that counts here.
+    pub fn are_obeyed(&self, cluster: ClusterId, told: &[Eviction]) -> bool {
+        let is_named = cluster.names_authority() || self.authority.is_some();
+        told.iter().all(|one| is_named && self.obeys(cluster, one.authority))
+    }
+
     /// Takes an authority that an administrator names. In a cluster that was founded without one, the first counts from then on.
     /// Returns whether that changed anything.
     pub fn hear_of(&mut self, cluster: ClusterId, authority: AuthorityId) -> bool {

@@ -36,6 +36,9 @@ pub(super) struct EvictionState {
     /// When this node learnt of the latest.
     since: Time,
     told: Pauses,
+    /// Members that told of evictions by an authority that this node does not obey. It takes no keys from them, which it
+    /// would hand to the evicted, and gives them none that the evicted have.
+    pub(super) estranged: BTreeSet<NodeId>,
     /// The authority's key, if this node holds it.
     key: Option<Authority>,
 }
@@ -216,6 +219,28 @@ impl Node {
         Ok(self.evictions.authority().unwrap_or(authority))
     }
 
+    /// The same, also in the place of another authority as long as that has evicted nobody.
+    ///
+    /// # Errors
+    /// As [`Node::obey`].
+    pub fn obey_instead(
+        &mut self,
+        now: Now,
+        authority: AuthorityId,
+    ) -> Result<AuthorityId, EvictError> {
+        if self.proves() && self.evictions.is_empty() {
+            self.evictions.set = Evictions::default();
+        }
+        self.obey(now, authority)
+    }
+
+    /// Members that say they obey an authority, in a cluster that was founded without one.
+    pub fn obeying_any(&self) -> Vec<NodeId> {
+        let others: BTreeSet<NodeId> =
+            self.not_showing(|known| known.authority.is_some()).collect();
+        self.counted().filter(|node| *node != self.id && !others.contains(node)).collect()
+    }
+
     /// Takes in evictions, and acts on those that are new.
     fn learn_evictions(
         &mut self,
@@ -267,8 +292,15 @@ impl Node {
         secret: Option<AdmissionSecret>,
     ) {
         let theirs = evictions::hash(&told);
+        let is_obeyed = self.evictions.are_obeyed(self.cluster, &told);
+        if is_obeyed {
+            self.evictions.estranged.remove(&from);
+        } else if self.admitted.contains(&from) {
+            self.evictions.estranged.insert(from);
+        }
         self.learn_evictions(now, told, secret);
-        if self.evictions.hash() != theirs {
+        // Two nodes that obey different authorities would answer each other for ever.
+        if is_obeyed && self.evictions.hash() != theirs {
             self.tell_evictions(from);
         }
     }
@@ -343,7 +375,7 @@ impl Node {
     }
 
     /// The same with those that are out again.
-    fn names_at_admission(&self) -> BTreeMap<NodeId, Name> {
+    pub(super) fn names_at_admission(&self) -> BTreeMap<NodeId, Name> {
         let rows = self.record_rows(records::ADMITTED).into_iter();
         let records = rows.filter_map(|row| records::decode(row.value.as_ref()?).ok());
         records.map(|record: AdmittedRecord| (record.identity.node_id(), record.name)).collect()

@@ -87,15 +87,13 @@ impl Node {
         }
     }
 
-    /// Whether a row is the valid admission of a node that is not known yet, written by another member.
+    /// Whether a row is the valid admission of a node that is not known yet. Its writer may be a member that this
+    /// node has missed, or this node itself before it was restored from a backup.
     fn is_newcomer(&self, node: NodeId, entry: &Entry) -> bool {
-        let writer = entry.dot.writer.node;
         let is_valid =
             |value: &[u8]| value.len() <= MAX_ADMISSION && self.is_admission(node, value);
         entry.row == RowKey::shared(records::ADMITTED, &node.0)
             && !self.admits(node)
-            && writer != self.id
-            && self.admits(writer)
             && entry.value.as_deref().is_some_and(is_valid)
     }
 

@@ -135,6 +135,9 @@ impl Node {
         }
         // Evictions travel ahead of the keys that were made for them: the receiver may hand these on.
         self.tell_evictions(to);
+        if self.evictions.estranged.contains(&to) {
+            return;
+        }
         let admitted = self.admitted_batch();
         let keyring = self.gossip.keyring().clone();
         self.send_on_stream(to, crate::wire::encode(&Message::Keys { keyring, admitted }));
@@ -158,6 +161,9 @@ impl Node {
         mut keyring: Keyring,
         admitted: Batch,
     ) {
+        if self.evictions.estranged.contains(&from) {
+            return;
+        }
         let cluster = Arc::clone(&self.cluster_name);
         if !self.is_too_young_for(from)
             && let Some((name, rows)) = self.unpack(&cluster, admitted)

@@ -136,8 +136,17 @@ impl Node {
 
     /// How long this node waits for the nodes that rank before it for a key, or for another decision.
     pub(super) fn turn_delay(&self, about: &[u8]) -> Duration {
+        self.turn_delay_among(about, self.live())
+    }
+
+    /// The same where only these nodes decide.
+    pub(super) fn turn_delay_among(
+        &self,
+        about: &[u8],
+        nodes: impl Iterator<Item = NodeId>,
+    ) -> Duration {
         let own = rendezvous::bid(about, &self.id);
-        let before = self.live().filter(|node| rendezvous::bid(about, node) > own).count();
+        let before = nodes.filter(|node| rendezvous::bid(about, node) > own).count();
         STEP_PATIENCE * u32::try_from(before).unwrap_or(u32::MAX)
     }
 

@@ -7,7 +7,7 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
 
 use netdb_gossip_core::{
-    identity::NodeId,
+    identity::{Name, NodeId},
     time::{Now, Time, micros},
 };
 
@@ -37,6 +37,12 @@ impl Node {
     /// Whether a member has left, and the join token that it knows is not replaced yet. That takes about a second.
     pub fn is_token_exposed(&self) -> bool {
         self.unanswered_leaves().next().is_some()
+    }
+
+    /// The nodes that left and are not forgotten yet, with the names that they were let in by.
+    pub fn former_members(&self) -> Vec<(NodeId, Name)> {
+        let all = self.names_at_admission().into_iter();
+        all.filter(|(node, _)| self.absences.left.contains_key(node)).collect()
     }
 
     /// Handles a changed row of the table of leaves.
@@ -76,8 +82,13 @@ impl Node {
         let due = now.mono + if is_news { FAREWELL_TIMEOUT } else { REPAIR_WAIT };
         let due = self.absences.leaves.due.map_or(due, |known| known.min(due));
         self.absences.leaves.due = Some(due);
-        if !self.is_turn(now, last_served.map_or(due, |last| due.max(*last)), TURN) {
-            return;
+        // Older releases answer no leaves.
+        let spoken = self.spoken(now);
+        let answers = |node: &NodeId| spoken.get(node) >= spoken.get(&self.id);
+        let delay = self.turn_delay_among(TURN, self.live().filter(answers));
+        let at = last_served.map_or(due, |last| due.max(*last)) + delay;
+        if now.mono < at {
+            return self.timers.set(at, Timer::Keys);
         }
         if !self.is_synced(&self.cluster_name) {
             return self.timers.set(now.mono + FAREWELL_TIMEOUT, Timer::Keys);

@@ -439,6 +439,11 @@ impl Node {
         for node in self.presences.long_gone(now.mono, self.config.purge_failed_after) {
             self.purge_presence(now, node);
         }
+        // This node missed their last records, and knows from their admissions that they left.
+        let left = self.presences.failed().filter(|node| self.absences.left.contains_key(node));
+        for node in left.collect::<Vec<_>>() {
+            self.purge_presence(now, node);
+        }
         for name in &names {
             self.retire_writers(name);
         }

@@ -218,7 +218,7 @@ impl Node {
     }
 
     /// Whether it is this node's turn for a decision that is due `at`. If not, the timer is set for it.
-    pub(super) fn is_turn(&mut self, now: Now, at: Time, about: &[u8]) -> bool {
+    fn is_turn(&mut self, now: Now, at: Time, about: &[u8]) -> bool {
         let at = if now.mono < at { at } else { at + self.turn_delay(about) };
         if now.mono < at {
             self.timers.set(at, Timer::Keys);

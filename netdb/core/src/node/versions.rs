@@ -104,7 +104,7 @@ impl Node {
 
     /// The highest version that each current member speaks, this node included. What a node told before
     /// its host went back to an old release counts no longer.
-    fn spoken(&self, now: Now) -> BTreeMap<NodeId, u8> {
+    pub(super) fn spoken(&self, now: Now) -> BTreeMap<NodeId, u8> {
         let rows = self.record_rows(records::VERSIONS);
         let told: BTreeMap<NodeId, u8> = rows
             .iter()

@@ -313,3 +313,28 @@ fn after_evictions_on_both_sides_no_evicted_node_knows_a_secret_that_counts() {
         assert!((0..4).all(|other| sees(&net, index, other)));
     }
 }
+
+#[test]
+fn a_node_that_trusts_no_authority_hands_the_evicted_no_key() {
+    let mut net = Net::with(4, |config| config.key_retire_after = SECOND);
+    net.call(0, Node::finish_upgrade).unwrap();
+    net.run(SECOND);
+    net.call(1, |node, now| node.obey(now, authority().id())).unwrap();
+    evict(&mut net, 0, &[3]).unwrap();
+    net.run(MINUTE * 2);
+    let shares = |net: &Net, with: usize| {
+        let theirs = net.node(with).gossip().keyring();
+        net.node(0).gossip().keyring().iter().any(|key| theirs.get(key.id()).is_some())
+    };
+    for _ in 0..60 {
+        assert!(!shares(&net, 3) && epochs(&net, 0) == [2]);
+        net.run(SECOND * 5);
+    }
+    // A slip is mended, and then it is back.
+    let slip = Authority::from_bytes(&[2; 32]).id();
+    for id in [slip, authority().id()] {
+        assert_eq!(net.call(2, |node, now| node.obey_instead(now, id)), Ok(id));
+    }
+    net.until(MINUTE * 3, |net| sees(net, 0, 2) && shares(net, 2) && !shares(net, 3));
+    assert_eq!(net.call(2, |node, now| node.obey_instead(now, slip)), Ok(authority().id()));
+}

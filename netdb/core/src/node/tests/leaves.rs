@@ -102,10 +102,8 @@ fn a_leave_is_answered_though_all_stop_at_once() {
 fn introductions_are_judged_before_they_are_stored() {
     let mut net = members(4);
     let (old, [own, member, out]) = (primary(&net, 3), [0, 1, 3].map(|index| net.id(index)));
-    for (seed, writer) in [(50, own), (51, NodeId([9; 16]))] {
-        assert!(!introduce(&mut net, &old, seed, writer));
-    }
     evict(&mut net, 0, &[3]).unwrap();
+    assert!(!introduce(&mut net, &old, 51, own));
     assert!(!introduce(&mut net, &old, 52, member) && !introduce(&mut net, &old, 53, out));
     net.until(SECOND * 20, |net| epochs(net, 0) == [2]);
     let new = primary(&net, 0);
@@ -150,4 +148,45 @@ fn nothing_is_sent_to_loopback_or_metadata_on_a_members_word() {
         assert!(!net.contacted.contains(&addr), "{addr}");
     }
     assert!(sees(&net, 0, 1));
+}
+
+#[test]
+fn a_restored_node_takes_back_those_that_it_let_in_since_and_whom_they_let_in() {
+    let mut net = members(2);
+    let backup = net.hosts[0].disk.clone();
+    net.add(2);
+    net.run(SECOND * 5);
+    net.add_through(3, 2);
+    net.run(SECOND * 5);
+    for (gone, there) in [(3, 2), (2, 3)] {
+        net.cut = [1, gone].into_iter().flat_map(|other| [(0, other), (other, 0)]).collect();
+        net.hosts[0].disk = backup.clone();
+        net.start(0);
+        net.until(SECOND * 120, |net| sees(net, 0, there) && sees(net, there, 0));
+    }
+}
+
+#[test]
+fn a_node_that_missed_a_leave_does_not_count_the_leaver_as_failed() {
+    let mut net = members(3);
+    net.cut = [1, 2].into_iter().flat_map(|other| [(0, other), (other, 0)]).collect();
+    leave(&mut net, 2);
+    net.run(SECOND * 30);
+    net.cut.clear();
+    let failed = (net.id(2), MemberState::Failed);
+    net.until(SECOND * 90, |net| net.agree() && net.node(0).states().all(|state| state != failed));
+}
+
+#[test]
+fn hosts_of_older_releases_do_not_delay_the_new_token() {
+    let mut net = Net::new(8);
+    for index in 1..7 {
+        net.hosts[index].speaks = 1;
+        net.start(index);
+    }
+    net.run(SECOND * 30);
+    // They don't answer leaves.
+    net.cut = (1..7).map(|index| (index, 0)).collect();
+    leave(&mut net, 7);
+    net.until(SECOND, |net| !net.node(0).is_token_exposed());
 }
