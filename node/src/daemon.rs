@@ -10,7 +10,7 @@ mod waiting;
 
 use std::{iter, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
-use netdb::{Farewell, NetDb, OpenError, StopError};
+use netdb::{Farewell, MemberState, NetDb, OpenError, StopError};
 use netnode_api::node::Left;
 use tokio::{
     net::TcpListener,
@@ -23,11 +23,13 @@ use crate::{
     Failure,
     control::{self, Control, ControlSocket, ORDERS, Order, Parts, Server},
     dns::Dns,
+    doctor,
     doctor::{back, examine_once, refused, remote},
     duplicates,
     endpoints::Endpoints,
     ipam::{Handover, Ipam, replace},
     logging::Logging,
+    members::{called, in_short},
     networks::Networks,
     scopes::Scopes,
     service,
@@ -196,6 +198,7 @@ async fn leave(
         tracing::warn!("{warning}");
         warnings.push(warning);
     }
+    warnings.extend(who_misses_a_leave(db).await.inspect(|warning| tracing::warn!("{warning}")));
     let sandboxes = cleanup::detach_all(endpoints).await;
     let left_cluster = db.leave().await;
     if let Err(why) = cleanup::sweep(endpoints, state_dir, sandboxes).await {
@@ -205,6 +208,31 @@ async fn leave(
     }
     left_cluster?;
     Ok(Left { ranges_handed_over: taken, ranges_left: left, warnings })
+}
+
+/// A warning if members won't hear that this node leaves.
+async fn who_misses_a_leave(db: &NetDb) -> Option<String> {
+    /// One that hears it tells the others.
+    const ASKED: usize = 8;
+    let mut others = db.members().await.ok()?;
+    others.retain(|info| info.member.id != db.id() && info.state != MemberState::Left);
+    let (up, down): (Vec<_>, Vec<_>) =
+        others.iter().partition(|info| info.state == MemberState::Alive);
+    let asked = up.iter().take(ASKED).map(|info| info.member.id);
+    if !others.is_empty() && asked.len() == doctor::reach::unheard(db, asked).await.len() {
+        return Some(format!(
+            "no other host hears that this one leaves, so its backups stay members: run `netdbctl node evict {}` where \
+             the cluster was made",
+            db.id()
+        ));
+    }
+    (!down.is_empty()).then(|| {
+        format!(
+            "the leave is missed by {} for now. A host that returns after all members that it knew have left has to join \
+             anew",
+            in_short(down.into_iter().map(called))
+        )
+    })
 }
 
 async fn bind_metrics(address: Option<MetricsAddress>) -> Result<Option<TcpListener>, Failure> {

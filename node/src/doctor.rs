@@ -8,7 +8,7 @@ mod identity;
 pub(crate) mod keys;
 pub(crate) mod networks;
 mod ports;
-mod reach;
+pub(crate) mod reach;
 pub(crate) mod refused;
 pub(crate) mod remote;
 pub(crate) mod roster;

@@ -55,6 +55,9 @@ pub struct Authority {
     /// Members of such a cluster that don't trust the key yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_trusted_by: Vec<Who>,
+    /// While the answering node obeys no key: members that say they obey one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others_obey: Vec<Who>,
 }
 
 /// The authority that the answering node is to obey, in a cluster that was founded without one.

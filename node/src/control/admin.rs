@@ -184,7 +184,7 @@ pub(super) async fn rotate_keys(
 
 pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<Token>, Refused> {
     let missing = || {
-        let message = "this node has not heard of the cluster's join token yet";
+        let message = "this node has not heard of the cluster's join token yet, or of the new one after a host left";
         Problem::new(Code::Starting, message).with_hint("try again in a moment")
     };
     control.refuse_while_split().await?;

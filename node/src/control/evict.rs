@@ -30,7 +30,7 @@ pub(super) async fn evict(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Evicted>, Refused> {
     let Evict { nodes, with_let_in, force, check } = body(bytes)?;
-    let names = Names::ask_all(&control.db).await?;
+    let names = Names::ask_all(&control.db).await?.with(control.db.former_members().await?);
     let wanted: BTreeSet<NodeId> =
         nodes.iter().map(|node| names.find(node)).collect::<Result<_, _>>()?;
     if check && !control.db.authority().await?.is_here {
@@ -107,7 +107,9 @@ pub(super) async fn authority(
     let id = id.map(|id| id.to_string());
     let names = Names::ask_all(&control.db).await?;
     let not_trusted_by = names.all(control.db.not_obeying().await?);
-    Ok(Json(Authority { id, here: is_here, missing: is_missing, not_trusted_by }))
+    let others_obey =
+        names.all(if is_missing { control.db.obeying_any().await? } else { Vec::new() });
+    Ok(Json(Authority { id, here: is_here, missing: is_missing, not_trusted_by, others_obey }))
 }
 
 pub(super) async fn create_authority(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use netdb::{Generation, MemberInfo, MemberState, NetDb, NodeId, Stopped};
+use netdb::{Generation, MemberInfo, MemberState, Name, NetDb, NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
     node::Who,
@@ -26,14 +26,19 @@ impl Names {
 
     /// Also of nodes that joined and never ran, or that have been away for too long to be remembered.
     pub(super) async fn ask_all(db: &NetDb) -> Result<Self, Stopped> {
-        let Self(mut known) = Self::ask(db).await?;
-        for (node, name) in db.admitted().await? {
+        Ok(Self::ask(db).await?.with(db.admitted().await?))
+    }
+
+    /// With further nodes, which are not up unless they are known already.
+    pub(super) fn with(self, more: Vec<(NodeId, Name)>) -> Self {
+        let Self(mut known) = self;
+        for (node, name) in more {
             let (name, generation) = (Some(name.to_string()), Generation(0));
             let known =
                 known.entry(node).or_insert(HostName { name: None, is_up: false, generation });
             known.name = known.name.take().or(name);
         }
-        Ok(Self(known))
+        Self(known)
     }
 
     pub(super) fn from_members(members: &[MemberInfo]) -> Self {

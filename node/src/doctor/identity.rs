@@ -83,7 +83,7 @@ pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Opt
     (!hosts.is_empty()).then(|| {
         let hosts = in_short(hosts.into_iter());
         let what = format!(
-            "nothing is sent to {hosts}: loopback, link-local and metadata addresses lead elsewhere from here. Set \
+            "the address of {hosts} is not used: loopback, link-local and metadata addresses lead elsewhere from here. Set \
              `advertise` there to an address that all hosts reach"
         );
         fault(Cause::Address, what)

@@ -30,7 +30,8 @@ pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Fi
     if let (Some(one), Some(other)) = (authority, other_authority) {
         faults.push(format!(
             "two keys were made to evict nodes with: this node obeys {one}, others {other}. Keep one of them, and \
-             have the hosts that obey the other one join anew"
+             run `netdbctl authority trust` with it on the hosts that obey the other; after an eviction they have to join \
+             anew"
         ));
     }
     let mut warnings = Vec::new();
@@ -40,11 +41,15 @@ pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Fi
         ));
     }
     if authority.is_none() && !db.cluster().names_authority() {
-        warnings.push(
-            "this host obeys no key that evicts hosts: run `netdbctl authority create` on one host of the cluster, and \
-             the command that it prints on all others"
+        let help = match hosts(db.obeying_any().await?) {
+            Some(hosts) => format!(
+                "{hosts} obey one. If you made it, `netdbctl authority show` on that host prints the command to run here"
+            ),
+            None => "run `netdbctl authority create` on one host of the cluster, and the command that it prints on all \
+                     others"
                 .to_owned(),
-        );
+        };
+        warnings.push(format!("this host obeys no key that evicts hosts: {help}"));
     }
     if let Some(hosts) = hosts(db.not_obeying().await?).filter(|_| other_authority.is_none()) {
         warnings.push(format!("evictions would be ignored by {hosts}: `netdbctl authority show` says what to run there"));

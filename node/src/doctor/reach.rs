@@ -176,7 +176,7 @@ async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
 }
 
 /// Those of these members that answer no request. Some may have ended just now.
-async fn unheard(db: &NetDb, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
+pub(crate) async fn unheard(db: &NetDb, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
     let mut asking = JoinSet::new();
     for node in members {
         let db = db.clone();

@@ -91,7 +91,7 @@ fn a_cluster_for_older_hosts_evicts_once_it_has_moved_on() {
 
 #[test]
 fn a_leave_changes_token_and_key_and_says_so() {
-    let one = Host::running("one");
+    let mut one = Host::running("one");
     let mut two = Host::joined("two", &one);
     let old = one.ok("token show");
     let left = two.ctl("leave --yes");
@@ -105,6 +105,9 @@ fn a_leave_changes_token_and_key_and_says_so() {
     assert!(!refused.status.success());
     let _three = Host::joined("three", &one);
     until("the key changes", || one.ok("status").contains("epoch 2"));
+    one.stop();
+    one.start(&[]);
+    assert_eq!(one.ok("node evict --yes --force two").trim(), "evicted two");
 }
 
 #[test]
@@ -150,4 +153,17 @@ fn relay(at: SocketAddr, to: SocketAddr) {
             let _ = socket.send_to(&packet[..length], to);
         }
     });
+}
+
+#[test]
+fn a_leave_that_nobody_hears_says_so() {
+    let mut one = Host::running("one");
+    let two = Host::joined("two", &one);
+    until("they have met", || state(&two, "one") == "alive");
+    one.stop();
+    let left = two.ctl("leave --yes");
+    assert!(
+        left.code == 0 && left.err.contains("no other host hears that this one leaves"),
+        "{left:?}"
+    );
 }

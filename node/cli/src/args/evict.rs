@@ -44,6 +44,9 @@ pub(crate) enum Authority {
     /// Make the key, in a cluster that an older release founded
     #[command(after_help = help::AUTHORITY)]
     Create {
+        /// Even if other hosts say that they obey one already
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         json: Json,
     },

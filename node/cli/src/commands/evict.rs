@@ -84,7 +84,17 @@ pub(super) async fn authority(
 ) -> Result<(), Failure> {
     let (authority, json) = match command {
         Command::Show { json } => (client.authority().await?, json),
-        Command::Create { json } => (client.create_authority().await?, json),
+        Command::Create { force, json } => {
+            let others = client.authority().await?.others_obey;
+            if !force && !others.is_empty() {
+                return Err(Failure::Usage(format!(
+                    "{} obey a key already. If you made it, `netdbctl authority show` on that host prints the command to \
+                     run here; if not, say --force",
+                    list(&others)
+                )));
+            }
+            (client.create_authority().await?, json)
+        }
         Command::Trust { id, json } => {
             (client.trust_authority(&TrustAuthority { id }).await?, json)
         }

@@ -200,7 +200,7 @@ pub(super) async fn leave(
         writeln!(io.err, "{label} {}", text::escaped(warning))?;
     }
     writeln!(io.out, "left the cluster; netnode stops")?;
-    let changes = "the other hosts change the cluster's key and the join token: `netdbctl token show` there prints the new one";
+    let changes = "hosts that hear of it change the cluster's key and the join token: `netdbctl token show` there prints the new one";
     Ok(writeln!(io.err, "{changes}")?)
 }
 
