@@ -36,12 +36,16 @@ use crate::{
     scopes::VisitError,
 };
 
-pub(super) async fn list(State(control): State<Arc<Control>>) -> Json<Vec<Network>> {
+pub(super) async fn list(
+    State(control): State<Arc<Control>>,
+) -> Result<Json<Vec<Network>>, Refused> {
+    // A client that a watch of the table has woken must find what it was told of.
+    control.networks.tables().latest().await?;
     let catalog = control.networks.catalog();
     let mut all: Vec<Network> =
         catalog.iter().map(|(id, listed)| among(&catalog, id, listed)).collect();
     all.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
-    Json(all)
+    Ok(Json(all))
 }
 
 pub(super) async fn create(
