@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The table of a row that is written again and again while somebody looks at how fast writes spread.
-const SPREAD: &str = "_spread";
+const SPREAD: &str = "spread";
 /// The least time between two of these writes.
 const PERIOD: Duration = Duration::from_secs(2);
 
