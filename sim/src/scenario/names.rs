@@ -190,8 +190,9 @@ fn endpoints() -> Table {
     Table::owner(&ID.to_string(), "endpoints")
 }
 
+/// Ports of bridges are named after the first bytes of an endpoint's id.
 fn key(n: u16) -> String {
-    format!("{n:0>16}")
+    format!("{n:-<16}")
 }
 
 impl Hosts {
