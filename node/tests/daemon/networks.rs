@@ -233,6 +233,7 @@ fn a_network_stays_as_long_as_a_host_may_use_it_that_is_down() {
     assert!(refused.code != 0 && refused.err.contains("endpoints on two"), "{refused:?}");
     assert_eq!(hosts[0].ok("network rm --force web"), "web\n");
     // One that is given up does not count.
+    until("it is known to be down again", || hosts[0].ok("members").contains("\tfailed\t"));
     hosts[0].ok("ipam reclaim --yes two");
     until("it is given up", || hosts[0].ctl("network rm db").code == 0);
 }

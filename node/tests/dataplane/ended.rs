@@ -124,7 +124,8 @@ fn a_container_ends_whatever_else_stays_in_its_network() {
             start()
         };
         only_child(&container);
-        // Every attach looks for ended sandboxes.
+        // An attach looks at the sandbox that has its name, and so sees the container's process.
+        daemons[0].publish("web", "pod", &near, &[]).unwrap_err();
         daemons[0].attach("web", "near", &near);
         assert_eq!(names(&daemons[0]).len(), 2);
         drop(container);
