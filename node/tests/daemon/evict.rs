@@ -95,7 +95,7 @@ fn a_leave_changes_token_and_key_and_says_so() {
     let mut two = Host::joined("two", &one);
     let old = one.ok("token show");
     let left = two.ctl("leave --yes");
-    assert!(left.code == 0 && left.err.contains("`netdbctl token show` there"), "{left:?}");
+    assert!(left.code == 0 && left.err.contains("`netdbctl token show` on a member"), "{left:?}");
     assert!(two.ended().success());
     // At once, for a script that adds the next host.
     assert_ne!(one.ok("token show"), old);

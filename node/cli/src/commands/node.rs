@@ -191,6 +191,8 @@ pub(super) async fn leave(
     if !yes {
         confirm_leave(client, io).await?;
     }
+    let stays = |member: &Member| !member.is_self && member.state != MemberState::Left;
+    let others_stay = client.members().await?.iter().any(stays);
     let left = client.leave().await?;
     if json {
         return print_json(io, &left);
@@ -200,8 +202,13 @@ pub(super) async fn leave(
         writeln!(io.err, "{label} {}", text::escaped(warning))?;
     }
     writeln!(io.out, "left the cluster; netnode stops")?;
-    let changes = "hosts that hear of it change the cluster's key and the join token: `netdbctl token show` there prints the new one";
-    Ok(writeln!(io.err, "{changes}")?)
+    if others_stay {
+        writeln!(
+            io.err,
+            "the cluster's key and join token change: `netdbctl token show` on a member prints the new one"
+        )?;
+    }
+    Ok(())
 }
 
 async fn confirm_leave(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
