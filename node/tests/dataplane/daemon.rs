@@ -291,14 +291,14 @@ pub(crate) fn members_with<const N: usize>(
     first_members(daemons.collect())
 }
 
-/// The same with hosts that listen everywhere, advertise these addresses, and join by the first.
+/// The same with hosts that listen everywhere, advertise these addresses with port 7117, and join by the first.
 pub(crate) fn members_advertising(lab: &Lab, addresses: &[&'static str]) -> Vec<Daemon> {
     let daemons = addresses.iter().enumerate().map(|(host, address)| {
         let mut daemon = Daemon::new(lab, host, false);
         daemon
             .settings
             .extend([("NETNODE_LISTEN", "0.0.0.0:7117"), ("NETNODE_ADVERTISE", address)]);
-        (*address).clone_into(&mut daemon.address);
+        address.trim_end_matches(":7117").clone_into(&mut daemon.address);
         daemon
     });
     first_members(daemons.collect())

@@ -63,7 +63,7 @@ fn containers_talk_over_wg_quick_and_over_tailscales_rules() {
         by_hand(host, rule);
     }
     wg_quick("up", "");
-    let mut daemons = members_advertising(&lab, &INSIDE);
+    let mut daemons = members_advertising(&lab, &["100.64.0.1:7117", "100.64.0.2:7117"]);
     daemons[0].create("overlay", "web", false);
     until_known(&daemons, "web");
     let (near, far) = (lab.namespace("near"), lab.namespace("far"));

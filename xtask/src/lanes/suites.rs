@@ -32,7 +32,8 @@ const LONG_LARGEST: [&str; 2] = ["50", "100"];
 /// The time limit of a virtual machine, and its tests: those that other lanes skip in favour of this
 /// one, and those that depend on the kernel.
 const VM_LIMIT: &str = "-t 540";
-const VM_TESTS: &[&str] = &["macvlan::", "legacy::", "ipsec::", "sites::encrypted", "vpn::"];
+const VM_TESTS: &[&str] = &["macvlan::", "legacy::", "ipsec::", "sites::encrypted"];
+const VM_TESTS_OF_VPNS: &[&str] = &["vpn::"];
 const VM_TESTS_WITHOUT_V6: &[&str] = &["without_v6::", "macvlan::missing_kernel_features"];
 /// The same in a long run.
 const VM_LONG_LIMIT: &str = "-t 3000";
@@ -87,7 +88,7 @@ pub(crate) const LANES: &[Lane] = &[
     Lane {
         name: "vm",
         about: "the data plane on Debian's stock kernel, in a virtual machine: VLANs, IPsec, WireGuard, and no IPv6",
-        limit: Duration::from_mins(15),
+        limit: Duration::from_mins(20),
         run: machine,
     },
     package::LANE,
@@ -226,6 +227,7 @@ fn machine(shell: &Shell) -> Result<Verdict> {
         shell.run(test.env("NETDB_SKIPS_NOTHING", "1"))
     };
     boot(VM_LIMIT, VM_TESTS)?;
+    boot(VM_LIMIT, VM_TESTS_OF_VPNS)?;
     boot(&format!("{VM_LIMIT} -k ipv6.disable=1"), VM_TESTS_WITHOUT_V6)?;
     if shell.long() {
         boot(VM_LONG_LIMIT, VM_LONG_TESTS)?;
