@@ -40,8 +40,6 @@ impl Node {
         if loaded.cluster.node != id {
             return Err(StartError::Damaged { what: "cluster identity (it names another node)" });
         }
-        let damaged = |_| StartError::Damaged { what: "name of the cluster network" };
-        let cluster_name = Name::new(CLUSTER_NETWORK).map_err(damaged)?;
         let generation = next_generation(loaded.generation, now);
         let mut disk = Disk::default();
         disk.put_generation(generation);
@@ -80,7 +78,7 @@ impl Node {
             attachments: Shared::default(),
             own_attachments: loaded.attachments.clone(),
             saved_peers: Shared::new(by_id(&loaded.peers)),
-            cluster_name: Arc::new(cluster_name),
+            cluster_name: cluster_name()?,
             watchers: Watchers::default(),
             outbox: Outbox::default(),
             relayed_pushes: RelayedPushes::default(),
@@ -195,6 +193,11 @@ impl Node {
             }
         }
     }
+}
+
+fn cluster_name() -> Result<Arc<Name>, StartError> {
+    let damaged = |_| StartError::Damaged { what: "name of the cluster network" };
+    Name::new(CLUSTER_NETWORK).map(Arc::new).map_err(damaged)
 }
 
 /// The generation of a start after one with this generation.
