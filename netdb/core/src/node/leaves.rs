@@ -11,10 +11,12 @@ use netdb_gossip_core::{
     time::{Now, Time, micros},
 };
 
-use super::{Node, farewell::FAREWELL_TIMEOUT, timers::Timer};
+use super::{MemberState, Node, farewell::FAREWELL_TIMEOUT, timers::Timer};
 use crate::{
+    presence::Presence,
     records::{self, LeaveRecord},
     replica::Change,
+    view::DeleteReason,
 };
 
 /// A leave older than this is learnt by a repair, which may bring its answer as well.
@@ -98,6 +100,25 @@ impl Node {
         for (node, left_at) in leaves {
             let record = records::encode(&LeaveRecord { left_at, epoch });
             self.write_record(now, records::LEAVES, &node.0, Some(record));
+        }
+    }
+
+    /// Drops what is still here of nodes whose admissions say that they left: this node has missed their last records, or
+    /// rows of theirs came later than those.
+    pub(super) fn clear_after_leaves(&mut self, now: Now) {
+        for node in self.absences.left.keys().copied().collect::<Vec<_>>() {
+            let owns_rows = || {
+                self.networks
+                    .values()
+                    .any(|network| network.replica.owned_by(node).next().is_some())
+            };
+            match self.presences.get(node).map(Presence::state) {
+                Some(MemberState::Failed) => self.purge_presence(now, node),
+                None | Some(MemberState::Left) if owns_rows() => {
+                    self.drop_everywhere(now, node, DeleteReason::OwnerLeft);
+                }
+                _ => {}
+            }
         }
     }
 

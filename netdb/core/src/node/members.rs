@@ -140,7 +140,7 @@ impl Node {
 
     /// Drops all `Owner` rows of a node, in the cluster network last, since its rows there say where it
     /// is attached.
-    fn drop_everywhere(&mut self, now: Now, node: NodeId, reason: DeleteReason) {
+    pub(super) fn drop_everywhere(&mut self, now: Now, node: NodeId, reason: DeleteReason) {
         let (cluster, others): (Vec<_>, Vec<_>) =
             self.networks.keys().cloned().partition(|name| name.as_str() == CLUSTER_NETWORK);
         for name in others.iter().chain(&cluster) {
@@ -439,11 +439,7 @@ impl Node {
         for node in self.presences.long_gone(now.mono, self.config.purge_failed_after) {
             self.purge_presence(now, node);
         }
-        // This node missed their last records, and knows from their admissions that they left.
-        let left = self.presences.failed().filter(|node| self.absences.left.contains_key(node));
-        for node in left.collect::<Vec<_>>() {
-            self.purge_presence(now, node);
-        }
+        self.clear_after_leaves(now);
         for name in &names {
             self.retire_writers(name);
         }
