@@ -320,7 +320,9 @@ impl Node {
     /// Live nodes that have had [their time](STRAGGLER_WAIT) to take the newest key, and have not. The rotation goes on
     /// without them; they fetch the key when they meet a packet that it seals.
     pub fn stragglers(&self, now: Now) -> Vec<NodeId> {
-        let Some(step) = self.rotation.step else { return Vec::new() };
+        let Some(step) = self.rotation.step.filter(|_| !self.keys_disagree()) else {
+            return Vec::new();
+        };
         let is_over = |since| now.mono >= since + STRAGGLER_WAIT;
         let mut late = Vec::new();
         if is_over(step.since) {
@@ -329,7 +331,7 @@ impl Node {
             let before = if step.is_finished() { KeyStage::Use } else { KeyStage::Install };
             late = self.unconfirmed_by(step.id, before);
         }
-        late.retain(|node| self.presences.record(*node).is_some() && !self.keys_disagree());
+        late.retain(|node| self.presences.record(*node).is_some());
         late
     }
 
