@@ -175,7 +175,7 @@ impl NetDb {
         self.call(|driver| driver.node.former_members()).await
     }
 
-    /// Whether two sides of a partition evicted different nodes. Nobody can join until a node with the authority's key
+    /// Whether two sides of a partition evicted different nodes. Joins are refused until a node with the authority's key
     /// has heard of both, and has signed them anew; it does that by itself.
     pub async fn are_evictions_split(&self) -> Result<bool, Stopped> {
         self.call(|driver| driver.node.are_evictions_split()).await

@@ -1,4 +1,4 @@
-//! Somebody with a join token who poses as its cluster.
+//! An impostor with a join token poses as its cluster.
 
 use netdb::{JoinError, NetDb, Settings};
 use netdb_core::node::{Node, Output, Setup};

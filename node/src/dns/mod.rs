@@ -11,7 +11,7 @@
 //! | `upstreams` | who is asked for what is not ours |
 //! | `worker` | the thread that answers them |
 //!
-//! What a name means is [`netnode_plan::host::dns`]'s to say, what a packet means is `netnode_dns`'s.
+//! [`netnode_plan::host::dns`] resolves names; `netnode_dns` parses and builds packets.
 
 mod follow;
 mod hostnames;

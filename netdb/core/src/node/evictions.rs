@@ -190,7 +190,7 @@ impl Node {
     }
 
     /// Whether two sides of a partition evicted different nodes, so that one of these may know the admission secret.
-    /// Nobody can join until a node with the authority's key has signed an eviction of them all.
+    /// Joins are refused until a node with the authority's key has signed an eviction of them all.
     pub fn are_evictions_split(&self) -> bool {
         self.evictions.are_split()
     }

@@ -51,7 +51,7 @@ impl Node {
     pub(super) fn leave_changed(&mut self, now: Now, change: &Change) {
         let key = change.entry().and_then(|entry| (*entry.row.key).try_into().ok());
         let Some(node) = key.map(NodeId) else { return };
-        // Nobody answers its own leave.
+        // A row written by the leaver itself doesn't count.
         let row = change.new.as_ref().filter(|new| new.dot.writer.node != node);
         match row.and_then(|row| records::decode(row.value.as_ref()?).ok()) {
             Some(record) => self.absences.leaves.answers.insert(node, record),

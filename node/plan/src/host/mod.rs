@@ -1,4 +1,4 @@
-//! What a host is to have. Each module uses only those before it.
+//! The desired state of a host. Each module uses only those before it.
 //!
 //! | module | what it owns |
 //! | --- | --- |

@@ -92,7 +92,7 @@ impl TableCache {
         }
     }
 
-    /// What the allocator has not heard of yet.
+    /// Takes the pending updates for the allocator.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         self.flush_users();
         mem::take(&mut self.outputs)

@@ -1,4 +1,4 @@
-//! What the tables say, as records. Each module uses only those before it.
+//! Rows of the tables, decoded into records. Each module uses only those before it.
 //!
 //! | module | what it owns |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! What the key exchange remembers beside the kernel's state: which node the keys of each address are shared with.
+//! Owners of tunnel addresses: the node that the IPsec keys of each address are shared with.
 //!
 //! Gossip believes any member that says another one has moved. So the first node that got keys for an address keeps it
 //! while it is up, until it says itself that it is elsewhere, or gossip has said so for longer than a lie lasts.

@@ -7,7 +7,7 @@ use netdb_gossip_core::identity::NodeId;
 use super::{Peer, Rows};
 use crate::tables;
 
-/// What a node has told the others of its backends.
+/// A node's rows about its backends in the routing mesh.
 pub fn published_by(rows: &tables::Rows, node: NodeId) -> Rows {
     Rows {
         shares: rows.shares(node),
