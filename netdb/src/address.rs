@@ -35,9 +35,11 @@ pub(crate) fn advertised(
     local: SocketAddr,
     peers: &[SocketAddr],
 ) -> Result<SocketAddr, ConfigError> {
-    if let Some(advertise) = config.advertise {
-        return Ok(advertise);
-    }
+    config.advertise.map_or_else(|| detected(local, peers), Ok)
+}
+
+/// The same without a configured address.
+pub(crate) fn detected(local: SocketAddr, peers: &[SocketAddr]) -> Result<SocketAddr, ConfigError> {
     if !local.ip().is_unspecified() {
         return Ok(local);
     }
@@ -105,8 +107,12 @@ pub(crate) struct AddressMonitor {
 impl AddressMonitor {
     /// For a node that listens at `local`; `None` if its address was configured.
     pub(crate) fn new(config: &Config, local: SocketAddr) -> Option<Self> {
-        let is_free = config.advertise.is_none() && local.ip().is_unspecified();
-        is_free.then(|| Self::after(local, None))
+        Self::of(local).filter(|_| config.advertise.is_none())
+    }
+
+    /// The same without a configured address; `None` if the node listens at one address only.
+    pub(crate) fn of(local: SocketAddr) -> Option<Self> {
+        local.ip().is_unspecified().then(|| Self::after(local, None))
     }
 
     fn after(local: SocketAddr, former: Option<IpAddr>) -> Self {

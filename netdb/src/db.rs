@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -21,7 +21,7 @@ use netdb_core::{
     view::{Filter, Row},
 };
 use netdb_gossip_core::{
-    identity::{ClusterId, Name, NodeId},
+    identity::{ClusterId, Identity, Name, NodeId},
     packet::LAST_VERSION,
     time::Wall,
 };
@@ -32,6 +32,7 @@ use tokio::{
 
 use crate::{
     Settings,
+    address::detected,
     command::{Command, Reply, Stop},
     config::{ConfigError, is_reachable},
     driver::{Driver, MAX_WATCHES},
@@ -106,10 +107,13 @@ pub(crate) struct Shared {
     /// Closed when the node has ended.
     pub(crate) ended: watch::Receiver<()>,
     pub(crate) id: NodeId,
+    pub(crate) identity: Identity,
     pub(crate) name: Name,
     pub(crate) cluster: ClusterId,
     pub(crate) listen: SocketAddr,
     pub(crate) state_dir: PathBuf,
+    /// The number of [`Table`](crate::Table)s made so far.
+    pub(crate) writers: AtomicU64,
 }
 
 /// Networks with at least one attached node, with the number of attached nodes.
@@ -126,6 +130,12 @@ impl NetDb {
     /// This node's id.
     pub fn id(&self) -> NodeId {
         self.shared.id
+    }
+
+    /// This node's secret keys, for programs that sign what they publish. Signed messages have to begin with a label of
+    /// the program's own: those of this crate begin with `netdb `.
+    pub fn identity(&self) -> &Identity {
+        &self.shared.identity
     }
 
     /// This node's name.
@@ -217,6 +227,24 @@ impl NetDb {
             return Err(ConfigError::Advertise(address).into());
         }
         Ok(self.call(move |driver| driver.advertise(address)).await?)
+    }
+
+    /// Undoes [`NetDb::advertise`]: advertises the source address of packets to `peers`, or else that of the default route,
+    /// and detects its changes from now on.
+    pub async fn advertise_towards(&self, peers: Vec<SocketAddr>) -> Result<(), AdvertiseError> {
+        let local = self.local_addr();
+        let address = detected(local, &peers)?;
+        Ok(self.call(move |driver| driver.advertise_detected(address, local)).await?)
+    }
+
+    /// Announces this node at an address where a member may be that advertises another one. If one answers, the two
+    /// are in contact again.
+    pub async fn search(&self, at: SocketAddr) -> Result<(), Stopped> {
+        self.call(move |driver| {
+            let now = driver.now();
+            driver.node.search(now, at);
+        })
+        .await
     }
 
     /// Advertises further addresses of this node, at most three, such as one in a private network; none by default. Other

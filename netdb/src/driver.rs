@@ -7,6 +7,7 @@
 
 mod acks;
 mod address;
+mod backlog;
 mod finish;
 mod incoming;
 mod questions;
@@ -19,20 +20,23 @@ use std::collections::BTreeSet;
 
 use netdb_core::node::{Node, NodeEvent, Output, WatchId, Write};
 use netdb_gossip::{Inbox, Incoming, Transport};
-use netdb_gossip_core::{
-    identity::NodeId,
-    time::{Now, Time},
-};
+use netdb_gossip_core::{identity::NodeId, time::Now};
 use tokio::{
     sync::{broadcast, mpsc},
     time::{Instant, sleep_until},
 };
 
 pub(crate) use self::acks::MAX_UNSETTLED;
+pub(crate) use self::backlog::WriterId;
 pub(crate) use self::questions::{MAX_QUESTIONS, NoAnswer};
 pub use self::watches::MAX_WATCHES;
 use self::{
-    acks::Acks, questions::Questions, requests::WriteReply, synced::Waiters, topics::Topics,
+    acks::Acks,
+    backlog::{Backlog, RoundTrips},
+    questions::Questions,
+    requests::WriteReply,
+    synced::Waiters,
+    topics::Topics,
     watches::Watches,
 };
 use crate::{
@@ -40,6 +44,7 @@ use crate::{
     clock::Clock,
     command::{Command, Stop},
     disk::{Disk, Settled},
+    joiners::JoinerQuestion,
     requests::Asked,
     state_dir::StateLock,
 };
@@ -67,6 +72,8 @@ pub(crate) struct Driver {
     pub(crate) transport: Transport,
     pub(crate) disk: Disk,
     pub(crate) events: broadcast::Sender<NodeEvent>,
+    /// The queue of the program that answers joiners.
+    pub(crate) joiners: Option<mpsc::Sender<JoinerQuestion>>,
     inbox: Inbox,
     clock: Clock,
     commands: mpsc::Receiver<Command>,
@@ -74,6 +81,8 @@ pub(crate) struct Driver {
     acks: Acks,
     questions: Questions,
     topics: Topics,
+    backlog: Backlog<(Write, WriteReply)>,
+    round_trips: RoundTrips,
     deferred: Vec<(Write, WriteReply)>,
     synced: Waiters,
     /// Peers whose stream refused a message. The node is told with the next inputs, not while its
@@ -104,6 +113,7 @@ impl Driver {
             transport,
             disk,
             events,
+            joiners: None,
             inbox,
             clock,
             commands,
@@ -111,6 +121,8 @@ impl Driver {
             acks: Acks::default(),
             questions: Questions::default(),
             topics: Topics::default(),
+            backlog: Backlog::new(Instant::now()),
+            round_trips: RoundTrips::default(),
             deferred: Vec::new(),
             synced: Waiters::default(),
             refused: BTreeSet::new(),
@@ -124,6 +136,9 @@ impl Driver {
     pub(crate) async fn run(mut self) {
         loop {
             self.flush();
+            if self.release_writes() {
+                self.flush();
+            }
             let input = self.next().await;
             let mut stop = self.handle(input);
             if stop.is_none() {
@@ -146,14 +161,16 @@ impl Driver {
             tokio::task::yield_now().await;
             return Input::Due;
         }
-        let due = self.node.poll_timeout();
+        let due = self.node.poll_timeout().map(|due| self.clock.instant(due));
+        let release = self.next_release();
         tokio::select! {
             command = self.commands.recv() => Input::Command(command),
             incoming = self.inbox.recv() => Input::Incoming(incoming),
             settled = self.disk.settled() => Input::Settled(settled),
             watch = self.watches.room() => Input::WatchRoom(watch),
             () = sleep_until(self.address_checked + CHECK_PERIOD), if self.address_monitor.is_some() => Input::CheckAddress,
-            () = sleep(self.clock, due) => Input::Due,
+            () = sleep(due) => Input::Due,
+            () = release => Input::Due,
         }
     }
 
@@ -253,9 +270,9 @@ impl Driver {
 }
 
 /// Sleeps until `due`, or for ever.
-async fn sleep(clock: Clock, due: Option<Time>) {
+async fn sleep(due: Option<Instant>) {
     match due {
-        Some(due) => sleep_until(clock.instant(due)).await,
+        Some(due) => sleep_until(due).await,
         None => std::future::pending().await,
     }
 }

@@ -18,6 +18,7 @@ use crate::{
     db::NetDb,
     entropy, identity_file,
     init::{Unfit, is_member, store},
+    joiners,
     state_dir::{StateDir, StateDirError},
     storage::StorageError,
 };
@@ -156,6 +157,22 @@ impl NetDb {
         old: Option<&str>,
         prepare: impl FnOnce(Option<NodeId>) -> io::Result<()> + Send + 'static,
     ) -> Result<(Joined, Option<NodeId>), JoinError> {
+        Joiner::new(config, token).await?.join(peers, old, prepare).await
+    }
+}
+
+/// A node that is about to join, for programs that have to ask a member something first.
+#[derive(Debug)]
+pub struct Joiner {
+    config: Config,
+    name: Name,
+    token: Token,
+    identity: Identity,
+}
+
+impl Joiner {
+    /// Checks the configuration, the token and the state directory. Nothing is sent or written.
+    pub async fn new(config: &Config, token: &str) -> Result<Self, JoinError> {
         config.validate()?;
         let name = config.node_name()?;
         let token: Token = token.trim().parse()?;
@@ -163,8 +180,39 @@ impl NetDb {
             let (config, name) = (config.clone(), name.clone());
             blocking(move || find_identity(&config, &name)).await?
         };
+        Ok(Self { config: config.clone(), name, token, identity })
+    }
+
+    /// The keys that the node will have.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The cluster of the token.
+    pub fn cluster(&self) -> ClusterId {
+        self.token.cluster()
+    }
+
+    /// Asks the program on the member at `peer`, which [serves joiners](NetDb::serve_joiners). `None` if there is no such
+    /// program, as in older releases. The node is not admitted by that.
+    pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
+        match ask(&self.token, &self.identity, &[peer], || joiners::question(body)).await {
+            Ok(answer) => Ok(Some(answer)),
+            Err(JoinError::NotAdmitted(attempts)) if attempts.0.iter().any(is_refused) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Joins, as [`NetDb::join_prepared`] does.
+    pub async fn join(
+        self,
+        peers: &[SocketAddr],
+        old: Option<&str>,
+        prepare: impl FnOnce(Option<NodeId>) -> io::Result<()> + Send + 'static,
+    ) -> Result<(Joined, Option<NodeId>), JoinError> {
+        let Self { config, name, token, identity } = self;
         let local = SocketAddr::new(config.listen.ip(), config.listen.port());
-        let addr = advertised(config, local, peers)?;
+        let addr = advertised(&config, local, peers)?;
         let mut replaced = match old {
             Some(old) => find_predecessor(&token, &identity, peers, old).await?,
             None => None,
@@ -184,7 +232,6 @@ impl NetDb {
             clock_off: adopted.clock_off,
             name_taken: adopted.name_taken,
         };
-        let config = config.clone();
         blocking(move || write(&config, &name, &identity, adopted, || prepare(replaced))).await?;
         Ok((joined, replaced))
     }

@@ -124,6 +124,7 @@ mod info;
 mod init;
 mod insides;
 mod join;
+mod joiners;
 mod network;
 mod open;
 mod open_or_join;
@@ -159,12 +160,12 @@ pub use netdb_gossip_core::{
     authority::AuthorityId,
     config::Config as GossipSettings,
     gossip::{LinkInfo, Member},
-    identity::{ClusterId, Generation, Name, NameError, NodeId},
+    identity::{ClusterId, Generation, Identity, Name, NameError, NodeId},
     keyring::KeyId,
     link::MAX_FURTHER,
     packet::{DropReason, Drops, LAST_VERSION},
     stats::{LinkStats, MembershipStats, Stats as GossipStats},
-    time::Wall,
+    time::{Time, Wall},
     token::{PREFIX as TOKEN_PREFIX, ParseTokenError, TokenId},
 };
 
@@ -182,7 +183,8 @@ pub use crate::{
     info::{Info, Queues, Stats},
     init::InitError,
     insides::{Insides, Queue},
-    join::{Attempts, JoinError, Joined},
+    join::{Attempts, JoinError, Joined, Joiner},
+    joiners::{JoinerQuestion, JoinerQuestions},
     network::{AttachError, Network, SyncError},
     open::OpenError,
     open_or_join::{OpenOrInitError, OpenOrJoinError},

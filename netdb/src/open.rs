@@ -5,7 +5,7 @@
 use netdb_core::node::{Node, Output, Setup, StartError, stored_peers};
 use netdb_gossip::{BindError, Inbox, Incoming, Limits, Transport};
 use netdb_gossip_core::authority::Authority;
-use netdb_gossip_core::identity::Identity;
+use netdb_gossip_core::identity::{Identity, NodeId};
 use tokio::{
     sync::{broadcast, mpsc, watch},
     time::timeout_at,
@@ -64,6 +64,12 @@ struct State {
 }
 
 impl NetDb {
+    /// The id of the node that a state directory has the keys of, without starting it.
+    pub fn stored_id(state_dir: &std::path::Path) -> Result<Option<NodeId>, StateDirError> {
+        let Some(dir) = StateDir::find(state_dir)? else { return Ok(None) };
+        Ok(identity_file::load(&dir)?.map(|identity| identity.node_id()))
+    }
+
     /// Starts the node from its state directory. Must be called within a tokio runtime, on which the
     /// node then runs.
     pub async fn open(config: Config) -> Result<Self, OpenError> {
@@ -92,7 +98,7 @@ impl NetDb {
         let id = identity.node_id();
         let setup = Setup {
             config: config.settings,
-            identity,
+            identity: identity.clone(),
             name: name.clone(),
             addr,
             seed: entropy::seed(),
@@ -114,10 +120,12 @@ impl NetDb {
             commands,
             ended,
             id,
+            identity,
             name,
             cluster: contents.cluster,
             listen: transport.local_addr(),
             state_dir,
+            writers: 0.into(),
         };
         let events = broadcast::Sender::new(EVENTS);
         let commands = receiver;

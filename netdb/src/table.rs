@@ -1,7 +1,7 @@
 //! A table of a network: writes that are acknowledged when they are as durable as promised, reads,
 //! watches.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use netdb_core::{
     entry::Lifetime,
@@ -12,6 +12,7 @@ use netdb_gossip_core::identity::Name;
 
 use crate::{
     db::{NetDb, Stopped},
+    driver::WriterId,
     storage::StorageError,
     watch::{Watch, WatchError},
 };
@@ -44,17 +45,22 @@ pub enum WriteError {
 }
 
 /// A named map from keys to values in one network.
+///
+/// Writes wait while the links to other nodes are busy. Each `Table`, with its clones, then gets a turn: so write urgent rows
+/// by another one than bulk rows.
 #[derive(Clone, Debug)]
 pub struct Table {
     db: NetDb,
     network: Name,
     name: Name,
     lifetime: Lifetime,
+    writer: WriterId,
 }
 
 impl Table {
     pub(crate) fn new(db: NetDb, network: Name, name: Name, lifetime: Lifetime) -> Self {
-        Self { db, network, name, lifetime }
+        let writer = db.shared.writers.fetch_add(1, Ordering::Relaxed);
+        Self { db, network, name, lifetime, writer }
     }
 
     /// The table's name.
@@ -168,6 +174,7 @@ impl Table {
             operation,
             value: Arc::from(value),
         };
-        self.db.call_later(move |driver, reply| driver.write(write, reply)).await?
+        let writer = self.writer;
+        self.db.call_later(move |driver, reply| driver.write_in_turn(writer, write, reply)).await?
     }
 }

@@ -25,6 +25,8 @@ pub(crate) enum Action {
     Init {
         /// The version of the protocol that the cluster begins with.
         protocol: u8,
+        /// Whether it runs over WireGuard.
+        wireguard: bool,
     },
     Join {
         token: String,
@@ -155,7 +157,7 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
     let (deepest, action) = match matches.subcommand() {
         Some(("init", sub)) => {
             let protocol = sub.get_one("protocol").copied().unwrap_or(LAST_VERSION);
-            (sub, Action::Init { protocol })
+            (sub, Action::Init { protocol, wireguard: sub.get_flag("wireguard") })
         }
         Some(("join", sub)) => {
             let token = sub.get_one::<String>("token").cloned().unwrap_or_default();
@@ -237,7 +239,15 @@ fn init() -> Command {
         .help(
             "Begin with this version of the protocol, so that hosts with an older netnode can join",
         );
-    Command::new("init").about("Make a new cluster").arg(protocol).after_help(AFTER_INIT)
+    let wireguard = Arg::new("wireguard")
+        .long("wireguard")
+        .action(ArgAction::SetTrue)
+        .conflicts_with("protocol")
+        .help("Connect the hosts by WireGuard: encrypted, and also from behind NAT");
+    Command::new("init")
+        .about("Make a new cluster")
+        .args([wireguard, protocol])
+        .after_help(AFTER_INIT)
 }
 
 fn join() -> Command {

@@ -8,7 +8,7 @@ mod events;
 mod reload;
 mod waiting;
 
-use std::{iter, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{iter, path::Path, sync::Arc, time::Duration};
 
 use netdb::{Farewell, MemberState, NetDb, OpenError, StopError};
 use netnode_api::node::Left;
@@ -36,6 +36,7 @@ use crate::{
     services::Services,
     settings::{self, MetricsAddress, Resolved, Settings, Sources},
     setup,
+    wireguard::{self, WireGuard},
 };
 pub(crate) use cleanup::clean_up;
 use reload::Live;
@@ -80,7 +81,7 @@ pub(crate) async fn run(
     let socket = ControlSocket::bind(&settings.socket, settings.socket_group.as_deref());
     let socket = socket.await.map_err(Failure::new)?;
     let metrics = bind_metrics(settings.metrics_listen).await?;
-    let db = match NetDb::open(settings.to_node_config()).await {
+    let db = match NetDb::open(wireguard::node_config(settings)?).await {
         Ok(db) => db,
         Err(OpenError::NotAMember(state_dir)) if service::is_managed() => {
             return waiting::wait(&state_dir, socket, &mut signals).await;
@@ -93,13 +94,10 @@ pub(crate) async fn run(
     let (ipam, endpoints, dns) =
         (parts.networks.ipam().clone(), parts.endpoints.clone(), parts.dns.clone());
     start_monitors(&db, &parts);
-    let control = Control::new(db.clone(), parts, orders, stopping.clone());
+    let control = Control::new(db.clone(), parts, &settings.state_dir, orders, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
     let log = tokio::spawn(events::log(db.clone()));
-    let status = format!("node {} at {}", db.id(), db.local_addr());
-    tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
-        socket = %settings.socket.display(), "running");
-    service::ready(&status);
+    let status = tell_ready(&db, settings);
     let mut live = Live { sources, resolved, logging, db: db.clone() };
     let mut well = watchdog();
     let end = loop {
@@ -134,8 +132,20 @@ pub(crate) async fn run(
     };
     service::stopping();
     let result = stop_node(&db, &dns, end, &mut signals, &stop, servers).await;
+    if end != End::Left {
+        control.save_events().await;
+    }
     log.abort();
     result
+}
+
+/// Tells the log and the service manager that the node runs. Returns the line that the latter shows.
+fn tell_ready(db: &NetDb, settings: &Settings) -> String {
+    let status = format!("node {} at {}", db.id(), db.local_addr());
+    tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
+        socket = %settings.socket.display(), "running");
+    service::ready(&status);
+    status
 }
 
 /// Starts the tasks that log and publish problems by themselves, until the node ends.
@@ -145,19 +155,22 @@ fn start_monitors(db: &NetDb, parts: &Parts) {
     tokio::spawn(back::serve(db.clone()));
     tokio::spawn(remote::serve(db.clone(), parts.endpoints.clone()));
     tokio::spawn(refused::watch(db.clone()));
-    tokio::spawn(examine_once(db.clone(), parts.networks.clone(), parts.endpoints.clone()));
+    tokio::spawn(examine_once(
+        db.clone(),
+        parts.networks.clone(),
+        parts.endpoints.clone(),
+        parts.wireguard.clone(),
+    ));
     tokio::spawn(control::upgrade::watch(db.clone()));
 }
 
-/// Starts the parts of the node: networks, services, this host's endpoints, and DNS.
+/// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, and DNS.
 async fn start_parts(
     db: &NetDb,
     settings: &Settings,
     docker: Option<netnode_docker::Config>,
 ) -> Result<Parts, Failure> {
-    let further = settings.advertise_further.0.iter();
-    let further = further.map(|ip| SocketAddr::new(*ip, db.local_addr().port()));
-    db.advertise_further(further.collect()).await.map_err(Failure::new)?;
+    let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;
     let founding = setup::founding(state_dir)?;
     let networks = Networks::start(db, founding, settings);
@@ -169,12 +182,13 @@ async fn start_parts(
     let services =
         services.map_err(|error| Failure::new(format!("services can't be started: {error}")))?;
     replace::begin(db, networks.ipam(), state_dir);
-    let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings).await;
+    let further = wireguard.further.clone();
+    let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, further).await;
     let endpoints =
         endpoints.map_err(|error| Failure::new(format!("endpoints can't be started: {error}")))?;
     let dns = Dns::start(db, &networks, &endpoints, settings);
     let dns = dns.map_err(|error| Failure::new(format!("DNS can't be started: {error}")))?;
-    Ok(Parts { networks, services, endpoints, dns, docker })
+    Ok(Parts { networks, services, endpoints, dns, wireguard, docker })
 }
 
 /// Hands this node's ranges over, leaves the cluster, and cleans the host up. Ranges that no other node took in time go to

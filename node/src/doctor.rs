@@ -13,6 +13,7 @@ pub(crate) mod refused;
 pub(crate) mod remote;
 pub(crate) mod roster;
 mod routing;
+pub(crate) mod wireguard;
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -27,7 +28,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{duplicates, endpoints::Endpoints, networks::Networks};
+use crate::{duplicates, endpoints::Endpoints, networks::Networks, wireguard::WireGuard};
 
 /// After a start, the other hosts have their tunnels by then.
 const AFTER_START: Duration = Duration::from_secs(15);
@@ -35,14 +36,13 @@ const AFTER_START: Duration = Duration::from_secs(15);
 /// Examines this host, in some seconds. `of_containers` is what was found out about endpoints and their engines.
 pub(crate) async fn examine(
     db: &NetDb,
-    networks: &Networks,
-    endpoints: &Endpoints,
+    (networks, endpoints, wireguard): (&Networks, &Endpoints, &WireGuard),
     of_containers: impl Future<Output = Vec<Finding>>,
 ) -> Result<Diagnosis, Stopped> {
     let members = db.members().await?;
     let (tested, others, of_containers) = tokio::join!(
         endpoints.test_paths(),
-        look_around(db, networks, endpoints, &members),
+        look_around(db, (networks, endpoints, wireguard), &members),
         of_containers
     );
     let ((paths, advice), (others, down)) = (tested?, others?);
@@ -74,8 +74,7 @@ pub(crate) async fn examine(
 /// All findings but those about tunnels, and the members that can't be reached at all.
 async fn look_around(
     db: &NetDb,
-    networks: &Networks,
-    endpoints: &Endpoints,
+    (networks, endpoints, wireguard): (&Networks, &Endpoints, &WireGuard),
     members: &[MemberInfo],
 ) -> Result<(Vec<Finding>, BTreeSet<NodeId>), Stopped> {
     let (mut reach, mut back, of_host) = tokio::join!(
@@ -114,6 +113,7 @@ async fn look_around(
     findings.extend([reach.no_tcp, reach.no_udp, back].into_iter().flatten());
     findings.extend(reach.unreached.into_iter().chain(reach.told_by_others));
     findings.extend(of_host?);
+    findings.extend(wireguard::examine(wireguard, members, &reach.down).await?);
     findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
     findings.extend(roster::minority(db, members).await?);
@@ -126,10 +126,18 @@ async fn look_around(
 
 /// Examines this host once after its start, and logs what is wrong. What is wrong with tunnels is logged as soon as it is
 /// known.
-pub(crate) async fn examine_once(db: NetDb, networks: Networks, endpoints: Endpoints) {
+pub(crate) async fn examine_once(
+    db: NetDb,
+    networks: Networks,
+    endpoints: Endpoints,
+    wireguard: WireGuard,
+) {
     sleep(AFTER_START).await;
     let Ok(members) = db.members().await else { return };
-    let Ok((found, _)) = look_around(&db, &networks, &endpoints, &members).await else { return };
+    let Ok((found, _)) = look_around(&db, (&networks, &endpoints, &wireguard), &members).await
+    else {
+        return;
+    };
     for finding in found.iter().filter(|finding| finding.is_fault) {
         tracing::warn!(cause = finding.cause.name(), "{}", finding.told());
     }

@@ -17,6 +17,7 @@
 //! | `own_writes` | waiting until a client's own change is visible here |
 //! | `state_file` | a small file with state of this host, replaced as a whole |
 //! | `ipam` | allocation of addresses, subnets and VNIs |
+//! | `wireguard` | the WireGuard link, and the way to each other host |
 //! | `daemon` | the running node: signals, reload, the order of starting and stopping |
 //! | `service` | the service manager: notifications, questions, and sockets that it keeps |
 //! | `metrics` | the node's metrics, in the text format of Prometheus |
@@ -57,6 +58,7 @@ pub mod settings;
 mod setup;
 mod state_file;
 mod tables;
+mod wireguard;
 
 use std::{
     ffi::OsString,
@@ -177,7 +179,9 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
         Action::Openapi => Ok(out.write_all(control::openapi().as_bytes())?),
         Action::Completions(shell) => generated::completions(shell, out),
         Action::Man(dir) => generated::man(&dir, out),
-        Action::Init { protocol } => block_on(setup::init(&resolved, protocol, out)),
+        Action::Init { protocol, wireguard } => {
+            block_on(setup::init(&resolved, protocol, wireguard, out))
+        }
         Action::Join { token, peers, replaces } => {
             block_on(setup::join(&resolved, &token, &peers, replaces.as_deref(), out))
         }

@@ -5,14 +5,18 @@ use std::{
     fs,
     io::{self, Read, Write},
     net::{SocketAddr, ToSocketAddrs},
+    num::NonZeroU16,
     path::Path,
     pin::pin,
     time::Duration,
 };
 
-use netdb::{DEFAULT_PORT, LAST_VERSION, NetDb, NodeId, TOKEN_PREFIX};
+use netdb::{DEFAULT_PORT, Joiner, LAST_VERSION, NetDb, NodeId, TOKEN_PREFIX};
 use netnode_api::{client::Client, settings::Setting, start_failure::StartFailure};
-use netnode_plan::records::{ParsePoolError, Pool};
+use netnode_plan::{
+    records::{ParsePoolError, Pool},
+    wireguard,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -23,6 +27,10 @@ use crate::{
     service::{self, UNIT},
     settings::{self, DEFAULT_CONFIG, Resolved},
     state_file::remove_file,
+    wireguard::{
+        Host, Stored,
+        joining::{self, Given},
+    },
 };
 
 /// How long a new member waits for the examination of its host.
@@ -85,13 +93,23 @@ fn remark(setting: &Setting) -> String {
 pub(crate) async fn init(
     resolved: &Resolved,
     protocol: u8,
+    wireguard: bool,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     resolved.check_founding()?;
     warn(resolved);
     let config = resolved.settings.to_node_config();
     let (dir, founding) = (config.state_dir.clone(), Founding::from(&resolved.settings));
-    let prepare = move || replace::forget(&dir).and_then(|()| mark_founder(&dir, founding));
+    if wireguard {
+        Host::from(&resolved.settings)
+            .check()
+            .map_err(|obstacle| Failure::new(format!("on this host {obstacle}")))?;
+    }
+    let prepare = move || {
+        replace::forget(&dir)?;
+        Stored::prepare(wireguard.then(Stored::of_founder).as_ref(), &dir)?;
+        mark_founder(&dir, founding)
+    };
     let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
     writeln!(out, "{}", token.text)?;
     out.flush()?;
@@ -101,6 +119,14 @@ pub(crate) async fn init(
         note(&format!(
             "The cluster leaves version {protocol} of the protocol ten minutes after its start, unless an older host has \
              joined by then."
+        ));
+    }
+    if wireguard {
+        let port =
+            resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
+        let joining = config.listen.port();
+        note(&format!(
+            "Let UDP port {port} in to this host for WireGuard, and TCP port {joining} for joining."
         ));
     }
     note(
@@ -218,13 +244,14 @@ pub(crate) async fn join(
     }
     let config = resolved.settings.to_node_config();
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
-    let mut addresses = Vec::new();
-    for peer in peers {
-        addresses.extend(resolve(peer)?);
-    }
+    let given = resolve_all(peers)?;
+    let newcomer = Joiner::new(&config, &token).await?;
+    let (addresses, stored) =
+        joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
     let dir = config.state_dir.clone();
-    let prepare = move |old| prepare_member(&dir, old);
-    let (joined, _) = NetDb::join_prepared(&config, &token, &addresses, replaces, prepare).await?;
+    let prepare =
+        move |old| Stored::prepare(stored.as_ref(), &dir).and_then(|()| prepare_member(&dir, old));
+    let (joined, _) = newcomer.join(&addresses, replaces, prepare).await?;
     writeln!(out, "joined cluster {} as node {}", joined.cluster, joined.node)?;
     out.flush()?;
     if let Some(off_us) = joined.clock_off {
@@ -292,6 +319,22 @@ fn read_token(input: &mut dyn Read) -> Result<String, Failure> {
         |error| Failure::new(format!("the token can't be read from standard input: {error}"));
     input.take(MAX_TOKEN).read_to_string(&mut text).map_err(failed)?;
     Ok(text.trim().to_owned())
+}
+
+/// The addresses of these members. One that has none for now is a warning, as long as another has some.
+fn resolve_all(peers: &[String]) -> Result<Vec<Given>, Failure> {
+    let (mut given, mut failures) = (Vec::new(), Vec::new());
+    for peer in peers {
+        let addresses = resolve(peer).map_err(|failure| failures.push(failure));
+        given.push((peer.clone(), addresses.unwrap_or_default()));
+    }
+    if failures.len() == peers.len() && !failures.is_empty() {
+        return Err(failures.swap_remove(0));
+    }
+    for failure in failures {
+        note(&format!("warning: {}", settings::harmless(&failure.message)));
+    }
+    Ok(given)
 }
 
 /// The addresses of a host, given by name or address, with or without a port.

@@ -4,6 +4,7 @@ use alloc::{string::String, string::ToString, vec::Vec};
 use core::{cmp::Ordering, fmt, str::FromStr};
 
 use ed25519_dalek::{Signer, SigningKey};
+use hkdf::Hkdf;
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -166,6 +167,16 @@ impl Identity {
     /// Signs `message` with Ed25519.
     pub fn sign(&self, message: &[u8]) -> [u8; 64] {
         self.sign.sign(message).to_bytes()
+    }
+
+    /// A secret for another protocol, the same for one `purpose` as long as the node lives. It tells nothing about the
+    /// node's keys, nor about the secrets for other purposes.
+    pub fn derive_secret(&self, purpose: &[u8]) -> Zeroizing<[u8; 32]> {
+        let mut secret = Zeroizing::new([0; 32]);
+        let keys = Hkdf::<Sha256>::new(Some(b"netdb derived secret v1"), &self.to_bytes());
+        // It fails only for more than 8,160 bytes.
+        let _ = keys.expand(purpose, &mut *secret);
+        secret
     }
 
     /// The public halves.

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use tokio::time::Instant;
 
 use super::Driver;
+use crate::address::AddressMonitor;
 
 impl Driver {
     /// Checks whether this host still has the advertised address, and advertises a new one if not.
@@ -31,8 +32,17 @@ impl Driver {
         self.change_address(address);
     }
 
+    /// Advertises a detected address, until the host loses it. The node listens at `local`.
+    pub(crate) fn advertise_detected(&mut self, address: SocketAddr, local: SocketAddr) {
+        self.address_monitor = AddressMonitor::of(local);
+        self.change_address(address);
+    }
+
     fn change_address(&mut self, to: SocketAddr) {
         let from = self.node.gossip().me().addr;
+        if from == to {
+            return;
+        }
         tracing::warn!(%from, %to, "this node is reached at another address from now on");
         let now = self.now();
         self.node.change_address(now, to);

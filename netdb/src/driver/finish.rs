@@ -19,6 +19,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 impl Driver {
     pub(super) async fn finish(mut self, stop: Stop) {
         self.commands.close();
+        self.release_all_writes();
         if let Some(how) = stop.how {
             self.node.farewell(self.now(), how);
             self.drain().await;
@@ -71,7 +72,7 @@ impl Driver {
         tokio::select! {
             incoming = self.inbox.recv() => Input::Incoming(incoming),
             settled = self.disk.settled() => Input::Settled(settled),
-            () = super::sleep(self.clock, due) => Input::Due,
+            () = super::sleep(due.map(|due| self.clock.instant(due))) => Input::Due,
         }
     }
 

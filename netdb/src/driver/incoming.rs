@@ -8,7 +8,7 @@ use netdb_gossip_core::{identity::PublicIdentity, token::TokenId};
 use zeroize::Zeroizing;
 
 use super::Driver;
-use crate::{command::Reply, storage::StorageError};
+use crate::{command::Reply, joiners, storage::StorageError};
 
 impl Driver {
     pub(super) fn handle_incoming(&mut self, incoming: Incoming) {
@@ -50,6 +50,9 @@ impl Driver {
                 let _ = reply.send(Err(refusal(&refused).into()));
                 return;
             }
+        }
+        if let Some(body) = joiners::body(&request) {
+            return joiners::hand(self.joiners.as_ref(), identity.node_id(), body, reply);
         }
         self.durably(
             reply,

@@ -24,7 +24,7 @@ pub(crate) type WriteReply = Reply<Result<Receipt, WriteError>>;
 
 impl Driver {
     /// Makes a write, and answers once it is as durable as its lifetime promises.
-    pub(crate) fn write(&mut self, write: Write, reply: WriteReply) {
+    pub(super) fn write(&mut self, write: Write, reply: WriteReply) {
         if write.lifetime == Lifetime::Cluster
             && let Some(error) = self.disk_trouble()
         {
@@ -118,7 +118,7 @@ impl Driver {
         let gossip = self.node.gossip();
         Queues {
             calls: self.commands.len(),
-            callers: self.acks.len() + self.deferred.len(),
+            callers: self.acks.len() + self.deferred.len() + self.backlog.len(),
             records: self.disk.unsaved(),
             link_bytes: gossip.members().map(|(member, _)| gossip.queued(member.id)).sum(),
             watches: self.watches.behind(),

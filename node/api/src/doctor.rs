@@ -66,6 +66,9 @@ pub enum Cause {
     Setting,
     /// The packet filter of a host drops packets of other hosts.
     Firewall,
+    /// This host has no WireGuard link, or its way to another host is relayed or missing.
+    #[serde(rename = "wireguard")]
+    WireGuard,
     /// Something between two hosts drops them.
     Blocked,
     /// No other member answers.
@@ -98,12 +101,13 @@ pub enum Cause {
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Conntrack,
         Self::Address,
         Self::Copy,
         Self::Setting,
         Self::Firewall,
+        Self::WireGuard,
         Self::Blocked,
         Self::CutOff,
         Self::Mtu,
@@ -128,6 +132,7 @@ impl Cause {
             Self::Endpoint => "endpoint",
             Self::CutOff => "cut-off",
             Self::Firewall => "firewall",
+            Self::WireGuard => "wireguard",
             Self::Blocked => "blocked",
             Self::Address => "address",
             Self::Mtu => "mtu",

@@ -50,6 +50,8 @@ pub enum Kind {
     Endpoint,
     /// The cluster itself: its keys, its token, its members.
     Cluster,
+    /// A table whose rows programs write.
+    Table,
     /// A kind of a newer netnode.
     #[serde(other)]
     Unknown,
@@ -63,6 +65,7 @@ impl fmt::Display for Kind {
             Self::Service => "service",
             Self::Endpoint => "endpoint",
             Self::Cluster => "cluster",
+            Self::Table => "table",
             Self::Unknown => "-",
         })
     }

@@ -86,6 +86,9 @@ pub struct Member {
     /// The address that the answering node's packets to it take, if that is a further one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
+    /// The way of the answering node's packets to it, in a cluster with WireGuard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub way: Option<super::wireguard::Way>,
     /// Its state.
     pub state: MemberState,
     /// Which start of that node this is.

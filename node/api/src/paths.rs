@@ -90,6 +90,9 @@ pub const UPGRADE: &str = "/v1/upgrade";
 /// `POST`: the cluster follows the highest version of the protocol that all live nodes speak,
 /// [`Upgrade`](crate::upgrade::Upgrade).
 pub const FINISH_UPGRADE: &str = "/v1/upgrade/finish";
+/// `GET`: [`WireGuard`](crate::wireguard::WireGuard). `POST` with
+/// [`SwitchWireGuard`](crate::wireguard::SwitchWireGuard): the same.
+pub const WIREGUARD: &str = "/v1/wireguard";
 /// `GET`: the [`Evictions`](crate::evict::Evictions) so far. `POST` of an [`Evict`](crate::evict::Evict): who was
 /// [`Evicted`](crate::evict::Evicted).
 pub const EVICTIONS: &str = "/v1/evictions";

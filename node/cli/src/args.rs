@@ -9,6 +9,7 @@ pub(crate) mod lb;
 pub(crate) mod network;
 pub(crate) mod service;
 pub(crate) mod table;
+pub(crate) mod wireguard;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -134,6 +135,12 @@ pub(crate) enum Command {
     Upgrade {
         #[command(subcommand)]
         command: Upgrade,
+    },
+    /// WireGuard between the hosts
+    #[command(name = "wireguard", after_help = help::WIREGUARD)]
+    WireGuard {
+        #[command(subcommand)]
+        command: wireguard::WireGuard,
     },
     /// The token with which new nodes join
     #[command(after_help = help::TOKEN)]

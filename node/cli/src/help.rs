@@ -54,7 +54,7 @@ Examples:
   netdbctl events --since 1h | tail
   netdbctl events --since 1h --json --no-follow | jq -r .what
 
-Each host remembers its latest 1,024 changes since it started. Members that fail
+Each host remembers its latest 1,024 changes, also over restarts. Members that fail
 are reported as this host sees them.";
 
 pub(crate) const DASHBOARD: &str = "\
@@ -343,6 +343,22 @@ pub(crate) const KEYS: &str = "\
 Examples:
   netdbctl keys list
   netdbctl keys rotate --wait";
+
+pub(crate) const WIREGUARD: &str = "\
+With WireGuard, everything between hosts is encrypted, and hosts behind NAT
+reach each other: directly where their routers allow it, else through a member
+that forwards. `on` and `off` first check every host, then move the running
+cluster; containers keep their connections. A new cluster begins that way with
+`netnode init --wireguard`.
+
+A host goes through four stages: off; ready, with a link that it does not use
+yet; both, using the link where it works; and on. Then its address in `members`
+is one inside of WireGuard, from 244.0.0.0/7.
+
+Examples:
+  netdbctl wireguard status
+  netdbctl wireguard on
+  netdbctl wireguard off";
 
 pub(crate) const UPGRADE: &str = "\
 Hosts are upgraded one by one, and old and new ones work side by side. Once

@@ -5,7 +5,8 @@
 //! | [`records`] | the formats of rows | |
 //! | [`numbers`] | who gives which number: addresses, subnets, VNIs | `records` |
 //! | [`tables`] | what the tables say: networks, services, endpoints | `numbers` |
-//! | [`host`] | what a host is to have: links, packet filters, routing, names | `tables` |
+//! | [`wireguard`] | the ways between hosts behind NAT | |
+//! | [`host`] | what a host is to have: links, packet filters, routing, names | `tables`, `wireguard` |
 #![no_std]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
@@ -16,5 +17,6 @@ pub mod host;
 pub mod numbers;
 pub mod records;
 pub mod tables;
+pub mod wireguard;
 
 pub use netdb_core::rendezvous;

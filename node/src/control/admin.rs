@@ -44,6 +44,9 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     let refused_by = refused_by(&control.db, &info, &infos).await?;
     let findings = of_node(&control.db, &info, &infos, refused_by.as_deref()).await?.into_iter();
     let mut warnings: Vec<String> = findings.map(|finding| finding.told()).collect();
+    warnings.extend(
+        doctor::wireguard::of_link(&control.wireguard).into_iter().map(|finding| finding.what),
+    );
     warnings.extend(set_aside(&networks).map(|finding| finding.what));
     warnings.extend(last_epoch(&keys));
     warnings.extend(endpoints::conflicts(&control));
@@ -102,7 +105,8 @@ pub(super) async fn doctor(
         let (of_endpoints, of_docker) = tokio::join!(of_endpoints, docker::findings(&control));
         [of_endpoints, of_docker].concat()
     };
-    Ok(Json(examine(&control.db, &control.networks, &control.endpoints, of_containers).await?))
+    let Control { db, networks, endpoints, wireguard, .. } = &*control;
+    Ok(Json(examine(db, (networks, endpoints, wireguard), of_containers).await?))
 }
 
 pub(super) async fn members(
@@ -112,7 +116,13 @@ pub(super) async fn members(
     let members = control.db.members().await?;
     let routes = control.db.routes().await?;
     let route = |info: &MemberInfo| routes.get(&info.member.id).map(ToString::to_string);
-    let shown = |info: &MemberInfo| Member { route: route(info), ..convert::member(info, this) };
+    let ways = control.wireguard.shown();
+    let way = |info: &MemberInfo| super::wireguard::way(&ways, info.member.id, &members);
+    let shown = |info: &MemberInfo| Member {
+        route: route(info),
+        way: way(info),
+        ..convert::member(info, this)
+    };
     Ok(Json(members.iter().map(shown).collect()))
 }
 
@@ -232,7 +242,8 @@ impl Control {
     }
 
     async fn shown_token(&self, token: TokenInfo) -> Result<Json<Token>, Refused> {
-        let address = self.db.info().await?.node.member.addr.to_string();
+        let advertised = self.db.info().await?.node.member.addr;
+        let address = self.wireguard.join_address().unwrap_or_else(|| advertised.to_string());
         let (id, expires_us) = (token.id.to_string(), token.expires.map(|wall| wall.0));
         Ok(Json(Token { text: token.text, id, expires_us, address }))
     }

@@ -146,6 +146,7 @@ pub(super) fn member(info: &MemberInfo, this: NodeId) -> node::Member {
         name: info.name.as_ref().map(ToString::to_string),
         address: info.member.addr.to_string(),
         route: None,
+        way: None,
         state: member_state(info.state),
         generation: info.member.generation.0,
         rtt_us: info.rtt.map(|rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),

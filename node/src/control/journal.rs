@@ -1,12 +1,16 @@
-//! The journal of this host: its latest changes, and who asked for them.
+//! The journal of this host: its latest changes, and who asked for them. It outlives a restart.
 //!
 //! Must never grow without bound: the oldest event makes room for a new one. Repeats are folded into one event with a
 //! count, so that a container that keeps crashing doesn't push out all else.
 
+mod file;
+
 use std::{
     collections::VecDeque,
     fs,
+    path::Path,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use axum::{
@@ -23,7 +27,10 @@ use netnode_api::{
 };
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
-use tokio::{net::UnixStream, task};
+use tokio::{net::UnixStream, sync::Notify, task, time::sleep};
+
+pub(crate) use self::file::FILE;
+use self::file::JournalFile;
 
 use super::{Control, convert::cluster_time};
 
@@ -39,6 +46,13 @@ const LATEST: usize = 16;
 const REPEATS_US: u64 = 3_600_000_000;
 /// How the event of an attach begins. The addresses that follow differ from one start of a container to the next.
 pub(super) const ATTACHED: &str = "attached";
+/// How the events of rows begin. Those of one table are folded, whatever their keys: a program may write thousands.
+const ROWS: [&str; 2] = ["wrote row", "deleted row"];
+/// The most characters of a key in an event.
+const MAX_KEY: usize = 64;
+/// The least time between two writes of the file, and the time until the next attempt after one that failed.
+const SAVING: Duration = Duration::from_millis(200);
+const SAVING_AGAIN: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     /// The user on whose connection a request came.
@@ -92,18 +106,78 @@ pub(super) struct Noted {
 
 /// Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Journal(Arc<Mutex<VecDeque<Noted>>>);
+pub(super) struct Journal {
+    events: Arc<Mutex<VecDeque<Noted>>>,
+    file: Arc<Mutex<Option<JournalFile>>>,
+    has_news: Arc<Notify>,
+}
 
 impl Journal {
+    /// With the events that this node has stored.
+    pub(super) fn open(state_dir: &Path, node: &str) -> Self {
+        let journal = Self::default();
+        let file = JournalFile::load(state_dir, node, &journal);
+        Self { file: Arc::new(Mutex::new(Some(file))), ..journal }
+    }
+
+    /// Stores new events for ever. No request waits for that.
+    pub(super) async fn keep_saved(self) {
+        loop {
+            self.has_news.notified().await;
+            while !self.save().await {
+                sleep(SAVING_AGAIN).await;
+            }
+            sleep(SAVING).await;
+        }
+    }
+
+    /// Stores new events; returns whether that worked.
+    pub(super) async fn save(&self) -> bool {
+        let this = self.clone();
+        let save = move || {
+            let mut file = this.file.lock().unwrap_or_else(PoisonError::into_inner);
+            file.as_mut().map_or(Ok(()), |file| file.save(&this))
+        };
+        let saved = task::spawn_blocking(save).await.unwrap_or_else(|error| Err(error.into()));
+        saved
+            .inspect_err(|error| {
+                tracing::warn!("the latest events are not on disk: {FILE}: {error}");
+            })
+            .is_ok()
+    }
+
+    /// Adds a stored event, in place of the one that it has folded. Returns the highest number so far.
+    fn restore(&self, noted: Noted) -> u64 {
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = events.back().map_or(0, |last| last.number);
+        if noted.number <= last {
+            return last;
+        }
+        let first =
+            |event: &HostEvent| event.repeated.map_or(event.at_us, |repeated| repeated.first_us);
+        if noted.event.repeated.is_some() {
+            events.retain(|old| {
+                first(&old.event) != first(&noted.event) || !is_same(&old.event, &noted.event)
+            });
+        }
+        if events.len() >= MAX_EVENTS {
+            events.pop_front();
+        }
+        let number = noted.number;
+        events.push_back(noted);
+        number
+    }
+
     /// Adds an event of this generation of the node, in place of one that it repeats. Returns whether it is worth a line in
-    /// the log: not if it is a refusal that came a moment ago as well.
+    /// the log: not if it is a refusal or a row, and one like it came a moment ago.
     fn add(&self, generation: u64, mut event: HostEvent) -> bool {
-        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let first = generation.saturating_mul(NUMBERS);
-        let number = events.back().map_or(first, |last| first.max(last.number + 1));
+        let number = events.back().map_or(first, |last| first.max(last.number.saturating_add(1)));
         let place = events.iter().rposition(|noted| is_same(&noted.event, &event));
         let is_just_now = place.is_some_and(|place| place + LATEST >= events.len());
-        let is_news = !(is_just_now && event.what.starts_with(REFUSED));
+        let is_news =
+            !(is_just_now && (event.what.starts_with(REFUSED) || event.kind == Kind::Table));
         let is_recent = |noted: &Noted| noted.event.at_us.abs_diff(event.at_us) <= REPEATS_US;
         let recent = place.filter(|place| events.get(*place).is_some_and(is_recent));
         if let Some(Noted { event: before, .. }) = recent.and_then(|place| events.remove(place)) {
@@ -115,12 +189,13 @@ impl Journal {
             events.pop_front();
         }
         events.push_back(Noted { number, event });
+        self.has_news.notify_one();
         is_news
     }
 
     /// The latest events after one with this number and since this time, at most so many.
     pub(super) fn since(&self, after: u64, since_us: u64, most: usize) -> Vec<Noted> {
-        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let first = events.partition_point(|noted| noted.number <= after);
         let all = events.range(first..).filter(|noted| noted.event.at_us >= since_us);
         let all: Vec<Noted> = all.cloned().collect();
@@ -131,10 +206,10 @@ impl Journal {
 
 /// Whether two events say the same of the same thing.
 fn is_same(one: &HostEvent, other: &HostEvent) -> bool {
-    let is_attach = |event: &HostEvent| event.what.starts_with(ATTACHED);
+    let begin = |start: &&str| one.what.starts_with(start) && other.what.starts_with(start);
     (one.kind, &one.name, &one.network, &one.by)
         == (other.kind, &other.name, &other.network, &other.by)
-        && (one.what == other.what || (is_attach(one) && is_attach(other)))
+        && (one.what == other.what || ROWS.iter().chain(&[ATTACHED]).any(begin))
 }
 
 /// Whether Docker's plugin calls something so until the engine tells its name, a moment later.
@@ -193,6 +268,22 @@ impl Control {
         };
         if self.note_quietly(kind, name, network, what, by.clone()).await {
             tracing::info!(name, network, by, "{kind} {what}");
+        }
+    }
+
+    /// Notes that a request has written or deleted a row. Those of Docker's plugin are its own business.
+    pub(super) async fn note_row(
+        &self,
+        (network, table): (&str, &str),
+        key: &[u8],
+        is_delete: bool,
+    ) {
+        if !asker().is_some_and(Asker::is_docker) {
+            let ([wrote, deleted], key) = (ROWS, String::from_utf8_lossy(key));
+            let shown: String = key.chars().take(MAX_KEY).flat_map(char::escape_debug).collect();
+            let more = if key.chars().count() > MAX_KEY { "…" } else { "" };
+            let what = format!("{} {shown}{more}", if is_delete { deleted } else { wrote });
+            self.note(Kind::Table, table, Some(network), &what).await;
         }
     }
 

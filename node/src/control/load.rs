@@ -12,6 +12,7 @@ use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use netdb::{Receipt, Table, WriteError};
 use netnode_api::{
     error::{Code, Problem},
+    hosts::Kind,
     rows::{Load, LoadRow, Loaded, MAX_REFUSALS, Operation, Refusal, Unsaved},
 };
 use tokio::{sync::SemaphorePermit, time::timeout};
@@ -38,7 +39,16 @@ pub(super) async fn load(
 ) -> Result<Json<Loaded>, Refused> {
     let mut lines = Lines { body: body.into_data_stream(), buffer: Vec::new(), number: 0 };
     let loaded = match begin(&control, query).await {
-        Ok((table, load, _place)) => Loading::new(table, &load).run(&mut lines).await,
+        Ok((table, load, _place)) => {
+            let mut loading = Loading::new(table, &load);
+            let ended = loading.run(&mut lines).await;
+            let loaded = loading.finish().await;
+            if loaded.written > 0 {
+                let what = format!("loaded {} rows", loaded.written);
+                control.note(Kind::Table, &load.table, Some(&load.network), &what).await;
+            }
+            ended.map(|()| loaded)
+        }
         Err(refused) => Err(refused),
     };
     // A client that sends for longer is cut off.
@@ -92,7 +102,7 @@ impl Loading {
         }
     }
 
-    async fn run(mut self, lines: &mut Lines) -> Result<Loaded, Refused> {
+    async fn run(&mut self, lines: &mut Lines) -> Result<(), Refused> {
         while self.outcome.goes_on() {
             let Some(line) = lines.next().await? else { break };
             let row: LoadRow = match serde_json::from_slice(&line) {
@@ -111,10 +121,15 @@ impl Loading {
                 self.begin(lines.number, row);
             }
         }
+        Ok(())
+    }
+
+    /// Waits for the writes that are under way.
+    async fn finish(mut self) -> Loaded {
         while self.settle_one().await {}
         let mut loaded = self.outcome.loaded;
         loaded.refusals.sort_by_key(|refusal| refusal.line);
-        Ok(loaded)
+        loaded
     }
 
     fn begin(&mut self, line: u64, row: LoadRow) {

@@ -39,8 +39,9 @@ mod stream;
 mod traffic;
 pub(crate) mod upgrade;
 mod watch;
+mod wireguard;
 
-use std::{sync::Arc, time::Instant};
+use std::{path::Path, sync::Arc, time::Instant};
 
 use axum::{
     Router,
@@ -58,7 +59,10 @@ use netnode_api::{
 };
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
-use crate::{dns::Dns, endpoints::Endpoints, networks::Networks, services::Services};
+use crate::{
+    dns::Dns, endpoints::Endpoints, networks::Networks, services::Services, wireguard::WireGuard,
+};
+pub(crate) use journal::FILE as EVENTS_FILE;
 use journal::{ASKER, Journal};
 pub(crate) use openapi::text as openapi;
 use problem::Refused;
@@ -90,6 +94,7 @@ pub(crate) struct Parts {
     pub(crate) services: Services,
     pub(crate) endpoints: Endpoints,
     pub(crate) dns: Dns,
+    pub(crate) wireguard: WireGuard,
     /// Where Docker's plugin finds everything, if there is one.
     pub(crate) docker: Option<netnode_docker::Config>,
 }
@@ -102,6 +107,7 @@ pub(crate) struct Control {
     services: Services,
     endpoints: Endpoints,
     dns: Dns,
+    wireguard: WireGuard,
     docker: Option<netnode_docker::Config>,
     journal: Journal,
     /// When a row was last written to see how it spreads.
@@ -118,17 +124,19 @@ impl Control {
     pub(crate) fn new(
         db: NetDb,
         parts: Parts,
+        state_dir: &Path,
         orders: mpsc::Sender<Order>,
         stopping: signal::Receiver<bool>,
     ) -> Arc<Self> {
-        let Parts { networks, services, endpoints, dns, docker } = parts;
-        let (started, journal) = (Instant::now(), Journal::default());
+        let Parts { networks, services, endpoints, dns, wireguard, docker } = parts;
+        let (started, journal) = (Instant::now(), Journal::open(state_dir, &db.id().to_string()));
         Arc::new(Self {
             db,
             networks,
             services,
             endpoints,
             dns,
+            wireguard,
             docker,
             journal,
             wrote: Arc::default(),
@@ -143,6 +151,12 @@ impl Control {
     pub(crate) fn begin(self: &Arc<Self>) {
         tokio::spawn(hosts::serve(Arc::clone(self)));
         tokio::spawn(events::observe(Arc::clone(self)));
+        tokio::spawn(self.journal.clone().keep_saved());
+    }
+
+    /// Stores the last events, before the daemon ends.
+    pub(crate) async fn save_events(&self) {
+        self.journal.save().await;
     }
 }
 

@@ -119,6 +119,7 @@ const DELETE: (&str, routing::MethodFilter) = ("delete", routing::MethodFilter::
 pub(super) fn routes() -> Vec<Route> {
     let mut all = node_routes();
     all.extend(key_routes());
+    all.extend(cluster::wireguard_routes());
     all.extend(eviction_routes());
     all.extend(network_routes());
     all.extend(service_routes());

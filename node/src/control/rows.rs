@@ -13,7 +13,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::stream;
-use netdb::{Lifetime, Name, NetDb, NetworkRow, NodeId, Receipt, RowKey};
+use netdb::{Lifetime, Name, NetDb, NetworkRow, NodeId, Receipt, RowKey, WriteError};
 use netnode_api::{
     error::{Code, ErrorBody, Problem},
     rows::{self, Operation, RowQuery, Write},
@@ -156,6 +156,16 @@ pub(super) async fn write(
     let table = control.table(&write.network, &write.table, write.lifetime).await?;
     let value = write.value.map(|value| value.0).unwrap_or_default();
     let written = table.write(operation(write.operation), &write.key.0, &value).await;
+    // A write that is not on disk has taken effect all the same.
+    if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) {
+        control
+            .note_row(
+                (&write.network, &write.table),
+                &write.key.0,
+                write.operation == Operation::Delete,
+            )
+            .await;
+    }
     let Receipt { dot, at, .. } = written.map_err(|error| problem::write_problem(&error))?;
     Ok(Json(rows::Receipt { dot: convert::dot(dot), stamp_us: at }))
 }

@@ -15,13 +15,14 @@ use tokio::{task, time::timeout};
 
 use crate::{
     Failure,
-    control::ControlSocket,
+    control::{ControlSocket, EVENTS_FILE},
     drivers::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
     kernel::{Linux, Sandboxes, Xfrm},
     planning::NAMESPACES,
     settings::Settings,
     state_file::remove_file,
+    wireguard,
 };
 
 /// How long the reconciler may take to end with the node.
@@ -31,7 +32,7 @@ const LOOKS: u32 = 40;
 /// The most endpoints that are detached at a time.
 const AT_ONCE: usize = 32;
 /// Files in the state directory that only concern the cluster that was left.
-const FILES: [&str; 3] = [ENDPOINTS, "founder", "replaces"];
+const FILES: [&str; 5] = [ENDPOINTS, EVENTS_FILE, "founder", "replaces", wireguard::FILE];
 /// The attached endpoints.
 const ENDPOINTS: &str = "endpoints.json";
 
@@ -84,7 +85,13 @@ async fn sweep_stopped(
     files: &[&str],
 ) -> Result<(), String> {
     let folder = state_dir.join(NAMESPACES);
-    let swept = task::spawn_blocking(move || sweep_kernel(&folder, held, &sandboxes)).await;
+    let sweep = move || {
+        // First: it must not be there without its guards.
+        let removed = wireguard::remove_link();
+        sweep_kernel(&folder, held, &sandboxes)
+            .and(removed.map_err(|error| format!("WireGuard: {error}")))
+    };
+    let swept = task::spawn_blocking(sweep).await;
     let swept = swept.unwrap_or_else(|error| Err(error.to_string()));
     for file in files {
         let removed = remove_file(&state_dir.join(file));

@@ -6,6 +6,7 @@ use netnode_plan::{
     host::firewall::{Barrier, Opening},
     records::{Family, LinkName},
     tables::catalog::Catalog,
+    wireguard,
 };
 use tokio::task::spawn_blocking;
 
@@ -22,6 +23,8 @@ pub(super) struct Closed {
     pub(super) barrier: Barrier,
     /// Its rules say so. Otherwise they can't be told, and the packets are missing.
     pub(super) is_certain: bool,
+    /// They come by the WireGuard link alone.
+    pub(super) is_inside: bool,
 }
 
 /// The filters that drop these packets. Filters that may do so count for packets that are known to be `missing`.
@@ -33,8 +36,10 @@ pub(super) async fn closed(
     let own = db.info().await?.node.member.addr.ip();
     let look = move || {
         let (Ok(others), Ok(uplinks)) = (input_filters(), uplinks(&[])) else { return Vec::new() };
-        let (links, family): (Vec<LinkName>, _) =
-            (uplinks.foreign.into_keys().collect(), Family::of(own));
+        let (family, is_inside) = (Family::of(own), wireguard::is_inside(own));
+        let links = uplinks.foreign.into_keys();
+        let links: Vec<LinkName> =
+            links.filter(|link| !is_inside || link.as_str() == wireguard::LINK).collect();
         let mut closed = Vec::new();
         for opening in openings.into_iter().filter(|_| !own.is_loopback()) {
             let mut found = Barrier::certain(&others, &links, family, opening);
@@ -42,7 +47,12 @@ pub(super) async fn closed(
             if !is_certain && missing.contains(&opening) {
                 found = Barrier::find(&others, &links, family, opening);
             }
-            closed.extend(found.into_iter().map(|barrier| Closed { opening, barrier, is_certain }));
+            closed.extend(found.into_iter().map(|barrier| Closed {
+                opening,
+                barrier,
+                is_certain,
+                is_inside,
+            }));
         }
         closed
     };
@@ -78,7 +88,8 @@ impl Closed {
                 "{name} may drop what comes by {opening}, which {needed}, or else something between the hosts does"
             )
         };
-        let (command, place) = (Some(self.barrier.command(self.opening)), Some(Place::Here));
+        let (command, place) =
+            (Some(self.barrier.command(self.opening, self.is_inside)), Some(Place::Here));
         Finding { command, place, is_safe: true, is_fault, ..fault(Cause::Firewall, what) }
     }
 }

@@ -12,6 +12,7 @@ use netnode_plan::{
         planner::State,
     },
     records::NetworkId,
+    wireguard::is_inside,
 };
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, task::JoinSet};
@@ -150,7 +151,10 @@ pub(super) fn findings(
                     "drops it there"
                 };
                 let what = format!("by {opening}: {} {drops}", barrier.name());
-                filters.entry((what, barrier.command(opening))).or_default().push(called(info));
+                filters
+                    .entry((what, barrier.command(opening, is_inside(info.member.addr.ip()))))
+                    .or_default()
+                    .push(called(info));
             }
         }
         full.extend(facts.conntrack_is_full.then(|| called(info)));

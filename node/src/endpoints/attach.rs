@@ -471,7 +471,7 @@ impl Endpoints {
         let scope = self.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
         let own = self.db.info().await?.node.member.addr.ip();
         let shown = self.shown.borrow().clone();
-        let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further.iter().copied()).collect();
+        let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
         let record = local.record(&tunnels, shown.tunnel_mtu);
         let peer = PeerRecord { tunnels, mtu: shown.tunnel_mtu };
         records::Record::check(&record).map_err(RecordError::from)?;

@@ -132,7 +132,7 @@ pub(crate) struct Endpoints {
     ports: HeldPorts,
     given_away: given_away::Reports,
     /// Further addresses of this host.
-    further: Arc<[IpAddr]>,
+    further: watch::Receiver<Vec<IpAddr>>,
 }
 
 /// An endpoint as this host sees it.
@@ -159,6 +159,7 @@ impl Endpoints {
         services: &Services,
         scopes: &Scopes,
         settings: &Settings,
+        further: watch::Receiver<Vec<IpAddr>>,
     ) -> Result<Self, StartError> {
         let state_dir = &settings.state_dir;
         let store = Store::new(state_dir, settings.address_rest);
@@ -185,7 +186,7 @@ impl Endpoints {
             held,
             ports,
             given_away: Arc::default(),
-            further: settings.advertise_further.0.as_slice().into(),
+            further,
         };
         endpoints.clone().begin(locals, resting, get_ready);
         Ok(endpoints)
@@ -309,8 +310,8 @@ impl Endpoints {
     }
 
     /// Addresses of this host beside the one that all others can reach.
-    pub(crate) fn further_addresses(&self) -> &[IpAddr] {
-        &self.further
+    pub(crate) fn further_addresses(&self) -> Vec<IpAddr> {
+        self.further.borrow().clone()
     }
 
     /// Whether an endpoint of this host is on a network.

@@ -71,7 +71,7 @@ impl Endpoints {
 
     async fn differing_rows(&self) -> Result<BTreeSet<OwnRow>, Stopped> {
         let own = self.db.info().await?.node.member.addr.ip();
-        let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further.iter().copied()).collect();
+        let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
         let (reply, differing) = oneshot::channel();
         self.tell(Command::CompareRows { tunnels, reply }).await?;
         differing.await.map_err(|_| Stopped)

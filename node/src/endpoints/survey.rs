@@ -39,7 +39,7 @@ impl Endpoints {
             tracing::warn!("changes of this host's addresses are seen late: {error}");
         }
         let mut looked = Instant::now();
-        let mut told = BTreeSet::new();
+        let (mut told, mut further) = (BTreeSet::new(), self.further.clone());
         loop {
             if let Some(Survey { legacy, .. }) = &before {
                 tell_legacy(legacy.difference(&told));
@@ -57,6 +57,7 @@ impl Endpoints {
                     sleep(DEBOUNCE).await;
                     sleep_until(looked + SPACING).await;
                 }
+                Ok(()) = further.changed() => {}
                 () = sleep_until(looked + PERIOD) => {}
             }
             if self.commands.is_closed() {
@@ -65,7 +66,7 @@ impl Endpoints {
             looked = Instant::now();
             let now = self.survey().await;
             if let (Some(before), Some(now)) = (&before, &now)
-                && before.underlay != now.underlay
+                && (before.underlay, &before.further) != (now.underlay, &now.further)
             {
                 self.say_again().await;
             }
@@ -87,7 +88,7 @@ impl Endpoints {
             others.map(|info| answers(&info.member).unwrap_or(info.member.addr.ip())).collect();
         let looked = task::spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
         let survey = match looked {
-            Ok(survey) => Survey { routes, ..survey },
+            Ok(survey) => Survey { routes, further: self.further_addresses(), ..survey },
             Err(error) => {
                 tracing::debug!("the host can't be looked at: {error}");
                 return None;

@@ -164,10 +164,7 @@ async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
         sealed_port: settings.to_ipsec_port(),
         names_at: names_at.map(|address| address.0),
         labels: settings.labels.0.clone(),
-        tunnels: Tunnels {
-            further: settings.advertise_further.0.clone(),
-            ..Tunnels::at(db.info().await?.node.member.addr.ip())
-        },
+        tunnels: Tunnels::at(db.info().await?.node.member.addr.ip()),
         uplink_mtu: ETHERNET_MTU,
         links: BTreeMap::new(),
         names: BTreeMap::new(),

@@ -18,6 +18,8 @@ use crate::kernel::{KernelError, Underlay, Uplinks, host_setup, uplinks};
 pub(crate) struct Survey {
     /// Source address and MTU of tunnels.
     pub(crate) underlay: Underlay,
+    /// Addresses of this host beside that one.
+    pub(crate) further: Vec<IpAddr>,
     /// Where other nodes answer, if that is a further address of theirs.
     pub(crate) routes: BTreeMap<NodeId, IpAddr>,
     /// The source address of packets to each host.
@@ -41,6 +43,7 @@ impl Survey {
         let routes = BTreeMap::new();
         Ok(Self {
             underlay: Underlay { from: own, mtu },
+            further: Vec::new(),
             routes,
             sources,
             foreign,

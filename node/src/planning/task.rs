@@ -12,6 +12,7 @@ use netnode_plan::{
         mesh::IngressPorts,
         paths::Advice,
         planner::{Host, Planner},
+        tunnels::Tunnels,
     },
     records::EndpointId,
 };
@@ -178,9 +179,13 @@ impl Planning {
             }
             Command::Survey { survey, shown } => {
                 let host = self.planner.host().clone();
-                let Survey { underlay, routes, sources, foreign: links, setup, .. } = survey;
+                let Survey { underlay, further, routes, sources, foreign: links, setup, .. } =
+                    survey;
+                // The WireGuard link needs its guards on a host without endpoints, too.
+                self.reconciler.begun |= setup.has_wireguard() && self.planner.locals().is_empty();
                 self.planner.handle_setup(setup);
-                let tunnels = host.tunnels.moved(underlay.from, routes, sources);
+                let tunnels =
+                    Tunnels { further, ..host.tunnels }.moved(underlay.from, routes, sources);
                 self.planner.handle_host(Host { tunnels, uplink_mtu: underlay.mtu, links, ..host });
                 self.replan();
                 let _ = shown.send(());

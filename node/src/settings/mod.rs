@@ -4,6 +4,7 @@
 //! `--probe-period`, the variable `NETNODE_PROBE_PERIOD` and the key `probe_period` of the file.
 //! Reads nothing but what [`Sources`] names.
 
+mod endpoint;
 mod error;
 mod file;
 mod further;
@@ -32,6 +33,7 @@ use netnode_plan::{
     numbers::ring,
 };
 
+pub use endpoint::Endpoint;
 pub use error::{Problem, SettingsError};
 pub use further::Further;
 pub use labels::Labels;
@@ -82,6 +84,12 @@ pub struct Settings {
     pub vxlan_port: NonZeroU16,
     /// The same for encrypted overlays, inside of IPsec; by default the next port.
     pub vxlan_ipsec_port: Option<NonZeroU16>,
+    /// The UDP port of WireGuard; by default netnode chooses.
+    pub wireguard_port: Option<NonZeroU16>,
+    /// The name or address at which other hosts reach this one's WireGuard.
+    pub wireguard_endpoint: Option<Endpoint>,
+    /// Whether this host forwards for hosts without a direct way.
+    pub wireguard_relay: Switch,
     /// The node's name, for people.
     pub name: Option<Name>,
     /// The format of logs.
@@ -137,6 +145,9 @@ impl Settings {
             advertise_further: Further::default(),
             vxlan_port: NonZeroU16::new(overlay::DEFAULT_PORT).unwrap_or(NonZeroU16::MAX),
             vxlan_ipsec_port: None,
+            wireguard_port: None,
+            wireguard_endpoint: None,
+            wireguard_relay: Switch::On,
             name: None,
             log_format: LogFormat::Human,
             log_level: LogLevel::default(),

@@ -50,3 +50,24 @@ fn members_that_are_up_come_first_by_name() {
         names.eq(["b", "c", "d", "a"])
     });
 }
+
+#[test]
+fn events_say_who_wrote_rows_and_outlive_a_restart() {
+    let mut host = Host::attached("a");
+    host.ok("network create shop");
+    for line in
+        ["upsert blue prices apple 1", "upsert blue prices pear 2", "delete blue prices apple"]
+    {
+        host.ok(&format!("table {line}"));
+    }
+    let loaded = host.ctl_with("table load blue stock -", &mut &b"a\t1\nb\t2\n"[..], None);
+    assert_eq!(loaded.code, 0, "{loaded:?}");
+    host.stop();
+    host.start(&[]);
+    let events = host.ok("events --since 1h");
+    for what in ["network shop", "wrote row pear", "deleted row apple", "loaded 2 rows"] {
+        let line = events.lines().find(|line| line.contains(what));
+        assert!(line.is_some_and(|line| line.contains(" by ")), "{what}: {events}");
+    }
+    assert!(!events.contains("wrote row apple"), "rows of one table are folded: {events}");
+}

@@ -27,8 +27,11 @@ const LASTING: [&str; 1] = ["dashboard"];
 /// Commands about evictions that need another cluster or another input; `evict` has tests of its own.
 const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority trust"];
 
+/// Commands that need WireGuard: the data plane's tests switch it on in a virtual machine.
+const WIREGUARD: [&str; 1] = ["wireguard on"];
+
 /// A command line for each command, in an order that works.
-const LINES: [&str; 52] = [
+const LINES: [&str; 54] = [
     "status",
     "members",
     "network create -o mtu=1400 web",
@@ -64,6 +67,8 @@ const LINES: [&str; 52] = [
     "keys rotate --wait",
     "upgrade status",
     "upgrade finish",
+    "wireguard status",
+    "wireguard off",
     "authority show",
     "authority export",
     "node evict --yes b",
@@ -119,7 +124,7 @@ fn every_command_prints_json_if_told_to() {
         let parsed: Result<Value, _> = serde_json::from_str(&done.out);
         assert!(parsed.is_ok(), "{line}: {done:?}");
     }
-    let elsewhere = [&TEXTS[..], &PLUGS, &EVICTIONS, &LASTING].concat();
+    let elsewhere = [&TEXTS[..], &PLUGS, &EVICTIONS, &LASTING, &WIREGUARD].concat();
     all.retain(|command| !elsewhere.contains(&&**command));
     assert!(all.is_empty(), "not tried: {all:?}");
     assert!(host.ended().success());

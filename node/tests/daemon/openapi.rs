@@ -107,6 +107,7 @@ fn example(operation: &str) -> (&'static str, String) {
         "rotateToken" => ("", json!({ "expires_after_secs": 3600 }).to_string()),
         "dnsQuery" => ("?endpoint=e&name=web", String::new()),
         "reportEndpoint" => ("", json!({ "state": "ready" }).to_string()),
+        "switchWireguard" => ("", json!({ "on": false }).to_string()),
         "find" => ("?what=blue", String::new()),
         "events" => ("?since_s=3600", String::new()),
         "rows" | "tables" | "watch" => ("?network=blue", String::new()),

@@ -56,13 +56,24 @@ impl Drop for Daemon {
 
 impl Daemon {
     fn new(lab: &Lab, host: usize, v6: bool) -> Self {
+        let at = &lab.hosts[host];
+        let address = if v6 { format!("[{}]", at.v6) } else { at.v4.clone() };
+        Self::at(&at.namespace, &format!("n{host}"), address)
+    }
+
+    /// One in any namespace, which listens at all addresses and has the timings of a real host.
+    pub(crate) fn anywhere(namespace: &Path, name: &str) -> Self {
+        let mut daemon = Self::at(namespace, name, "0.0.0.0".to_owned());
+        daemon.set("NETNODE_PROFILE", "lan");
+        daemon
+    }
+
+    fn at(namespace: &Path, name: &str, address: String) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let client = Client::new(folder.path().join("s"));
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build().unwrap();
-        let namespace = lab.hosts[host].namespace.clone();
-        let (at, name) = (&lab.hosts[host], format!("n{host}"));
-        let address = if v6 { format!("[{}]", at.v6) } else { at.v4.clone() };
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
         let (settings, by) = (Vec::new(), Vec::new());
         Self { namespace, address, folder, name, settings, by, child: None, client, runtime }
     }
@@ -71,7 +82,7 @@ impl Daemon {
         let own = env!("CARGO_BIN_EXE_netnode");
         let mut command = Command::new(self.by.first().map_or(own, |by| by));
         command.args(self.by.iter().skip(1)).args((!self.by.is_empty()).then_some(own));
-        command.args(["--profile", "local", "--name", &self.name]);
+        command.env("NETNODE_PROFILE", "local").args(["--name", &self.name]);
         if !self.settings.iter().any(|(name, _)| *name == "NETNODE_LISTEN") {
             command.args(["--listen", &format!("{}:7117", self.address)]);
         }
@@ -84,7 +95,7 @@ impl Daemon {
     }
 
     /// Runs a command to its end; returns its output.
-    fn once(&self, words: &[&str]) -> String {
+    pub(crate) fn once(&self, words: &[&str]) -> String {
         let done = inside(&self.namespace, || self.command(words).output().unwrap());
         assert!(done.status.success(), "{words:?}: {done:?}");
         String::from_utf8(done.stdout).unwrap().trim().to_owned()
@@ -104,7 +115,12 @@ impl Daemon {
         let plain = self.command(&[]);
         let mut shell = Command::new("sh");
         shell.args(["-c", START, name]).arg(plain.get_program()).args(plain.get_args());
-        shell.envs(self.settings.iter().copied()).stdin(one).stdout(two).stderr(three);
+        shell
+            .env("NETNODE_PROFILE", "local")
+            .envs(self.settings.iter().copied())
+            .stdin(one)
+            .stdout(two)
+            .stderr(three);
         self.child = Some(inside(&self.namespace, || shell.spawn().unwrap()));
         until("it answers", || self.ask(self.client.status()).is_ok());
     }
@@ -252,11 +268,20 @@ fn has_ended(process: &str) -> bool {
     state.map_or(true, |state| state.contains(") Z")) && threads <= 1
 }
 
-pub(crate) fn until(what: &str, mut reached: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) fn until(what: &str, reached: impl FnMut() -> bool) {
+    within(PATIENCE, Duration::from_millis(20), what, reached);
+}
+
+/// The same for what takes its time by design.
+pub(crate) fn until_slowly(what: &str, reached: impl FnMut() -> bool) {
+    within(PATIENCE * 4, Duration::from_millis(300), what, reached);
+}
+
+fn within(patience: Duration, pause: Duration, what: &str, mut reached: impl FnMut() -> bool) {
+    let deadline = Instant::now() + patience;
     while !reached() {
         assert!(Instant::now() < deadline, "waited in vain: {what}");
-        thread::sleep(Duration::from_millis(20));
+        thread::sleep(pause);
     }
 }
 

@@ -72,4 +72,5 @@ mod uplinks;
 mod upstreams;
 mod vpn;
 mod ways;
+mod wireguard;
 mod without_v6;

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The last version that the current release speaks.
-const NEXT: u8 = 4;
+const NEXT: u8 = 5;
 /// How netdbctl ends where the cluster is not as far.
 const IN_THE_WAY: i32 = 5;
 /// The host that comes back with the released programs.
@@ -38,6 +38,19 @@ pub(crate) async fn check(site: &Site) {
         })
         .await
         .unwrap();
+        if !old.is_empty() {
+            let refused = node
+                .netdbctl(&["wireguard", "on", "--force"])
+                .await
+                .unwrap()
+                .failed_with(IN_THE_WAY)
+                .unwrap();
+            assert!(
+                old.iter().all(|name| refused.stderr.contains(&format!("host {name}"))),
+                "{}",
+                refused.describe()
+            );
+        }
         if !old.is_empty() && site.protocol.0 == site.protocol.1 {
             // Nobody that is here is left behind.
             node.netdbctl(&["upgrade", "finish"]).await.unwrap().failed_with(IN_THE_WAY).unwrap();

@@ -34,7 +34,9 @@ const LONG_LARGEST: [&str; 2] = ["50", "100"];
 const VM_LIMIT: &str = "-t 540";
 const VM_TESTS: &[&str] = &["macvlan::", "legacy::", "ipsec::", "sites::encrypted"];
 const VM_TESTS_OF_VPNS: &[&str] = &["vpn::"];
-const VM_TESTS_WITHOUT_V6: &[&str] = &["without_v6::", "macvlan::missing_kernel_features"];
+const VM_TESTS_BEHIND_NAT: &[&str] = &["wireguard::relayed", "wireguard::direct"];
+const VM_TESTS_WITHOUT_V6: &[&str] =
+    &["without_v6::", "macvlan::missing_kernel_features", "wireguard::switch"];
 /// The same in a long run.
 const VM_LONG_LIMIT: &str = "-t 3000";
 const VM_LONG_TESTS: &[&str] = &["bridge::", "overlay::", "firewall::"];
@@ -88,7 +90,7 @@ pub(crate) const LANES: &[Lane] = &[
     Lane {
         name: "vm",
         about: "the data plane on Debian's stock kernel, in a virtual machine: VLANs, IPsec, WireGuard, and no IPv6",
-        limit: Duration::from_mins(20),
+        limit: Duration::from_mins(30),
         run: machine,
     },
     package::LANE,
@@ -228,6 +230,7 @@ fn machine(shell: &Shell) -> Result<Verdict> {
     };
     boot(VM_LIMIT, VM_TESTS)?;
     boot(VM_LIMIT, VM_TESTS_OF_VPNS)?;
+    boot(VM_LIMIT, VM_TESTS_BEHIND_NAT)?;
     boot(&format!("{VM_LIMIT} -k ipv6.disable=1"), VM_TESTS_WITHOUT_V6)?;
     if shell.long() {
         boot(VM_LONG_LIMIT, VM_LONG_TESTS)?;

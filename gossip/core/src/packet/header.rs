@@ -12,7 +12,7 @@ use crate::{
 pub const FIRST_VERSION: u8 = 1;
 /// The highest protocol version that this code speaks. `docs/protocol.md` lists the changes of each,
 /// and how a cluster moves to the next.
-pub const LAST_VERSION: u8 = 4;
+pub const LAST_VERSION: u8 = 5;
 /// The first version in which packets to a known node prove who sealed them.
 pub const PROVEN_SINCE: u8 = 3;
 /// Flag: the receiver's id is authenticated with the packet.

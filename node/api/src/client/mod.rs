@@ -1,5 +1,6 @@
 //! A small client: one connection per request, every answer bounded in size and time.
 
+mod cluster;
 mod lines;
 mod load;
 mod networks;
@@ -44,7 +45,6 @@ use crate::{
     settings::Setting,
     start_failure::StartFailure,
     traffic::{AllFlows, AllLinks, AllSpread},
-    upgrade::Upgrade,
 };
 
 /// The most bytes of an answer that comes as one JSON document.
@@ -361,16 +361,6 @@ impl Client {
     /// Starts a key rotation.
     pub async fn rotate_keys(&self) -> Result<Keys, ClientError> {
         self.call(Method::POST, paths::ROTATE_KEYS, Full::default()).await
-    }
-
-    /// The version of the protocol that the cluster follows, and who keeps it from the next.
-    pub async fn upgrade(&self) -> Result<Upgrade, ClientError> {
-        self.get(paths::UPGRADE).await
-    }
-
-    /// Moves the cluster on to the next version of the protocol without the members that are absent.
-    pub async fn finish_upgrade(&self) -> Result<Upgrade, ClientError> {
-        self.call(Method::POST, paths::FINISH_UPGRADE, Full::default()).await
     }
 
     /// Throws nodes out of the cluster, or says who would go.

@@ -22,6 +22,7 @@ mod sheet;
 mod top;
 mod upgrade;
 mod watch;
+mod wireguard;
 mod write;
 
 use std::{io::Write, time::Duration};
@@ -95,6 +96,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Authority { command } => evict::authority(command, client, io).await,
         Command::Keys { command } => keys::run(command, client, io).await,
         Command::Upgrade { command } => upgrade::run(command, client, io).await,
+        Command::WireGuard { command } => wireguard::run(command, client, io).await,
         Command::Token { command } => keys::token(command, client, io).await,
         Command::Table { command } => table(command, client, io).await,
     }

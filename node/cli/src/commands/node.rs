@@ -7,7 +7,7 @@ use netnode_api::{
     node::{Change, Member, MemberState, Reloaded, Status},
 };
 
-use super::{confirm, print_facts, print_json, print_list, upgrade};
+use super::{confirm, print_facts, print_json, print_list, upgrade, wireguard};
 use crate::{
     Io,
     args::Format,
@@ -81,13 +81,14 @@ fn keys(status: &Status) -> String {
     format!("{sealing}, {} held{rotation}", keys.keys.len())
 }
 
-const MEMBERS: [Column; 6] = [
+const MEMBERS: [Column; 7] = [
     Column::new("NAME", 8),
     Column::new("STATE", 5),
     Column::new("ADDRESS", 15),
     Column::new("ID", 8),
     Column::new("GENERATION", 10).right(),
     Column::new("RTT", 6).right(),
+    Column::new("WAY", 6),
 ];
 
 pub(super) async fn members(
@@ -110,11 +111,13 @@ pub(super) fn print_members(
     format: Format,
     members: &[Member],
 ) -> Result<(), Failure> {
-    print_list(io, format, &MEMBERS, members, |member| {
+    // The last column is for clusters with WireGuard.
+    let count = MEMBERS.len() - usize::from(members.iter().all(|member| member.way.is_none()));
+    print_list(io, format, MEMBERS.split_at(count).0, members, |member| {
         let name = member.name.as_deref().unwrap_or("-");
         let mark = if member.is_self { " (this node)" } else { "" };
         let state = if member.conflict { " (conflict)" } else { "" };
-        vec![
+        let cells = [
             Cell::new(format!("{}{mark}", text::escaped(name))),
             Cell::new(format!("{}{state}", member.state.as_str())).look(look(member.state)),
             // No address is known of a member that never ran.
@@ -122,7 +125,9 @@ pub(super) fn print_members(
             Cell::new(&*member.id),
             Cell::new(member.generation.to_string()),
             Cell::new(member.rtt_us.map_or_else(|| "-".to_owned(), text::millis)),
-        ]
+            wireguard::way(member.way.as_ref()),
+        ];
+        cells.into_iter().take(count).collect()
     })
 }
 

@@ -57,3 +57,26 @@ fn a_week_of_crashes_leaves_other_events_alone() {
     journal.add(7, event(minutes * MINUTE_US + REPEATS_US + 1, "web", "detached"));
     assert_eq!(journal.since(0, 0, usize::MAX).len(), 5);
 }
+
+#[tokio::test]
+async fn a_journal_is_the_same_after_a_restart_and_its_file_stays_small() {
+    let folder = tempfile::tempdir().unwrap();
+    let (path, journal) = (folder.path().join(FILE), Journal::open(folder.path(), "a"));
+    journal.add(7, event(1, "db", "created"));
+    for round in 2..6_000 {
+        journal.add(7, event(round, "prices", &format!("wrote row {round}")));
+        assert!(journal.save().await);
+    }
+    let all = journal.since(0, 0, usize::MAX);
+    assert_eq!((all.len(), all[1].event.repeated.unwrap().times), (2, 5_998));
+    let text = fs::read_to_string(&path).unwrap();
+    assert!(text.lines().count() <= 4 * MAX_EVENTS);
+    // A power loss has cut a line off.
+    fs::write(&path, text + "{\"number\":9").unwrap();
+    let restarted = Journal::open(folder.path(), "a");
+    assert_eq!(restarted.since(0, 0, usize::MAX), all);
+    restarted.add(8, event(6_000, "web", "created"));
+    assert!(restarted.save().await);
+    assert_eq!(Journal::open(folder.path(), "a").since(0, 0, usize::MAX).len(), 3);
+    assert_eq!(Journal::open(folder.path(), "another node").since(0, 0, usize::MAX), []);
+}

@@ -1,6 +1,6 @@
 //! Routes about all hosts at once, and those of network drivers outside of netnode.
 
-use netnode_api::{dashboard, drivers, endpoints, hosts, paths, traffic};
+use netnode_api::{dashboard, drivers, endpoints, hosts, paths, traffic, wireguard};
 
 use super::{GET, POST, Route};
 use crate::control;
@@ -82,5 +82,25 @@ pub(super) fn host_routes() -> Vec<Route> {
         )
         .body::<dashboard::OpenDashboard>()
         .events::<dashboard::Dashboard>(),
+    ]
+}
+
+pub(super) fn wireguard_routes() -> Vec<Route> {
+    vec![
+        Route::new(
+            GET,
+            paths::WIREGUARD,
+            ("wireguard", "Whether the cluster runs over WireGuard, and the way to each host"),
+            control::wireguard::show,
+        )
+        .json::<wireguard::WireGuard>(),
+        Route::new(
+            POST,
+            paths::WIREGUARD,
+            ("switchWireguard", "Move all hosts into WireGuard, or back"),
+            control::wireguard::switch,
+        )
+        .body::<wireguard::SwitchWireGuard>()
+        .json::<wireguard::WireGuard>(),
     ]
 }

@@ -12,6 +12,7 @@ mod conntrack;
 mod dns_sockets;
 mod filter;
 mod forwarding;
+mod generic;
 mod hostnames;
 mod identity;
 mod index;
@@ -35,6 +36,7 @@ mod settings;
 mod setup;
 mod socket;
 mod udp_ports;
+mod wireguard;
 mod write;
 mod xfrm;
 
@@ -67,7 +69,9 @@ pub use capabilities::{
     missing_sctp, unprivileged_ports,
 };
 pub use dns_sockets::DnsSockets;
-pub use filter::{FlowCount, FlowCounter, FlowCounters, input_filters};
+pub use filter::{
+    FlowCount, FlowCounter, FlowCounters, SentCounter, forward_filters, input_filters,
+};
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{ask_engine, open_dns_sockets, reuse_dns_sockets};
 pub use listeners::{listening_ports, server_ports};
@@ -79,6 +83,7 @@ pub use read::MarkedLink;
 pub use sandboxes::{Ends, Hold, Sandboxes, Taken, is_dockers_mount};
 pub use setup::{host_setup, rejects_marked};
 pub use udp_ports::is_roots_port;
+pub use wireguard::{LinkSetup, SeenWireGuard, WireGuardLink};
 pub use xfrm::{Xfrm, has_ipsec};
 
 use self::{links::RawLink, namespace::Namespaces, notices::Watches, read::Below, socket::Socket};

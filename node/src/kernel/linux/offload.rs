@@ -5,26 +5,15 @@
 
 use std::{fs::File, io};
 
-use netlink_packet_core::NLM_F_REQUEST;
-
 use super::{
     attributes::{Attributes, Read},
+    generic::{self, HEADER},
     namespace::inside,
-    socket::{Raw, Socket},
+    socket::Socket,
 };
 
 /// The name of the feature (`ethtool -k`).
 const FEATURE: &str = "tx-checksum-ip-generic";
-/// Bytes of generic netlink's header.
-const HEADER: usize = 4;
-
-/// Numbers of generic netlink's controller (`linux/genetlink.h`).
-mod controller {
-    pub(super) const ID: u16 = 0x10;
-    pub(super) const GET_FAMILY: u8 = 3;
-    pub(super) const FAMILY_ID: u16 = 1;
-    pub(super) const FAMILY_NAME: u16 = 2;
-}
 
 /// Numbers of ethtool (`linux/ethtool_netlink.h`).
 mod number {
@@ -63,14 +52,6 @@ fn of_link(link: &str) -> Attributes {
 
 fn ask(namespace: &File, command: u8, attributes: Attributes) -> io::Result<Vec<u8>> {
     let mut socket = inside(namespace, Socket::generic)??;
-    let name = Attributes::default().text(controller::FAMILY_NAME, "ethtool");
-    let family = socket.ask_raw(message(controller::ID, controller::GET_FAMILY, name))?;
-    let id = family.get(HEADER..).and_then(|body| Read(body).get(controller::FAMILY_ID));
-    let id = id.and_then(|id| id.try_into().ok()).ok_or(io::ErrorKind::Unsupported)?;
-    socket.ask_raw(message(u16::from_ne_bytes(id), command, attributes))
-}
-
-fn message(kind: u16, command: u8, attributes: Attributes) -> Raw {
-    let body = [&[command, 1, 0, 0][..], &attributes.end()].concat();
-    Raw { kind, flags: NLM_F_REQUEST, body }
+    let family = generic::family(&mut socket, "ethtool")?;
+    socket.ask_raw(generic::message(family, command, &attributes.end()))
 }

@@ -225,7 +225,7 @@ pub(super) fn family_of(address: IpAddr) -> (AddressFamily, u8) {
     }
 }
 
-fn address(index: u32, address: IpAddr, prefix_len: u8) -> AddressMessage {
+pub(super) fn address(index: u32, address: IpAddr, prefix_len: u8) -> AddressMessage {
     let mut message = AddressMessage::default();
     let header = &mut message.header;
     header.family = family_of(address).0;

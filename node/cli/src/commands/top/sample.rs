@@ -164,6 +164,7 @@ pub(super) mod tests {
             name: Some(name.to_owned()),
             address: "127.0.0.1:1".to_owned(),
             route: None,
+            way: None,
             state,
             generation: 1,
             rtt_us,

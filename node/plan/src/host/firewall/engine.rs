@@ -19,7 +19,7 @@ use super::{
     Verdict,
     render::{FILTER, FIRST, chain, known, link},
 };
-use crate::records::LinkName;
+use crate::{records::LinkName, wireguard};
 
 /// The table that the engine has for each IP version.
 pub const ENGINE_TABLE: &str = "filter";
@@ -134,5 +134,6 @@ pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
 fn passing(wanted: &Firewall) -> BTreeSet<LinkName> {
     let open = wanted.bridges.iter().filter(|(_, bridge)| bridge.egress == Egress::Masqueraded);
     let mesh = wanted.mesh.iter().map(|mesh| &mesh.link);
-    open.map(|(name, _)| name).chain(mesh).cloned().collect()
+    let wireguard = LinkName::new(wireguard::LINK).ok().filter(|_| wanted.wireguard);
+    open.map(|(name, _)| name).chain(mesh).cloned().chain(wireguard).collect()
 }

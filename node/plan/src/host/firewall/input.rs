@@ -14,7 +14,7 @@ use super::{
     judge::{Packet, TCP, UDP, drops, may_drop},
     state,
 };
-use crate::{host::links::LOOPBACK, records::LinkName};
+use crate::{host::links::LOOPBACK, records::LinkName, wireguard::LINK};
 
 /// The most bytes of a name in a [`Barrier`] from another host.
 const MAX_NAME: usize = 64;
@@ -150,39 +150,39 @@ impl Barrier {
         }
     }
 
-    /// The command that lets these packets in.
-    pub fn command(&self, opening: Opening) -> String {
+    /// The command that lets these packets in: by the WireGuard link alone if they are `inside` of it, and the tool can say so.
+    pub fn command(&self, opening: Opening, is_inside: bool) -> String {
         let (protocol, port) = match opening {
-            Opening::Udp(port) => ("udp", port),
-            Opening::Tcp(port) => ("tcp", port),
-            Opening::Esp => return self.command_for_esp(),
+            Opening::Udp(port) => ("udp", Some(port)),
+            Opening::Tcp(port) => ("tcp", Some(port)),
+            Opening::Esp => ("esp", None),
         };
-        match self {
-            Self::Firewalld => {
-                format!(
-                    "firewall-cmd --add-port={port}/{protocol} && firewall-cmd --runtime-to-permanent"
-                )
+        let on = |word: &str| if is_inside { format!("{word} {LINK} ") } else { String::new() };
+        let to = |words: &str| port.map(|port| format!("{words} {port} ")).unwrap_or_default();
+        match (self, port) {
+            (Self::Firewalld, _) => {
+                let what =
+                    port.map_or("protocol=esp".into(), |port| format!("port={port}/{protocol}"));
+                format!("firewall-cmd --add-{what} && firewall-cmd --runtime-to-permanent")
             }
             // In front of rules that deny.
-            Self::Ufw => format!("ufw prepend allow {port}/{protocol}"),
-            Self::Iptables { .. } => {
-                format!("{} -I INPUT -p {protocol} --dport {port} -j ACCEPT", self.name())
+            (Self::Ufw, Some(port)) if !is_inside => format!("ufw prepend allow {port}/{protocol}"),
+            (Self::Ufw, Some(port)) => {
+                format!("ufw prepend allow {}proto {protocol} to any port {port}", on("in on"))
             }
-            Self::Nft { table, chain } => {
-                format!("nft insert rule {table} {chain} {protocol} dport {port} accept")
+            (Self::Ufw, None) => format!("ufw prepend allow {}proto esp from any", on("in on")),
+            (Self::Iptables { .. }, _) => {
+                format!(
+                    "{} -I INPUT {}-p {protocol} {}-j ACCEPT",
+                    self.name(),
+                    on("-i"),
+                    to("--dport")
+                )
             }
-        }
-    }
-
-    fn command_for_esp(&self) -> String {
-        match self {
-            Self::Firewalld => {
-                "firewall-cmd --add-protocol=esp && firewall-cmd --runtime-to-permanent".into()
-            }
-            Self::Ufw => "ufw prepend allow proto esp from any".into(),
-            Self::Iptables { .. } => format!("{} -I INPUT -p esp -j ACCEPT", self.name()),
-            Self::Nft { table, chain } => {
-                format!("nft insert rule {table} {chain} meta l4proto esp accept")
+            (Self::Nft { table, chain }, _) => {
+                let what = port
+                    .map_or("meta l4proto esp".into(), |port| format!("{protocol} dport {port}"));
+                format!("nft insert rule {table} {chain} {}{what} accept", on("iifname"))
             }
         }
     }
@@ -231,7 +231,7 @@ mod tests {
         let (links, others) = ([LinkName::new("eth0").unwrap()], [other.clone()]);
         let found = Barrier::find(&others, &links, Family::V4, opening).pop()?;
         assert!(found.is_sound());
-        Some(found.command(opening))
+        Some(found.command(opening, false))
     }
 
     #[test]
@@ -253,6 +253,21 @@ mod tests {
         let mut ufw = table(Scope::Ip, "filter", "INPUT", vec![]);
         ufw.table.chains.insert("ufw-user-input".into(), Chain::default());
         assert_eq!(find(&ufw, vxlan).unwrap(), "ufw prepend allow 4789/udp");
+    }
+
+    #[test]
+    fn ports_inside_of_wireguard_are_opened_on_its_link_alone() {
+        let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
+        let commands = [Barrier::Ufw, Barrier::Iptables { v4: true }, nft]
+            .map(|by| by.command(Opening::Udp(4789), true));
+        assert_eq!(
+            commands,
+            [
+                "ufw prepend allow in on nn-wg proto udp to any port 4789",
+                "iptables -I INPUT -i nn-wg -p udp --dport 4789 -j ACCEPT",
+                "nft insert rule inet fw input iifname nn-wg udp dport 4789 accept",
+            ]
+        );
     }
 
     #[test]

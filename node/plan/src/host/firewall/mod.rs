@@ -35,6 +35,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod uplinks;
+mod wireguard;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -57,7 +58,7 @@ pub use frames::{SOURCE_MASK, SOURCE_PORTS};
 pub use input::{Barrier, MAX_BARRIERS, Opening};
 pub use mesh::{Mesh, has_entrances, mark};
 pub use names::{ROUTED_QUERIES, routers};
-pub use others::{Blocked, Other, Scope, blocked};
+pub use others::{Blocked, Other, Scope, blocked, blocked_relay};
 pub use table::{Base, Chain, Elements, Field, Hook, Kind, Layer, Set, Table, Tables};
 pub use uplinks::Uplinks;
 
@@ -124,6 +125,8 @@ pub struct Firewall {
     pub own_addresses: BTreeSet<IpNet>,
     /// Bandwidth limits of the endpoints in a sandbox, by their interfaces.
     pub limits: BTreeMap<LinkName, Limited>,
+    /// Whether the host has our WireGuard link.
+    pub wireguard: bool,
 }
 
 /// A bridge with endpoints behind it.
@@ -243,6 +246,7 @@ impl Firewall {
     /// redirected queries, and overlays go on without a guard.
     pub fn is_optional(&self) -> bool {
         !self.guards()
+            && !self.wireguard
             && self.sealed.is_empty()
             && self.limits.is_empty()
             && self.balances.values().all(Balance::is_empty)
@@ -310,6 +314,7 @@ impl Firewall {
         self.mesh = self.mesh.take().or(other.mesh);
         self.localhost_via = self.localhost_via.or(other.localhost_via);
         self.limits.extend(other.limits);
+        self.wireguard |= other.wireguard;
         self.yielded.extend(other.yielded);
         self.own_addresses.extend(other.own_addresses);
         for (router, at) in other.names {

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     host::links::{self, LOOPBACK, Netns, SeenLink},
     records::LinkName,
+    wireguard,
 };
 
 /// A foreign table.
@@ -187,6 +188,25 @@ pub fn blocked(wanted: &Wanted, seen: &Seen, links: &links::Seen) -> Vec<Blocked
     }
     // A chain that blocks both IP versions is reported once.
     found.into_iter().collect()
+}
+
+/// Finds the foreign chains that certainly drop what a relay forwards between other hosts.
+pub fn blocked_relay(others: &[Other]) -> Vec<Blocked> {
+    let Ok(link) = LinkName::new(wireguard::LINK) else { return Vec::new() };
+    let (family, on) = (Family::V4, Some(&link));
+    let packet = Packet { family, from: on, to: on, state: state::NEW, status: 0, carries: None };
+    let mut found = Vec::new();
+    for other in others.iter().filter(|other| other.scope.has(family)) {
+        let drops = |chain: &&str| drops_traffic(&other.table, chain, &packet);
+        found.extend(other.at(&Hook::Forward).filter(drops).map(|chain| Blocked {
+            at: Netns::Host,
+            link: link.clone(),
+            table: format!("{} {}", other.scope, other.name),
+            chain: chain.into(),
+            command: Pass::From.command(&link, other, chain),
+        }));
+    }
+    found
 }
 
 /// Whether a chain drops such a packet of both TCP and UDP. It may let pings pass, as ufw does.

@@ -15,7 +15,8 @@
 //!
 //! Other files have chains of their own: frames of overlays (`frames.rs`), load balancing (`balance.rs`), the routing
 //! mesh (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`) and invalid packets (`invalid.rs`).
-//! `bandwidth.rs` has limits, `ports.rs` the backends of published ports, and `uplinks.rs` marks for their replies.
+//! `bandwidth.rs` has limits, `ports.rs` the backends of published ports, `uplinks.rs` marks for their replies, and
+//! `wireguard.rs` the guards of that link.
 //!
 //! Each chain comes just after the priority at which administrators have their own rules by custom: their address
 //! translation goes before ours.
@@ -28,7 +29,7 @@ use ipnet::IpNet;
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
     Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::LOCAL, frames,
-    invalid, localhost, mesh, names, ports, state, status, uplinks,
+    invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
 };
 use crate::{
     host::{lb::Balance, links::LOOPBACK as LOOPBACK_LINK},
@@ -76,6 +77,9 @@ impl Firewall {
         }
         if !self.names.is_empty() {
             names::render(self, &mut table);
+        }
+        if self.wireguard {
+            wireguard::render(self.mesh.as_ref(), &mut table);
         }
         bandwidth::render_ingress(self, &mut table);
         Some(table)

@@ -14,6 +14,7 @@ use super::packet::SMALLEST;
 use crate::{
     host::firewall::{Barrier, MAX_BARRIERS, Opening},
     records::LinkName,
+    wireguard,
 };
 
 /// The packets of a test that arrived at one end.
@@ -195,8 +196,11 @@ fn silent(what: &str, by: &[Opening], end: &End, at: Side) -> Advice {
         (false, 1) => format!("drops it{there}"),
         (false, _) => format!("drop it{there}"),
     };
-    let commands =
-        end.barriers.iter().flat_map(|barrier| by.iter().map(|opening| barrier.command(*opening)));
+    let is_inside = end.link.as_ref().is_some_and(|link| link.as_str() == wireguard::LINK);
+    let commands = end
+        .barriers
+        .iter()
+        .flat_map(|barrier| by.iter().map(|opening| barrier.command(*opening, is_inside)));
     Advice {
         cause: Cause::Firewall,
         what: format!("{what}: {} {drops}", names.join(" and ")),

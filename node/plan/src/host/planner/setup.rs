@@ -5,9 +5,12 @@ use alloc::sync::Arc;
 use ipnet::IpNet;
 
 use super::{Plan, Planner};
-use crate::host::{
-    links::{Links, Netns},
-    policy::{Fit, HostSetup},
+use crate::{
+    host::{
+        links::{Links, Netns},
+        policy::{Fit, HostSetup},
+    },
+    wireguard,
 };
 
 impl Planner {
@@ -27,10 +30,14 @@ impl Planner {
     pub(super) fn plan_setup(&self, plan: &mut Plan) {
         let wanted = Arc::make_mut(&mut plan.desired);
         let links = wanted.links.get(&Netns::Host).into_iter().flat_map(Links::values);
-        let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc).collect();
+        let has_wireguard = self.setup.has_wireguard();
+        let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc);
+        let ours = ours.chain(has_wireguard.then_some(wireguard::RANGE.into())).collect();
         let fit = Fit::new(&self.setup, &ours);
         wanted.routing = fit.routing.clone();
-        wanted.firewalls.update(Netns::Host, |host| host.uplinks = fit.uplinks.clone());
+        wanted.firewalls.update(Netns::Host, |host| {
+            (host.uplinks, host.wireguard) = (fit.uplinks.clone(), has_wireguard);
+        });
         plan.fit = Arc::new(fit);
     }
 }

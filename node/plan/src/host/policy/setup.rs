@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use crate::{
     host::policy::ForeignRule,
     records::{AddressesRecord, MAX_HOST_ADDRESSES},
+    wireguard::CLUSTER_RANGE,
 };
 
 /// Settings of a host that others have made.
@@ -21,6 +22,11 @@ pub struct HostSetup {
 }
 
 impl HostSetup {
+    /// Whether the host has our WireGuard link.
+    pub fn has_wireguard(&self) -> bool {
+        self.addresses.iter().any(|net| net.trunc() == CLUSTER_RANGE.into())
+    }
+
     /// The addresses that the other nodes of the routing mesh are told.
     pub fn record(&self) -> AddressesRecord {
         let addresses = self.addresses.iter().map(IpNet::addr).take(MAX_HOST_ADDRESSES);

@@ -18,14 +18,13 @@ use netnode_plan::{
 };
 
 use super::{
-    batch, body, message,
-    numbers::{
-        BATCH_BEGIN, BATCH_END, BRIDGE, GETSETELEM, LIST_ELEM, NEWCHAIN, NEWRULE, NEWSET, NEWTABLE,
-        chain, data, dynset, expr, rule, set, table,
-    },
+    batch,
+    counting::{self, Expression, compare, load, meta},
+    message,
+    numbers::{BATCH_BEGIN, BATCH_END, BRIDGE, NEWCHAIN, NEWRULE, NEWSET, NEWTABLE, data, expr},
 };
 use crate::kernel::linux::{
-    attributes::{Attributes, Read},
+    attributes::Attributes,
     identity::NamespaceId,
     namespace::{Namespaces, inside},
     sandboxes::Sandboxes,
@@ -33,10 +32,8 @@ use crate::kernel::linux::{
 };
 
 const NAME: &str = "netnode-flows";
-/// Pairs of addresses that are counted at a time; further ones are not.
-const MAX_PAIRS: u32 = 65_535;
-/// How long a pair is remembered without a packet, in milliseconds.
-const MEMORY_MS: u64 = 60_000;
+/// `NF_BR_PRE_ROUTING`.
+const PREROUTING: u32 = 0;
 const TCP: u8 = 6;
 /// Offset of TCP's flags, and the flags SYN and ACK: a packet with the first alone begins a connection.
 const TCP_FLAGS: u32 = 13;
@@ -116,23 +113,19 @@ impl FlowCounters {
         let new = |kind, flags, attributes: Attributes| {
             message(kind, NLM_F_CREATE | flags, BRIDGE, &attributes.end())
         };
-        let owned =
-            Attributes::default().text(table::NAME, NAME).number(table::FLAGS, table::OWNER);
-        let hook = Attributes::default().number(chain::HOOKNUM, 0).signed(chain::PRIORITY, 0);
-        let chain = Attributes::default()
-            .text(chain::TABLE, NAME)
-            .text(chain::NAME, "frames")
-            .nest(chain::HOOK, hook)
-            .text(chain::TYPE, "filter");
         let mut messages = vec![
             batch(BATCH_BEGIN, &[]),
-            new(NEWTABLE, NLM_F_EXCL, owned),
-            new(NEWCHAIN, 0, chain),
+            new(NEWTABLE, NLM_F_EXCL, counting::table(NAME)),
+            new(NEWCHAIN, 0, counting::chain(NAME, PREROUTING)),
         ];
         for version in &VERSIONS {
             for (id, name) in (1..).zip([version.bytes, version.opened]) {
-                messages.push(new(NEWSET, 0, pairs(version, name, id)));
-                messages.push(new(NEWRULE, NLM_F_APPEND, counting(version, name)));
+                messages.push(new(NEWSET, 0, counting::set(NAME, name, id, version.length * 2)));
+                messages.push(new(
+                    NEWRULE,
+                    NLM_F_APPEND,
+                    counting::rule(NAME, rule(version, name)),
+                ));
             }
         }
         messages.push(batch(BATCH_END, &[]));
@@ -156,18 +149,13 @@ impl FlowCounter {
         let mut all: BTreeMap<(IpAddr, IpAddr), FlowCount> = BTreeMap::new();
         for version in &VERSIONS {
             for name in [version.bytes, version.opened] {
-                let which =
-                    Attributes::default().text(set::LIST_TABLE, NAME).text(set::LIST_SET, name);
-                self.socket.stream_raw(message(GETSETELEM, 0, BRIDGE, &which.end()), |part| {
-                    let list = body(part).and_then(|read| read.nested(set::LIST_ELEMENTS));
-                    for (_, element) in list.into_iter().flat_map(Read::all) {
-                        let Some((pair, bytes, packets)) = counted(Read(element)) else { continue };
-                        let count = all.entry(pair).or_default();
-                        if name == version.bytes {
-                            count.bytes = bytes;
-                        } else {
-                            count.opened = packets;
-                        }
+                counting::read(&mut self.socket, BRIDGE, (NAME, name), |key, bytes, packets| {
+                    let Some(pair) = pair(key) else { return };
+                    let count = all.entry(pair).or_default();
+                    if name == version.bytes {
+                        count.bytes = bytes;
+                    } else {
+                        count.opened = packets;
                     }
                 })?;
             }
@@ -176,39 +164,15 @@ impl FlowCounter {
     }
 }
 
-/// A set of pairs of addresses.
-fn pairs(version: &Version, name: &str, id: u32) -> Attributes {
-    Attributes::default()
-        .text(set::TABLE, NAME)
-        .text(set::NAME, name)
-        .number(set::FLAGS, set::TIMED | set::DYNAMIC)
-        .number(set::KEY_TYPE, 0)
-        .number(set::KEY_LEN, version.length * 2)
-        .number(set::ID, id)
-        .nest(set::DESCRIPTION, Attributes::default().number(set::SIZE, MAX_PAIRS))
-        .bytes(set::TIMEOUT, &MEMORY_MS.to_be_bytes())
-}
-
 /// The rule that counts in a set: every packet that comes from an endpoint, or those that open a connection.
-fn counting(version: &Version, name: &str) -> Attributes {
+fn rule(version: &Version, name: &str) -> Vec<Expression> {
     let new = Attributes::default;
-    let meta = |key| ("meta", new().number(expr::META_KEY, key).number(expr::META_DREG, 1));
-    let is = |operation, value: &[u8]| {
-        let what = new().number(expr::CMP_SREG, 1).number(expr::CMP_OP, operation);
-        ("cmp", what.nest(expr::CMP_DATA, new().bytes(data::VALUE, value)))
-    };
-    let load = |base, offset, length, into| {
-        let what = new().number(expr::PAYLOAD_DREG, into).number(expr::PAYLOAD_BASE, base);
-        ("payload", what.number(expr::PAYLOAD_OFFSET, offset).number(expr::PAYLOAD_LEN, length))
-    };
     // Frames of other hosts come by the tunnel, and are counted there.
-    let mut tunnel = VXLAN.as_bytes().to_vec();
-    tunnel.resize(16, 0);
     let mut all = vec![
         meta(expr::IIFNAME),
-        is(expr::NEQ, &tunnel),
+        compare(expr::NEQ, &counting::link(VXLAN)),
         meta(expr::PROTOCOL),
-        is(expr::EQ, &version.ethertype),
+        compare(expr::EQ, &version.ethertype),
     ];
     if name == version.opened {
         let mask = new()
@@ -219,45 +183,32 @@ fn counting(version: &Version, name: &str) -> Attributes {
             .nest(expr::BITWISE_XOR, new().bytes(data::VALUE, &[0]));
         all.extend([
             meta(expr::L4PROTO),
-            is(expr::EQ, &[TCP]),
+            compare(expr::EQ, &[TCP]),
             load(expr::TRANSPORT_HEADER, TCP_FLAGS, 1, 1),
             ("bitwise", mask),
-            is(expr::EQ, &[SYN]),
+            compare(expr::EQ, &[SYN]),
         ]);
     }
     let [source, destination] = version.registers;
-    let counter = new().text(expr::NAME, "counter").nest(expr::DATA, new());
-    let update = new()
-        .text(dynset::SET, name)
-        .number(dynset::OPERATION, dynset::UPDATE)
-        .number(dynset::KEY, source)
-        .nest(dynset::EXPRESSION, counter);
     all.extend([
         load(expr::NETWORK_HEADER, version.source, version.length, source),
         load(expr::NETWORK_HEADER, version.source + version.length, version.length, destination),
-        ("dynset", update),
+        counting::count(name, source),
     ]);
-    let list = all.into_iter().fold(new(), |list, (name, inner)| {
-        list.nest(LIST_ELEM, new().text(expr::NAME, name).nest(expr::DATA, inner))
-    });
-    new().text(rule::TABLE, NAME).text(rule::CHAIN, "frames").nest(rule::EXPRESSIONS, list)
+    all
 }
 
-/// The addresses of an element, and its bytes and packets.
-fn counted(element: Read<'_>) -> Option<((IpAddr, IpAddr), u64, u64)> {
-    let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?;
-    let pair = match key.len() {
+/// The addresses in a key.
+fn pair(key: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    match key.len() {
         8 => {
             let (from, to) = (key.first_chunk::<4>()?, key.last_chunk::<4>()?);
-            (Ipv4Addr::from(*from).into(), Ipv4Addr::from(*to).into())
+            Some((Ipv4Addr::from(*from).into(), Ipv4Addr::from(*to).into()))
         }
         32 => {
             let (from, to) = (key.first_chunk::<16>()?, key.last_chunk::<16>()?);
-            (Ipv6Addr::from(*from).into(), Ipv6Addr::from(*to).into())
+            Some((Ipv6Addr::from(*from).into(), Ipv6Addr::from(*to).into()))
         }
-        _ => return None,
-    };
-    let counter = element.nested(set::ELEM_EXPRESSION)?.nested(expr::DATA)?;
-    let number = |kind| counter.get(kind)?.try_into().ok().map(u64::from_be_bytes);
-    Some((pair, number(expr::COUNTER_BYTES)?, number(expr::COUNTER_PACKETS)?))
+        _ => None,
+    }
 }

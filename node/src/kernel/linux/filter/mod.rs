@@ -3,12 +3,15 @@
 //! | module | what it owns |
 //! | --- | --- |
 //! | `encode`, `decode` | edits to messages, messages to tables |
+//! | `counting` | parts of the tables that count packets |
 //! | `flows` | counters of who talks to whom, while somebody looks |
+//! | `sent` | counters of packets to other hosts inside of WireGuard |
 //! | `foreign` | tables of other programs that filter forwarded packets |
 //! | `moved_resolver` | DNS queries in a container that has moved Docker's resolver to another address |
 //! | `names` | the redirection of port 53 to a sandbox's DNS server |
 //! | `numbers` | the kernel's constants |
 
+mod counting;
 mod decode;
 mod encode;
 mod flows;
@@ -16,6 +19,7 @@ mod foreign;
 mod moved_resolver;
 mod names;
 mod numbers;
+mod sent;
 #[cfg(test)]
 mod tests;
 
@@ -26,13 +30,16 @@ use netnode_plan::host::firewall::{
     Chain, ENGINE_USER, Edits, Hook, Layer, Other, SeenFirewall, Set, TABLE, Table, Tables,
 };
 
-pub use self::flows::{FlowCount, FlowCounter, FlowCounters};
 pub(super) use self::moved_resolver::follow_moved_resolver;
 pub(super) use self::names::{ENGINE, ENGINE_MARK, is_redirected, redirect};
 use self::numbers::{
     BATCH_BEGIN, BATCH_END, BATCH_GENID, BRIDGE, DELRULE, GEN_ID, GETCHAIN, GETGEN, GETRULE,
     GETSET, GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NFTABLES, UNSPEC, chain,
     rule, set, table,
+};
+pub use self::{
+    flows::{FlowCount, FlowCounter, FlowCounters},
+    sent::SentCounter,
 };
 use super::{
     attributes::{Attributes, Read},
@@ -75,9 +82,21 @@ pub(super) fn look(namespace: &File, before: Option<&SeenFirewall>) -> io::Resul
 /// # Errors
 /// They can't be read.
 pub fn input_filters() -> io::Result<Vec<Other>> {
+    filters(&Hook::Input)
+}
+
+/// The same of what this host forwards.
+///
+/// # Errors
+/// They can't be read.
+pub fn forward_filters() -> io::Result<Vec<Other>> {
+    filters(&Hook::Forward)
+}
+
+fn filters(hook: &Hook) -> io::Result<Vec<Other>> {
     // `self`, not `thread-self`: the process's main thread never leaves its namespace.
     let mut socket = inside(&File::open("/proc/self/ns/net")?, Socket::netfilter)??;
-    foreign::look(&mut socket, &Hook::Input)
+    foreign::look(&mut socket, hook)
 }
 
 /// Makes all these changes in one transaction, which fails if the packet filter has another generation by now.

@@ -1,0 +1,111 @@
+//! Single rows beside bulk ones: three nodes write 20,000 rows each as fast as they can, and one of them a single row every
+//! 5 ms as well. All nodes run in this process, on the loopback.
+//!
+//! Prints one line for each round: `cargo bench --package netdb --bench mixed -- NODES`.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a figure of what failed is none")]
+
+use std::time::{Duration, Instant};
+
+use netdb::{Config, Lifetime, Name, NetDb, Network, Settings, Table};
+use tokio::{task::JoinSet, time::sleep};
+
+const WRITERS: usize = 3;
+const ROWS: usize = 20_000;
+/// Writes that one writer has under way, as `netdbctl table load` has.
+const IN_FLIGHT: usize = 256;
+const ROUNDS: usize = 5;
+const BETWEEN: Duration = Duration::from_millis(5);
+
+#[tokio::main]
+async fn main() {
+    // Cargo adds `--bench`.
+    let count = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(WRITERS).max(WRITERS);
+    let folder = tempfile::tempdir().unwrap();
+    let config = |nth: usize| {
+        let name = format!("n{nth}");
+        let local = Config::local(folder.path().join(&name), Name::new(&name).unwrap());
+        Config { settings: Settings::lan(), ..local }
+    };
+    let mut nodes = vec![NetDb::open_or_init(config(0)).await.unwrap()];
+    let token = nodes[0].token().await.unwrap().unwrap().text;
+    for nth in 1..count {
+        nodes.push(
+            NetDb::open_or_join(config(nth), &token, &[nodes[0].local_addr()]).await.unwrap(),
+        );
+    }
+    for round in 0..ROUNDS {
+        let mut networks = Vec::new();
+        for node in &nodes {
+            networks.push(node.ensure_attached(&format!("round-{round}")).await.unwrap());
+        }
+        sleep(Duration::from_secs(2)).await;
+        measure(&nodes, &networks, &format!("round-{round}")).await;
+    }
+}
+
+async fn measure(nodes: &[NetDb], networks: &[Network], name: &str) {
+    let table = |node: usize, name| networks[node].table(name, Lifetime::Owner).unwrap();
+    let (lost, began) = (frames_lost(nodes).await, Instant::now());
+    let mut writers: JoinSet<()> =
+        (0..WRITERS).map(|node| write_bulk(table(node, "bulk"))).collect();
+    let (singles, mut seen) =
+        (table(0, "single"), table(nodes.len() - 1, "single").watch().await.unwrap());
+    let mut times = Vec::new();
+    while !writers.is_empty() || !hold(nodes, name, WRITERS * ROWS + times.len()).await {
+        let (key, written) = (times.len().to_string(), Instant::now());
+        singles.upsert(&key, "").await.unwrap();
+        while seen
+            .next()
+            .await
+            .unwrap()
+            .kind
+            .entry()
+            .is_none_or(|entry| *entry.row.key != *key.as_bytes())
+        {}
+        times.push(written.elapsed());
+        sleep(BETWEEN).await;
+        while writers.try_join_next().is_some() {}
+    }
+    times.sort_unstable();
+    let at = |percent: usize| times[(times.len() - 1) * percent / 100];
+    let (all, lost) = (began.elapsed(), frames_lost(nodes).await - lost);
+    let (count, p50, p99) = (times.len(), at(50), at(99));
+    println!(
+        "{count} single rows: p50 {p50:.1?}, p99 {p99:.1?}; all rows everywhere after {all:.2?}; {lost} frames lost"
+    );
+}
+
+async fn write_bulk(table: Table) {
+    let write = |lane: usize| {
+        let table = table.clone();
+        async move {
+            for row in (lane..ROWS).step_by(IN_FLIGHT) {
+                table.upsert(format!("{row:016}"), [7; 100]).await.unwrap();
+            }
+        }
+    };
+    (0..IN_FLIGHT).map(write).collect::<JoinSet<()>>().join_all().await;
+}
+
+/// Whether all nodes hold so many rows of a network.
+async fn hold(nodes: &[NetDb], name: &str, rows: usize) -> bool {
+    for node in nodes {
+        let networks = node.networks().await.unwrap();
+        if !networks.iter().any(|network| network.name.as_str() == name && network.entries >= rows)
+        {
+            return false;
+        }
+    }
+    true
+}
+
+/// Frames that were given up, or found no room in a queue.
+async fn frames_lost(nodes: &[NetDb]) -> u64 {
+    let mut lost = 0;
+    for node in nodes {
+        let stats = node.stats().await.unwrap();
+        lost += stats.gossip.link.frames_lost + stats.node.unsent;
+    }
+    lost
+}

@@ -1,0 +1,254 @@
+//! Holds writers back while the links to peers are busy, and lets them take turns.
+//!
+//! So the queues of the links stay short: nothing has to be thrown away there, and a single row waits for one row of each
+//! other writer, not for all that these have to write. Rows of one node are still sent in the order of their sequences, since
+//! a receiver asks for every gap at once.
+//!
+//! Must never stop writers for good: a peer that confirms slowly on purpose only slows them to [`LEAST_RATE`].
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use netdb_core::node::Write;
+use netdb_gossip_core::{gossip::LinkInfo, identity::NodeId};
+use tokio::time::Instant;
+
+use super::{Driver, requests::WriteReply};
+
+/// Bytes that are written between two looks at the links.
+const BURST: i64 = 4 * 1024;
+/// Bytes a second that are written however busy the links are.
+const LEAST_RATE: i64 = 64 * 1024;
+/// The time between two releases at that rate.
+const PERIOD: Duration = Duration::from_millis(5);
+/// Bytes that a row takes in a packet beside key and value, roughly.
+const OVERHEAD: usize = 8;
+/// How much longer than the shortest a round trip may be, and how many packets are in flight all the same.
+const QUEUEING: Duration = Duration::from_millis(2);
+const LEAST_IN_FLIGHT: usize = 4;
+/// How long the shortest round trip counts: a route may have changed.
+const REMEMBERED: Duration = Duration::from_secs(10);
+/// The most writes that wait. With a further one, the next in turn is written at once.
+const MAX_WAITING: usize = 65_536;
+
+/// Identifies a writer: a [`Table`](crate::Table) with its clones.
+pub(crate) type WriterId = u64;
+
+/// Writes that wait for their turn.
+pub(super) struct Backlog<T> {
+    waiting: BTreeMap<WriterId, VecDeque<(usize, T)>>,
+    /// The writers that have some, the next one first.
+    turns: VecDeque<WriterId>,
+    count: usize,
+    /// Bytes that may be written, and when they were last added to.
+    credit: i64,
+    credited: Instant,
+}
+
+impl<T> Backlog<T> {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            waiting: BTreeMap::new(),
+            turns: VecDeque::new(),
+            count: 0,
+            credit: BURST,
+            credited: now,
+        }
+    }
+
+    /// The number of writes that wait.
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Adds a write of so many bytes. Returns one that is to be made at once.
+    fn push(&mut self, writer: WriterId, bytes: usize, write: T) -> Option<T> {
+        if self.count == 0 && self.credit > 0 {
+            self.spend(bytes);
+            return Some(write);
+        }
+        let queue = self.waiting.entry(writer).or_default();
+        if queue.is_empty() {
+            self.turns.push_back(writer);
+        }
+        queue.push_back((bytes, write));
+        self.count += 1;
+        if self.count > MAX_WAITING { self.take() } else { None }
+    }
+
+    /// Adds credit: all if the links have room, else what the least rate gives.
+    fn refill(&mut self, now: Instant, has_room: bool) {
+        let micros = i64::try_from((now - self.credited).as_micros()).unwrap_or(i64::MAX);
+        let earned =
+            if has_room { i64::MAX } else { micros.saturating_mul(LEAST_RATE) / 1_000_000 };
+        if earned > 0 {
+            (self.credit, self.credited) = (self.credit.saturating_add(earned).min(BURST), now);
+        }
+    }
+
+    /// The next write, while there is credit.
+    fn pop(&mut self) -> Option<T> {
+        if self.credit > 0 { self.take() } else { None }
+    }
+
+    fn take(&mut self) -> Option<T> {
+        let writer = self.turns.pop_front()?;
+        let queue = self.waiting.get_mut(&writer)?;
+        let (bytes, write) = queue.pop_front()?;
+        if queue.is_empty() {
+            self.waiting.remove(&writer);
+        } else {
+            self.turns.push_back(writer);
+        }
+        self.count -= 1;
+        self.spend(bytes);
+        Some(write)
+    }
+
+    /// The debt is bounded: one large row must not hold up all that follow.
+    fn spend(&mut self, bytes: usize) {
+        self.credit = self.credit.saturating_sub_unsigned(bytes as u64).max(-BURST);
+    }
+}
+
+impl Driver {
+    /// Makes a write, now or when it is its writer's turn.
+    pub(crate) fn write_in_turn(&mut self, writer: WriterId, write: Write, reply: WriteReply) {
+        let bytes = OVERHEAD + write.key.len() + write.value.len();
+        if let Some(due) = self.backlog.push(writer, bytes, (write, reply)) {
+            self.write_due(due);
+        }
+    }
+
+    /// Makes the writes that there is room for. The outputs have to be drained before, and again if this returns true.
+    pub(super) fn release_writes(&mut self) -> bool {
+        let waiting = self.backlog.len();
+        if waiting > 0 {
+            let (now, has_room) = (Instant::now(), self.links_have_room());
+            self.backlog.refill(now, has_room);
+            self.round_trips.0.retain(|_, (_, at)| now - *at <= REMEMBERED);
+            while let Some(due) = self.backlog.pop() {
+                self.write_due(due);
+            }
+        }
+        self.backlog.len() < waiting
+    }
+
+    /// Waits until further writes may be released, if no input comes before; for ever if none waits.
+    pub(super) fn next_release(&mut self) -> impl Future<Output = ()> + use<> {
+        let has_room = (self.backlog.len() > 0).then(|| self.links_have_room());
+        async move {
+            match has_room {
+                Some(true) => tokio::task::yield_now().await,
+                Some(false) => tokio::time::sleep(PERIOD).await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Makes all writes that wait: the node is about to stop.
+    pub(super) fn release_all_writes(&mut self) {
+        while let Some(due) = self.backlog.take() {
+            self.write_due(due);
+        }
+    }
+
+    /// A write whose caller has given up is dropped: that may have written the row anew meanwhile.
+    fn write_due(&mut self, (write, reply): (Write, WriteReply)) {
+        if !reply.is_closed() {
+            self.write(write, reply);
+        }
+    }
+
+    /// Whether no link to a peer that answers has more to send than keeps it busy.
+    fn links_have_room(&mut self) -> bool {
+        let gossip = self.node.gossip();
+        let used = gossip.queues().filter(|(_, bytes)| *bytes > 0);
+        let used = used.filter_map(|(peer, _)| {
+            Some((peer, gossip.link(peer).filter(|link| link.responsive)?))
+        });
+        let now = Instant::now();
+        used.filter(|(peer, link)| self.round_trips.is_full(now, *peer, link)).count() == 0
+    }
+}
+
+/// The shortest round trip to each peer in the last seconds. What a round trip takes beyond that, packets spend in queues
+/// on the way or at the peer, where nobody takes turns.
+#[derive(Default)]
+pub(super) struct RoundTrips(BTreeMap<NodeId, (Duration, Instant)>);
+
+impl RoundTrips {
+    fn is_full(&mut self, now: Instant, peer: NodeId, link: &LinkInfo) -> bool {
+        let rtt = link.rtt.unwrap_or_default();
+        if self.0.get(&peer).is_none_or(|(least, at)| rtt <= *least || now - *at > REMEMBERED) {
+            self.0.insert(peer, (rtt, now));
+        }
+        let least = self.0.get(&peer).map_or(rtt, |(least, _)| *least);
+        let is_delayed = rtt > least + QUEUEING.max(least / 2);
+        link.queued > 0 || is_delayed && link.in_flight >= LEAST_IN_FLIGHT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn released(backlog: &mut Backlog<&'static str>) -> Vec<&'static str> {
+        std::iter::from_fn(|| backlog.pop()).collect()
+    }
+
+    #[test]
+    fn a_single_row_waits_for_one_row_of_each_other_writer() {
+        let now = Instant::now();
+        let mut backlog = Backlog::new(now);
+        let passed = (0..1_000).filter_map(|row| backlog.push(row % 2, 1_024, "bulk")).count();
+        assert_eq!((passed, backlog.len()), (4, 996));
+        assert_eq!(backlog.push(7, 20, "single"), None);
+        backlog.refill(now, true);
+        assert_eq!(released(&mut backlog)[..4], ["bulk", "bulk", "single", "bulk"]);
+    }
+
+    #[test]
+    fn busy_links_slow_writers_down_and_never_stop_them() {
+        let began = Instant::now();
+        let mut backlog = Backlog::new(began);
+        let _passed = (0..1_000).filter_map(|_| backlog.push(1, 1_024, "bulk")).count();
+        let mut count = 0;
+        for step in 1..=200 {
+            backlog.refill(began + PERIOD * step, false);
+            count += released(&mut backlog).len();
+        }
+        assert_eq!(count, 64, "in one second");
+    }
+
+    #[test]
+    fn a_link_is_full_when_its_round_trip_grows_and_not_because_it_is_long() {
+        let (mut trips, now) = (RoundTrips::default(), Instant::now());
+        let mut is_full = |peer: u8, ms, in_flight, queued| {
+            let (rtt, window) = (Some(Duration::from_millis(ms)), 64);
+            let link = LinkInfo {
+                queued,
+                bytes: 1,
+                in_flight,
+                window,
+                rtt,
+                late: 0,
+                responsive: true,
+                loss: 0,
+            };
+            trips.is_full(now, NodeId([peer; 16]), &link)
+        };
+        assert!(!is_full(1, 1, 60, 0) && is_full(1, 9, 60, 0) && !is_full(1, 9, 3, 0));
+        assert!(!is_full(2, 200, 60, 0) && !is_full(2, 280, 60, 0) && is_full(2, 200, 64, 1));
+    }
+
+    #[test]
+    fn what_waits_is_bounded_and_keeps_its_order() {
+        let mut backlog = Backlog::new(Instant::now());
+        let passed: Vec<usize> =
+            (0..MAX_WAITING + 100).filter_map(|row| backlog.push(1, 1_024, row)).collect();
+        assert_eq!((passed, backlog.len()), ((0..100).collect(), MAX_WAITING));
+    }
+}

@@ -1,0 +1,130 @@
+//! WireGuard between the hosts: its state, and the switch.
+
+use std::time::Duration;
+
+use netnode_api::{
+    client::Client,
+    node::Who,
+    wireguard::{Stage, SwitchWireGuard, Way, WireGuard, WireGuardHost},
+};
+use tokio::time::{Instant, sleep};
+
+use super::{print_json, print_list};
+use crate::{
+    Io,
+    args::{
+        Format,
+        wireguard::{Switch, WireGuard as Command},
+    },
+    failure::Failure,
+    layout::{Cell, Column},
+    terminal::Look,
+    text,
+};
+
+/// How long the hosts may take to follow the switch, and the time between two looks.
+const PATIENCE: Duration = Duration::from_secs(90);
+const PERIOD: Duration = Duration::from_millis(250);
+
+const HOSTS: [Column; 6] = [
+    Column::new("NAME", 8),
+    Column::new("STAGE", 5),
+    Column::new("WAY", 6),
+    Column::new("ENDPOINT", 8),
+    Column::new("PORT", 5).right(),
+    Column::new("SITE", 6),
+];
+
+pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    let (mut state, json) = match command {
+        Command::Status { json } => (client.wireguard().await?, json.json),
+        Command::On(how) => (switch(client, io, true, &how).await?, how.json.json),
+        Command::Off(how) => (switch(client, io, false, &how).await?, how.json.json),
+    };
+    if json {
+        return print_json(io, &state);
+    }
+    writeln!(io.out, "{}", text::escaped(&summary(&state)))?;
+    if !state.on && state.hosts.iter().all(|host| host.stage == Stage::Off) {
+        return Ok(());
+    }
+    state.hosts.sort_by(|one, other| one.node.name.cmp(&other.node.name));
+    print_list(io, Format::default(), &HOSTS, &state.hosts, cells)
+}
+
+async fn switch(
+    client: &Client,
+    io: &mut Io<'_>,
+    on: bool,
+    how: &Switch,
+) -> Result<WireGuard, Failure> {
+    let mut state = client.switch_wireguard(SwitchWireGuard { on, force: how.force }).await?;
+    let until = Instant::now() + PATIENCE;
+    if !how.no_wait && !behind(&state).is_empty() {
+        writeln!(io.err, "the hosts follow step by step; after Ctrl-C they go on all the same")?;
+    }
+    while !how.no_wait && !behind(&state).is_empty() {
+        if Instant::now() > until {
+            let help = "containers talk as before, and the switch goes on when that is mended: run `netdbctl doctor` there";
+            return Err(Failure::Failed(format!("{}; {help}", summary(&state))));
+        }
+        sleep(PERIOD).await;
+        state = client.wireguard().await?;
+    }
+    Ok(state)
+}
+
+/// The running hosts that have not followed the switch yet.
+fn behind(state: &WireGuard) -> Vec<&str> {
+    let goal = if state.on { Stage::On } else { Stage::Off };
+    let hosts = state.hosts.iter().filter(|host| host.is_up && host.stage != goal);
+    hosts.map(|host| name(&host.node)).collect()
+}
+
+fn summary(state: &WireGuard) -> String {
+    let goal = if state.on { "on" } else { "off" };
+    let waits_for: Vec<&str> = state.waits_for.iter().map(name).collect();
+    let behind = if waits_for.is_empty() { behind(state) } else { waits_for };
+    match (&state.obstacle, state.mtu) {
+        (Some(obstacle), _) => format!("WireGuard is {goal}, but on this host {obstacle}"),
+        _ if !behind.is_empty() => {
+            format!("WireGuard is being switched {goal}, and waits for {}", behind.join(", "))
+        }
+        (None, Some(mtu)) => format!("WireGuard is {goal}, with an MTU of {mtu} on this host"),
+        (None, None) => format!("WireGuard is {goal}"),
+    }
+}
+
+fn cells(host: &WireGuardHost) -> Vec<Cell> {
+    let endpoint = match &host.way {
+        Some(Way::Direct { endpoint }) => endpoint.as_ref(),
+        _ => host.observed.first(),
+    };
+    let site = match (host.is_public, host.observed.is_empty()) {
+        (true, _) => "public",
+        (false, false) => "behind NAT",
+        (false, true) => "-",
+    };
+    vec![
+        Cell::new(text::escaped(name(&host.node))),
+        Cell::new(format!("{}{}", host.stage.as_str(), if host.is_up { "" } else { " (down)" })),
+        way(host.way.as_ref()),
+        Cell::new(endpoint.map_or("-", String::as_str)),
+        Cell::new(host.port.map_or_else(|| "-".to_owned(), |port| port.to_string())),
+        Cell::new(site),
+    ]
+}
+
+/// The way to a host, in a table.
+pub(super) fn way(way: Option<&Way>) -> Cell {
+    match way {
+        Some(Way::Direct { .. }) => Cell::new("direct").look(Look::Good),
+        Some(Way::Relayed { by }) => Cell::new(format!("by {}", text::escaped(name(by)))),
+        Some(Way::None) => Cell::new("none").look(Look::Bad),
+        None => Cell::new("-"),
+    }
+}
+
+fn name(who: &Who) -> &str {
+    who.name.as_deref().unwrap_or_else(|| text::short(&who.id))
+}

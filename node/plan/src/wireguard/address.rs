@@ -1,0 +1,100 @@
+//! Addresses inside of WireGuard. They follow from a node's id, so nobody has to give them.
+//!
+//! They are in the reserved range 240.0.0.0/4, which Linux routes and no LAN uses, apart from the blocks of Ubuntu's fan
+//! networks and of Istio. IPv6 would have more room, but some hosts have it switched off.
+
+use core::net::{IpAddr, Ipv4Addr};
+
+use ipnet::Ipv4Net;
+use netdb_gossip_core::identity::NodeId;
+use sha2::{Digest, Sha256};
+
+/// All addresses inside of WireGuard.
+pub const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 0), 6);
+/// The cluster addresses.
+pub const CLUSTER_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 0), 7);
+/// The link addresses.
+pub const LINK_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(246, 0, 0, 0), 7);
+
+/// How many addresses a node can choose from. With more, it could aim at that of another node.
+pub(super) const DRAWS: u8 = 8;
+/// Addresses in each range, without its first and last.
+const HOSTS: u32 = (1 << 25) - 2;
+
+/// The two addresses of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Addresses(u32);
+
+impl Addresses {
+    /// Those of a node. It takes a later draw if another node has the same.
+    pub fn of(node: NodeId, draw: u8) -> Self {
+        let hash = Sha256::new().chain_update(b"netnode wireguard address");
+        let hash: [u8; 32] = hash.chain_update(node.0).chain_update([draw]).finalize().into();
+        let [a, b, c, d, ..] = hash;
+        Self(u32::from_be_bytes([a, b, c, d]) % HOSTS + 1)
+    }
+
+    /// Those of the host that has one of them; `None` outside of [`RANGE`].
+    pub fn with(address: Ipv4Addr) -> Option<Self> {
+        RANGE.contains(&address).then(|| Self((address & LINK_RANGE.hostmask()).to_bits()))
+    }
+
+    /// The address that the node advertises. Packets to it may go through a relay.
+    pub fn cluster(self) -> Ipv4Addr {
+        CLUSTER_RANGE.network() | Ipv4Addr::from_bits(self.0)
+    }
+
+    /// The address that is reached directly or not at all.
+    pub fn link(self) -> Ipv4Addr {
+        LINK_RANGE.network() | Ipv4Addr::from_bits(self.0)
+    }
+
+    /// A port for a host that shares its router with another one. The router would give the second host with the same port
+    /// another one for each destination, and no hole could be punched.
+    pub fn spare_port(self) -> u16 {
+        const FIRST: u16 = 20_000;
+        FIRST + u16::try_from(self.0 % 10_000).unwrap_or_default()
+    }
+}
+
+/// Whether an address can be one of the internet.
+pub fn is_public(address: IpAddr) -> bool {
+    const CARRIER_NAT: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+    match address.to_canonical() {
+        IpAddr::V4(v4) => {
+            let is_local = v4.is_private() || v4.is_loopback() || v4.is_link_local();
+            !is_local && !CARRIER_NAT.contains(&v4) && v4.octets() < [224, 0, 0, 0]
+        }
+        IpAddr::V6(v6) => v6.segments().first().is_some_and(|first| first >> 13 == 1),
+    }
+}
+
+/// Whether an address is inside of WireGuard. As an endpoint it would make a loop.
+pub fn is_inside(address: IpAddr) -> bool {
+    matches!(address.to_canonical(), IpAddr::V4(v4) if RANGE.contains(&v4))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_address_leads_to_the_other() {
+        let all = (0..=255).map(|id| Addresses::of(NodeId([id; 16]), id % DRAWS));
+        for addresses in all.chain([Addresses(1), Addresses(HOSTS)]) {
+            let (cluster, link) = (addresses.cluster(), addresses.link());
+            assert!(CLUSTER_RANGE.contains(&cluster) && LINK_RANGE.contains(&link));
+            assert!(cluster != CLUSTER_RANGE.network() && link != LINK_RANGE.broadcast());
+            assert_eq!([cluster, link].map(Addresses::with), [Some(addresses); 2]);
+        }
+        assert_eq!(Addresses::with(Ipv4Addr::new(10, 0, 0, 1)), None);
+    }
+
+    #[test]
+    fn addresses_of_sites_and_carriers_are_not_public() {
+        let public = |text: &str| is_public(text.parse().unwrap());
+        assert!(["198.51.100.1", "2001:db8::1", "::ffff:203.0.113.9"].into_iter().all(public));
+        let others = ["10.1.2.3", "192.168.0.9", "100.64.0.2", "244.0.0.1", "fd00::1", "fe80::1"];
+        assert!(!others.into_iter().any(public));
+    }
+}

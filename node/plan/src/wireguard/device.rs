@@ -1,0 +1,175 @@
+//! The peers of the kernel's WireGuard link, and the changes that they need.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::net::{Ipv4Addr, SocketAddr};
+
+/// A public key of WireGuard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key(pub [u8; 32]);
+
+/// A peer as the kernel has it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Peer {
+    /// Where its last authentic packet came from, or what was set since.
+    pub endpoint: Option<SocketAddr>,
+    /// Seconds between persistent keepalives; 0 for none.
+    pub keepalive: u16,
+    /// Its allowed IPs. An address belongs to one peer at most.
+    pub allowed: BTreeSet<Ipv4Addr>,
+    /// Bytes received from it.
+    pub received: u64,
+    /// Bytes sent to it.
+    pub sent: u64,
+}
+
+/// All peers of the link.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Device(pub BTreeMap<Key, Peer>);
+
+/// A change of the link's peers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeviceChange {
+    /// Removes a peer with its session and its allowed IPs.
+    Remove(Key),
+    /// Changes a peer, or adds it.
+    Set(PeerChange),
+}
+
+/// A change of one peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerChange {
+    /// The peer.
+    pub key: Key,
+    /// Its endpoint, if that changes.
+    pub endpoint: Option<SocketAddr>,
+    /// Seconds between persistent keepalives; 0 for none.
+    pub keepalive: u16,
+    /// Allowed IPs that it gets. Other peers lose them.
+    pub allowed: Vec<Ipv4Addr>,
+    /// Whether it loses all others.
+    pub replaces_allowed: bool,
+}
+
+/// A peer as it should be.
+#[derive(Debug, Default)]
+pub(super) struct Wanted {
+    pub(super) keepalive: u16,
+    pub(super) allowed: Vec<Ipv4Addr>,
+    pub(super) reset: Option<Reset>,
+}
+
+/// A peer begins anew. The kernel waits 5 s between two handshakes with one peer and repeats them for 90 s: only removing
+/// the peer ends that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reset {
+    /// With this endpoint.
+    Dial(SocketAddr),
+    /// Without an endpoint: it is sent nothing until it dials.
+    Listen,
+}
+
+impl Device {
+    /// Does what the kernel does.
+    pub fn apply(&mut self, change: &DeviceChange) {
+        let change = match change {
+            DeviceChange::Remove(key) => return drop(self.0.remove(key)),
+            DeviceChange::Set(change) => change,
+        };
+        if !change.allowed.is_empty() {
+            let taken: BTreeSet<&Ipv4Addr> = change.allowed.iter().collect();
+            self.0.values_mut().for_each(|peer| peer.allowed.retain(|at| !taken.contains(at)));
+        }
+        let peer = self.0.entry(change.key).or_default();
+        if change.replaces_allowed {
+            peer.allowed.clear();
+        }
+        peer.allowed.extend(&change.allowed);
+        peer.endpoint = change.endpoint.or(peer.endpoint);
+        peer.keepalive = change.keepalive;
+    }
+
+    /// The changes that lead to these peers. An address moves from one peer to another in one step, and those that stay
+    /// are not touched.
+    pub(super) fn changes(&self, wanted: &BTreeMap<Key, Wanted>) -> Vec<DeviceChange> {
+        let gone = self.0.keys().filter(|key| !wanted.contains_key(key));
+        let mut changes: Vec<DeviceChange> = gone.map(|key| DeviceChange::Remove(*key)).collect();
+        let is_wanted = |at: &Ipv4Addr| wanted.values().any(|peer| peer.allowed.contains(at));
+        for (key, Wanted { keepalive, allowed, reset }) in wanted {
+            let mut seen = self.0.get(key);
+            // One without an endpoint has no session, and has begun no handshake.
+            if reset.is_some() && seen.take_if(|seen| seen.endpoint.is_some()).is_some() {
+                changes.push(DeviceChange::Remove(*key));
+            }
+            let has = |at: &Ipv4Addr| seen.is_some_and(|seen| seen.allowed.contains(at));
+            let kept = allowed.iter().filter(|at| has(at)).count();
+            let replaces_allowed = seen.is_some_and(|seen| {
+                seen.allowed.len() > kept && !seen.allowed.iter().all(is_wanted)
+            });
+            let added = allowed.iter().filter(|at| replaces_allowed || !has(at));
+            let endpoint = match reset {
+                Some(Reset::Dial(at)) => Some(*at),
+                Some(Reset::Listen) | None => None,
+            };
+            let (keepalive, allowed) = (*keepalive, added.copied().collect::<Vec<_>>());
+            let is_same = seen.is_some_and(|seen| seen.keepalive == keepalive);
+            if !is_same || endpoint.is_some() || replaces_allowed || !allowed.is_empty() {
+                let key = *key;
+                let change = PeerChange { key, endpoint, keepalive, allowed, replaces_allowed };
+                changes.push(DeviceChange::Set(change));
+            }
+        }
+        changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Peers by the place of each address: 0 is none.
+    fn wanted(places: &[u8]) -> BTreeMap<Key, Wanted> {
+        let mut all: BTreeMap<Key, Wanted> = BTreeMap::new();
+        for (address, peer) in (0..).zip(places).filter(|(_, peer)| **peer > 0) {
+            all.entry(Key([*peer; 32])).or_default().allowed.push(Ipv4Addr::from_bits(address));
+        }
+        all
+    }
+
+    fn reach(device: &mut Device, wanted: &BTreeMap<Key, Wanted>) -> Vec<DeviceChange> {
+        let changes = device.changes(wanted);
+        for change in &changes {
+            device.apply(change);
+        }
+        changes
+    }
+
+    proptest! {
+        #[test]
+        fn one_round_of_changes_is_enough(
+            states in prop::collection::vec(prop::collection::vec(0..4_u8, 6), 1..6),
+        ) {
+            let mut device = Device::default();
+            for wanted in states.iter().map(|places| wanted(places)) {
+                reach(&mut device, &wanted);
+                prop_assert_eq!(device.changes(&wanted), []);
+                let count = device.0.values().map(|peer| peer.allowed.len()).sum::<usize>();
+                prop_assert_eq!(count, wanted.values().map(|peer| peer.allowed.len()).sum::<usize>());
+            }
+        }
+    }
+
+    #[test]
+    fn an_address_leaves_a_relay_without_a_gap_for_the_others() {
+        let mut device = Device::default();
+        reach(&mut device, &wanted(&[1, 1, 1, 2]));
+        let [DeviceChange::Set(only)] = &reach(&mut device, &wanted(&[1, 1, 2, 2]))[..] else {
+            unreachable!("one change is expected")
+        };
+        assert_eq!((only.key, only.allowed.len(), only.replaces_allowed), (Key([2; 32]), 1, false));
+    }
+}

@@ -1,0 +1,266 @@
+//! The direct way to one host: whether it works, and whether both ends use it.
+//!
+//! It works while the kernel's counter of received bytes grows, so a host whose netnode is stopped keeps it. It is taken
+//! into use after a pong, and given up only when the other end says through a relay that it does so, too: a host that
+//! doesn't answer there can't change its end.
+
+use alloc::vec::Vec;
+use core::{mem, net::SocketAddr, time::Duration};
+
+use netdb_gossip_core::time::Time;
+
+use super::{
+    device::{Peer, Reset},
+    dial::{Dial, Pair, Step},
+    message::{Direct, Relayed},
+};
+
+/// After so long without an answer to what was sent, pings ask for one.
+const DOUBT: Duration = Duration::from_millis(400);
+/// After so long the way doesn't work.
+const SILENCE: Duration = Duration::from_millis(2_400);
+/// How long pings wait for a pong.
+const CHECK: Duration = Duration::from_millis(1_400);
+/// Bytes of a keepalive, which gets no answer.
+const KEEPALIVE: u64 = 32;
+/// How long a direct way is kept after it was last needed.
+const IDLE: Duration = Duration::from_mins(5);
+/// How often a host that is not alive is told of a lost way.
+const TELLS: u32 = 4;
+
+/// The state of a direct way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// It is used, and works.
+    Up,
+    /// It is used, but nothing arrives.
+    Silent,
+    /// It is not used.
+    Relayed,
+}
+
+/// What a link has to say.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Say {
+    Direct(Direct),
+    Relayed(Relayed),
+}
+
+/// Pings that wait for a pong.
+#[derive(Clone, Copy, Debug)]
+struct Check {
+    since: Time,
+    /// The other end has said that the way is lost.
+    is_disputed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) state: State,
+    pub(super) dial: Dial,
+    /// The endpoint at which the other host sees this one.
+    pub(super) observed: Option<SocketAddr>,
+    /// The other's endpoint: in the kernel, as it was last told, and when the way last worked.
+    endpoint: Option<SocketAddr>,
+    told: Option<SocketAddr>,
+    last: Option<SocketAddr>,
+    /// The kernel's counters: received, sent.
+    counted: (u64, u64),
+    /// Since when what was sent has no answer.
+    unanswered: Option<Time>,
+    check: Option<Check>,
+    /// While the other end may still use the way: when it is told next, and how often it was.
+    tell: Option<(Time, u32)>,
+    /// The way is not closed before that.
+    kept_until: Time,
+    /// The peer is reset at the next tick, when its last message has left.
+    is_closing: bool,
+    pub(super) reset: Option<Reset>,
+    pub(super) says: Vec<Say>,
+}
+
+impl Link {
+    /// `is_used`: the kernel uses the direct way, from before netnode started.
+    pub(super) fn new(now: Time, is_used: bool) -> Self {
+        Self {
+            state: if is_used { State::Up } else { State::Relayed },
+            dial: Dial::default(),
+            observed: None,
+            endpoint: None,
+            told: None,
+            last: None,
+            counted: (0, 0),
+            unanswered: None,
+            check: None,
+            // The other end may use a direct way from before this host restarted.
+            tell: (!is_used).then_some((now, 0)),
+            kept_until: now + IDLE,
+            is_closing: false,
+            reset: None,
+            says: Vec::new(),
+        }
+    }
+
+    /// The kernel's endpoint of the other host.
+    pub(super) fn endpoint(&self) -> Option<SocketAddr> {
+        self.endpoint
+    }
+
+    /// Whether an attempt may begin: it would end a session that is being checked.
+    pub(super) fn may_dial(&self) -> bool {
+        self.state != State::Up && self.check.is_none()
+    }
+
+    /// Begins an attempt to find a direct way.
+    pub(super) fn start_dialling(&mut self, now: Time, pair: &Pair<'_>) {
+        let step = self.dial.start(now, pair, self.last.filter(|_| self.state == State::Silent));
+        self.take(step);
+    }
+
+    /// Handles what the kernel has of the peer.
+    pub(super) fn handle_peer(&mut self, now: Time, peer: &Peer) {
+        let (received, sent) = mem::replace(&mut self.counted, (peer.received, peer.sent));
+        self.endpoint = peer.endpoint;
+        if mem::take(&mut self.is_closing) && self.state == State::Relayed {
+            return self.take(Step { reset: Some(Reset::Listen), say: None });
+        }
+        if peer.received > received {
+            self.unanswered = None;
+            match self.state {
+                State::Up => self.last = peer.endpoint,
+                State::Silent => {
+                    self.come_up(now);
+                    // The other end may have changed to the relay meanwhile.
+                    self.begin_check(now, false);
+                }
+                State::Relayed => self.begin_check(now, false),
+            }
+        } else if peer.sent > sent.saturating_add(KEEPALIVE) {
+            self.unanswered.get_or_insert(now);
+        }
+    }
+
+    /// Handles the passing of time. `is_wanted`: this host needs the direct way.
+    pub(super) fn handle_tick(&mut self, now: Time, pair: &Pair<'_>, is_wanted: bool) {
+        if let Some(check) = self.check.take_if(|check| now.since(check.since) >= CHECK) {
+            if check.is_disputed {
+                self.give_up(now);
+                self.says.push(Say::Relayed(Relayed::Agreed));
+            } else if self.state == State::Relayed {
+                // The other end may have got a pong.
+                self.tell = self.tell.or(Some((now, 0)));
+                self.reset = Some(Reset::Listen);
+            }
+        }
+        let unanswered = self.unanswered.map(|since| now.since(since));
+        if self.state == State::Up && unanswered.is_some_and(|span| span >= SILENCE) {
+            (self.state, self.tell) = (State::Silent, Some((now, 0)));
+        }
+        let is_in_doubt =
+            unanswered.is_some_and(|span| span >= DOUBT) || self.told != self.endpoint;
+        if self.check.is_some() || (self.state == State::Up && is_in_doubt) {
+            self.ping();
+        } else if self.state != State::Up {
+            let step = self.dial.step(now, pair);
+            self.take(step);
+        }
+        if is_wanted {
+            self.kept_until = now + IDLE;
+        } else if self.state == State::Up && self.kept_until <= now {
+            self.kept_until = now + IDLE;
+            self.says.push(Say::Direct(Direct::Idle));
+        }
+    }
+
+    /// Tells the other end of a lost way, if that is due; returns whether it was.
+    pub(super) fn tell_loss(&mut self, now: Time, pair: &Pair<'_>) -> bool {
+        let is_due = |(at, times): &(Time, u32)| *at <= now && (pair.is_live || *times < TELLS);
+        let Some((_, times)) = self.tell.filter(|tell| pair.has_relay && is_due(tell)) else {
+            return false;
+        };
+        self.tell =
+            Some((now + Duration::from_millis(400 << times.min(4)), times.saturating_add(1)));
+        self.says.push(Say::Relayed(Relayed::Lost));
+        true
+    }
+
+    /// Handles a message that came by the direct way.
+    pub(super) fn handle_direct(&mut self, now: Time, message: Direct, is_wanted: bool) {
+        match message {
+            Direct::Ping(observed) => {
+                self.observed = observed.or(self.observed);
+                self.told = self.endpoint;
+                self.says.push(Say::Direct(Direct::Pong(self.endpoint)));
+                if self.state != State::Up && self.check.is_none() {
+                    self.begin_check(now, false);
+                    self.ping();
+                }
+            }
+            Direct::Pong(observed) => {
+                (self.observed, self.check) = (observed.or(self.observed), None);
+                if self.state != State::Up {
+                    self.come_up(now);
+                }
+            }
+            Direct::Idle if is_wanted => self.says.push(Say::Direct(Direct::Pong(self.endpoint))),
+            Direct::Idle | Direct::Closed => {
+                self.says.extend((message == Direct::Idle).then_some(Say::Direct(Direct::Closed)));
+                (self.state, self.check, self.is_closing) = (State::Relayed, None, true);
+                self.tell = Some((now + CHECK, 0));
+            }
+        }
+    }
+
+    /// Handles a message that came through a relay.
+    pub(super) fn handle_relayed(&mut self, now: Time, message: Relayed) {
+        if let Relayed::Turn { round, is_last } = message {
+            self.dial.handle_turn(round, is_last);
+        }
+        match self.state {
+            // It may be late, or made up by a relay that wants to read along: the way stays if a pong comes.
+            State::Up => return self.begin_check(now, true),
+            State::Silent => self.give_up(now),
+            State::Relayed => self.tell = None,
+        }
+        self.says.extend((message == Relayed::Lost).then_some(Say::Relayed(Relayed::Agreed)));
+    }
+
+    fn come_up(&mut self, now: Time) {
+        (self.state, self.tell, self.unanswered) = (State::Up, None, None);
+        (self.dial, self.reset, self.kept_until) = (Dial::default(), None, now + IDLE);
+    }
+
+    /// Both ends use the relay from now on.
+    fn give_up(&mut self, now: Time) {
+        (self.state, self.tell) = (State::Relayed, None);
+        if self.check.is_none() && !self.dial.is_walking() {
+            self.reset = Some(Reset::Listen);
+        }
+        self.kept_until = now;
+    }
+
+    fn begin_check(&mut self, since: Time, is_disputed: bool) {
+        self.check.get_or_insert(Check { since, is_disputed }).is_disputed |= is_disputed;
+    }
+
+    fn ping(&mut self) {
+        self.told = self.endpoint;
+        self.says.push(Say::Direct(Direct::Ping(self.endpoint)));
+    }
+
+    fn take(&mut self, Step { reset, say }: Step) {
+        self.says.extend(say.map(Say::Relayed));
+        self.reset = reset.or(self.reset);
+        if let Some(Reset::Dial(_)) = reset {
+            // The kernel holds it back until the handshake is done.
+            self.says.push(Say::Direct(Direct::Ping(None)));
+        }
+    }
+
+    /// The reset that is due. The kernel's counters begin at zero after it.
+    pub(super) fn take_reset(&mut self) -> Option<Reset> {
+        let reset = self.reset.take()?;
+        (self.counted, self.endpoint, self.unanswered) = ((0, 0), None, None);
+        Some(reset)
+    }
+}

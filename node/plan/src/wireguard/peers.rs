@@ -1,0 +1,460 @@
+//! The ways from one host to all others.
+//!
+//! Call [`Peers::handle_tick`] every [`TICK`], and the other `handle_*` functions when there is news. After each call, carry
+//! out [`Peers::poll_output`] in its order until there is none left, and publish [`Peers::own`] if it has changed.
+
+use alloc::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    vec::Vec,
+};
+use core::{
+    mem,
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use netdb_gossip_core::{identity::NodeId, time::Time};
+
+use super::{
+    address::{Addresses, is_inside},
+    announcement::Announcement,
+    device::{Device, DeviceChange, Key, Wanted},
+    dial::Pair,
+    link::{Link, Say, State},
+    message::Message,
+    relays::{self, Relays, SMALL_CLUSTER},
+};
+
+/// The time between two looks at the kernel's counters.
+pub const TICK: Duration = Duration::from_millis(500);
+/// The time between two calls of [`Peers::handle_sent`].
+pub const SENT_PERIOD: Duration = Duration::from_secs(2);
+/// Seconds between keepalives on a direct way. Routers forget a flow after 30 s at the earliest (RFC 4787 asks for 120 s).
+const KEEPALIVE_S: u16 = 25;
+/// The most hosts that are dialled at a time; further ones wait.
+const MAX_DIALLED: usize = 8;
+/// The most hosts that are told of a lost way in one tick; further ones wait.
+const MAX_TOLD: usize = 16;
+/// The longest time between two comparisons with the kernel's peers, which somebody else may have changed.
+const COMPARE: Duration = Duration::from_secs(5);
+/// A host is busy after packets in so many periods in a row, or after so many packets in one.
+const BUSY_PERIODS: u8 = 3;
+const BUSY_PACKETS: u64 = 100;
+/// How long it stays busy.
+const BUSY: Duration = Duration::from_mins(1);
+
+/// Another member with a WireGuard link.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// What it announces.
+    pub announcement: Arc<Announcement>,
+    /// Whether its node is alive, or only suspected.
+    pub is_live: bool,
+    /// What its host names lead to.
+    pub named: Vec<SocketAddr>,
+}
+
+/// What has to be done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// Change the kernel's peers.
+    Change(DeviceChange),
+    /// Send a message to a link address.
+    Send(Ipv4Addr, Vec<u8>),
+}
+
+/// The way to another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    /// Directly, to this endpoint.
+    Direct(Option<SocketAddr>),
+    /// Through a relay.
+    By(NodeId, Detour),
+    /// The host doesn't answer, or no relay reaches both.
+    None,
+}
+
+/// Why a way goes through a relay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Detour {
+    /// In a large cluster, hosts behind NAT keep direct ways only to those that they talk to.
+    Idle,
+    /// A direct way is being tried.
+    Trying,
+    /// No endpoint answered. They are tried again later.
+    Failed,
+}
+
+#[derive(Debug)]
+struct Host {
+    member: Member,
+    key: Key,
+    addresses: Addresses,
+    link: Link,
+    /// This host needs a direct way to it.
+    is_wanted: bool,
+    /// Packets sent to it in all, and in how many periods in a row there were some.
+    sent: (u64, u8),
+    busy_until: Time,
+}
+
+/// The state machine of one host.
+#[derive(Debug)]
+pub struct Peers {
+    node: NodeId,
+    own: Announcement,
+    hosts: BTreeMap<NodeId, Host>,
+    by_address: BTreeMap<Addresses, NodeId>,
+    /// All hosts in the order of their ranks as relays.
+    ranked: Vec<NodeId>,
+    relays: Relays,
+    /// Since when there is no direct way to a public host.
+    unanchored: Option<Time>,
+    /// The kernel's peers at the last tick, with the changes since.
+    device: Device,
+    /// When they are compared with what is wanted, even if nothing happens.
+    compare_at: Time,
+    outputs: VecDeque<Output>,
+}
+
+impl Peers {
+    /// For a host whose kernel has these peers. Direct ways from before the start stay in use.
+    pub fn new(own: Announcement, device: Device) -> Self {
+        Self {
+            node: own.node(),
+            own,
+            hosts: BTreeMap::new(),
+            by_address: BTreeMap::new(),
+            ranked: Vec::new(),
+            relays: Relays::default(),
+            unanchored: None,
+            device,
+            compare_at: Time(0),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// What this host has to announce, but for the serial.
+    pub fn own(&self) -> &Announcement {
+        &self.own
+    }
+
+    /// Changes what this host announces. With other addresses or another port, all hosts without a direct way are dialled.
+    pub fn update_own(&mut self, now: Time, change: impl FnOnce(&mut Announcement)) {
+        let before = self.own.clone();
+        change(&mut self.own);
+        if before.local != self.own.local {
+            // What others have seen may be the former address.
+            self.hosts.values_mut().for_each(|host| host.link.observed = None);
+        }
+        if endpoints(&before) != endpoints(&self.own) {
+            self.hosts.values_mut().for_each(|host| host.link.dial.restart(now));
+        }
+    }
+
+    /// Replaces the other members. Of two with the same addresses, the one that had them here keeps them.
+    pub fn handle_members(&mut self, now: Time, mut members: BTreeMap<NodeId, Member>) {
+        members.remove(&self.node);
+        self.hosts.retain(|node, host| {
+            let (old, Some(new)) = (&host.member, members.get(node)) else { return false };
+            if endpoints(&old.announcement) != endpoints(&new.announcement)
+                || old.named != new.named
+            {
+                host.link.dial.restart(now);
+            }
+            let stays = old.announcement.draw == new.announcement.draw;
+            if let Some(new) = stays.then(|| members.remove(node)).flatten() {
+                host.member = new;
+            }
+            stays
+        });
+        self.by_address.retain(|_, node| self.hosts.contains_key(node));
+        for (node, member) in members {
+            self.add(now, node, member);
+        }
+        self.ranked = self.hosts.keys().copied().collect();
+        let rank =
+            |node: &NodeId| Some(relays::rank(*node, &self.hosts.get(node)?.member.announcement));
+        self.ranked.sort_by_cached_key(rank);
+        self.settle(now);
+    }
+
+    fn add(&mut self, now: Time, node: NodeId, member: Member) {
+        let (key, addresses) = (member.announcement.key(), member.announcement.addresses());
+        if addresses == self.own.addresses() {
+            // The higher id yields, while it can still tell those who knew it first.
+            let is_free = |addresses| !self.by_address.contains_key(&addresses);
+            if node > self.node || !self.own.redraw(is_free) {
+                return;
+            }
+        }
+        if *self.by_address.entry(addresses).or_insert(node) != node {
+            return;
+        }
+        let peer = self.device.0.get(&key);
+        let is_used = peer.is_some_and(|peer| peer.keepalive > 0 && peer.endpoint.is_some());
+        let (link, sent) = (Link::new(now, is_used), (0, 0));
+        let host = Host { member, key, addresses, link, is_wanted: false, sent, busy_until: now };
+        self.hosts.insert(node, host);
+    }
+
+    /// Whether [`Self::handle_sent`] matters: in a small cluster all direct ways are kept.
+    pub fn needs_sent(&self) -> bool {
+        self.hosts.len() >= SMALL_CLUSTER
+    }
+
+    /// Handles how many packets this host has sent to each cluster address so far. `None`: that can't be counted, and all
+    /// hosts count as busy.
+    pub fn handle_sent(&mut self, now: Time, sent: Option<&BTreeMap<Ipv4Addr, u64>>) {
+        for host in self.hosts.values_mut() {
+            let (before, periods) = host.sent;
+            let count = sent.and_then(|sent| sent.get(&host.addresses.cluster())).map_or(0, |n| *n);
+            let more = count.saturating_sub(before);
+            host.sent = (count, if more > 0 { periods.saturating_add(1) } else { 0 });
+            if sent.is_none() || host.sent.1 >= BUSY_PERIODS || more >= BUSY_PACKETS {
+                host.busy_until = now + BUSY;
+            }
+        }
+    }
+
+    /// Handles the kernel's peers, as they are right now.
+    pub fn handle_tick(&mut self, now: Time, device: Device) {
+        self.device = device;
+        let (mut waiting, mut dialled, mut told) = (Vec::new(), 0, 0);
+        let is_small = !self.needs_sent();
+        let mut has_news = self.compare_at <= now || self.device.0.len() != self.hosts.len();
+        let context = Context::of(now, (self.node, &self.own), &self.relays, self.unanchored);
+        for (rank, node) in self.ranked.iter().enumerate() {
+            let Some(host) = self.hosts.get_mut(node) else { continue };
+            let (pair, before) = (context.pair(*node, &host.member), host.link.state);
+            host.is_wanted = is_small || now < host.busy_until || context.needs(&pair);
+            if let Some(peer) = self.device.0.get(&host.key) {
+                host.link.handle_peer(now, peer);
+            }
+            host.link.handle_tick(now, &pair, host.is_wanted);
+            told += usize::from(told < MAX_TOLD && host.link.tell_loss(now, &pair));
+            has_news |= host.link.state != before || host.link.reset.is_some();
+            dialled += usize::from(host.link.dial.is_walking());
+            let since = host.link.dial.waiting_since(now, &pair, host.is_wanted);
+            waiting
+                .extend(since.filter(|_| host.link.may_dial()).map(|since| (since, rank, *node)));
+        }
+        waiting.sort_unstable();
+        for (.., node) in waiting.into_iter().take(MAX_DIALLED.saturating_sub(dialled)) {
+            let Some(host) = self.hosts.get_mut(&node) else { continue };
+            host.link.start_dialling(now, &context.pair(node, &host.member));
+            has_news = true;
+        }
+        if has_news { self.settle(now) } else { self.send_all() }
+    }
+
+    /// Handles a message from a link address.
+    pub fn handle_message(&mut self, now: Time, from: Ipv4Addr, bytes: &[u8]) {
+        let sender = Addresses::with(from).filter(|addresses| addresses.link() == from);
+        let sender = sender.and_then(|addresses| self.by_address.get(&addresses));
+        let (Some(&sender), Some(message)) = (sender, Message::decode(bytes)) else { return };
+        let about = match message {
+            Message::Direct(_) => sender,
+            Message::To(node, _) | Message::From(node, _) => node,
+        };
+        let Some(host) = self.hosts.get_mut(&about) else { return };
+        let (before, observed, to) = (host.link.state, host.link.observed, host.addresses.link());
+        match message {
+            Message::Direct(message) => host.link.handle_direct(now, message, host.is_wanted),
+            Message::From(_, message) => host.link.handle_relayed(now, message),
+            Message::To(_, message) if self.own.forwards && before == State::Up => {
+                self.outputs.push_back(Output::Send(to, Message::From(sender, message).encode()));
+            }
+            Message::To(..) => {}
+        }
+        let (says, has_changed) = (mem::take(&mut host.link.says), host.link.state != before);
+        if host.link.observed != observed {
+            self.compare_at = now;
+        }
+        if has_changed {
+            self.settle(now);
+        }
+        // The answer takes the relay that the message came by: the other end may have lost the better one.
+        self.outputs.extend(says.into_iter().filter_map(|say| send(say, (about, to), Some(from))));
+    }
+
+    /// The next thing to do.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// The way to each other host.
+    pub fn ways(&self) -> impl Iterator<Item = (NodeId, Way)> {
+        self.hosts.iter().map(|(node, host)| (*node, self.way(*node, host)))
+    }
+
+    /// The smallest MTU that this host's public relays announce: larger packets would be fragmented on their way there.
+    pub fn mtu_of_relays(&self) -> Option<u32> {
+        let relays = self
+            .own
+            .relays
+            .iter()
+            .filter_map(|node| Some(&self.hosts.get(node)?.member.announcement));
+        relays.filter(|relay| relay.is_public).map(|relay| relay.mtu).min()
+    }
+
+    /// Whether the direct way to a public host works.
+    pub fn reaches_public(&self) -> bool {
+        self.relays.has_public
+    }
+
+    fn way(&self, node: NodeId, host: &Host) -> Way {
+        let detour = match (host.is_wanted, host.link.dial.has_failed()) {
+            (false, _) => Detour::Idle,
+            (true, false) => Detour::Trying,
+            (true, true) => Detour::Failed,
+        };
+        match (host.link.state, self.relays.to(node, &host.member.announcement)) {
+            (State::Up, _) => Way::Direct(host.link.endpoint()),
+            (State::Relayed, Some(relay)) if host.member.is_live => Way::By(relay, detour),
+            _ => Way::None,
+        }
+    }
+
+    /// Whether this host's router gives it another port for each destination, as far as two other hosts have seen.
+    pub fn has_varying_port(&self) -> bool {
+        let seen: Vec<SocketAddr> = self.observations().map(|(at, _)| at).collect();
+        let differs = |own: &SocketAddr| seen.iter().any(|at| at.ip() == own.ip() && at != own);
+        self.own.observed.iter().any(differs)
+    }
+
+    /// Whether this host should take its [spare port](Addresses::spare_port): its router has not kept the present one.
+    pub fn needs_spare_port(&self) -> bool {
+        !self.own.is_public && self.own.observed.iter().any(|at| at.port() != self.own.port)
+    }
+
+    /// The endpoints at which others see this host, each with whether that other one is public; the best relay's first.
+    fn observations(&self) -> impl Iterator<Item = (SocketAddr, bool)> {
+        let hosts = self.ranked.iter().filter_map(|node| self.hosts.get(node));
+        let up = hosts.filter(|host| host.link.state == State::Up);
+        let all =
+            up.filter_map(|host| Some((host.link.observed?, host.member.announcement.is_public)));
+        all.filter(|(at, _)| !is_inside(at.ip()))
+    }
+
+    /// Works out relays and own endpoints again, and puts out what follows.
+    fn settle(&mut self, now: Time) {
+        let hosts = self.ranked.iter().filter_map(|node| {
+            let Host { member, link, .. } = self.hosts.get(node)?;
+            let (announcement, is_up) = (&*member.announcement, link.state == State::Up);
+            Some(relays::Host { node: *node, announcement, is_up, is_live: member.is_live })
+        });
+        self.relays = Relays::choose(&hosts.collect::<Vec<_>>());
+        let is_anchored =
+            self.relays.has_public || self.own.is_public && !self.relays.preferred.is_empty();
+        self.unanchored = (!is_anchored).then(|| self.unanchored.unwrap_or(now));
+        self.own.relays.clone_from(&self.relays.preferred);
+        self.own.more_relays.clone_from(&self.relays.more);
+        let observed = [true, false].into_iter().filter_map(|is_v4| self.observed(is_v4)).collect();
+        self.update_own(now, |own| own.observed = observed);
+        self.compare_at = now + COMPARE;
+        let wanted = self.wanted();
+        for change in self.device.changes(&wanted) {
+            self.device.apply(&change);
+            self.outputs.push_back(Output::Change(change));
+        }
+        self.send_all();
+    }
+
+    /// This host's translated endpoint of one IP version. The last one stays while no public host can tell.
+    fn observed(&self, is_v4: bool) -> Option<SocketAddr> {
+        let all = || self.observations().filter(|(at, _)| at.is_ipv4() == is_v4);
+        let translated = all().map(|(at, _)| at).find(|at| !self.own.local.contains(&at.ip()));
+        let last = self.own.observed.iter().copied().find(|at| at.is_ipv4() == is_v4);
+        let last = last.filter(|at| !self.own.local.contains(&at.ip()));
+        translated.or_else(|| last.filter(|_| !all().any(|(_, is_public)| is_public)))
+    }
+
+    fn wanted(&mut self) -> BTreeMap<Key, Wanted> {
+        let mut wanted: BTreeMap<Key, Wanted> = BTreeMap::new();
+        for host in self.hosts.values_mut() {
+            let keepalive = if host.link.state == State::Relayed { 0 } else { KEEPALIVE_S };
+            let (allowed, reset) = (Vec::from([host.addresses.link()]), host.link.take_reset());
+            wanted.insert(host.key, Wanted { keepalive, allowed, reset });
+        }
+        for (node, host) in &self.hosts {
+            let relay = self.relay(*node, host).filter(|_| host.link.state == State::Relayed);
+            if let Some(peer) = wanted.get_mut(&relay.unwrap_or(host).key) {
+                peer.allowed.push(host.addresses.cluster());
+            }
+        }
+        wanted
+    }
+
+    fn relay(&self, node: NodeId, host: &Host) -> Option<&Host> {
+        self.hosts.get(&self.relays.to(node, &host.member.announcement)?)
+    }
+
+    fn send_all(&mut self) {
+        let talking = self.hosts.iter_mut().filter(|(_, host)| !host.link.says.is_empty());
+        let says: Vec<_> =
+            talking.map(|(node, host)| (*node, mem::take(&mut host.link.says))).collect();
+        for (node, says) in says {
+            let Some(host) = self.hosts.get(&node) else { continue };
+            let relay = self.relay(node, host).map(|relay| relay.addresses.link());
+            let to = (node, host.addresses.link());
+            self.outputs.extend(says.into_iter().filter_map(|say| send(say, to, relay)));
+        }
+    }
+}
+
+/// The datagram that says something to a node with this link address.
+fn send(say: Say, (node, link): (NodeId, Ipv4Addr), relay: Option<Ipv4Addr>) -> Option<Output> {
+    Some(match say {
+        Say::Direct(message) => Output::Send(link, Message::Direct(message).encode()),
+        Say::Relayed(message) => Output::Send(relay?, Message::To(node, message).encode()),
+    })
+}
+
+/// The parts of an announcement that say where its host is.
+fn endpoints(host: &Announcement) -> impl PartialEq + '_ {
+    (host.port, &host.local, &host.observed, host.is_public)
+}
+
+/// What all pairs with this host have in common.
+struct Context<'a> {
+    node: NodeId,
+    own: &'a Announcement,
+    relays: &'a Relays,
+    unanchored: Option<Duration>,
+}
+
+impl<'a> Context<'a> {
+    fn of(
+        now: Time,
+        (node, own): (NodeId, &'a Announcement),
+        relays: &'a Relays,
+        unanchored: Option<Time>,
+    ) -> Self {
+        Self { node, own, relays, unanchored: unanchored.map(|since| now.since(since)) }
+    }
+
+    fn pair(&self, node: NodeId, member: &'a Member) -> Pair<'a> {
+        let Member { announcement: other, is_live, named } = member;
+        Pair {
+            nodes: (self.node, node),
+            own: self.own,
+            other,
+            named,
+            is_live: *is_live,
+            has_relay: self.relays.to(node, other).is_some(),
+            unanchored: self.unanchored,
+        }
+    }
+
+    /// Whether a direct way is needed in a large cluster, though no container may use it.
+    fn needs(&self, pair: &Pair<'_>) -> bool {
+        let Pair { nodes: (_, node), own, other, .. } = pair;
+        let is_relay = self.relays.wanted.contains(node) || other.lists(self.node);
+        // Gossip of a site or a data centre doesn't depend on one host.
+        let is_near = own.shares_router(other) || !own.is_behind_nat() && !other.is_behind_nat();
+        let is_stranded = !pair.has_relay && !own.relays.is_empty();
+        is_relay || pair.is_live && (is_stranded || is_near && pair.has_relay)
+    }
+}

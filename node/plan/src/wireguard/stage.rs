@@ -1,0 +1,89 @@
+//! Moving a running cluster into WireGuard and back. Each host takes its next step when all live hosts have taken the one
+//! before, so any two of them have a way for their tunnels at all times.
+
+use serde::{Deserialize, Serialize};
+
+/// How far a host is inside of WireGuard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Stage {
+    /// It has no WireGuard link.
+    #[default]
+    Off,
+    /// It has the link and finds ways, but doesn't use them.
+    Ready,
+    /// It advertises its cluster address as a further one. Tunnels use that where it answers.
+    Both,
+    /// It advertises its cluster address alone.
+    On,
+}
+
+/// Another live host.
+#[derive(Clone, Copy, Debug)]
+pub struct Other {
+    /// Its stage.
+    pub stage: Stage,
+    /// Whether gossip reaches it at its cluster address.
+    pub answers_inside: bool,
+}
+
+impl Stage {
+    /// The next step towards on or off; `None` at the end.
+    pub fn towards(self, is_on: bool) -> Option<Self> {
+        match (self, is_on) {
+            (Self::Off, true) | (Self::Both, false) => Some(Self::Ready),
+            (Self::Ready, true) | (Self::On, false) => Some(Self::Both),
+            (Self::Both, true) => Some(Self::On),
+            (Self::Ready, false) => Some(Self::Off),
+            (Self::On, true) | (Self::Off, false) => None,
+        }
+    }
+
+    /// Whether a host at this stage has to wait for another one before its next step.
+    pub fn waits_for(self, is_on: bool, other: Other) -> bool {
+        match (self, is_on) {
+            (Self::Ready, true) => other.stage < self,
+            (Self::Both, true) => other.stage < self || !other.answers_inside,
+            (Self::Both | Self::Ready, false) => other.stage > self,
+            (Self::Off | Self::On, _) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn step(hosts: &mut [Stage], host: usize, is_on: bool) {
+        let own = hosts[host];
+        let waits =
+            |stage: &Stage| own.waits_for(is_on, Other { stage: *stage, answers_inside: true });
+        if !hosts.iter().any(waits) {
+            hosts[host] = own.towards(is_on).unwrap_or(own);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_two_hosts_keep_a_kind_of_address_in_common(
+            steps in prop::collection::vec((0..4_usize, prop::bool::weighted(0.1)), 0..200),
+        ) {
+            let (mut hosts, mut is_on) = ([Stage::Off; 4], true);
+            for (host, turns) in steps {
+                is_on ^= turns;
+                step(&mut hosts, host, is_on);
+                let has_outer_only = hosts.iter().any(|stage| *stage < Stage::Both);
+                prop_assert!(!has_outer_only || !hosts.contains(&Stage::On), "{hosts:?}");
+            }
+            (0..16).for_each(|turn| step(&mut hosts, turn % 4, is_on));
+            prop_assert_eq!(hosts, [if is_on { Stage::On } else { Stage::Off }; 4]);
+        }
+    }
+
+    #[test]
+    fn the_outer_address_is_kept_for_a_host_that_does_not_answer_inside() {
+        assert!(Stage::Both.waits_for(true, Other { stage: Stage::Both, answers_inside: false }));
+    }
+}

@@ -1,0 +1,231 @@
+//! One host, with the others played by hand. The simulator's scenario `routers` has whole clusters.
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use core::{net::SocketAddr, time::Duration};
+
+use netdb_gossip_core::{
+    identity::{ClusterId, Identity, NodeId},
+    time::Time,
+};
+
+use super::{
+    Announcement, DEFAULT_PORT, Device, DeviceChange, Keys, Member, Output, Peers, TICK, Way,
+    message::{Direct, Message, Relayed},
+};
+
+fn host(seed: u16) -> Announcement {
+    let mut bytes = [7; Identity::LEN];
+    bytes[..2].copy_from_slice(&seed.to_be_bytes());
+    let keys = Keys::new(ClusterId([1; 16]), &Identity::from_bytes(&bytes));
+    let mut host = keys.announcement(seed.into(), DEFAULT_PORT);
+    host.local.push([192, 168, 1, seed.to_be_bytes()[1]].into());
+    host
+}
+
+/// A host that has a direct way to a public one, by which all others are reached.
+struct Rig {
+    peers: Peers,
+    device: Device,
+    now: Time,
+    relay: Announcement,
+    dialled: Vec<SocketAddr>,
+    sent: Vec<Message>,
+}
+
+impl Rig {
+    fn new(others: &[Announcement]) -> Self {
+        let mut relay = host(1);
+        relay.is_public = true;
+        let (device, now) = (Device::default(), Time(0));
+        let peers = Peers::new(host(0), device.clone());
+        let mut rig = Self {
+            peers,
+            device,
+            now,
+            relay: relay.clone(),
+            dialled: Vec::new(),
+            sent: Vec::new(),
+        };
+        rig.members(others);
+        rig.hear(
+            &relay,
+            Message::Direct(Direct::Pong(Some(([198, 51, 100, 9], DEFAULT_PORT).into()))),
+        );
+        rig
+    }
+
+    fn members(&mut self, others: &[Announcement]) {
+        let member = |host: &Announcement| {
+            let mut announcement = host.clone();
+            announcement
+                .relays
+                .extend(Some(self.relay.node()).filter(|relay| *relay != host.node()));
+            (
+                host.node(),
+                Member { announcement: Arc::new(announcement), is_live: true, named: Vec::new() },
+            )
+        };
+        self.peers
+            .handle_members(self.now, others.iter().chain([&self.relay]).map(member).collect());
+        self.carry_out();
+    }
+
+    fn hear(&mut self, from: &Announcement, message: Message) {
+        self.peers.handle_message(self.now, from.addresses().link(), &message.encode());
+        self.carry_out();
+    }
+
+    fn ticks(&mut self, count: u32) {
+        for _ in 0..count {
+            self.now += TICK;
+            self.peers.handle_tick(self.now, self.device.clone());
+            self.carry_out();
+        }
+    }
+
+    fn carry_out(&mut self) {
+        while let Some(output) = self.peers.poll_output() {
+            match output {
+                Output::Change(change) => {
+                    if let DeviceChange::Set(set) = &change {
+                        self.dialled.extend(set.endpoint);
+                    }
+                    self.device.apply(&change);
+                }
+                Output::Send(_, bytes) => self.sent.extend(Message::decode(&bytes)),
+            }
+        }
+    }
+
+    /// Whether the kernel takes the cluster address of a host from that host itself.
+    fn is_direct(&self, host: &Announcement) -> bool {
+        self.device.0[&host.key()].allowed.contains(&host.addresses().cluster())
+    }
+
+    fn ways(&self) -> BTreeMap<NodeId, Way> {
+        self.peers.ways().collect()
+    }
+}
+
+#[test]
+fn a_relay_cannot_talk_a_pair_out_of_its_direct_way() {
+    let other = host(2);
+    let mut rig = Rig::new(core::slice::from_ref(&other));
+    assert!(!rig.is_direct(&other), "a new pair begins by the relay");
+    let (relay, pong) = (rig.relay.clone(), Message::Direct(Direct::Pong(None)));
+    rig.hear(&other, pong);
+    let turn = Relayed::Turn { round: 0, is_last: true };
+    for lie in [Relayed::Lost, Relayed::Agreed, turn].into_iter().cycle().take(9) {
+        rig.hear(&relay, Message::From(other.node(), lie));
+        rig.ticks(1);
+        rig.hear(&other, pong);
+        rig.ticks(9);
+        assert!(rig.is_direct(&other) && rig.dialled.is_empty(), "{lie:?}");
+    }
+    rig.hear(&relay, Message::From(other.node(), Relayed::Lost));
+    rig.ticks(4);
+    assert!(!rig.is_direct(&other), "without a pong it is believed");
+    assert!(rig.sent.contains(&Message::To(other.node(), Relayed::Agreed)));
+}
+
+#[test]
+fn a_silent_host_keeps_its_direct_way_until_it_agrees() {
+    let other = host(2);
+    let mut rig = Rig::new(core::slice::from_ref(&other));
+    rig.hear(&other, Message::Direct(Direct::Pong(None)));
+    rig.device.0.get_mut(&other.key()).unwrap().sent += 100;
+    rig.ticks(40);
+    assert!(rig.is_direct(&other) && rig.ways()[&other.node()] == Way::None);
+    rig.hear(&rig.relay.clone(), Message::From(other.node(), Relayed::Agreed));
+    assert!(!rig.is_direct(&other));
+}
+
+#[test]
+fn no_handshake_goes_to_loopback_metadata_or_back_into_the_link() {
+    let mut other = host(2);
+    other.is_public = true;
+    let wrong = ["127.0.0.1", "169.254.169.254", "244.0.0.9", "::1"];
+    other.local = wrong.map(|text| text.parse().unwrap()).into();
+    other.observed = ["224.0.0.1:9", "203.0.113.5:0"].map(|text| text.parse().unwrap()).into();
+    let mut rig = Rig::new(&[other]);
+    rig.ticks(20);
+    rig.dialled.dedup();
+    assert_eq!(rig.dialled, [([203, 0, 113, 5], DEFAULT_PORT).into()]);
+}
+
+#[test]
+fn a_large_cluster_has_direct_ways_only_for_hosts_that_talk() {
+    let behind_nat = |seed: u16| {
+        let mut host = host(seed);
+        host.observed.push(([203, 0, 113, seed.to_be_bytes()[1]], DEFAULT_PORT).into());
+        host
+    };
+    let others: Vec<Announcement> = (2..40).map(behind_nat).collect();
+    let mut rig = Rig::new(&others);
+    let has_tried = |rig: &Rig| {
+        let is_turn = |message: &Message| matches!(message, Message::To(_, Relayed::Turn { .. }));
+        rig.sent.iter().any(is_turn)
+    };
+    rig.ticks(20);
+    assert!(!has_tried(&rig) && rig.dialled.is_empty());
+    let busy = &others[5];
+    for packets in 1..=3 {
+        rig.peers.handle_sent(rig.now, Some(&[(busy.addresses().cluster(), packets)].into()));
+    }
+    rig.ticks(10);
+    assert!(has_tried(&rig));
+    rig.hear(busy, Message::Direct(Direct::Pong(None)));
+    rig.now += Duration::from_mins(10);
+    rig.ticks(1);
+    assert!(rig.is_direct(busy) && rig.sent.contains(&Message::Direct(Direct::Idle)));
+    rig.hear(busy, Message::Direct(Direct::Closed));
+    rig.ticks(1);
+    assert!(!rig.is_direct(busy) && rig.device.0[&busy.key()].keepalive == 0);
+}
+
+/// Two hosts with the same addresses, the one with the lower id first.
+fn namesakes() -> [Announcement; 2] {
+    let mut seen = BTreeMap::new();
+    let mut all = (2..u16::MAX).map(host).flat_map(|host| {
+        (0..8).map(move |draw| {
+            let mut host = host.clone();
+            host.draw = draw;
+            host
+        })
+    });
+    let mut pair =
+        all.find_map(|host| Some([seen.insert(host.addresses(), host.clone())?, host])).unwrap();
+    pair.sort_by_key(Announcement::node);
+    pair
+}
+
+#[test]
+fn of_two_hosts_with_one_address_the_higher_id_yields_and_others_keep_the_first() {
+    let [low, high] = namesakes();
+    let member = |host: &Announcement| {
+        let announcement = Arc::new(host.clone());
+        [(host.node(), Member { announcement, is_live: true, named: Vec::new() })].into()
+    };
+    for (own, other, yields) in [(&low, &high, false), (&high, &low, true)] {
+        let mut peers = Peers::new(own.clone(), Device::default());
+        peers.handle_members(Time(0), member(other));
+        assert_eq!(peers.own().addresses() != own.addresses(), yields);
+    }
+    let mut rig = Rig::new(core::slice::from_ref(&high));
+    rig.members(&[low.clone(), high.clone()]);
+    assert!(rig.ways().contains_key(&high.node()) && !rig.ways().contains_key(&low.node()));
+    let mut moved = high.clone();
+    assert!(moved.redraw(|_| true));
+    rig.members(&[low.clone(), moved]);
+    assert!(rig.ways().contains_key(&high.node()) && rig.ways().contains_key(&low.node()));
+}
+
+#[test]
+fn a_former_member_has_no_peer_and_no_address_at_the_relay() {
+    let other = host(2);
+    let mut rig = Rig::new(core::slice::from_ref(&other));
+    rig.members(&[]);
+    let relay = rig.relay.addresses();
+    let left: Vec<_> = rig.device.0.values().map(|peer| peer.allowed.clone()).collect();
+    assert_eq!(left, [[relay.cluster(), relay.link()].into()]);
+}

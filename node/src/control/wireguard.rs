@@ -1,0 +1,116 @@
+//! WireGuard between the hosts: its state, the way to each member, and the switch.
+
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    body::Bytes,
+    extract::{State, rejection::BytesRejection},
+};
+use netdb::{MemberInfo, MemberState, NodeId};
+use netnode_api::{
+    error::{Code, Problem},
+    hosts::Kind,
+    node::Who,
+    wireguard as api,
+};
+use netnode_plan::wireguard::{Stage, Way};
+
+use super::{
+    Control,
+    problem::{Refused, body, write_problem},
+};
+use crate::wireguard::{Shown, SwitchError};
+
+pub(super) async fn show(
+    State(control): State<Arc<Control>>,
+) -> Result<Json<api::WireGuard>, Refused> {
+    let (wireguard, members) = (&control.wireguard, control.db.members().await?);
+    let shown = wireguard.shown();
+    let host = |info: &MemberInfo| {
+        let announced =
+            wireguard.announcement(info.member.id).filter(|host| host.stage > Stage::Off);
+        let observed = announced.iter().flat_map(|host| &host.observed);
+        api::WireGuardHost {
+            node: who(info.member.id, &members),
+            is_up: info.state != MemberState::Failed,
+            stage: stage(announced.as_ref().map_or(Stage::Off, |host| host.stage)),
+            port: announced.as_ref().map(|host| host.port),
+            is_public: announced.as_ref().is_some_and(|host| host.is_public),
+            observed: observed.map(ToString::to_string).collect(),
+            way: way(&shown, info.member.id, &members),
+        }
+    };
+    let waits_for = wireguard.waits_for().await?;
+    Ok(Json(api::WireGuard {
+        on: wireguard.is_on(),
+        hosts: members.iter().filter(|info| info.state != MemberState::Left).map(host).collect(),
+        waits_for: waits_for.iter().map(|info| who(info.member.id, &members)).collect(),
+        obstacle: shown.obstacle.map(|obstacle| obstacle.to_string()),
+        mtu: (shown.own.stage > Stage::Off).then_some(shown.mtu),
+    }))
+}
+
+pub(super) async fn switch(
+    State(control): State<Arc<Control>>,
+    asked: Result<Bytes, BytesRejection>,
+) -> Result<Json<api::WireGuard>, Refused> {
+    let api::SwitchWireGuard { on, force } = body(asked)?;
+    let is_so = control.wireguard.is_on() == on;
+    control.wireguard.switch(on, force).await?;
+    if !is_so {
+        control
+            .note(Kind::Cluster, "WireGuard", None, if on { "switched on" } else { "switched off" })
+            .await;
+    }
+    show(State(control)).await
+}
+
+/// The way to a member, if both hosts have a link.
+pub(super) fn way(shown: &Shown, node: NodeId, members: &[MemberInfo]) -> Option<api::Way> {
+    Some(match shown.ways.get(&node)? {
+        Way::Direct(at) => api::Way::Direct { endpoint: at.map(|at| at.to_string()) },
+        Way::By(relay, _) => api::Way::Relayed { by: who(*relay, members) },
+        Way::None => api::Way::None,
+    })
+}
+
+fn who(node: NodeId, members: &[MemberInfo]) -> Who {
+    let name =
+        members.iter().find(|info| info.member.id == node).and_then(|info| info.name.as_ref());
+    Who { id: node.to_string(), name: name.map(ToString::to_string) }
+}
+
+fn stage(stage: Stage) -> api::Stage {
+    match stage {
+        Stage::Off => api::Stage::Off,
+        Stage::Ready => api::Stage::Ready,
+        Stage::Both => api::Stage::Both,
+        Stage::On => api::Stage::On,
+    }
+}
+
+impl From<SwitchError> for Refused {
+    fn from(error: SwitchError) -> Self {
+        let (code, hint) = match &error {
+            SwitchError::Older(_) => {
+                (Code::Conflict, "upgrade there, then run `netdbctl upgrade finish`")
+            }
+            SwitchError::Version(_) => {
+                (Code::Conflict, "`netdbctl upgrade finish` moves it on now")
+            }
+            SwitchError::Obstacles(_) => (Code::Conflict, "nothing was changed"),
+            SwitchError::Silent(_) => (
+                Code::Unreachable,
+                "--force switches the others; a host that returns follows by itself",
+            ),
+            SwitchError::Needed(_) => (
+                Code::Conflict,
+                "--force switches all the same: for hosts that have set `advertise`, or are about to leave",
+            ),
+            SwitchError::Write(error) => return write_problem(error).into(),
+            SwitchError::Stopped(stopped) => return (*stopped).into(),
+        };
+        Problem::new(code, error).with_hint(hint).into()
+    }
+}

@@ -1,0 +1,174 @@
+//! WireGuard: what keeps this host from having a link, and why a way is not direct or doesn't work.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use netdb::{MemberInfo, MemberState, NodeId, Stopped};
+use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_plan::{
+    host::firewall::{Barrier, Blocked, Opening, blocked_relay},
+    records::{Family, LinkName},
+    wireguard::{Announcement, DEFAULT_PORT, Detour, LINK, MESSAGE_PORT, Stage, Way},
+};
+use tokio::task::spawn_blocking;
+
+use super::{fault, firewall::Closed, warning};
+use crate::{
+    kernel::{forward_filters, input_filters, uplinks},
+    members::{called, in_short},
+    wireguard::{Shown, WireGuard},
+};
+
+/// The faults that `status` shows as well.
+pub(crate) fn of_link(wireguard: &WireGuard) -> Vec<Finding> {
+    let obstacle = wireguard.shown().obstacle;
+    let obstacle = obstacle
+        .map(|why| fault(Cause::WireGuard, format!("this host has no WireGuard link: {why}")));
+    let what = "another host runs with a copy of this node's state directory, and the two take WireGuard's packets from \
+                each other: on the copy stop netnode, run `netnode cleanup`, remove the state directory, and join anew";
+    obstacle.into_iter().chain(wireguard.is_copied().then(|| fault(Cause::Copy, what))).collect()
+}
+
+/// All findings. `down` are the members that don't answer at all.
+pub(super) async fn examine(
+    wireguard: &WireGuard,
+    members: &[MemberInfo],
+    down: &BTreeSet<NodeId>,
+) -> Result<Vec<Finding>, Stopped> {
+    let (shown, mut findings) = (wireguard.shown(), of_link(wireguard));
+    let waits_for = wireguard.waits_for().await?;
+    if !waits_for.is_empty() {
+        let hosts = in_short(waits_for.iter().map(called));
+        let what = format!(
+            "switching WireGuard waits for {hosts}: `netdbctl wireguard status` there shows whether the link is missing, \
+             or the way"
+        );
+        findings.push(warning(Cause::WireGuard, what));
+    }
+    if shown.own.stage == Stage::Off || shown.obstacle.is_some() {
+        return Ok(findings);
+    }
+    let mut reasons: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
+    for info in members {
+        let node = info.member.id;
+        let (Some(way), Some(other)) = (shown.ways.get(&node), wireguard.announcement(node)) else {
+            continue;
+        };
+        let answers = info.state == MemberState::Alive && !down.contains(&node);
+        let reason = reason(&shown, (*way, &other), (info.state, answers), members);
+        if let Some(reason) = reason {
+            reasons.entry(reason).or_default().push(called(info));
+        }
+    }
+    findings.extend(reasons.into_iter().map(|((is_fault, reason), hosts)| {
+        let what = format!("{}: {reason}", in_short(hosts.into_iter()));
+        Finding { is_fault, ..fault(Cause::WireGuard, what) }
+    }));
+    let (own, node) = (shown.own.clone(), shown.own.node());
+    let mut others = members.iter().filter_map(|info| wireguard.announcement(info.member.id));
+    let is_relay =
+        own.is_public && own.forwards || others.any(|other| other.relays.first() == Some(&node));
+    findings.extend(spawn_blocking(move || filters(&own, is_relay)).await.unwrap_or_default());
+    Ok(findings)
+}
+
+/// Why the way to a host is no better, and whether that is a fault.
+fn reason(
+    shown: &Shown,
+    (way, other): (Way, &Announcement),
+    (state, answers): (MemberState, bool),
+    members: &[MemberInfo],
+) -> Option<(bool, String)> {
+    let host =
+        |node| members.iter().find(|info| info.member.id == node).map(called).unwrap_or_default();
+    let port = other.port;
+    Some(match way {
+        Way::By(relay, _) if !answers => {
+            let relay = host(relay);
+            (
+                true,
+                format!(
+                    "packets go by {relay}, and get no answer; `netdbctl doctor` on {relay} says whether it drops them"
+                ),
+            )
+        }
+        Way::By(relay, Detour::Failed) => {
+            (false, format!("reached by {}, since {}", host(relay), no_direct_way(shown, other)))
+        }
+        Way::None if other.is_public && !shown.reaches_public => {
+            let what = format!(
+                "no answer at UDP port {port}, which WireGuard needs: it is down, a firewall on the way or of its cloud \
+                 drops that port, or this host was evicted. Public hosts that joined while this one was away \
+                 can't stand in for it"
+            );
+            (true, what)
+        }
+        Way::None if state == MemberState::Alive => {
+            let what = format!(
+                "there is no direct way, and no member reaches both hosts. Let UDP port {port} in there, or UDP port {} here",
+                shown.own.port
+            );
+            (true, what)
+        }
+        Way::Direct(_) | Way::By(..) | Way::None => return None,
+    })
+}
+
+fn no_direct_way(shown: &Shown, other: &Announcement) -> String {
+    let help = format!(
+        "To get a direct way, have one of the routers forward UDP port {DEFAULT_PORT} to its host, and set \
+         `wireguard_port = {DEFAULT_PORT}` and `wireguard_endpoint` there"
+    );
+    if other.is_public {
+        format!(
+            "its UDP port {} does not answer: a firewall there or on the way drops it",
+            other.port
+        )
+    } else if shown.own.is_public {
+        format!(
+            "nothing from there arrives at UDP port {} here: a firewall here or on the way drops it",
+            shown.own.port
+        )
+    } else if shown.own.shares_router(other) {
+        "both are behind one router, and their own addresses don't reach each other".to_owned()
+    } else if shown.has_varying_port {
+        format!("this host's router gives it another port for each destination. {help}")
+    } else {
+        format!("both are behind NAT, and the routers let no direct way through. {help}")
+    }
+}
+
+/// What this host's own packet filters drop of WireGuard. Blocks.
+fn filters(own: &Announcement, is_relay: bool) -> Vec<Finding> {
+    let links = uplinks(&[]).map(|seen| seen.foreign).unwrap_or_default().into_keys();
+    let (inside, outside): (Vec<LinkName>, _) = links.partition(|link| link.as_str() == LINK);
+    let others = input_filters().unwrap_or_default();
+    let needs = [
+        (&outside, own.port, "WireGuard needs on a host that others dial", own.is_public),
+        (&inside, MESSAGE_PORT, "hosts need inside of WireGuard to find direct ways", true),
+    ];
+    let mut findings = Vec::new();
+    for (links, port, needed, _) in needs.into_iter().filter(|(.., is_needed)| *is_needed) {
+        let opening = Opening::Udp(port);
+        let barriers = Barrier::certain(&others, links, Family::V4, opening).into_iter();
+        findings.extend(barriers.map(|barrier| {
+            Closed { opening, barrier, is_certain: true, is_inside: port == MESSAGE_PORT }
+                .finding(needed, true)
+        }));
+    }
+    let forward = if is_relay { forward_filters().unwrap_or_default() } else { Vec::new() };
+    findings.extend(blocked_relay(&forward).into_iter().map(
+        |Blocked { table, chain, command, .. }| {
+            let what = format!(
+                "{table}/{chain} drops what this host forwards for members without a direct way"
+            );
+            // netnode's own table lets nothing else through.
+            Finding {
+                command: Some(command),
+                place: Some(Place::Here),
+                is_safe: true,
+                ..fault(Cause::Firewall, what)
+            }
+        },
+    ));
+    findings
+}

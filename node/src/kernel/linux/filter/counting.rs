@@ -1,0 +1,115 @@
+//! Parts of tables that count packets in sets, and belong to a socket (Linux 5.12).
+
+use std::io;
+
+use netnode_plan::host::firewall::LINK_NAME;
+
+use super::{
+    body, message,
+    numbers::{self, GETSETELEM, LIST_ELEM, data, dynset, expr},
+};
+use crate::kernel::linux::{
+    attributes::{Attributes, Read},
+    socket::Socket,
+};
+
+/// The one chain of such a table.
+const CHAIN: &str = "count";
+/// Keys that are counted at a time; further ones are not.
+const MAX_KEYS: u32 = 65_535;
+/// How long a key is remembered without a packet, in milliseconds.
+const MEMORY_MS: u64 = 60_000;
+
+/// An expression by its name.
+pub(super) type Expression = (&'static str, Attributes);
+
+fn new() -> Attributes {
+    Attributes::default()
+}
+
+pub(super) fn table(name: &str) -> Attributes {
+    use numbers::table::{FLAGS, NAME, OWNER};
+    new().text(NAME, name).number(FLAGS, OWNER)
+}
+
+pub(super) fn chain(table: &str, hook: u32) -> Attributes {
+    use numbers::chain::{HOOK, HOOKNUM, NAME, PRIORITY, TABLE, TYPE};
+    let hook = new().number(HOOKNUM, hook).signed(PRIORITY, 0);
+    new().text(TABLE, table).text(NAME, CHAIN).nest(HOOK, hook).text(TYPE, "filter")
+}
+
+/// A set whose keys have so many bytes.
+pub(super) fn set(table: &str, name: &str, id: u32, length: u32) -> Attributes {
+    use numbers::set;
+    new()
+        .text(set::TABLE, table)
+        .text(set::NAME, name)
+        .number(set::FLAGS, set::TIMED | set::DYNAMIC)
+        .number(set::KEY_TYPE, 0)
+        .number(set::KEY_LEN, length)
+        .number(set::ID, id)
+        .nest(set::DESCRIPTION, new().number(set::SIZE, MAX_KEYS))
+        .bytes(set::TIMEOUT, &MEMORY_MS.to_be_bytes())
+}
+
+pub(super) fn rule(table: &str, expressions: Vec<Expression>) -> Attributes {
+    use numbers::rule::{CHAIN as IN_CHAIN, EXPRESSIONS, TABLE};
+    let list = expressions.into_iter().fold(new(), |list, (name, inner)| {
+        list.nest(LIST_ELEM, new().text(expr::NAME, name).nest(expr::DATA, inner))
+    });
+    new().text(TABLE, table).text(IN_CHAIN, CHAIN).nest(EXPRESSIONS, list)
+}
+
+/// Loads a fact of a packet into the first register.
+pub(super) fn meta(key: u32) -> Expression {
+    ("meta", new().number(expr::META_KEY, key).number(expr::META_DREG, 1))
+}
+
+/// Compares the first register.
+pub(super) fn compare(operation: u32, value: &[u8]) -> Expression {
+    let what = new().number(expr::CMP_SREG, 1).number(expr::CMP_OP, operation);
+    ("cmp", what.nest(expr::CMP_DATA, new().bytes(data::VALUE, value)))
+}
+
+pub(super) fn load(base: u32, offset: u32, length: u32, into: u32) -> Expression {
+    let what = new().number(expr::PAYLOAD_DREG, into).number(expr::PAYLOAD_BASE, base);
+    ("payload", what.number(expr::PAYLOAD_OFFSET, offset).number(expr::PAYLOAD_LEN, length))
+}
+
+/// Counts the packet under the key that begins in a register.
+pub(super) fn count(set: &str, key: u32) -> Expression {
+    let counter = new().text(expr::NAME, "counter").nest(expr::DATA, new());
+    let update = new().text(dynset::SET, set).number(dynset::OPERATION, dynset::UPDATE);
+    ("dynset", update.number(dynset::KEY, key).nest(dynset::EXPRESSION, counter))
+}
+
+/// The name of a link, as rules compare it.
+pub(super) fn link(name: &str) -> Vec<u8> {
+    let mut bytes = name.as_bytes().to_vec();
+    bytes.resize(LINK_NAME, 0);
+    bytes
+}
+
+/// Hands over each key of a set, with its bytes and packets.
+pub(super) fn read(
+    socket: &mut Socket,
+    family: u8,
+    (table, name): (&str, &str),
+    mut take: impl FnMut(&[u8], u64, u64),
+) -> io::Result<()> {
+    use numbers::set;
+    let which = new().text(set::LIST_TABLE, table).text(set::LIST_SET, name);
+    let mut counted = |element: Read<'_>| {
+        let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?;
+        let counter = element.nested(set::ELEM_EXPRESSION)?.nested(expr::DATA)?;
+        let number = |kind| counter.get(kind)?.try_into().ok().map(u64::from_be_bytes);
+        take(key, number(expr::COUNTER_BYTES)?, number(expr::COUNTER_PACKETS)?);
+        Some(())
+    };
+    socket.stream_raw(message(GETSETELEM, 0, family, &which.end()), |part| {
+        let list = body(part).and_then(|read| read.nested(set::LIST_ELEMENTS));
+        for (_, element) in list.into_iter().flat_map(Read::all) {
+            counted(Read(element));
+        }
+    })
+}

@@ -1,0 +1,273 @@
+//! The host's WireGuard link and its peers.
+//!
+//! The link has no mark of ours: for all other parts of netnode it is an uplink, as that of any VPN.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use ipnet::IpNet;
+use netlink_packet_core::{
+    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NlasIterator, Parseable,
+};
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
+};
+use netlink_packet_wireguard::{
+    WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr as IpAttribute,
+    WireguardAttribute as Attribute, WireguardCmd, WireguardPeer,
+    WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
+};
+use netnode_plan::wireguard::{Addresses, CLUSTER_RANGE, Device, DeviceChange, Key, LINK, Peer};
+use nix::libc::{ENODEV, ENOENT, EOPNOTSUPP};
+
+use super::{
+    forwarding::read_number,
+    generic, nets,
+    socket::{Raw, Socket},
+    write,
+};
+
+/// The most allowed IPs in one message: an attribute has 64 KiB at most.
+const MAX_ALLOWED: usize = 1024;
+
+/// The link as it should be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct LinkSetup {
+    /// WireGuard's private key.
+    pub private: [u8; 32],
+    /// Its public key.
+    pub public: Key,
+    /// Its UDP port.
+    pub port: u16,
+    /// Its addresses.
+    pub addresses: Addresses,
+    /// Its MTU in bytes.
+    pub mtu: u32,
+}
+
+/// The link in this process's namespace, which may not exist yet. Calls block until the kernel answers.
+#[derive(Debug)]
+pub struct WireGuardLink {
+    route: Socket,
+    generic: Socket,
+    family: u16,
+}
+
+/// What the kernel has of the link.
+#[derive(Debug, Default)]
+pub struct SeenWireGuard {
+    /// Its public key.
+    pub public: Option<Key>,
+    /// Its UDP port.
+    pub port: u16,
+    /// Its peers.
+    pub device: Device,
+}
+
+impl WireGuardLink {
+    /// Has the kernel load WireGuard, and changes nothing else.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::Unsupported`]: the kernel has no WireGuard.
+    pub fn open() -> io::Result<Self> {
+        let mut generic = Socket::generic()?;
+        let family = generic::family(&mut generic, "wireguard").map_err(unsupported)?;
+        Ok(Self { route: Socket::route()?, generic, family })
+    }
+
+    /// Reads the link; `None` if there is none.
+    ///
+    /// # Errors
+    /// This process may not, or [`io::ErrorKind::AlreadyExists`]: a link of another kind has its name.
+    pub fn look(&mut self) -> io::Result<Option<SeenWireGuard>> {
+        let parts = match self.generic.dump_raw(&self.message(WireguardCmd::GetDevice, Vec::new()))
+        {
+            Ok(parts) => parts,
+            Err(error) if error.raw_os_error() == Some(ENODEV) => return Ok(None),
+            Err(error) if error.raw_os_error() == Some(EOPNOTSUPP) => {
+                return Err(io::ErrorKind::AlreadyExists.into());
+            }
+            Err(error) => return Err(error),
+        };
+        let mut seen = SeenWireGuard::default();
+        for part in &parts {
+            for attribute in NlasIterator::new(part.get(generic::HEADER..).unwrap_or_default()) {
+                match Attribute::parse(&attribute.map_err(io::Error::other)?)
+                    .map_err(io::Error::other)?
+                {
+                    Attribute::PublicKey(key) => seen.public = Some(Key(key)),
+                    Attribute::ListenPort(port) => seen.port = port,
+                    Attribute::Peers(peers) => {
+                        for peer in &peers {
+                            add(&mut seen.device, peer);
+                        }
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(Some(seen))
+    }
+
+    /// Creates the link, or changes what differs. Returns its index.
+    ///
+    /// # Errors
+    /// The kernel refuses; [`io::ErrorKind::AddrInUse`] if the port is taken.
+    pub fn set_up(&mut self, setup: &LinkSetup) -> io::Result<u32> {
+        let seen = if let Some(seen) = self.look()? {
+            seen
+        } else {
+            let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]);
+            self.change(
+                RouteNetlinkMessage::NewLink(named(Some(kind))),
+                NLM_F_CREATE | NLM_F_EXCL,
+            )?;
+            SeenWireGuard::default()
+        };
+        if (seen.public, seen.port) != (Some(setup.public), setup.port) {
+            self.set(vec![
+                Attribute::PrivateKey(setup.private),
+                Attribute::ListenPort(setup.port),
+            ])?;
+        }
+        let asked = self.route.ask(RouteNetlinkMessage::GetLink(named(None)), NLM_F_REQUEST)?;
+        let Some(RouteNetlinkMessage::NewLink(link)) = asked else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        let mtu = LinkAttribute::Mtu(setup.mtu);
+        if !link.header.flags.contains(LinkFlags::Up) || !link.attributes.contains(&mtu) {
+            let mut up = named(Some(mtu));
+            (up.header.flags, up.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
+            self.change(RouteNetlinkMessage::SetLink(up), 0)?;
+        }
+        self.set_addresses(link.header.index, setup.addresses)?;
+        let forwarding = format!("/proc/sys/net/ipv4/conf/{LINK}/forwarding");
+        if read_number(&forwarding) == Some(0) {
+            fs::write(forwarding, "1")?;
+        }
+        Ok(link.header.index)
+    }
+
+    fn set_addresses(&mut self, index: u32, addresses: Addresses) -> io::Result<()> {
+        let length = CLUSTER_RANGE.prefix_len();
+        let wanted =
+            [addresses.cluster(), addresses.link()].map(|at| IpNet::new_assert(at.into(), length));
+        let all = nets::addresses(&mut self.route)?.into_iter();
+        let there: BTreeSet<IpNet> =
+            all.filter(|(link, _)| link.as_str() == LINK).map(|(_, net)| net).collect();
+        let message = |net: &IpNet| write::address(index, net.addr(), net.prefix_len());
+        // First, since removing the first address of a subnet removes the others in it.
+        for stale in there.iter().filter(|net| !wanted.contains(net)) {
+            self.change(RouteNetlinkMessage::DelAddress(message(stale)), 0)?;
+        }
+        for missing in wanted.iter().filter(|net| !there.contains(net)) {
+            self.change(RouteNetlinkMessage::NewAddress(message(missing)), NLM_F_CREATE)?;
+        }
+        Ok(())
+    }
+
+    /// Changes a peer.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn apply(&mut self, change: &DeviceChange) -> io::Result<()> {
+        let change = match change {
+            DeviceChange::Remove(key) => {
+                return self
+                    .set_peer(*key, vec![PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)]);
+            }
+            DeviceChange::Set(change) => change,
+        };
+        let mut attributes = vec![PeerAttribute::PersistentKeepalive(change.keepalive)];
+        attributes.extend(change.endpoint.map(PeerAttribute::Endpoint));
+        let replace = PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps);
+        attributes.extend(change.replaces_allowed.then_some(replace));
+        let allowed = |some: &[Ipv4Addr]| {
+            PeerAttribute::AllowedIps(some.iter().copied().map(alone).collect())
+        };
+        let mut chunks = change.allowed.chunks(MAX_ALLOWED);
+        attributes.extend(chunks.next().map(allowed));
+        self.set_peer(change.key, attributes)?;
+        chunks.try_for_each(|chunk| self.set_peer(change.key, vec![allowed(chunk)]))
+    }
+
+    /// Removes the link, if there is one.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn remove(&mut self) -> io::Result<()> {
+        match self.look() {
+            Ok(Some(_)) => self.change(RouteNetlinkMessage::DelLink(named(None)), 0),
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            Ok(None) | Err(_) => Ok(()),
+        }
+    }
+
+    fn change(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
+        self.route.ask(message, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
+    }
+
+    fn set_peer(&mut self, Key(key): Key, mut attributes: Vec<PeerAttribute>) -> io::Result<()> {
+        attributes.push(PeerAttribute::PublicKey(key));
+        self.set(vec![Attribute::Peers(vec![WireguardPeer(attributes)])])
+    }
+
+    fn set(&mut self, attributes: Vec<Attribute>) -> io::Result<()> {
+        let message = self.message(WireguardCmd::SetDevice, attributes);
+        self.generic.ask_raw(Raw { flags: message.flags | NLM_F_ACK, ..message }).map(drop)
+    }
+
+    fn message(&self, command: WireguardCmd, mut attributes: Vec<Attribute>) -> Raw {
+        attributes.push(Attribute::IfName(LINK.to_owned()));
+        let mut bytes = vec![0; attributes.as_slice().buffer_len()];
+        attributes.as_slice().emit(&mut bytes);
+        generic::message(self.family, command.into(), &bytes)
+    }
+}
+
+fn unsupported(error: io::Error) -> io::Error {
+    if error.raw_os_error() == Some(ENOENT) { io::ErrorKind::Unsupported.into() } else { error }
+}
+
+fn named(more: Option<LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::IfName(LINK.to_owned()));
+    message.attributes.extend(more);
+    message
+}
+
+fn alone(address: Ipv4Addr) -> WireguardAllowedIp {
+    let family = IpAttribute::Family(WireguardAddressFamily::Ipv4);
+    WireguardAllowedIp(vec![family, IpAttribute::IpAddr(address.into()), IpAttribute::Cidr(32)])
+}
+
+/// Adds a peer of a dump. One with many allowed IPs comes in several parts.
+fn add(device: &mut Device, WireguardPeer(attributes): &WireguardPeer) {
+    let key = attributes.iter().find_map(|attribute| match attribute {
+        PeerAttribute::PublicKey(key) => Some(Key(*key)),
+        _ => None,
+    });
+    let Some(key) = key else { return };
+    let peer: &mut Peer = device.0.entry(key).or_default();
+    for attribute in attributes {
+        match attribute {
+            PeerAttribute::Endpoint(at) => peer.endpoint = Some(*at),
+            PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive = *seconds,
+            PeerAttribute::RxBytes(bytes) => peer.received = *bytes,
+            PeerAttribute::TxBytes(bytes) => peer.sent = *bytes,
+            PeerAttribute::AllowedIps(all) => {
+                peer.allowed.extend(all.iter().flat_map(|ip| &ip.0).filter_map(
+                    |part| match part {
+                        IpAttribute::IpAddr(IpAddr::V4(address)) => Some(*address),
+                        _ => None,
+                    },
+                ));
+            }
+            _ => {}
+        }
+    }
+}

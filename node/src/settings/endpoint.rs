@@ -1,0 +1,62 @@
+//! The name at which other hosts reach this one's WireGuard, as text.
+
+use netnode_plan::wireguard::Announcement;
+
+use super::text::Text;
+
+/// A host name or address, with or without a port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint(pub(crate) String);
+
+impl Endpoint {
+    /// The host and the port in such a text; `None` if it is none.
+    pub(crate) fn split(text: &str) -> Option<(&str, Option<u16>)> {
+        let (host, port) = match text.rsplit_once(':') {
+            // Not the last part of an address of IPv6.
+            Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
+                (host, Some(port.parse().ok().filter(|port| *port != 0)?))
+            }
+            _ => (text, None),
+        };
+        let host = host.trim_matches(['[', ']']);
+        (Announcement::is_name(text) && !host.is_empty()).then_some((host, port))
+    }
+}
+
+impl Text for Option<Endpoint> {
+    fn read(text: &str) -> Result<Self, String> {
+        match Endpoint::split(text) {
+            Some(_) => Ok(Some(Endpoint(text.to_owned()))),
+            None if text.is_empty() => Ok(None),
+            None => Err(
+                "expected a host name or address, with or without a port: home.example.org:7941"
+                    .to_owned(),
+            ),
+        }
+    }
+
+    fn show(&self) -> Option<String> {
+        self.as_ref().map(|Endpoint(text)| text.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_may_be_left_out_with_every_kind_of_host() {
+        for (text, host, port) in [
+            ("home.example.org", "home.example.org", None),
+            ("192.0.2.1:9", "192.0.2.1", Some(9)),
+            ("2001:db8::1", "2001:db8::1", None),
+            ("[2001:db8::1]", "2001:db8::1", None),
+            ("[2001:db8::1]:9", "2001:db8::1", Some(9)),
+        ] {
+            assert_eq!(Endpoint::split(text), Some((host, port)));
+        }
+        for wrong in ["", ":9", "a:0", "a:70000", "a b", "udp://a"] {
+            assert_eq!(Endpoint::split(wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! This host as WireGuard sees it: its settings, its uplinks, and what keeps it from having a link.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    num::NonZeroU16,
+};
+
+use netnode_plan::{
+    host::firewall::blocked_relay,
+    wireguard::{
+        Announcement, DEFAULT_PORT, LINK, MAX_LOCAL, MAX_MTU, MIN_MTU, OVERHEAD, RANGE, is_inside,
+        is_public,
+    },
+};
+use serde::{Deserialize, Serialize};
+
+use super::store::Outside;
+use crate::{
+    kernel::{WireGuardLink, forward_filters, host_nets, uplinks},
+    settings::{Settings, Switch},
+};
+
+/// Addresses reserved for documentation. Packets to them would take the default routes.
+const FAR: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// Why a host can't have a link. Other hosts show it, so it has no text of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error(
+        "the kernel has no WireGuard: it needs Linux 5.6 or later, with the module `wireguard`"
+    )]
+    Kernel,
+    #[error(
+        "UDP port {0} is taken by another program: end that, or set `wireguard_port` to a free one"
+    )]
+    Port(u16),
+    #[error(
+        "UDP port {0} is taken at all addresses, and netnode needs it inside of WireGuard: `ss -ulpn` shows by whom"
+    )]
+    MessagePort(u16),
+    #[error("a link of another kind is called {LINK}: rename it")]
+    Name,
+    #[error("another link has {0}, and WireGuard needs all of {RANGE}: give it another address")]
+    Range(IpAddr),
+    #[error(
+        "netnode listens at {0}, and not inside of WireGuard: set `listen` to \"0.0.0.0:7940\", or leave it out"
+    )]
+    Listen(SocketAddr),
+    #[error("the link {LINK} can't be set up: {}", io::Error::from_raw_os_error(*.0))]
+    Refused(i32),
+}
+
+impl Obstacle {
+    /// What an error of the kernel means for a link with this port.
+    pub(super) fn of(error: &io::Error, port: u16) -> Self {
+        match error.kind() {
+            io::ErrorKind::Unsupported => Self::Kernel,
+            io::ErrorKind::AddrInUse => Self::Port(port),
+            io::ErrorKind::AlreadyExists => Self::Name,
+            _ => Self::Refused(error.raw_os_error().unwrap_or(nix::libc::EIO)),
+        }
+    }
+}
+
+/// The settings that concern WireGuard.
+#[derive(Debug)]
+pub(crate) struct Host {
+    pub(super) listen: SocketAddr,
+    /// What the host advertises outside of WireGuard.
+    pub(super) advertise: Option<SocketAddr>,
+    pub(super) further: Vec<IpAddr>,
+    pub(super) port: Option<u16>,
+    name: Option<String>,
+    forwards: bool,
+}
+
+/// The host's way out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Uplink {
+    /// The addresses at which others may reach it.
+    local: Vec<IpAddr>,
+    /// The MTU of the WireGuard link over it, in bytes.
+    pub(super) mtu: u32,
+    is_public: bool,
+    is_filtered: bool,
+}
+
+impl From<&Settings> for Host {
+    fn from(settings: &Settings) -> Self {
+        Self {
+            listen: settings.listen,
+            advertise: settings.advertise,
+            further: settings.advertise_further.0.clone(),
+            port: settings.wireguard_port.map(NonZeroU16::get),
+            name: settings.wireguard_endpoint.clone().map(|name| name.0),
+            forwards: settings.wireguard_relay == Switch::On,
+        }
+    }
+}
+
+impl Host {
+    /// Checks whether the host can have a link, and changes nothing. Blocks.
+    pub(crate) fn check(&self) -> Result<(), Obstacle> {
+        self.check_listen()?;
+        let addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
+        let mut others =
+            addresses.iter().filter(|(link, _)| link.as_str() != LINK).map(|(_, net)| net.addr());
+        others.find(|at| is_inside(*at)).map_or(Ok(()), |at| Err(Obstacle::Range(at)))?;
+        let port = self.port.unwrap_or(DEFAULT_PORT);
+        let seen = WireGuardLink::open().and_then(|mut link| link.look());
+        if seen.map_err(|error| Obstacle::of(&error, port))?.is_some() {
+            return Ok(());
+        }
+        let anywhere = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
+        let is_taken = |at: &IpAddr| {
+            UdpSocket::bind((*at, port))
+                .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        };
+        if anywhere.iter().any(is_taken) { Err(Obstacle::Port(port)) } else { Ok(()) }
+    }
+
+    /// Checks that gossip is heard at the cluster address.
+    pub(super) fn check_listen(&self) -> Result<(), Obstacle> {
+        let is_everywhere = self.listen.ip().is_unspecified() && self.listen.port() != 0;
+        is_everywhere.then_some(()).ok_or(Obstacle::Listen(self.listen))
+    }
+
+    /// Reads the uplink: the address `outside` if the host has it, and the default routes, or all links of a host without
+    /// one. Blocks.
+    pub(super) fn uplink(&self, outside: Outside) -> Uplink {
+        let seen = uplinks(&FAR).ok();
+        let routes = seen
+            .iter()
+            .flat_map(|seen| seen.underlays.values())
+            .map(|route| (route.from, route.mtu));
+        let routes: Vec<(IpAddr, u32)> = routes.collect();
+        let mut addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
+        addresses.retain(|(_, net)| routes.is_empty() || Some(net.addr()) == outside.address);
+        addresses.sort_by_key(|(_, net)| Some(net.addr()) != outside.address);
+        let mtu = |link| seen.as_ref()?.foreign.get(link).copied();
+        let own = addresses.iter().filter_map(|(link, net)| Some((net.addr(), mtu(link)?)));
+        let found: Vec<(IpAddr, u32)> =
+            own.chain(routes).filter(|(at, _)| !is_inside(*at)).collect();
+        let mtu = found.iter().map(|(_, mtu)| mtu.saturating_sub(OVERHEAD)).fold(MAX_MTU, Ord::min);
+        let set = self.further.iter().copied().chain(self.advertise.map(|at| at.ip()));
+        let mut local = Vec::new();
+        for at in set.chain(found.into_iter().map(|(at, _)| at)) {
+            local.extend(Some(at).filter(|at| !local.contains(at)));
+        }
+        local.truncate(MAX_LOCAL);
+        // Most hosts with a public address of IPv6 are behind a firewall.
+        let has_public = local.iter().any(|at| at.is_ipv4() && is_public(*at));
+        let is_public = has_public || outside.was_dialled || self.name.is_some();
+        let is_filtered =
+            is_public && !blocked_relay(&forward_filters().unwrap_or_default()).is_empty();
+        Uplink { local, mtu: mtu.max(MIN_MTU), is_public, is_filtered }
+    }
+
+    /// Enters the settings and the uplink into the host's announcement.
+    pub(super) fn describe(&self, uplink: &Uplink, own: &mut Announcement) {
+        (own.is_public, own.is_filtered) = (uplink.is_public, uplink.is_filtered);
+        (own.gossip_port, own.mtu) = (self.listen.port(), uplink.mtu);
+        own.local.clone_from(&uplink.local);
+        own.name.clone_from(&self.name);
+        own.forwards = self.forwards;
+    }
+}
+
+impl Default for Uplink {
+    fn default() -> Self {
+        Self { local: Vec::new(), mtu: MAX_MTU, is_public: false, is_filtered: false }
+    }
+}

@@ -1,0 +1,203 @@
+//! What a joiner and a member tell each other by TCP, before the joiner is admitted.
+//!
+//! The joiner asks for the announcements, checks that it can have a link, and hands in its own. So a host that can't is
+//! never admitted, and one that is admitted is a peer of the others before it starts.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use netdb::{Attempts, JoinError, Joiner, JoinerQuestion, JoinerQuestions, NodeId};
+use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Directory, Keys, Stage, is_public};
+use serde::{Deserialize, Serialize};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use super::{
+    Host, WireGuard,
+    publish::unix_secs,
+    store::{Outside, Remembered, Row, Stored},
+};
+use crate::{
+    Failure,
+    kernel::{Uplinks, uplinks},
+    settings::Endpoint,
+};
+
+/// The most announcements in an answer, those of public hosts first. The joiner learns of the rest by gossip.
+const MAX_ROWS: usize = 256;
+/// How long further members may take to say who they are.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Question {
+    /// Answered with [`Greeting`].
+    Hello,
+    /// Answered with a text if it is refused, else with null.
+    Announce {
+        row: Row,
+        /// The address at which the joiner has reached the member.
+        dialled: IpAddr,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct Greeting {
+    node: NodeId,
+    /// `None` in a cluster without WireGuard.
+    rows: Option<Vec<Row>>,
+}
+
+/// A member as `netnode join` was given it, and its addresses.
+pub(crate) type Given = (String, Vec<SocketAddr>);
+
+/// Answers joiners until the node stops.
+pub(super) async fn serve(wireguard: WireGuard, mut joiners: JoinerQuestions) {
+    while let Some(question) = joiners.next().await {
+        let answer = match serde_json::from_slice(question.body()) {
+            Ok(Question::Hello) => serde_json::to_vec(&greeting(&wireguard)),
+            Ok(Question::Announce { row, dialled }) => {
+                wireguard.outside.send_modify(|outside| {
+                    outside.address = outside.address.or(Some(dialled));
+                    outside.was_dialled |= is_public(dialled);
+                });
+                serde_json::to_vec(&announce(&wireguard, &question, &row).await.err())
+            }
+            Err(error) => Err(error),
+        };
+        question.answer(answer.unwrap_or_default());
+    }
+}
+
+fn greeting(wireguard: &WireGuard) -> Greeting {
+    let known = wireguard.known();
+    let mut hosts: Vec<_> =
+        known.directory.iter().filter(|(node, _)| known.members.contains_key(node)).collect();
+    hosts.sort_by_key(|(node, host)| (*node != wireguard.db.id(), !host.is_public, host.since));
+    let rows = hosts.iter().filter_map(|(node, _)| known.directory.row(*node).cloned().map(Row));
+    // Half way in or out, the joiner begins outside and follows.
+    let is_on = wireguard.is_on() && wireguard.shown().own.stage == Stage::On;
+    Greeting { node: wireguard.db.id(), rows: is_on.then(|| rows.take(MAX_ROWS).collect()) }
+}
+
+async fn announce(
+    wireguard: &WireGuard,
+    question: &JoinerQuestion,
+    Row(row): &Row,
+) -> Result<(), String> {
+    let host =
+        Announcement::open(wireguard.db.cluster(), row).map_err(|error| error.to_string())?;
+    let known = wireguard.known();
+    let has_them = |(node, other): (NodeId, &Arc<Announcement>)| {
+        node != question.from() && other.addresses() == host.addresses()
+    };
+    if host.node() != question.from() || known.directory.iter().any(has_them) {
+        return Err("another host has its addresses inside of WireGuard: join again".to_owned());
+    }
+    let written = wireguard.table.upsert(question.from().0, row.to_vec()).await;
+    written.map(drop).map_err(|error| error.to_string())
+}
+
+/// Prepares a join. Returns the addresses to join at, and what to store if the cluster has WireGuard.
+pub(crate) async fn prepare(
+    joiner: &Joiner,
+    host: Host,
+    given: &[Given],
+) -> Result<(Vec<SocketAddr>, Option<Stored>), Failure> {
+    let mut addresses: Vec<SocketAddr> = given.iter().flat_map(|(_, of)| of).copied().collect();
+    let (place, greeting) = first_greeting(joiner, &addresses).await?;
+    // Those before it don't answer.
+    addresses.rotate_left(place);
+    let (Some(Greeting { rows: Some(rows), .. }), Some(member)) =
+        (greeting, addresses.first().copied())
+    else {
+        return Ok((addresses, None));
+    };
+    let towards = |seen: Uplinks| seen.underlays.into_values().next().map(|route| route.from);
+    let look = move || {
+        let outside =
+            Outside { address: uplinks(&[member.ip()]).ok().and_then(towards), was_dialled: false };
+        host.check().map(|()| (host.uplink(outside), outside, host))
+    };
+    let (uplink, outside, host) =
+        spawn_blocking(look).await.map_err(Failure::new)?.map_err(|obstacle| {
+            Failure::new(format!("this cluster runs over WireGuard, and on this host {obstacle}"))
+        })?;
+    let mut directory = Directory::new(joiner.cluster());
+    let rows: Vec<Row> =
+        rows.into_iter().take(MAX_ROWS).filter(|row| directory.insert(&row.0).is_ok()).collect();
+    if rows.is_empty() {
+        return Err(
+            Failure::new(format!("the member at {member} is just starting")).with_hint("try again")
+        );
+    }
+    let newest = directory.iter().map(|(_, other)| other.since).max().unwrap_or_default();
+    let keys = Keys::new(joiner.cluster(), joiner.identity());
+    let mut own = keys
+        .announcement(unix_secs().max(newest.saturating_add(1)), host.port.unwrap_or(DEFAULT_PORT));
+    (own.stage, own.serial) = (Stage::On, unix_secs());
+    host.describe(&uplink, &mut own);
+    let node = own.node();
+    let is_free = |addresses| {
+        directory.iter().all(|(of, other)| of == node || other.addresses() != addresses)
+    };
+    if !is_free(own.addresses()) {
+        own.redraw(is_free);
+    }
+    let question = Question::Announce { row: Row(keys.sign(&own).into()), dialled: member.ip() };
+    let refusal: Option<Option<String>> = ask(joiner, member, &question).await?;
+    if let Some(why) = refusal.unwrap_or_else(|| Some("its answer is not understood".to_owned())) {
+        return Err(Failure::new(format!(
+            "the member at {member} does not take this host's WireGuard key: {why}"
+        )));
+    }
+    let names = join_all(given.iter().map(|given| remember(joiner, given)))
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
+    let Announcement { stage, serial, since, draw, .. } = own;
+    Ok((
+        addresses,
+        Some(Stored { stage, serial, since, draw, outside, names, rows, ..Stored::default() }),
+    ))
+}
+
+/// The place of the first member that answers, and its greeting unless it runs an older release.
+async fn first_greeting(
+    joiner: &Joiner,
+    addresses: &[SocketAddr],
+) -> Result<(usize, Option<Greeting>), JoinError> {
+    let mut attempts = Vec::new();
+    for (place, address) in addresses.iter().enumerate() {
+        match ask(joiner, *address, &Question::Hello).await {
+            Ok(greeting) => return Ok((place, greeting)),
+            Err(JoinError::NotAdmitted(Attempts(failed))) => attempts.extend(failed),
+            Err(error) => return Err(error),
+        }
+    }
+    Err(if attempts.is_empty() {
+        JoinError::NoPeers
+    } else {
+        JoinError::NotAdmitted(Attempts(attempts))
+    })
+}
+
+async fn remember(joiner: &Joiner, (text, addresses): &Given) -> Option<Remembered> {
+    let greeting =
+        timeout(PATIENCE, first_greeting(joiner, addresses)).await.ok().and_then(Result::ok);
+    let node = greeting.and_then(|(_, greeting)| greeting).map(|greeting| greeting.node);
+    Some(Remembered { host: Endpoint::split(text)?.0.to_owned(), node })
+}
+
+async fn ask<T: serde::de::DeserializeOwned>(
+    joiner: &Joiner,
+    member: SocketAddr,
+    question: &Question,
+) -> Result<Option<T>, JoinError> {
+    let answer = joiner.ask(member, &serde_json::to_vec(question).unwrap_or_default()).await?;
+    Ok(answer.and_then(|answer| serde_json::from_slice(&answer).ok()))
+}

@@ -1,0 +1,164 @@
+//! The WireGuard link of this host. `netnode_plan::wireguard` decides the ways; these tasks watch, and carry it out.
+//!
+//! | module | what it owns |
+//! | --- | --- |
+//! | `store` | what is kept on disk |
+//! | `host` | the settings and uplinks of this host, and what keeps it from having a link |
+//! | `rows` | the announcements and members of the cluster |
+//! | `names` | host names of other members, and their addresses |
+//! | `link` | the link in the kernel, and the socket for messages |
+//! | `ways` | the task that finds the ways |
+//! | `publish` | this host's announcement, in the table and on disk |
+//! | `stages` | the steps into WireGuard and back |
+//! | `switch` | the checks before a cluster is switched |
+//! | `joining` | what a joiner and a member tell each other |
+//!
+//! The ways must never wait for the disk or a resolver: each of these has a task of its own. In a cluster without
+//! WireGuard all tasks sleep.
+
+mod host;
+pub(crate) mod joining;
+mod link;
+mod names;
+mod publish;
+mod rows;
+mod stages;
+mod store;
+mod switch;
+mod ways;
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    sync::Arc,
+};
+
+use netdb::{CLUSTER_NETWORK, Lifetime, NetDb, NodeId, Stopped, Table};
+use netnode_plan::wireguard::{Addresses, Announcement, Keys, Stage, TABLE};
+use tokio::sync::watch;
+
+pub(crate) use host::Host;
+pub(crate) use link::remove as remove_link;
+use rows::ClusterView;
+pub(crate) use store::{FILE, Stored};
+use store::{Outside, Store};
+pub(crate) use switch::SwitchError;
+pub(crate) use ways::Shown;
+
+use crate::{
+    Failure,
+    settings::{Endpoint, Settings},
+};
+
+/// The handle of these tasks. They end with the node.
+#[derive(Clone)]
+pub(crate) struct WireGuard {
+    db: NetDb,
+    table: Table,
+    host: Arc<Host>,
+    known: watch::Receiver<Arc<ClusterView>>,
+    shown: watch::Receiver<Arc<Shown>>,
+    outside: watch::Sender<Outside>,
+    /// The further addresses that this host advertises.
+    pub(crate) further: watch::Receiver<Vec<IpAddr>>,
+    /// Another running host announces with this node's keys.
+    is_copied: watch::Receiver<bool>,
+}
+
+/// The configuration of the node, with the address that it has to advertise from its first packet on.
+pub(crate) fn node_config(settings: &Settings) -> Result<netdb::Config, Failure> {
+    let mut config = settings.to_node_config();
+    // Opening the node says better what is wrong with its directory.
+    let Ok(Some(node)) = NetDb::stored_id(&settings.state_dir) else { return Ok(config) };
+    let stored = load(&settings.state_dir)?;
+    if stored.stage == Stage::On {
+        Host::from(settings).check_listen().map_err(Failure::new)?;
+        let address = Addresses::of(node, stored.draw).cluster();
+        config.advertise = Some(SocketAddr::new(address.into(), settings.listen.port()));
+    }
+    Ok(config)
+}
+
+fn load(state_dir: &Path) -> Result<Stored, Failure> {
+    let hint = "put it back from a backup, or install this host anew with `netnode join --replace`";
+    Store::new(state_dir).load().map_err(|error| Failure::new(error).with_hint(hint))
+}
+
+impl WireGuard {
+    /// Starts the tasks. A host that had the link gets it again before this returns, if it can.
+    pub(crate) async fn start(db: &NetDb, settings: &Settings) -> Result<Self, Failure> {
+        // First: a joiner that gets no answer takes the cluster for one without WireGuard.
+        let joiners = db.serve_joiners().await.map_err(Failure::new)?;
+        let checks = db.serve(switch::TOPIC).await.map_err(Failure::new)?;
+        let mut stored = load(&settings.state_dir)?;
+        let (host, keys) =
+            (Arc::new(Host::from(settings)), Arc::new(Keys::new(db.cluster(), db.identity())));
+        let cluster = db.network(CLUSTER_NETWORK).await.and_then(|found| found.ok_or(Stopped));
+        let table =
+            cluster.map_err(Failure::new)?.table(TABLE, Lifetime::Cluster).map_err(Failure::new)?;
+        let known = rows::start(db, &table, &stored).await?;
+        if let Some(own) = known.borrow().directory.get(db.id()).filter(|_| stored.serial == 0) {
+            // The file is lost.
+            (stored.since, stored.draw) = (own.since, own.draw);
+        }
+        let (want, wanted) = watch::channel(stored.stage);
+        let (resolve, named) = watch::channel(Arc::default());
+        let (outside, seen) = watch::channel(stored.outside);
+        let inputs = ways::Inputs { known: known.clone(), wanted, named, outside: seen };
+        let shown = ways::start(&host, &keys, &stored, inputs).await;
+        let (advertise, further) = watch::channel(Vec::new());
+        let (copied, is_copied) = watch::channel(false);
+        let this = Self { db: db.clone(), table, host, known, shown, outside, further, is_copied };
+        let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
+        tokio::spawn(stages.run());
+        tokio::spawn(names::run(this.clone(), stored.names.clone(), resolve));
+        tokio::spawn(publish::run(
+            this.clone(),
+            keys,
+            (Store::new(&settings.state_dir), stored),
+            copied,
+        ));
+        tokio::spawn(joining::serve(this.clone(), joiners));
+        tokio::spawn(switch::serve(this.clone(), checks));
+        Ok(this)
+    }
+
+    /// This host's link and ways.
+    pub(crate) fn shown(&self) -> Arc<Shown> {
+        Arc::clone(&self.shown.borrow())
+    }
+
+    /// The announcements and members of the cluster.
+    fn known(&self) -> Arc<ClusterView> {
+        Arc::clone(&self.known.borrow())
+    }
+
+    /// Whether the cluster is to be inside of WireGuard.
+    pub(crate) fn is_on(&self) -> bool {
+        self.known().switch.unwrap_or_else(|| self.shown().own.stage >= Stage::Both)
+    }
+
+    /// Whether another running host announces with this node's keys.
+    pub(crate) fn is_copied(&self) -> bool {
+        *self.is_copied.borrow()
+    }
+
+    /// Where a new host reaches a member, if this one is inside of WireGuard: here, or at a public one.
+    pub(crate) fn join_address(&self) -> Option<String> {
+        let (shown, known) = (self.shown(), self.known());
+        let own = Some(&shown.own).filter(|own| own.stage == Stage::On)?;
+        let mut relays = own.relays.iter().filter_map(|node| Some(&**known.directory.get(*node)?));
+        let member = relays.find(|relay| relay.is_public && !own.is_public).unwrap_or(own);
+        let (outside, port) = (member.outside()?, member.gossip_port);
+        let (host, _) = Endpoint::split(&outside)?;
+        Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    }
+
+    /// What a node announces, this one included.
+    pub(crate) fn announcement(&self, node: NodeId) -> Option<Announcement> {
+        if node == self.db.id() {
+            return Some(self.shown().own.clone());
+        }
+        self.known().directory.get(node).map(|known| Announcement::clone(known))
+    }
+}

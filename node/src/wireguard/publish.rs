@@ -1,0 +1,133 @@
+//! Publishes this host's announcement whenever it changes or its row does, and keeps the file up to date.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use netnode_plan::wireguard::{Announcement, Keys, SPACING, Stage};
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    WireGuard,
+    store::{Row, Store, Stored},
+};
+
+/// The least time between two writes if only the row has changed: a member that keeps breaking it causes no storm.
+const REPAIR: Duration = Duration::from_secs(2);
+/// The same of the file, if only announcements of others have changed.
+const SAVING: Duration = Duration::from_secs(30);
+/// A write takes effect at once, and then waits for the disk: that is not waited for any longer.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// After so many announcements within a minute that this process didn't make, a copy of the node runs. A host that was
+/// restored from a backup finds one.
+const RIVALS: usize = 3;
+
+/// Works until the node stops.
+pub(super) async fn run(
+    wireguard: WireGuard,
+    keys: Arc<Keys>,
+    (store, stored): (Store, Stored),
+    copied: watch::Sender<bool>,
+) {
+    let (published, serial) = watch::channel(stored.serial);
+    tokio::join!(
+        publish(wireguard.clone(), &keys, published, copied),
+        save(wireguard, store, stored, serial)
+    );
+}
+
+async fn publish(
+    mut wireguard: WireGuard,
+    keys: &Keys,
+    published: watch::Sender<u64>,
+    copied: watch::Sender<bool>,
+) -> Option<()> {
+    let node = wireguard.db.id();
+    let (mut last, mut rivals) = (None::<(Announcement, Vec<u8>, Instant)>, Vec::<Instant>::new());
+    loop {
+        let mut own = wireguard.shown.borrow_and_update().own.clone();
+        let known = Arc::clone(&wireguard.known.borrow_and_update());
+        let standing = known.directory.get(node).map_or(0, |standing| standing.serial);
+        own.serial = *published.borrow();
+        let is_new = last.as_ref().is_none_or(|(announced, ..)| *announced != own);
+        let is_broken =
+            last.as_ref().is_some_and(|(_, row, _)| known.own_row.as_deref() != Some(row));
+        let is_due = last.as_ref().is_some_and(|(.., at)| at.elapsed() >= REPAIR);
+        let has_row = own.stage > Stage::Off || standing > 0;
+        if has_row && (is_new || is_broken && is_due) {
+            rivals.extend((last.is_some() && standing > own.serial).then(Instant::now));
+            own.serial = own.serial.max(standing).saturating_add(1).max(unix_secs());
+            published.send_replace(own.serial);
+            let row = keys.sign(&own);
+            if let Ok(Err(error)) =
+                timeout(PATIENCE, wireguard.table.upsert(node.0, row.clone())).await
+            {
+                tracing::debug!("this host's WireGuard is not announced: {error}");
+            }
+            last = Some((own, row, Instant::now()));
+            sleep(SPACING).await;
+            continue;
+        }
+        rivals.retain(|at| at.elapsed() < Duration::from_mins(1));
+        copied.send_replace(rivals.len() >= RIVALS);
+        tokio::select! {
+            changed = wireguard.shown.changed() => changed.ok()?,
+            changed = wireguard.known.changed() => changed.ok()?,
+            () = sleep(REPAIR), if is_broken || !rivals.is_empty() => {}
+        }
+    }
+}
+
+async fn save(
+    mut wireguard: WireGuard,
+    store: Store,
+    mut saved: Stored,
+    mut serial: watch::Receiver<u64>,
+) -> Option<()> {
+    let (store, mut saved_at) = (Arc::new(store), Instant::now());
+    loop {
+        let shown = Arc::clone(&wireguard.shown.borrow_and_update());
+        let known = Arc::clone(&wireguard.known.borrow_and_update());
+        let others = known.members.keys().filter(|node| **node != wireguard.db.id());
+        let stored = Stored {
+            stage: shown.own.stage,
+            serial: *serial.borrow_and_update(),
+            since: shown.own.since,
+            draw: shown.own.draw,
+            observed: shown.own.observed.clone(),
+            has_spare_port: shown.own.port == shown.own.addresses().spare_port(),
+            outside: shown.outside,
+            mtu: Some(shown.mtu),
+            names: saved.names.clone(),
+            rows: others.filter_map(|node| known.directory.row(*node).cloned().map(Row)).collect(),
+        };
+        let own = |of: &Stored| (of.stage, of.draw, of.has_spare_port, of.outside);
+        let mut is_behind = stored != saved && stored.serial > 0;
+        if is_behind && (own(&stored) != own(&saved) || saved_at.elapsed() >= SAVING) {
+            let store = Arc::clone(&store);
+            match spawn_blocking(move || store.save(&stored).map(|()| stored)).await.ok()? {
+                Ok(stored) => (saved, is_behind) = (stored, false),
+                Err(error) => {
+                    tracing::warn!("the state of WireGuard is not on disk: {error}");
+                    sleep(REPAIR).await;
+                }
+            }
+            saved_at = Instant::now();
+        }
+        tokio::select! {
+            changed = wireguard.shown.changed() => changed.ok()?,
+            changed = wireguard.known.changed() => changed.ok()?,
+            changed = serial.changed() => changed.ok()?,
+            () = sleep(SAVING.saturating_sub(saved_at.elapsed())), if is_behind => {}
+        }
+    }
+}
+
+pub(super) fn unix_secs() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |span| span.as_secs())
+}

@@ -1,0 +1,187 @@
+//! Takes this host's steps into WireGuard and back, and advertises the addresses of each stage.
+
+use std::{
+    iter, mem,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use netdb::{AdvertiseError, MAX_FURTHER, MemberInfo, MemberState, NodeId, Stopped};
+use netnode_plan::wireguard::{Addresses, Other, SWITCH_KEY, Stage, is_inside};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::WireGuard;
+
+/// The time between two looks while a step is ahead.
+const PERIOD: Duration = Duration::from_millis(500);
+/// The least time at a stage with a link: the tunnels of all hosts have followed it by then.
+const DWELL: Duration = Duration::from_secs(3);
+/// The time between two searches for members outside of WireGuard.
+const SEARCH: Duration = Duration::from_secs(10);
+/// The most members that are searched for at a time.
+const MAX_SEARCHED: usize = 4;
+
+pub(super) struct Stages {
+    wireguard: WireGuard,
+    want: watch::Sender<Stage>,
+    further: watch::Sender<Vec<IpAddr>>,
+    /// The stage and addresses that are advertised.
+    advertised: (Stage, Addresses),
+    stepped: Instant,
+    /// When members were last searched for, and how many so far.
+    searched: (Instant, usize),
+}
+
+impl Stages {
+    /// Advertises the further addresses of the stage that the host starts at.
+    pub(super) async fn start(
+        wireguard: &WireGuard,
+        want: watch::Sender<Stage>,
+        further: watch::Sender<Vec<IpAddr>>,
+    ) -> Result<Self, AdvertiseError> {
+        let (own, now) = (&wireguard.shown().own, Instant::now());
+        let advertised = (own.stage, own.addresses());
+        let mut stages = Self {
+            wireguard: wireguard.clone(),
+            want,
+            further,
+            advertised,
+            stepped: now,
+            searched: (now, 0),
+        };
+        stages.advertise(advertised).await?;
+        Ok(stages)
+    }
+
+    /// Works until the node stops.
+    pub(super) async fn run(mut self) -> Option<()> {
+        let known = self.wireguard.known();
+        if self.advertised.0 == Stage::On && known.switch.is_none() && known.members.len() < 2 {
+            // The founder's row, for hosts that lose their file. All works without it.
+            let _ = self.wireguard.table.upsert(SWITCH_KEY, [1]).await;
+        }
+        loop {
+            let own = self.wireguard.shown.borrow_and_update().own.clone();
+            if (own.stage, own.addresses()) != self.advertised {
+                match self.advertise((own.stage, own.addresses())).await {
+                    Ok(()) => {
+                        tracing::info!(stage = ?own.stage, "this host's WireGuard has changed");
+                    }
+                    Err(error) => {
+                        tracing::warn!("this host's address can't be advertised: {error}");
+                    }
+                }
+            }
+            let is_on = self.wireguard.is_on();
+            let next = own.stage.towards(is_on);
+            let may_step = own.stage == Stage::Off || self.stepped.elapsed() >= DWELL;
+            let wanted = match next {
+                Some(next) if may_step && self.wireguard.waits_for().await.ok()?.is_empty() => next,
+                _ => own.stage,
+            };
+            if (own.stage, wanted) == (Stage::Off, Stage::Ready) {
+                let used = self.wireguard.db.info().await.ok()?.node.member.addr.ip();
+                let used = Some(used).filter(|used| !is_inside(*used));
+                self.wireguard
+                    .outside
+                    .send_if_modified(|outside| mem::replace(&mut outside.address, used) != used);
+            }
+            self.want.send_if_modified(|stage| mem::replace(stage, wanted) != wanted);
+            let is_searching = self.search().await.ok()?;
+            let is_busy = next.is_some() || self.advertised.0 != own.stage;
+            tokio::select! {
+                changed = self.wireguard.shown.changed() => changed.ok()?,
+                changed = self.wireguard.known.changed() => changed.ok()?,
+                () = sleep(if is_busy { PERIOD } else { SEARCH }), if is_busy || is_searching => {}
+            }
+        }
+    }
+
+    async fn advertise(
+        &mut self,
+        (stage, addresses): (Stage, Addresses),
+    ) -> Result<(), AdvertiseError> {
+        let WireGuard { db, host, .. } = &self.wireguard;
+        let (inside, port) = (IpAddr::from(addresses.cluster()), db.local_addr().port());
+        match (stage, self.advertised.0, host.advertise) {
+            (Stage::On, ..) => db.advertise(SocketAddr::new(inside, port)).await?,
+            (_, Stage::On, Some(set)) => db.advertise(set).await?,
+            (_, Stage::On, None) => {
+                db.advertise_towards(self.outside()).await?;
+            }
+            _ => {}
+        }
+        let further: Vec<IpAddr> = match stage {
+            Stage::Off | Stage::Ready => host.further.clone(),
+            Stage::Both => {
+                iter::once(inside).chain(host.further.clone()).take(MAX_FURTHER).collect()
+            }
+            Stage::On => Vec::new(),
+        };
+        db.advertise_further(further.iter().map(|at| SocketAddr::new(*at, port)).collect()).await?;
+        self.further.send_replace(further);
+        (self.advertised, self.stepped) = ((stage, addresses), Instant::now());
+        Ok(())
+    }
+
+    /// Where the other members may listen outside of WireGuard.
+    fn outside(&self) -> Vec<SocketAddr> {
+        let (known, db) = (self.wireguard.known(), &self.wireguard.db);
+        let others = known
+            .directory
+            .iter()
+            .filter(|(node, _)| *node != db.id() && known.members.contains_key(node));
+        others
+            .filter_map(|(_, other)| {
+                Some(SocketAddr::new(*other.local.first()?, other.gossip_port))
+            })
+            .collect()
+    }
+
+    /// Looks for members outside of WireGuard while none answers: this host may have been down when the cluster was
+    /// switched off. Returns whether it has to go on.
+    async fn search(&mut self) -> Result<bool, Stopped> {
+        let (known, db) = (self.wireguard.known(), &self.wireguard.db);
+        let is_other_up = |(node, state): (&NodeId, &MemberState)| {
+            *node != db.id() && *state != MemberState::Failed
+        };
+        if known.members.len() < 2 || known.members.iter().any(is_other_up) {
+            self.searched.0 = Instant::now();
+            return Ok(false);
+        }
+        if self.searched.0.elapsed() >= SEARCH {
+            let outside = self.outside();
+            let turn = outside.iter().cycle().skip(self.searched.1 % outside.len().max(1));
+            for at in turn.take(MAX_SEARCHED.min(outside.len())) {
+                db.search(*at).await?;
+            }
+            self.searched = (Instant::now(), self.searched.1.wrapping_add(MAX_SEARCHED));
+        }
+        Ok(true)
+    }
+}
+
+impl WireGuard {
+    /// The members that this host's next step waits for.
+    pub(crate) async fn waits_for(&self) -> Result<Vec<MemberInfo>, Stopped> {
+        let (known, own, is_on) = (self.known(), self.shown().own.stage, self.is_on());
+        let (mut others, routes) = (self.db.members().await?, self.db.routes().await?);
+        others.retain(|info| info.member.id != self.db.id() && info.state != MemberState::Left);
+        // A host that reaches nobody can't know how far the others are.
+        let is_alone = is_on && others.iter().all(|info| info.state == MemberState::Failed);
+        others.retain(|info| {
+            let announced = known.directory.get(info.member.id);
+            let at = routes.get(&info.member.id).unwrap_or(&info.member.addr).ip();
+            let other = Other {
+                stage: announced.map_or(Stage::Off, |other| other.stage),
+                answers_inside: !is_alone
+                    && announced.is_some_and(|other| at == other.addresses().cluster()),
+            };
+            (is_alone || info.state != MemberState::Failed) && own.waits_for(is_on, other)
+        });
+        Ok(others)
+    }
+}

@@ -1,0 +1,142 @@
+//! Switches the cluster into WireGuard or back, after checking that every host can follow. One row does it; each host
+//! then takes its own steps.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+use netdb::{MemberInfo, MemberState, Requests, Stopped, WriteError};
+use netnode_plan::wireguard::{SINCE_VERSION, SWITCH_KEY, Stage, Way};
+use tokio::task::spawn_blocking;
+
+use super::{WireGuard, host::Obstacle};
+use crate::members::called;
+
+/// The topic under which a host is asked whether it can have a link.
+pub(super) const TOPIC: &str = "wireguard-check";
+/// Hosts that are asked at a time.
+const AT_ONCE: usize = 32;
+
+/// Why the cluster was not switched. Nothing was changed, but for [`SwitchError::Write`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SwitchError {
+    #[error("WireGuard needs a newer netnode on {}", .0.join(", "))]
+    Older(Vec<String>),
+    #[error(
+        "WireGuard needs version {SINCE_VERSION} of the protocol, and the cluster still follows {0}"
+    )]
+    Version(u8),
+    #[error("not every host can have a WireGuard link: {}", .0.join("; "))]
+    Obstacles(Vec<String>),
+    #[error("there is no answer from {}", .0.join(", "))]
+    Silent(Vec<String>),
+    #[error("these hosts are behind NAT or reached by a relay, and may be cut off without WireGuard: {}", .0.join(", "))]
+    Needed(Vec<String>),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// Answers other hosts until the node stops.
+pub(super) async fn serve(wireguard: WireGuard, mut checks: Requests) {
+    while let Some(request) = checks.next().await {
+        let host = Arc::clone(&wireguard.host);
+        let Ok(checked) = spawn_blocking(move || host.check()).await else { continue };
+        let obstacle = checked.err().or(wireguard.shown().obstacle);
+        // It fails only if the node is stopping.
+        let _ = request.answer(serde_json::to_vec(&obstacle).unwrap_or_default()).await;
+    }
+}
+
+impl WireGuard {
+    /// Switches the cluster. `force` does so without the hosts that don't answer, and though some need WireGuard.
+    pub(crate) async fn switch(&self, is_on: bool, force: bool) -> Result<(), SwitchError> {
+        if self.is_on() == is_on {
+            return Ok(());
+        }
+        let (mut members, roster) = (self.db.members().await?, self.db.roster().await?);
+        let is_counted = |info: &MemberInfo| {
+            roster
+                .nodes
+                .get(&info.member.id)
+                .is_some_and(|entry| !entry.has_left && !entry.is_given_up)
+        };
+        members.retain(is_counted);
+        let silent = if is_on {
+            self.check_versions(&members).await?;
+            self.check_hosts(&members).await?
+        } else {
+            let needing = self.needing(&members);
+            if !needing.is_empty() && !force {
+                return Err(SwitchError::Needed(needing));
+            }
+            members.iter().filter(|info| info.state != MemberState::Alive).map(called).collect()
+        };
+        if !silent.is_empty() && !force {
+            return Err(SwitchError::Silent(silent));
+        }
+        self.table.upsert(SWITCH_KEY, [u8::from(is_on)]).await?;
+        let mut known = self.known.clone();
+        known.wait_for(|known| known.switch.is_some()).await.map_err(|_| Stopped)?;
+        // Somebody else may switch the other way in the same moment.
+        let seen = known.wait_for(|known| known.switch == Some(is_on));
+        let _ = tokio::time::timeout(std::time::Duration::from_secs(1), seen).await;
+        Ok(())
+    }
+
+    async fn check_versions(&self, members: &[MemberInfo]) -> Result<(), SwitchError> {
+        let versions = self.db.versions().await?;
+        if versions.agreed >= SINCE_VERSION {
+            return Ok(());
+        }
+        let is_older = |info: &&MemberInfo| {
+            versions
+                .behind
+                .iter()
+                .any(|(node, speaks)| *node == info.member.id && *speaks < SINCE_VERSION)
+        };
+        let older: Vec<String> = members.iter().filter(is_older).map(called).collect();
+        Err(if older.is_empty() {
+            SwitchError::Version(versions.agreed)
+        } else {
+            SwitchError::Older(older)
+        })
+    }
+
+    /// Asks each host; returns those that don't answer.
+    async fn check_hosts(&self, members: &[MemberInfo]) -> Result<Vec<String>, SwitchError> {
+        let ask = |info: &MemberInfo| {
+            let (db, node, host) = (self.db.clone(), info.member.id, called(info));
+            async move { (host, db.ask(node, TOPIC, []).await) }
+        };
+        let asking: Vec<_> = members.iter().map(ask).collect();
+        let answers: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+        let (mut obstacles, mut silent) = (Vec::new(), Vec::new());
+        for (host, answer) in answers {
+            match answer
+                .ok()
+                .and_then(|answer| serde_json::from_slice::<Option<Obstacle>>(&answer).ok())
+            {
+                Some(obstacle) => {
+                    obstacles.extend(obstacle.map(|obstacle| format!("on {host} {obstacle}")));
+                }
+                None => silent.push(host),
+            }
+        }
+        if obstacles.is_empty() { Ok(silent) } else { Err(SwitchError::Obstacles(obstacles)) }
+    }
+
+    /// The hosts that are likely to be cut off without WireGuard.
+    fn needing(&self, members: &[MemberInfo]) -> Vec<String> {
+        let shown = self.shown();
+        // Half way in, all hosts still have the addresses that they had.
+        let needs = |info: &&MemberInfo| {
+            let is_relayed = matches!(shown.ways.get(&info.member.id), Some(Way::By(..)));
+            let announced = self.announcement(info.member.id);
+            announced.is_some_and(|host| {
+                host.stage == Stage::On && (is_relayed || !host.observed.is_empty())
+            })
+        };
+        members.iter().filter(needs).map(called).collect()
+    }
+}

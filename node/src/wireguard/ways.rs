@@ -1,0 +1,293 @@
+//! The task that owns the link: it reads the kernel's counters, hands them and the messages to [`Peers`], and carries out
+//! what that wants.
+//!
+//! Must never remove the link when the node stops: containers go on talking through it.
+
+use std::{collections::BTreeMap, future, mem, sync::Arc, time::Duration};
+
+use netdb::{MemberState, NodeId, Time};
+use netnode_plan::wireguard::{
+    Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, Peers, SENT_PERIOD, Stage,
+    TICK, Way,
+};
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{Instant, MissedTickBehavior, interval},
+};
+
+use super::{
+    host::{Host, Obstacle, Uplink},
+    link::Link,
+    names::Named,
+    rows::ClusterView,
+    store::{Outside, Stored},
+};
+use crate::kernel::{HostChanges, LinkSetup};
+
+/// The time between two looks at the link and the uplink without a notice of the kernel, and while the link fails.
+const PERIOD: Duration = Duration::from_secs(30);
+const AGAIN: Duration = Duration::from_secs(2);
+
+/// This host's link and ways.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Shown {
+    /// Its announcement, but for the serial.
+    pub(crate) own: Announcement,
+    pub(crate) ways: BTreeMap<NodeId, Way>,
+    /// Why it has no link, though it should.
+    pub(crate) obstacle: Option<Obstacle>,
+    /// The MTU of the link, in bytes.
+    pub(crate) mtu: u32,
+    /// Its router gives it another port for each destination.
+    pub(crate) has_varying_port: bool,
+    /// It has a direct way to a public host.
+    pub(crate) reaches_public: bool,
+    pub(super) outside: Outside,
+}
+
+/// What the task follows.
+pub(super) struct Inputs {
+    pub(super) known: watch::Receiver<Arc<ClusterView>>,
+    /// The stage that this host is to announce.
+    pub(super) wanted: watch::Receiver<Stage>,
+    pub(super) named: watch::Receiver<Named>,
+    pub(super) outside: watch::Receiver<Outside>,
+}
+
+struct Ways {
+    host: Arc<Host>,
+    keys: Arc<Keys>,
+    inputs: Inputs,
+    link: Link,
+    uplink: Uplink,
+    /// The smallest MTU of its relays, when it last had some.
+    relays_mtu: u32,
+    peers: Peers,
+    /// Whether `peers` has seen the kernel's link.
+    has_link: bool,
+    obstacle: Option<Obstacle>,
+    has_spare_port: bool,
+    /// The kernel has refused the spare port.
+    lacks_spare_port: bool,
+    began: Instant,
+    /// When the link is set up next, and when the packets are counted.
+    set_up_at: Instant,
+    count_at: Instant,
+}
+
+/// Starts the task, after a first attempt to set the link up if the host has one.
+pub(super) async fn start(
+    host: &Arc<Host>,
+    keys: &Arc<Keys>,
+    stored: &Stored,
+    inputs: Inputs,
+) -> watch::Receiver<Arc<Shown>> {
+    let now = Instant::now();
+    let mut ways = Ways {
+        host: Arc::clone(host),
+        keys: Arc::clone(keys),
+        inputs,
+        link: Link::default(),
+        uplink: Uplink::default(),
+        relays_mtu: stored.mtu.unwrap_or(MAX_MTU),
+        peers: Peers::new(stored.announcement(keys), Device::default()),
+        has_link: false,
+        obstacle: None,
+        has_spare_port: stored.has_spare_port,
+        lacks_spare_port: false,
+        began: now,
+        set_up_at: now,
+        count_at: now,
+    };
+    // A kill may have come between the making of the link and the saving of that.
+    ways.has_link = stored.stage == Stage::Off && ways.link.has_key(ways.peers.own().key()).await;
+    ways.follow_stage().await;
+    let (show, shown) = watch::channel(Arc::new(ways.shown()));
+    tokio::spawn(ways.run(show));
+    shown
+}
+
+impl Ways {
+    async fn run(mut self, tell: watch::Sender<Arc<Shown>>) -> Option<()> {
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut notices = None;
+        loop {
+            let is_wanted = *self.inputs.wanted.borrow() > Stage::Off;
+            notices =
+                is_wanted.then(|| notices.take().or_else(|| HostChanges::new().ok())).flatten();
+            tokio::select! {
+                biased;
+                changed = self.inputs.wanted.changed() => {
+                    changed.ok()?;
+                    self.follow_stage().await;
+                }
+                _ = ticks.tick(), if is_wanted => self.tick().await,
+                changed = self.inputs.known.changed() => changed.map(|()| self.follow_members()).ok()?,
+                Ok(()) = self.inputs.named.changed() => self.follow_members(),
+                Ok(()) = self.inputs.outside.changed() => self.set_up_at = Instant::now(),
+                () = changed(notices.as_ref()) => self.set_up_at = Instant::now(),
+                (from, message) = self.link.receive() => {
+                    self.peers.handle_message(self.now(), from, &message);
+                    // As a rule the next tick shows it: a relay gets many.
+                    if *self.peers.own() == tell.borrow().own {
+                        self.carry_out().await;
+                        continue;
+                    }
+                }
+            }
+            self.carry_out().await;
+            let shown = self.shown();
+            if **tell.borrow() != shown {
+                tell.send_replace(Arc::new(shown));
+            }
+        }
+    }
+
+    fn now(&self) -> Time {
+        Time(0) + self.began.elapsed()
+    }
+
+    async fn follow_stage(&mut self) {
+        if *self.inputs.wanted.borrow_and_update() > Stage::Off {
+            return self.set_up().await;
+        }
+        // An attempt that failed may have left a link.
+        if (mem::take(&mut self.has_link) | self.obstacle.take().is_some())
+            && let Err(error) = self.link.remove().await
+        {
+            tracing::warn!("the WireGuard link can't be removed: {error}");
+        }
+        let mut own = self.peers.own().clone();
+        (own.stage, own.relays, own.more_relays) = (Stage::Off, Vec::new(), Vec::new());
+        self.peers = Peers::new(own, Device::default());
+    }
+
+    /// Looks at the uplink, and makes or mends the link.
+    async fn set_up(&mut self) {
+        let (host, outside) = (Arc::clone(&self.host), *self.inputs.outside.borrow_and_update());
+        self.uplink = spawn_blocking(move || host.uplink(outside)).await.unwrap_or_default();
+        let mut result = self.link.set_up(self.setup()).await;
+        if matches!(result, Err(Obstacle::Port(_))) && mem::take(&mut self.has_spare_port) {
+            self.lacks_spare_port = true;
+            result = self.link.set_up(self.setup()).await;
+        }
+        let obstacle = self.host.check_listen().and(result).err();
+        if let Some(obstacle) = obstacle.filter(|_| obstacle != self.obstacle) {
+            tracing::error!("this host has no WireGuard link: {obstacle}");
+        }
+        self.obstacle = obstacle;
+        self.set_up_at = Instant::now() + if obstacle.is_some() { AGAIN } else { PERIOD };
+        let wanted = *self.inputs.wanted.borrow();
+        let (now, port) = (self.now(), self.setup().port);
+        self.peers.update_own(now, |own| {
+            self.host.describe(&self.uplink, own);
+            own.port = port;
+            // Without a link it takes no step further in.
+            own.stage = if obstacle.is_some() { wanted.min(own.stage) } else { wanted };
+        });
+        if !self.has_link
+            && obstacle.is_none()
+            && let Ok(Some(device)) = self.link.look().await
+        {
+            (self.peers, self.has_link) = (Peers::new(self.peers.own().clone(), device), true);
+            self.follow_members();
+        }
+    }
+
+    fn setup(&self) -> LinkSetup {
+        let (own, mtu) = (self.peers.own(), self.mtu());
+        let addresses = own.addresses();
+        let chosen = if self.has_spare_port { addresses.spare_port() } else { DEFAULT_PORT };
+        let port = self.host.port.unwrap_or(chosen);
+        LinkSetup { private: self.keys.private(), public: own.key(), port, addresses, mtu }
+    }
+
+    fn mtu(&self) -> u32 {
+        self.uplink.mtu.min(self.relays_mtu)
+    }
+
+    async fn tick(&mut self) {
+        let may_move = self.host.port.is_none() && !self.has_spare_port && !self.lacks_spare_port;
+        if may_move && self.peers.needs_spare_port() {
+            (self.has_spare_port, self.set_up_at) = (true, Instant::now());
+        }
+        if let Some(mtu) = self.peers.mtu_of_relays().filter(|mtu| *mtu != self.relays_mtu) {
+            (self.relays_mtu, self.set_up_at) = (mtu, Instant::now());
+        }
+        if self.set_up_at <= Instant::now() {
+            self.set_up().await;
+        }
+        if self.peers.needs_sent() && self.count_at <= Instant::now() {
+            self.count_at = Instant::now() + SENT_PERIOD.saturating_sub(TICK / 2);
+            self.peers.handle_sent(self.now(), self.link.sent().await.as_ref());
+        }
+        match self.link.look().await {
+            Ok(Some(device)) if self.has_link => self.peers.handle_tick(self.now(), device),
+            // Somebody has removed it: all ways begin anew.
+            Ok(None) if self.has_link => (self.has_link, self.set_up_at) = (false, Instant::now()),
+            _ => {}
+        }
+    }
+
+    fn follow_members(&mut self) {
+        let known = Arc::clone(&self.inputs.known.borrow_and_update());
+        let named = Arc::clone(&self.inputs.named.borrow_and_update());
+        if !self.has_link {
+            return;
+        }
+        let members = known.directory.iter().filter_map(|(node, announcement)| {
+            let state = known.members.get(&node).filter(|_| announcement.stage > Stage::Off)?;
+            let is_live = matches!(state, MemberState::Alive | MemberState::Suspect);
+            let named = named.get(&node).cloned().unwrap_or_default();
+            Some((node, Member { announcement: Arc::clone(announcement), is_live, named }))
+        });
+        let draw = self.peers.own().draw;
+        self.peers.handle_members(self.now(), members.collect());
+        if self.peers.own().draw != draw {
+            tracing::warn!(
+                "another member has this host's addresses inside of WireGuard: it takes others"
+            );
+        }
+    }
+
+    /// Changes come first: a message may need them.
+    async fn carry_out(&mut self) {
+        let (mut changes, mut messages) = (Vec::new(), Vec::new());
+        while let Some(output) = self.peers.poll_output() {
+            match output {
+                Output::Change(change) => changes.push(change),
+                Output::Send(to, message) => messages.push((to, message)),
+            }
+        }
+        if !changes.is_empty()
+            && let Err(error) = self.link.apply(changes).await
+        {
+            tracing::debug!("a peer of WireGuard can't be changed: {error}");
+        }
+        for (to, message) in messages {
+            self.link.send(to, &message);
+        }
+    }
+
+    fn shown(&self) -> Shown {
+        Shown {
+            own: self.peers.own().clone(),
+            ways: self.peers.ways().collect(),
+            obstacle: self.obstacle,
+            mtu: self.mtu(),
+            has_varying_port: self.peers.has_varying_port(),
+            reaches_public: self.peers.reaches_public(),
+            outside: *self.inputs.outside.borrow(),
+        }
+    }
+}
+
+/// Waits for a change of links, addresses or routes; for ever if the kernel doesn't tell.
+async fn changed(changes: Option<&HostChanges>) {
+    match changes {
+        Some(changes) if changes.next().await.is_ok() => {}
+        _ => future::pending().await,
+    }
+}

@@ -1,0 +1,188 @@
+//! Routers, the hosts behind them, and clusters of those. The lab's switch is the internet.
+
+use std::{
+    fs, iter,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::Duration,
+};
+
+use netdb_tests::{ping::gap_during, skips};
+use netnode_api::{doctor::Finding, wireguard::Way};
+
+use crate::{
+    daemon::{Daemon, until},
+    lab::{Lab, by_hand, inside},
+    ping::answers,
+};
+
+/// What a router does with packets from outside that nobody asked for, and with the ports of its hosts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Router {
+    /// It drops them, and keeps ports.
+    Strict,
+    /// It drops them, and gives each destination another port.
+    Random,
+    /// It accepts them itself, and keeps ports that these have not taken.
+    Open,
+}
+
+/// A lab on a kernel with WireGuard; `None`, with a message, on another.
+pub(super) fn lab(test: &str, hosts: u8) -> Option<Lab> {
+    let lab = Lab::new(test, hosts)?;
+    if !has_wireguard(&lab) {
+        skips::left_to_vm(test, "this machine has no WireGuard");
+        return None;
+    }
+    Some(lab)
+}
+
+pub(super) fn has_wireguard(lab: &Lab) -> bool {
+    netdb_tests::namespaces::by_hand(&lab.namespace("trial"), "ip link add trial type wireguard")
+        .is_ok()
+}
+
+/// Runs the commands of `ip` or `nft` in one process: in the virtual machine each takes a while.
+pub(super) fn batch(namespace: &Path, program: &str, lines: &str) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), format!("{lines}\n")).unwrap();
+    let flag = if program == "ip" { "-batch" } else { "-f" };
+    by_hand(namespace, &format!("{program} {flag} {}", file.path().display()));
+}
+
+/// Makes a host of the lab a router. All routers have the same LAN, as those of one maker do.
+pub(super) fn router(lab: &Lab, host: usize, kind: Router) -> &Path {
+    let at = &lab.hosts[host].namespace;
+    batch(
+        at,
+        "ip",
+        "link add lan type bridge\nlink set lan up\naddress add 192.168.1.1/24 dev lan",
+    );
+    by_hand(at, "sysctl -qw net.ipv4.ip_forward=1");
+    let random = if kind == Router::Random { "fully-random" } else { "" };
+    let unasked = if kind == Router::Open { "accept" } else { "drop" };
+    let rules = format!(
+        "table ip router {{
+           chain post {{ type nat hook postrouting priority 100; oifname eth0 masquerade {random}; }}
+           chain in {{ type filter hook input priority 0; iifname eth0 ct state new,invalid {unasked}; }}
+           chain through {{ type filter hook forward priority 0; iifname eth0 ct state new,invalid drop; }}
+         }}"
+    );
+    batch(at, "nft", &rules);
+    at
+}
+
+/// Plugs a host into a router's LAN.
+pub(super) fn plug(host: &Path, router: &Path, last: u8) {
+    let wire = format!(
+        "link add port{last} master lan up type veth peer name eth0 netns {}",
+        host.display()
+    );
+    batch(router, "ip", &wire);
+    let own =
+        format!("address add 192.168.1.{last}/24 dev eth0\nroute add default via 192.168.1.1");
+    batch(host, "ip", &format!("link set lo up\nlink set eth0 up\n{own}"));
+}
+
+/// A new host in a router's LAN.
+pub(super) fn behind(lab: &Lab, router: &Path, name: &str, last: u8) -> PathBuf {
+    let host = lab.namespace(name);
+    plug(&host, router, last);
+    host
+}
+
+/// Gives a host of the lab another address, as a provider does.
+pub(super) fn renumber(lab: &Lab, host: usize, last: u8) {
+    let lines = format!(
+        "address del {}/24 dev eth0\naddress add 192.0.2.{last}/24 dev eth0",
+        lab.hosts[host].v4
+    );
+    batch(&lab.hosts[host].namespace, "ip", &lines);
+}
+
+/// Founds a cluster; returns its first host and the token.
+pub(super) fn found(namespace: &Path, name: &str) -> (Daemon, String) {
+    let mut daemon = Daemon::anywhere(namespace, name);
+    let token = daemon.once(&["init", "--wireguard"]);
+    daemon.start();
+    (daemon, token)
+}
+
+pub(super) fn join(namespace: &Path, name: &str, token: &str, member: &str) -> Daemon {
+    let mut daemon = Daemon::anywhere(namespace, name);
+    daemon.once(&["join", token, &format!("{member}:7117")]);
+    daemon.start();
+    daemon
+}
+
+/// The way from one host to another, as `netdbctl members` words it.
+pub(super) fn way(from: &Daemon, to: &str) -> String {
+    let members = from.ask(from.client.members()).unwrap();
+    match members
+        .into_iter()
+        .find(|member| member.name.as_deref() == Some(to))
+        .and_then(|member| member.way)
+    {
+        Some(Way::Direct { endpoint }) => format!("direct {}", endpoint.unwrap_or_default()),
+        Some(Way::Relayed { by }) => format!("by {}", by.name.unwrap_or_default()),
+        Some(Way::None) | None => "none".to_owned(),
+    }
+}
+
+/// Waits until the way between two hosts begins like this, at both ends.
+pub(super) fn until_way(one: &Daemon, other: &Daemon, wanted: &str) {
+    let what = format!("{} and {} talk {wanted}", one.name, other.name);
+    // The second attempt of two hosts behind NAT comes after 40 s.
+    crate::daemon::until_slowly(&what, || {
+        way(one, &other.name).starts_with(wanted) && way(other, &one.name).starts_with(wanted)
+    });
+}
+
+pub(super) fn findings(daemon: &Daemon) -> Vec<Finding> {
+    daemon.ask(daemon.client.doctor()).unwrap().findings
+}
+
+pub(super) fn until_well(daemon: &Daemon) {
+    until("doctor finds no fault", || {
+        let faults: Vec<_> =
+            findings(daemon).into_iter().filter(|finding| finding.is_fault).collect();
+        println!("{}: {faults:?}", daemon.name);
+        faults.is_empty()
+    });
+}
+
+/// Makes a change, waits until pings pass again, and prints the longest time without an answer.
+pub(super) fn outage(what: &str, from: &Path, to: IpAddr, change: impl FnOnce()) {
+    let passed = gap_during(from, to, || {
+        change();
+        until(what, || answers(from, to, 56));
+    });
+    println!("{what}: no answer for {:.1?}", passed.unwrap().0);
+}
+
+/// Sends UDP packets during some work. Returns how many got no answer, however late, and how many were sent.
+pub(super) fn unanswered_during(
+    from: &Path,
+    to: SocketAddr,
+    work: impl FnOnce(),
+) -> (usize, usize) {
+    let socket = inside(from, || UdpSocket::bind("0.0.0.0:0").unwrap());
+    socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let sent = scope.spawn(|| {
+            let goes_on = |_: &usize| !is_over.load(Ordering::Relaxed);
+            let send = |_: &usize| {
+                socket.send_to(b"?", to).map(|_| thread::sleep(Duration::from_millis(50))).unwrap()
+            };
+            (0..2_000).take_while(goes_on).inspect(send).count()
+        });
+        let answered = scope.spawn(|| iter::from_fn(|| socket.recv(&mut [0; 64]).ok()).count());
+        work();
+        is_over.store(true, Ordering::Relaxed);
+        let sent = sent.join().unwrap();
+        (sent - answered.join().unwrap(), sent)
+    })
+}

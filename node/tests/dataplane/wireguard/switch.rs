@@ -1,0 +1,121 @@
+//! A running cluster moves into WireGuard and back, and what keeps it from that.
+
+use std::{net::UdpSocket, path::Path};
+
+use netdb_tests::ping::gap_during;
+use netnode_api::{
+    node::MemberState,
+    wireguard::{Stage, SwitchWireGuard},
+};
+
+use super::site::{batch, has_wireguard, lab, until_well};
+use crate::{
+    daemon::{Daemon, addresses, members_with, until, until_known, until_slowly},
+    lab::{Lab, by_hand, inside, links},
+    ping::answers,
+    talk::{Call, serve_as},
+};
+
+const ANYWHERE: [(&str, &str); 2] =
+    [("NETNODE_LISTEN", "0.0.0.0:7117"), ("NETNODE_PROFILE", "lan")];
+
+fn switch(daemon: &Daemon, on: bool, force: bool) -> Result<(), String> {
+    let switched = daemon.ask(daemon.client.switch_wireguard(SwitchWireGuard { on, force }));
+    switched.map(drop).map_err(|error| error.to_string())
+}
+
+fn until_stage(daemons: &[Daemon], stage: Stage) {
+    for daemon in daemons {
+        until_slowly("all hosts follow", || {
+            let hosts = daemon.ask(daemon.client.wireguard()).unwrap().hosts;
+            let is_named =
+                |name: &Option<String>| daemons.iter().any(|one| name.as_ref() == Some(&one.name));
+            hosts
+                .iter()
+                .filter(|host| is_named(&host.node.name))
+                .all(|host| host.is_up && host.stage == stage)
+        });
+    }
+}
+
+fn has_link(host: &Path) -> bool {
+    links(host).contains(&"nn-wg".to_owned())
+}
+
+/// Stops the last host, and waits until the first knows that.
+fn without_last(daemons: &mut [Daemon]) {
+    daemons[2].kill();
+    until("it has failed", || {
+        let members = daemons[0].ask(daemons[0].client.members()).unwrap();
+        members.iter().any(|member| member.state == MemberState::Failed)
+    });
+}
+
+#[test]
+fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
+    let test = "a_running_cluster_is_switched_on_and_off_and_keeps_its_connections";
+    let Some(lab) = lab(test, 3) else { return };
+    let mut daemons = members_with(&lab, &[ANYWHERE; 3]);
+    // As in Vagrant: all hosts have one address on the link of the default route, and the cluster is on another.
+    for host in &lab.hosts {
+        let nat = "link add nat up type veth peer name nat-out\nlink set nat-out up\naddress add 10.0.2.15/24 dev nat";
+        batch(&host.namespace, "ip", &format!("{nat}\nroute add default via 10.0.2.2"));
+    }
+    daemons[0].create("overlay", "web", false);
+    until_known(&daemons, "web");
+    let (near, far) = (lab.namespace("near"), lab.namespace("far"));
+    daemons[0].attach_slowly("web", "near", &near);
+    let server = addresses(&daemons[1].attach_slowly("web", "far", &far))[0];
+    serve_as(&far, "0.0.0.0:80", "far");
+    until("they talk", || answers(&near, server, 56));
+    let mut call = Call::to(&near, (server, 80).into()).unwrap();
+
+    let taken = inside(&lab.hosts[1].namespace, || UdpSocket::bind("0.0.0.0:7941").unwrap());
+    let refused = switch(&daemons[0], true, true).unwrap_err();
+    assert!(refused.contains("on host n1 UDP port 7941 is taken"), "{refused}");
+    assert!(!lab.hosts.iter().any(|host| has_link(&host.namespace)));
+    drop(taken);
+
+    for (on, stage, mtu) in [(true, Stage::On, "mtu 1370 "), (false, Stage::Off, "mtu 1450 ")] {
+        without_last(&mut daemons);
+        let refused = switch(&daemons[0], on, false).unwrap_err();
+        assert!(refused.contains("no answer from host n2"), "{refused}");
+        let gap = gap_during(&near, server, || {
+            switch(&daemons[0], on, true).unwrap();
+            until_stage(&daemons[..2], stage);
+            until("the MTU follows", || by_hand(&near, "ip link show eth0").contains(mtu));
+            until("large packets pass", || answers(&near, server, 3_000));
+        });
+        println!("switched to {stage:?}: no answer for {:.1?}", gap.unwrap().0);
+        call.goes_on().unwrap();
+        daemons[2].start();
+        until_stage(&daemons, stage);
+        for (daemon, host) in daemons.iter().zip(&lab.hosts) {
+            assert_eq!(has_link(&host.namespace), on);
+            let address = daemon.ask(daemon.client.status()).unwrap().address;
+            assert_eq!(address.starts_with(&host.v4), !on, "{address}");
+        }
+        until_well(&daemons[2]);
+    }
+}
+
+#[test]
+fn a_host_that_cannot_have_a_link_is_named_before_anything_changes() {
+    let test = "a_host_that_cannot_have_a_link_is_named_before_anything_changes";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let why =
+        if has_wireguard(&lab) { "UDP port 7941 is taken" } else { "the kernel has no WireGuard" };
+    let _taken = inside(&lab.hosts[0].namespace, || UdpSocket::bind("0.0.0.0:7941").unwrap());
+    let founder = Daemon::anywhere(&lab.hosts[0].namespace, "founder");
+    let done =
+        inside(&lab.hosts[0].namespace, || founder.command(&["init", "--wireguard"]).status());
+    assert!(!done.unwrap().success() && founder.log().contains(why), "{}", founder.log());
+    assert!(!founder.state("").exists() && !has_link(&lab.hosts[0].namespace));
+
+    let daemons =
+        members_with(&lab, &[ANYWHERE, [("NETNODE_LISTEN", "192.0.2.2:7117"), ANYWHERE[1]]]);
+    let refused = switch(&daemons[1], true, false).unwrap_err();
+    assert!(refused.contains(&format!("on host n0 {why}")), "{refused}");
+    assert!(refused.contains("on host n1 netnode listens at 192.0.2.2:7117"), "{refused}");
+    assert!(!daemons[0].ask(daemons[0].client.wireguard()).unwrap().on);
+}
