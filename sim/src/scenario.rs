@@ -42,6 +42,7 @@ mod pauses;
 mod restart;
 mod rolling;
 mod rotation;
+mod routers;
 mod slow;
 mod spot;
 mod steady;
@@ -127,6 +128,7 @@ pub fn all() -> Vec<Scenario> {
         founder::SCENARIO,
         evictions::SCENARIO,
         obstruction::SCENARIO,
+        routers::SCENARIO,
         moves::SCENARIO,
         names::SCENARIO,
         containers::SCENARIO,
@@ -136,7 +138,7 @@ pub fn all() -> Vec<Scenario> {
 
 /// Finds a scenario by its name, also one that takes too long to be among [`all`].
 pub fn named(name: &str) -> Option<Scenario> {
-    all().into_iter().chain([spot::YEAR]).find(|scenario| scenario.name == name)
+    all().into_iter().chain([spot::YEAR, routers::IDLE]).find(|scenario| scenario.name == name)
 }
 
 /// Keeps the settings.

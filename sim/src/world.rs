@@ -11,6 +11,7 @@ pub mod fabric;
 mod faults;
 mod host;
 pub mod impairments;
+pub mod internet;
 mod ipam;
 pub mod link;
 pub mod machine;

@@ -1,5 +1,5 @@
 //! The suite that every change has to survive: churn with several sizes and losses, random steps of
-//! containers, and every other scenario once.
+//! containers and routers, and every other scenario once.
 
 use crate::{
     scenario::{self, Scenario},
@@ -17,8 +17,9 @@ pub const LOSSES: [u32; 3] = [0, 5, 20];
 /// Scenarios with more nodes are left out of a quick run: each would take a good part of its minute.
 pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
-const CONTAINERS: &str = "containers";
-/// Runs of churn for each run of containers.
+/// The other scenarios that draw their steps at random.
+const RANDOM: [&str; 2] = ["containers", "routers"];
+/// Runs of churn for each run of these.
 const CHURN_FOR_EACH: u64 = 18;
 
 /// One run.
@@ -35,7 +36,7 @@ pub struct Run {
 }
 
 /// The runs of the suite: `seeds` runs of churn from seed `first` on, which cycle through all sizes and
-/// losses; then containers with a part of these seeds, and every other scenario with at most `largest`
+/// losses; then containers and routers with a part of these seeds, and every other scenario with at most `largest`
 /// nodes.
 pub fn runs(first: u64, seeds: u64, largest: usize) -> Vec<Run> {
     let mixes: Vec<(usize, u32)> =
@@ -48,7 +49,7 @@ pub fn runs(first: u64, seeds: u64, largest: usize) -> Vec<Run> {
         .into_iter()
         .filter(|scenario| scenario.name != CHURN && scenario.nodes <= largest);
     let others = others.flat_map(|scenario| {
-        let count = if scenario.name == CONTAINERS { seeds / CHURN_FOR_EACH } else { 1 };
+        let count = if RANDOM.contains(&scenario.name) { seeds / CHURN_FOR_EACH } else { 1 };
         let own = seed::seeds(first, count.max(1));
         own.map(move |seed| Run { scenario, nodes: scenario.nodes, loss: 0, seed })
     });
@@ -70,9 +71,9 @@ mod tests {
         assert_eq!((churn.len(), seeds.len(), mixes.len()), (36, 36, 9));
         let names: BTreeSet<_> = all.iter().map(|run| run.scenario.name).collect();
         assert_eq!(names.len(), scenario::all().len());
-        let containers = all.iter().filter(|run| run.scenario.name == CONTAINERS);
-        assert_eq!(containers.count(), 2);
-        assert_eq!(all.len(), 36 + scenario::all().len());
+        let random = all.iter().filter(|run| RANDOM.contains(&run.scenario.name));
+        assert_eq!(random.count(), 4);
+        assert_eq!(all.len(), 36 + scenario::all().len() + 1);
     }
 
     #[test]

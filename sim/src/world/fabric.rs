@@ -14,6 +14,7 @@ use super::{
     content::{Common, Content},
     cuts::Cuts,
     impairments::Impairments,
+    internet::Internet,
     link::{Link, Topology},
     machine::{Delivery, Machine, Paused, Power, Slow, Traffic},
     port::{Passage, Rate},
@@ -73,6 +74,8 @@ pub struct Fabric {
     pub cuts: Cuts,
     /// Other impairments of the links.
     pub impairments: Impairments,
+    /// The routers and WireGuard links that all packets pass, if there are any.
+    pub internet: Option<Internet>,
     /// The trace of the run.
     pub trace: Trace,
     /// The number of events handled.
@@ -94,6 +97,7 @@ impl Fabric {
             rate,
             cuts: Cuts::default(),
             impairments: Impairments::new(seed),
+            internet: None,
             trace: Trace::default(),
             handled: 0,
         }
@@ -210,7 +214,10 @@ impl Fabric {
         let passage = sender.out.datagram(&self.rate, self.now, bytes.len());
         let Some(to) = self.by_addr.get(&to).copied() else { return self.lost(from, None) };
         let Passage::At(left) = passage else { return self.lost(from, Some(to)) };
-        if !self.cuts.passes(from, to) {
+        let mut internet = self.internet.iter_mut();
+        if !self.cuts.passes(from, to)
+            || !internet.all(|it| it.carry(self.now, from, to, bytes.len()))
+        {
             return self.lost(from, Some(to));
         }
         self.impairments.note_sent(self.now, from, to);

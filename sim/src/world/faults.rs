@@ -5,7 +5,9 @@ use std::time::Duration;
 use netdb_core::node::Farewell;
 use netdb_gossip_core::{identity::Name, time::Time};
 
-use super::{World, impairments::Bursts, machine::Power, streams, wiretap::Wiretap};
+use super::{
+    World, impairments::Bursts, internet::Internet, machine::Power, streams, wiretap::Wiretap,
+};
 use crate::broken::Outcome;
 
 /// The ways to stop a node.
@@ -192,9 +194,19 @@ impl World {
         self.fabric.impairments.clear();
     }
 
+    /// Leads all packets through routers and WireGuard links, or no longer.
+    pub fn connect(&mut self, internet: Option<Internet>) {
+        self.faulty = true;
+        self.all_disturbed = self.now();
+        self.fabric.internet = internet;
+    }
+
     /// Whether a host may have missed messages of another one, apart from random loss.
     pub fn is_torn(&self) -> bool {
-        self.fabric.cuts.any() || self.fabric.impairments.any() || self.fabric.any_slow()
+        self.fabric.internet.is_some()
+            || self.fabric.cuts.any()
+            || self.fabric.impairments.any()
+            || self.fabric.any_slow()
     }
 
     /// Takes the link between two hosts down and up again, `times` times, each state for `span`.

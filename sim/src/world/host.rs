@@ -97,6 +97,11 @@ impl Host {
         (self.id, self.public) = (self.identity.node_id(), self.identity.public());
     }
 
+    /// Its secret keys.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
     /// The running node.
     pub fn node(&self) -> Option<&Node> {
         self.node.as_ref()

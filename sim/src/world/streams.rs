@@ -102,8 +102,13 @@ impl Fabric {
         self.machines.get(host).map_or(0, |machine| machine.process)
     }
 
-    fn answers(&self, one: usize, other: usize) -> bool {
-        self.cuts.passes(one, other) && self.cuts.passes(other, one)
+    fn answers(&mut self, one: usize, other: usize) -> bool {
+        let now = self.now();
+        [(one, other), (other, one)].into_iter().all(|(from, to)| {
+            let mut internet = self.internet.iter_mut();
+            self.cuts.passes(from, to)
+                && internet.all(|it| it.carry(now, from, to, SEGMENT_OVERHEAD))
+        })
     }
 
     /// Sends a message on the stream to another host.
@@ -164,15 +169,15 @@ impl Fabric {
     /// The first round trip of an attempt to connect is over.
     pub(crate) fn dial(&mut self, pair: Pair, id: u64, since: Time) -> Option<(usize, Delivery)> {
         let now = self.now();
-        let connection = self.streams.connections.get_mut(&pair).filter(|c| c.id == id)?;
-        let (from, to) = ends(pair, connection.dialler);
+        let (from, to) =
+            ends(pair, self.streams.connections.get(&pair).filter(|c| c.id == id)?.dialler);
+        let reached = self.answers(from, to) && self.impairments.accepts_connections(to);
+        let connection = self.streams.connections.get_mut(&pair)?;
         let to_side = 1 - connection.dialler;
         let machine = self.machines.get(to)?;
         let (power, process) = (machine.power, machine.process);
         let late = machine.slow.as_ref().is_some_and(|slow| slow.behind() > CONNECT_TIMEOUT);
         let paused = machine.paused.is_some() || late;
-        let reached = self.cuts.passes(from, to) && self.cuts.passes(to, from);
-        let reached = reached && self.impairments.accepts_connections(to);
         match power {
             Power::Dead if reached => self.break_stream(pair, id, Duration::ZERO),
             Power::Up if reached && !paused => {

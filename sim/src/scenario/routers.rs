@@ -1,0 +1,247 @@
+//! Hosts behind routers of every kind, connected by WireGuard. Gossip runs inside of it, so the ways depend on the tables
+//! and the tables on the ways.
+
+mod daemon;
+mod laws;
+mod sites;
+
+use std::time::Duration;
+
+use laws::{Pair, can_dial};
+use sites::{FOUNDER, Sites, in_lan};
+
+use super::{Scenario, untuned};
+use crate::{
+    broken::Outcome,
+    seed::MILLION,
+    world::{
+        Disk, Stop, World,
+        internet::{Edge, Router},
+    },
+};
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    name: "routers",
+    about: "hosts behind NAT get new addresses, move, and lose their relay: no pair stays dark while a way exists",
+    nodes: 8,
+    tune: untuned,
+    run,
+};
+
+pub(super) const IDLE: Scenario = Scenario {
+    name: "routers-idle",
+    about: "three public hosts, all others behind routers, nothing happens: bytes outside of WireGuard",
+    nodes: 300,
+    tune: untuned,
+    run: idle,
+};
+
+const CHANGES: usize = 6;
+const BEHIND: [Edge; 4] = [Edge::Strict, Edge::Strict, Edge::Random, Edge::Open];
+/// How long a pair may be dark after a change: if one end is public and the other has moved, and otherwise.
+const ROAMING: Duration = Duration::from_secs(5);
+const CHANGE: Duration = Duration::from_secs(15);
+/// The same when ways have to be found anew.
+const ANEW: Duration = Duration::from_mins(1);
+/// How long a direct way may take that is there from the start, and one that was tried in vain for long.
+const PUNCH: Duration = Duration::from_mins(3);
+const RETRIED: Duration = Duration::from_mins(25);
+/// The most pairs that are watched.
+const MOST_PAIRS: usize = 45;
+
+fn run(world: &mut World) -> Outcome {
+    let (edges, places) = draw_sites(world);
+    world.note(format_args!("sites     {edges:?} {places:?}"));
+    let mut sites = Sites::start(world, &edges, &places)?;
+    let mut watched = sites.connected()?;
+    sites.world.draws.shuffle(&mut watched);
+    watched.truncate(MOST_PAIRS);
+    sites.await_lit(&watched, |_| CHANGE)?;
+    let took = sites.await_direct(&watched, PUNCH)?;
+    sites.world.figures.time("all direct ways found", took);
+    for _ in 0..CHANGES {
+        // Hosts that were idle notice a change later than those that talk.
+        let pause = Duration::from_secs(sites.world.draws.between(20, 60));
+        sites.run_for(pause)?;
+        change(&mut sites, &watched)?;
+    }
+    // Packets get lost, too.
+    sites.internet()?.loss = MILLION / 10;
+    sites.run_for(ANEW)?;
+    sites.internet()?.loss = 0;
+    sites.await_lit(&watched, |_| ANEW)?;
+    sites.await_direct(&watched, RETRIED)?;
+    world.connect(None);
+    Ok(())
+}
+
+/// The edge of each site, and the site of each host.
+fn draw_sites(world: &mut World) -> (Vec<Edge>, Vec<usize>) {
+    let (hosts, draws) = (world.hosts().len(), &mut world.draws);
+    let dialable = [Edge::Public, Edge::Public, Edge::Forwarded];
+    let open = 1 + draws.index(3.min(hosts - 2));
+    let mut edges: Vec<Edge> = (0..open).filter_map(|_| draws.pick(&dialable).copied()).collect();
+    let mut places: Vec<usize> = (0..open).collect();
+    for _ in open..hosts {
+        if edges.len() < open + 2 || draws.chance(MILLION * 3 / 5) {
+            places.push(edges.len());
+            edges.extend(draws.pick(&BEHIND));
+        } else {
+            places.push(open + draws.index(edges.len() - open));
+        }
+    }
+    (edges, places)
+}
+
+fn change(sites: &mut Sites<'_>, watched: &[Pair]) -> Outcome {
+    let hosts = sites.daemons.len();
+    let (host, other) = (sites.world.draws.index(hosts), sites.world.draws.index(hosts));
+    let internet = sites.internet()?;
+    let site_of = |host: usize| internet.kernels.get(host).map_or(0, |kernel| kernel.site);
+    let (site, other_site) = (site_of(host), site_of(other));
+    let is_behind =
+        |site: usize| internet.routers.get(site).is_some_and(|router| !router.edge.is_dialable());
+    let (is_behind, may_move) = (is_behind(site), is_behind(site) && is_behind(other_site));
+    match sites.world.draws.below(7) {
+        0 | 1 if is_behind => readdress(sites, watched, site),
+        2 if may_move => move_host(sites, watched, host, other_site),
+        3 => restart(sites, watched, host),
+        4 if site != other_site => block(sites, watched, (site, other_site)),
+        5 => readdress(sites, watched, FOUNDER),
+        6 => power_off(sites, watched, host),
+        _ => power_off(sites, watched, FOUNDER),
+    }
+}
+
+/// Waits until the watched pairs that have a way are lit, and records the time.
+fn recover(
+    sites: &mut Sites<'_>,
+    watched: &[Pair],
+    what: &str,
+    limit: impl Fn(Pair) -> Duration,
+) -> Outcome {
+    let mut pairs = sites.connected()?;
+    pairs.retain(|pair| watched.contains(pair));
+    let took = sites.await_lit(&pairs, limit)?;
+    sites.world.figures.time(&format!("{what}, all pairs lit"), took);
+    Ok(())
+}
+
+/// The limits after a host or a router has roamed.
+fn roaming(sites: &mut Sites<'_>) -> Outcome<impl Fn(Pair) -> Duration + use<>> {
+    let is_public = |pair: &Pair| {
+        let sure =
+            |host: usize| sites.daemons.get(host).is_some_and(|daemon| daemon.announced.is_public);
+        sure(pair.0) || sure(pair.1)
+    };
+    let hosts = sites.daemons.len();
+    let all = (0..hosts).flat_map(|one| (0..hosts).map(move |other| (one, other)));
+    let public: Vec<Pair> = all.filter(is_public).collect();
+    let mut quick = sites.pairs(can_dial)?;
+    quick.retain(|pair| public.contains(pair));
+    Ok(move |pair| if quick.contains(&pair) { ROAMING } else { CHANGE })
+}
+
+fn readdress(sites: &mut Sites<'_>, watched: &[Pair], site: usize) -> Outcome {
+    let address = sites.new_address();
+    sites.world.note(format_args!("address   site {site} {address}"));
+    let internet = sites.internet()?;
+    let Some(router) = internet.routers.get_mut(site) else { return Ok(()) };
+    *router = Router::new(router.edge, address);
+    if let Some(kernel) = internet.kernels.get_mut(site).filter(|_| router.edge == Edge::Public) {
+        kernel.local = address;
+    }
+    internet.readdress();
+    if site == FOUNDER {
+        sites.run_for(ROAMING)?;
+        sites.named = address;
+        return recover(sites, watched, "dynamic DNS has followed", |_| CHANGE);
+    }
+    let limit = roaming(sites)?;
+    recover(sites, watched, "a router has a new address", limit)
+}
+
+fn move_host(sites: &mut Sites<'_>, watched: &[Pair], host: usize, site: usize) -> Outcome {
+    sites.world.note(format_args!("move      n{host} to site {site}"));
+    let internet = sites.internet()?;
+    let is_free =
+        |at: &_| !internet.kernels.iter().any(|kernel| (kernel.site, &kernel.local) == (site, at));
+    let local = (0..=internet.kernels.len()).map(in_lan).find(is_free);
+    if let (Some(kernel), Some(local)) = (internet.kernels.get_mut(host), local) {
+        (kernel.site, kernel.local) = (site, local);
+    }
+    internet.readdress();
+    let limit = roaming(sites)?;
+    recover(sites, watched, "a laptop has moved", limit)
+}
+
+/// netnode is killed and starts again: its kernel goes on.
+fn restart(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
+    sites.await_direct(watched, RETRIED)?;
+    sites.run_for(CHANGE)?;
+    sites.world.stop(host, Stop::Kill)?;
+    if let Some(daemon) = sites.daemons.get_mut(host) {
+        daemon.peers = None;
+    }
+    sites.expect_lit(watched, 20)?;
+    sites.world.restart(host, Disk::Kept)?;
+    sites.start_daemon(host);
+    sites.expect_lit(watched, 10)
+}
+
+fn power_off(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
+    sites.world.stop(host, Stop::PowerOff)?;
+    if let Some(daemon) = sites.daemons.get_mut(host) {
+        daemon.peers = None;
+    }
+    if let Some(kernel) = sites.internet()?.kernels.get_mut(host) {
+        kernel.power_off();
+    }
+    recover(sites, watched, "a host or relay has died", |_| CHANGE)?;
+    let off = Duration::from_secs(sites.world.draws.between(0, 200));
+    sites.run_for(off)?;
+    sites.world.restart(host, Disk::Kept)?;
+    sites.start_daemon(host);
+    recover(sites, watched, "it is back", |_| ANEW)
+}
+
+/// Packets between two sites are dropped for a while, in one direction or both.
+fn block(sites: &mut Sites<'_>, watched: &[Pair], (from, to): (usize, usize)) -> Outcome {
+    let is_mutual = sites.world.draws.chance(MILLION / 2);
+    sites.world.note(format_args!("block     site {from} to {to}, and back: {is_mutual}"));
+    let blocked = &mut sites.internet()?.blocked;
+    blocked.extend([(from, to)].into_iter().chain(is_mutual.then_some((to, from))));
+    recover(sites, watched, "a direct way is blocked", |_| ANEW)?;
+    sites.run_for(CHANGE)?;
+    sites.internet()?.blocked.clear();
+    recover(sites, watched, "it is open again", |_| ANEW)
+}
+
+fn idle(world: &mut World) -> Outcome {
+    const PUBLIC: usize = 3;
+    const SPAN: Duration = Duration::from_secs(125);
+    /// The hosts of the time when the cluster was small keep their direct ways for minutes.
+    const EARLY: usize = 33;
+    let hosts = world.hosts().len();
+    let behind = BEHIND.into_iter().cycle().take(hosts - PUBLIC);
+    let edges: Vec<Edge> = [Edge::Public; PUBLIC].into_iter().chain(behind).collect();
+    let mut sites = Sites::start(world, &edges, &(0..hosts).collect::<Vec<_>>())?;
+    sites.run_for(ANEW)?;
+    sites.internet()?.kernels.iter_mut().for_each(|kernel| kernel.bytes = (0, 0));
+    let gossip = sites.world.bytes_sent();
+    sites.run_for(SPAN)?;
+    let gossip = (sites.world.bytes_sent() - gossip) / hosts as u64;
+    let sent: Vec<u64> = sites.internet()?.kernels.iter().map(|kernel| kernel.bytes.0).collect();
+    let passed = if hosts > EARLY { EARLY } else { PUBLIC };
+    let behind = sent.iter().skip(passed).sum::<u64>() / (hosts - passed) as u64;
+    let first = sent.first().copied().unwrap_or_default();
+    for (name, bytes) in [
+        ("of gossip alone", gossip),
+        ("by a host behind NAT", behind),
+        ("by the first relay", first),
+    ] {
+        world.figures.number(&format!("idle bytes per second {name}"), bytes / SPAN.as_secs());
+    }
+    world.connect(None);
+    Ok(())
+}

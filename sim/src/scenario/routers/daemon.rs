@@ -1,0 +1,147 @@
+//! What netnode does about WireGuard on one host, around the same state machine. It looks at the tables at its ticks only.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
+
+use netdb_core::{
+    entry::Lifetime,
+    node::{CLUSTER_NETWORK, MemberState, Node, Operation, Write},
+    view::Filter,
+};
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::{Now, Time},
+};
+use netnode_plan::wireguard::{
+    Announcement, Directory, Keys, Member, Output, Peers, SENT_PERIOD, SPACING, TABLE,
+};
+
+use crate::world::internet::Kernel;
+
+/// A message on its way: the link address that it is for, and its bytes.
+pub(super) type Message = (Ipv4Addr, Vec<u8>);
+
+/// The daemon of one host, with what it has on disk.
+pub(super) struct Daemon {
+    pub(super) keys: Keys,
+    /// What it has announced last.
+    pub(super) announced: Announcement,
+    pub(super) announced_at: Time,
+    pub(super) directory: Directory,
+    /// The state machine, while it runs.
+    pub(super) peers: Option<Peers>,
+    /// The members as the state machine was last told: serial and liveness; and the founder's address.
+    told: (Vec<(u64, bool)>, Option<SocketAddr>),
+    counted: Time,
+    /// The hash of the tables when they were last read.
+    read: u64,
+}
+
+impl Daemon {
+    pub(super) fn new(keys: Keys, announced: Announcement, directory: Directory) -> Self {
+        Self {
+            keys,
+            announced,
+            directory,
+            peers: None,
+            told: (Vec::new(), None),
+            announced_at: Time(0),
+            counted: Time(0),
+            read: 0,
+        }
+    }
+
+    pub(super) fn start(&mut self, kernel: &Kernel) {
+        self.peers = Some(Peers::new(self.announced.clone(), kernel.device().clone()));
+        self.told = (Vec::new(), None);
+    }
+
+    /// Reads tables, members and the kernel. `named`: the founder, and what its name leads to.
+    pub(super) fn tick(
+        &mut self,
+        now: Time,
+        node: &Node,
+        kernel: &mut Kernel,
+        named: (NodeId, SocketAddr),
+    ) {
+        self.read_rows(node);
+        let Some(peers) = &mut self.peers else { return };
+        let states: BTreeMap<NodeId, MemberState> = node.states().collect();
+        let is_live =
+            |id| matches!(states.get(&id), Some(MemberState::Alive | MemberState::Suspect));
+        let hosts = || self.directory.iter();
+        let told = (hosts().map(|(id, host)| (host.serial, is_live(id))).collect(), Some(named.1));
+        if told != self.told {
+            let members = hosts().map(|(id, host)| {
+                let named = Vec::from_iter((id == named.0).then_some(named.1));
+                (id, Member { announcement: Arc::clone(host), is_live: is_live(id), named })
+            });
+            peers.handle_members(now, members.collect());
+            self.told = told;
+        }
+        if peers.needs_spare_port() {
+            kernel.port = self.announced.addresses().spare_port();
+        }
+        peers.update_own(now, |own| (own.local, own.port) = (vec![kernel.local], kernel.port));
+        if peers.needs_sent() && now.since(self.counted) >= SENT_PERIOD {
+            self.counted = now;
+            peers.handle_sent(now, Some(&kernel.sent));
+        }
+    }
+
+    fn read_rows(&mut self, node: &Node) {
+        let hash = node.networks().iter().fold(0, |all, network| all ^ network.hash);
+        if std::mem::replace(&mut self.read, hash) == hash {
+            return;
+        }
+        let filter = Filter {
+            network: Name::new(CLUSTER_NETWORK).ok(),
+            table: Name::new(TABLE).ok(),
+            ..Filter::default()
+        };
+        for (_, row) in node.rows(&filter) {
+            let known = row.key().try_into().ok().and_then(|id| self.directory.row(NodeId(id)));
+            if known.is_none_or(|known| **known != *row.value()) {
+                // All rows are honest here.
+                let _ = self.directory.insert(row.value());
+            }
+        }
+    }
+
+    /// Changes the kernel as the state machine wants; returns its messages.
+    pub(super) fn carry_out(&mut self, kernel: &mut Kernel) -> Vec<Message> {
+        let mut messages = Vec::new();
+        while let Some(output) = self.peers.as_mut().and_then(Peers::poll_output) {
+            match output {
+                Output::Change(change) => kernel.apply(&change),
+                Output::Send(to, bytes) => messages.push((to, bytes)),
+            }
+        }
+        messages
+    }
+
+    /// The announcement, if it differs from the last one.
+    pub(super) fn news(&self, now: Time) -> Option<Announcement> {
+        let mut own = self.peers.as_ref()?.own().clone();
+        own.serial = self.announced.serial;
+        let is_new = own != self.announced && now.since(self.announced_at) >= SPACING;
+        own.serial += 1;
+        is_new.then_some(own)
+    }
+}
+
+/// Writes the row of a host; returns whether the node took it.
+pub(super) fn write(node: &mut Node, now: Now, of: NodeId, row: Vec<u8>) -> bool {
+    let (Ok(network), Ok(table)) = (Name::new(CLUSTER_NETWORK), Name::new(TABLE)) else {
+        return false;
+    };
+    let (lifetime, operation) = (Lifetime::Cluster, Operation::Upsert);
+    node.write(
+        now,
+        &Write { network, table, lifetime, key: of.0.to_vec(), operation, value: row.into() },
+    )
+    .is_ok()
+}

@@ -1,0 +1,139 @@
+//! No pair of hosts stays dark while a way exists, and none keeps a relay while their routers allow a direct way.
+
+use std::time::Duration;
+
+use netnode_plan::wireguard::Way;
+
+use super::sites::{NAME, Sites};
+use crate::{
+    broken::Outcome,
+    world::internet::{Edge, Internet},
+};
+
+/// Bytes of a ping inside of VXLAN.
+const PING: usize = 106;
+const SECOND: Duration = Duration::from_secs(1);
+
+pub(super) type Pair = (usize, usize);
+
+fn edge(internet: &Internet, host: usize) -> Option<(usize, Edge)> {
+    let site = internet.kernels.get(host).filter(|kernel| kernel.is_on)?.site;
+    Some((site, internet.routers.get(site)?.edge))
+}
+
+/// The edges of two running hosts, unless their sites are cut apart; and whether they are at one site.
+fn edges(internet: &Internet, (one, other): Pair) -> Option<([Edge; 2], bool)> {
+    let ((here, own), (there, theirs)) = (edge(internet, one)?, edge(internet, other)?);
+    let is_blocked =
+        [(here, there), (there, here)].iter().any(|way| internet.blocked.contains(way));
+    (!is_blocked).then_some(([own, theirs], here == there))
+}
+
+/// Whether one of two hosts can dial the other without anybody's help.
+pub(super) fn can_dial(internet: &Internet, pair: Pair) -> bool {
+    edges(internet, pair)
+        .is_some_and(|(edges, is_near)| is_near || edges.iter().any(|edge| edge.is_dialable()))
+}
+
+fn has_relay(internet: &Internet, (one, other): Pair) -> bool {
+    let mut relays = (0..internet.kernels.len()).filter(|relay| ![one, other].contains(relay));
+    relays.any(|relay| can_dial(internet, (one, relay)) && can_dial(internet, (relay, other)))
+}
+
+/// Whether two hosts can punch holes into their routers.
+fn can_punch(internet: &Internet, pair: Pair) -> bool {
+    let allow = |edges: [Edge; 2]| !edges.contains(&Edge::Random) && edges != [Edge::Open; 2];
+    edges(internet, pair).is_some_and(|(edges, _)| allow(edges)) && has_relay(internet, pair)
+}
+
+impl Sites<'_> {
+    /// The pairs for which this holds.
+    pub(super) fn pairs(&mut self, holds: impl Fn(&Internet, Pair) -> bool) -> Outcome<Vec<Pair>> {
+        let internet = self.internet()?;
+        let hosts = internet.kernels.len();
+        let all = (0..hosts).flat_map(|one| (one + 1..hosts).map(move |other| (one, other)));
+        Ok(all.filter(|pair| holds(internet, *pair)).collect())
+    }
+
+    /// The pairs that have a way.
+    pub(super) fn connected(&mut self) -> Outcome<Vec<Pair>> {
+        self.pairs(|internet, pair| can_dial(internet, pair) || has_relay(internet, pair))
+    }
+
+    /// Lets both ends of each pair ping once, and a second pass. Returns the pairs with a ping that got no answer.
+    pub(super) fn ping(&mut self, pairs: &[Pair]) -> Outcome<Vec<Pair>> {
+        let now = self.world.now();
+        let internet = self.internet()?;
+        let mut ping =
+            |from, to| internet.carry(now, from, to, PING) && internet.carry(now, to, from, PING);
+        let dark = pairs
+            .iter()
+            .copied()
+            .filter(|(one, other)| !(ping(*one, *other) & ping(*other, *one)))
+            .collect();
+        self.run_for(SECOND)?;
+        Ok(dark)
+    }
+
+    /// Pings until each pair has had its answers, which has to be within its limit. Returns how long that took.
+    pub(super) fn await_lit(
+        &mut self,
+        pairs: &[Pair],
+        limit: impl Fn(Pair) -> Duration,
+    ) -> Outcome<Duration> {
+        let (mut dark, mut waited) = (pairs.to_vec(), Duration::ZERO);
+        loop {
+            let still = self.ping(pairs)?;
+            dark.retain(|pair| still.contains(pair));
+            if dark.is_empty() {
+                return Ok(waited);
+            }
+            if let Some(pair) = dark.iter().find(|pair| waited >= limit(**pair)) {
+                return Err(self.fault(*pair, &format!("are dark after {waited:?}")));
+            }
+            waited += SECOND;
+        }
+    }
+
+    /// Pings for a while: every ping has to be answered.
+    pub(super) fn expect_lit(&mut self, pairs: &[Pair], seconds: u32) -> Outcome {
+        for _ in 0..seconds {
+            if let Some(pair) = self.ping(pairs)?.first() {
+                return Err(self.fault(*pair, "have lost a ping"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Pings until all of these pairs that can have a direct way use it. Returns how long that took.
+    pub(super) fn await_direct(&mut self, pairs: &[Pair], limit: Duration) -> Outcome<Duration> {
+        let mut possible =
+            self.pairs(|internet, pair| can_dial(internet, pair) || can_punch(internet, pair))?;
+        possible.retain(|pair| pairs.contains(pair));
+        let mut waited = Duration::ZERO;
+        loop {
+            let is_direct = |from, to| matches!(self.way(from, to), Some(Way::Direct(_)));
+            let relayed = possible
+                .iter()
+                .find(|(one, other)| !is_direct(*one, *other) || !is_direct(*other, *one));
+            match relayed {
+                None => return Ok(waited),
+                Some(pair) if waited >= limit => {
+                    return Err(self.fault(*pair, "have no direct way"));
+                }
+                Some(_) => drop(self.ping(pairs)?),
+            }
+            waited += SECOND;
+        }
+    }
+
+    fn fault(&self, (one, other): Pair, what: &str) -> crate::broken::Broken {
+        let describe = |from: usize, to| {
+            let edge =
+                self.world.fabric.internet.as_ref().and_then(|internet| edge(internet, from));
+            format!("n{from} (site {edge:?}, way {:?})", self.way(from, to))
+        };
+        self.world
+            .broken(NAME, format!("{} and {} {what}", describe(one, other), describe(other, one)))
+    }
+}

@@ -1,0 +1,210 @@
+//! A world whose hosts are at sites with routers, each with its daemon.
+
+use std::{
+    mem,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use netdb_gossip_core::identity::{Identity, NodeId};
+use netnode_plan::wireguard::{DEFAULT_PORT, Directory, Keys, Stage, TICK, Way};
+
+use super::daemon::{self, Daemon};
+use crate::{
+    broken::Outcome,
+    world::{
+        Host, World,
+        internet::{Edge, Internet, Kernel, Router},
+    },
+};
+
+/// The time that a message between daemons takes, and the step in which they run.
+const STEP: Duration = Duration::from_millis(50);
+/// So many hosts have handed in their announcements, and not started yet.
+const AHEAD: usize = 8;
+/// The host that founds the cluster. All others know it by a name.
+pub(super) const FOUNDER: usize = 0;
+pub(super) const NAME: &str = "ways between hosts";
+
+pub(super) struct Sites<'a> {
+    pub(super) world: &'a mut World,
+    pub(super) daemons: Vec<Daemon>,
+    /// What the founder's name leads to.
+    pub(super) named: IpAddr,
+    /// Messages on their way: receiver, sender's link address, bytes.
+    messages: Vec<(usize, Ipv4Addr, Vec<u8>)>,
+    /// The addresses given so far.
+    given: u32,
+    steps: usize,
+}
+
+impl<'a> Sites<'a> {
+    /// Founds a cluster, and lets all hosts join. `places` has the site of each host.
+    pub(super) fn start(world: &'a mut World, edges: &[Edge], places: &[usize]) -> Outcome<Self> {
+        world.begin_cluster(FOUNDER)?;
+        let cluster = world.on(FOUNDER, |node, _| node.info().cluster)?;
+        let (daemons, messages, named) = (Vec::new(), Vec::new(), IpAddr::from([0; 4]));
+        let mut sites = Self { world, daemons, named, messages, given: 0, steps: 0 };
+        let routers: Vec<Router> =
+            edges.iter().map(|edge| Router::new(*edge, sites.new_address())).collect();
+        let identities: Vec<Identity> =
+            sites.world.hosts().iter().map(Host::identity).cloned().collect();
+        let mut kernels = Vec::new();
+        for (host, (identity, site)) in identities.iter().zip(places).enumerate() {
+            let Some(router) = routers.get(*site) else { continue };
+            // LANs have the same addresses.
+            let nth = places.iter().take(host).filter(|other| *other == site).count();
+            let local = if router.edge == Edge::Public { router.address } else { in_lan(nth) };
+            let keys = Keys::new(cluster, identity);
+            let mut own = keys.announcement(host as u64, DEFAULT_PORT);
+            (own.stage, own.local) = (Stage::On, vec![local]);
+            own.is_public = router.edge == Edge::Public || host == FOUNDER;
+            sites.named = if host == FOUNDER { router.address } else { sites.named };
+            kernels.push(Kernel::new((*site, local), own.port, own.key(), own.addresses()));
+            sites.daemons.push(Daemon::new(keys, own, Directory::new(cluster)));
+        }
+        let draws = sites.world.options().seed.stream("internet", 0);
+        sites.world.connect(Some(Internet::new(routers, kernels, draws)));
+        // A joiner hands in its announcement some time before it starts.
+        for step in 0..places.len() + AHEAD {
+            sites.hand_in(step)?;
+            step.checked_sub(AHEAD).map_or(Ok(()), |host| sites.join(host))?;
+            sites.run_for(STEP * 2)?;
+        }
+        Ok(sites)
+    }
+
+    fn hand_in(&mut self, host: usize) -> Outcome {
+        let Some(daemon) = self.daemons.get(host) else { return Ok(()) };
+        let (id, row) = (daemon.announced.node(), daemon.keys.sign(&daemon.announced));
+        self.world.on(FOUNDER, |node, now| daemon::write(node, now, id, row)).map(drop)
+    }
+
+    fn join(&mut self, host: usize) -> Outcome {
+        if host != FOUNDER {
+            self.world.join(host, FOUNDER)?;
+        }
+        let directory = self.daemons.get(FOUNDER).map(|founder| founder.directory.clone());
+        if let (Some(daemon), Some(directory)) = (self.daemons.get_mut(host), directory) {
+            daemon.directory = directory;
+        }
+        self.start_daemon(host);
+        Ok(())
+    }
+
+    /// A public address that nobody has had.
+    pub(super) fn new_address(&mut self) -> IpAddr {
+        self.given += 1;
+        Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 0).to_bits() + self.given).into()
+    }
+
+    pub(super) fn internet(&mut self) -> Outcome<&mut Internet> {
+        let missing = self.world.broken(NAME, "the world has no internet");
+        self.world.fabric.internet.as_mut().ok_or(missing)
+    }
+
+    pub(super) fn start_daemon(&mut self, host: usize) {
+        let kernel = self.world.fabric.internet.as_mut().and_then(|all| all.kernels.get_mut(host));
+        if let (Some(daemon), Some(kernel)) = (self.daemons.get_mut(host), kernel) {
+            kernel.is_on = true;
+            daemon.start(kernel);
+        }
+    }
+
+    /// The way that one host says it has to another.
+    pub(super) fn way(&self, from: usize, to: usize) -> Option<Way> {
+        let to = self.id(to);
+        self.daemons
+            .get(from)?
+            .peers
+            .as_ref()?
+            .ways()
+            .find(|(node, _)| *node == to)
+            .map(|(_, way)| way)
+    }
+
+    fn id(&self, host: usize) -> NodeId {
+        self.world.host(host).map(|host| host.id).unwrap_or_default()
+    }
+
+    pub(super) fn run_for(&mut self, span: Duration) -> Outcome {
+        let steps_in_tick = usize::try_from(TICK.as_millis() / STEP.as_millis()).unwrap_or(1);
+        for _ in 0..span.as_millis() / STEP.as_millis() {
+            self.world.run_for(STEP)?;
+            self.steps += 1;
+            let now = self.world.now();
+            for (host, from, bytes) in mem::take(&mut self.messages) {
+                if let Some(peers) =
+                    self.daemons.get_mut(host).and_then(|daemon| daemon.peers.as_mut())
+                {
+                    peers.handle_message(now, from, &bytes);
+                    self.carry_out(host)?;
+                    self.announce(host)?;
+                }
+            }
+            let first = self.steps % steps_in_tick;
+            (first..self.daemons.len())
+                .step_by(steps_in_tick)
+                .try_for_each(|host| self.tick(host))?;
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, host: usize) -> Outcome {
+        let (now, named) =
+            (self.world.now(), (self.id(FOUNDER), SocketAddr::new(self.named, DEFAULT_PORT)));
+        let Some(mut internet) = self.world.fabric.internet.take() else { return Ok(()) };
+        internet.tick(now, host);
+        let parts =
+            (self.daemons.get_mut(host), self.world.node(host), internet.kernels.get_mut(host));
+        if let (Some(daemon), Some(node), Some(kernel)) = parts {
+            daemon.tick(now, node, kernel, named);
+        }
+        self.world.fabric.internet = Some(internet);
+        self.carry_out(host)?;
+        let device = self.internet()?.kernels.get(host).map(|kernel| kernel.device().clone());
+        let Some(daemon) = self.daemons.get_mut(host) else { return Ok(()) };
+        if let (Some(peers), Some(device)) = (&mut daemon.peers, device) {
+            peers.handle_tick(now, device);
+        }
+        self.carry_out(host)?;
+        self.announce(host)
+    }
+
+    fn announce(&mut self, host: usize) -> Outcome {
+        let Some(daemon) = self.daemons.get_mut(host) else { return Ok(()) };
+        if let Some(own) = daemon.news(self.world.now()) {
+            let (id, row) = (own.node(), daemon.keys.sign(&own));
+            if self.world.on(host, |node, now| daemon::write(node, now, id, row))? {
+                self.world.note(format_args!(
+                    "announce  n{host} at {:?} by {:?}",
+                    own.observed, own.relays
+                ));
+                (daemon.announced, daemon.announced_at) = (own, self.world.now());
+            }
+        }
+        Ok(())
+    }
+
+    fn carry_out(&mut self, host: usize) -> Outcome {
+        let now = self.world.now();
+        let (Some(internet), Some(daemon)) =
+            (&mut self.world.fabric.internet, self.daemons.get_mut(host))
+        else {
+            return Err(self.world.broken(NAME, format!("n{host} has no daemon")));
+        };
+        let messages = internet.kernels.get_mut(host).map(|kernel| daemon.carry_out(kernel));
+        for (to, bytes) in messages.into_iter().flatten() {
+            let receiver = internet.send(now, host, to, bytes.len());
+            self.messages
+                .extend(receiver.map(|to| (to, daemon.announced.addresses().link(), bytes)));
+        }
+        Ok(())
+    }
+}
+
+/// An address in a LAN.
+pub(super) fn in_lan(nth: usize) -> IpAddr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(192, 168, 1, 2).to_bits() + u32::try_from(nth).unwrap_or(0))
+        .into()
+}

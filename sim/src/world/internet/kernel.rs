@@ -1,0 +1,149 @@
+//! WireGuard in the kernel of one host: peers, sessions, counters and timers (its paper, section 6).
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use netdb_gossip_core::time::Time;
+use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key};
+
+/// `REKEY_TIMEOUT`, `KEEPALIVE_TIMEOUT`, `REKEY_ATTEMPT_TIME`, `REKEY_AFTER_TIME` and `REJECT_AFTER_TIME`.
+const RETRY: Duration = Duration::from_secs(5);
+const KEEPALIVE: Duration = Duration::from_secs(10);
+const ATTEMPTS: Duration = Duration::from_secs(90);
+const REKEY: Duration = Duration::from_mins(2);
+const REJECT: Duration = Duration::from_mins(3);
+
+/// The keys that two peers have agreed on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Session {
+    pub(super) number: u64,
+    pub(super) born: Time,
+    pub(super) is_initiator: bool,
+}
+
+/// What the kernel keeps of a peer beside what it shows.
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    pub(super) session: Option<Session>,
+    /// The last handshake that was begun or answered, and since when one is wanted.
+    pub(super) handshake: Option<Time>,
+    pub(super) wanted_since: Option<Time>,
+    /// The last authentic packet in any direction.
+    pub(super) active: Time,
+    /// Since when data has no answer, and since when an answer is owed.
+    pub(super) unanswered: Option<Time>,
+    pub(super) owed: Option<Time>,
+}
+
+impl Timers {
+    pub(super) fn session(&self, now: Time) -> Option<Session> {
+        self.session.filter(|session| now.since(session.born) < REJECT)
+    }
+
+    /// Whether a packet that is sent now begins a handshake.
+    pub(super) fn needs_handshake(&self, now: Time) -> bool {
+        self.session(now)
+            .is_none_or(|session| session.is_initiator && now.since(session.born) >= REKEY)
+    }
+
+    pub(super) fn may_handshake(&self, now: Time) -> bool {
+        self.handshake.is_none_or(|last| now.since(last) >= RETRY)
+    }
+
+    /// Whether a timer asks for a handshake.
+    pub(super) fn is_handshake_due(&mut self, now: Time) -> bool {
+        if self.unanswered.take_if(|since| now.since(*since) >= KEEPALIVE + RETRY).is_some() {
+            self.wanted_since = Some(now);
+        }
+        self.wanted_since.take_if(|since| now.since(*since) > ATTEMPTS);
+        self.wanted_since.is_some()
+    }
+
+    /// Whether a timer asks for a keepalive. `persistent` is in seconds.
+    pub(super) fn is_keepalive_due(&self, now: Time, persistent: u16) -> bool {
+        let is_idle = persistent > 0 && now.since(self.active).as_secs() >= persistent.into();
+        is_idle || self.owed.is_some_and(|since| now.since(since) >= KEEPALIVE)
+    }
+}
+
+/// The kernel of a host with a WireGuard link.
+#[derive(Debug)]
+pub struct Kernel {
+    /// The site that the host is at.
+    pub site: usize,
+    /// Its own address there.
+    pub local: IpAddr,
+    /// The port of the link.
+    pub port: u16,
+    /// Whether the host has power.
+    pub is_on: bool,
+    /// The packets that it has sent to each address inside.
+    pub sent: BTreeMap<Ipv4Addr, u64>,
+    /// The bytes that it has sent outside, and received.
+    pub bytes: (u64, u64),
+    pub(super) key: Key,
+    pub(super) addresses: Addresses,
+    pub(super) device: Device,
+    pub(super) timers: BTreeMap<Key, Timers>,
+    /// The peer of each allowed IP.
+    routes: BTreeMap<Ipv4Addr, Key>,
+}
+
+impl Kernel {
+    /// One without peers.
+    pub fn new((site, local): (usize, IpAddr), port: u16, key: Key, addresses: Addresses) -> Self {
+        let (device, timers, routes) = Default::default();
+        let (is_on, sent, bytes) = (true, BTreeMap::new(), (0, 0));
+        Self { site, local, port, is_on, sent, bytes, key, addresses, device, timers, routes }
+    }
+
+    /// The peers.
+    pub fn device(&self) -> &Device {
+        &self.device
+    }
+
+    /// Changes a peer.
+    pub fn apply(&mut self, change: &DeviceChange) {
+        self.device.apply(change);
+        match change {
+            DeviceChange::Remove(key) => {
+                self.timers.remove(key);
+                self.routes.retain(|_, of| of != key);
+            }
+            DeviceChange::Set(change) => {
+                self.timers.entry(change.key).or_default();
+                if change.replaces_allowed {
+                    self.routes.retain(|_, of| *of != change.key);
+                }
+                self.routes.extend(change.allowed.iter().map(|at| (*at, change.key)));
+            }
+        }
+    }
+
+    /// Switches the host off: the link is gone.
+    pub fn power_off(&mut self) {
+        (self.is_on, self.device, self.timers, self.routes, self.sent) = Default::default();
+    }
+
+    pub(super) fn route(&self, address: Ipv4Addr) -> Option<Key> {
+        self.routes.get(&address).copied()
+    }
+
+    /// Handles an authentic packet of a peer.
+    pub(super) fn hear(
+        &mut self,
+        now: Time,
+        key: Key,
+        from: SocketAddr,
+        counted: u64,
+    ) -> Option<&mut Timers> {
+        let peer = self.device.0.get_mut(&key)?;
+        (peer.endpoint, peer.received) = (Some(from), peer.received + counted);
+        let timers = self.timers.get_mut(&key)?;
+        (timers.active, timers.unanswered) = (now, None);
+        Some(timers)
+    }
+}

@@ -1,0 +1,197 @@
+//! Hosts at sites with routers, connected by WireGuard. Where a world has this, a packet between two nodes arrives only if
+//! the kernels' peers and the routers let it.
+//!
+//! Whether it does is decided at once, handshakes included; the fabric adds the delay.
+
+mod kernel;
+mod router;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
+
+use netdb_gossip_core::time::Time;
+use netnode_plan::wireguard::{Addresses, Key};
+
+pub use kernel::Kernel;
+use kernel::Session;
+pub use router::{Edge, Router};
+
+use super::fabric::HEADERS;
+use crate::seed::Draws;
+
+/// Bytes of WireGuard's messages: the two of a handshake, and data without its content.
+const INITIATION: u64 = 148;
+const RESPONSE: u64 = 92;
+const DATA: u64 = 32;
+/// The most hosts that a packet passes.
+const HOPS: usize = 4;
+
+/// All sites and hosts.
+pub struct Internet {
+    /// The edge of each site.
+    pub routers: Vec<Router>,
+    /// The kernel of each host.
+    pub kernels: Vec<Kernel>,
+    /// Packets from the first site don't reach the second.
+    pub blocked: BTreeSet<(usize, usize)>,
+    /// Packets between sites that are lost, per million.
+    pub loss: u32,
+    /// Sites by their public addresses, and hosts by their sites and own addresses.
+    sites: BTreeMap<IpAddr, usize>,
+    hosts: BTreeMap<(usize, IpAddr), usize>,
+    sessions: u64,
+    draws: Draws,
+}
+
+impl Internet {
+    /// Connects these hosts and sites.
+    pub fn new(routers: Vec<Router>, kernels: Vec<Kernel>, draws: Draws) -> Self {
+        let (blocked, sites, hosts) = Default::default();
+        let mut internet =
+            Self { routers, kernels, blocked, loss: 0, sites, hosts, sessions: 0, draws };
+        internet.readdress();
+        internet
+    }
+
+    /// Takes note of routers and hosts that have other addresses.
+    pub fn readdress(&mut self) {
+        self.sites =
+            self.routers.iter().enumerate().map(|(site, router)| (router.address, site)).collect();
+        let hosts = self.kernels.iter().enumerate();
+        self.hosts = hosts.map(|(host, kernel)| ((kernel.site, kernel.local), host)).collect();
+    }
+
+    /// Sends a UDP packet with so many bytes to another host's cluster address; returns whether it arrives.
+    pub fn carry(&mut self, now: Time, from: usize, to: usize, length: usize) -> bool {
+        let Some(address) = self.kernels.get(to).map(|kernel| kernel.addresses.cluster()) else {
+            return false;
+        };
+        self.send(now, from, address, length) == Some(to)
+    }
+
+    /// The same to any address inside; returns the host that gets it.
+    pub fn send(&mut self, now: Time, from: usize, to: Ipv4Addr, length: usize) -> Option<usize> {
+        let sender = self.kernels.get_mut(from).filter(|kernel| kernel.is_on)?;
+        *sender.sent.entry(to).or_default() += 1;
+        let is_direct = Addresses::with(to)?.link() == to;
+        let source = if is_direct { sender.addresses.link() } else { sender.addresses.cluster() };
+        let length = DATA + (length + HEADERS).next_multiple_of(16) as u64;
+        let mut at = from;
+        for _ in 0..HOPS {
+            let key = self.kernels.get(at)?.route(to)?;
+            at = self.transmit(now, at, key, length, Some(source))?;
+            if Addresses::with(to) == Some(self.kernels.get(at)?.addresses) {
+                return Some(at);
+            }
+        }
+        None
+    }
+
+    /// Runs the timers of a host's kernel.
+    pub fn tick(&mut self, now: Time, host: usize) {
+        let Some(kernel) = self.kernels.get_mut(host) else { return };
+        let (mut handshakes, mut keepalives) = (Vec::new(), Vec::new());
+        for ((key, timers), peer) in kernel.timers.iter_mut().zip(kernel.device.0.values()) {
+            handshakes.extend(timers.is_handshake_due(now).then_some(*key));
+            if timers.is_keepalive_due(now, peer.keepalive) {
+                (timers.active, timers.owed) = (now, None);
+                keepalives.push(*key);
+            }
+        }
+        for key in handshakes {
+            self.handshake(now, host, key);
+        }
+        for key in keepalives {
+            self.transmit(now, host, key, DATA, None);
+        }
+    }
+
+    /// Sends data with this source address to a peer, or a keepalive; returns the host that accepts it.
+    fn transmit(
+        &mut self,
+        now: Time,
+        host: usize,
+        key: Key,
+        length: u64,
+        source: Option<Ipv4Addr>,
+    ) -> Option<usize> {
+        let kernel = self.kernels.get_mut(host)?;
+        kernel.device.0.get(&key)?.endpoint?;
+        let (own, timers) = (kernel.key, kernel.timers.get_mut(&key)?);
+        if timers.needs_handshake(now) {
+            timers.wanted_since = timers.wanted_since.or(Some(now));
+            self.handshake(now, host, key);
+        }
+        let timers = self.kernels.get_mut(host)?.timers.get_mut(&key)?;
+        let session = timers.session(now)?;
+        (timers.active, timers.owed) = (now, None);
+        timers.unanswered = timers.unanswered.or(source.map(|_| now));
+        let (to, from) = self.travel(now, host, key, length)?;
+        let other = self.kernels.get_mut(to)?;
+        other.timers.get(&own)?.session(now).filter(|theirs| theirs.number == session.number)?;
+        let is_allowed = source.is_none_or(|source| other.route(source) == Some(own));
+        let timers = other.hear(now, own, from, if is_allowed { length } else { 0 })?;
+        timers.owed = timers.owed.or(source.map(|_| now));
+        is_allowed.then_some(to)
+    }
+
+    fn handshake(&mut self, now: Time, host: usize, key: Key) -> Option<()> {
+        let kernel = self.kernels.get_mut(host)?;
+        let (own, timers) =
+            (kernel.key, kernel.timers.get_mut(&key).filter(|timers| timers.may_handshake(now))?);
+        timers.handshake = Some(now);
+        let (to, from) = self.travel(now, host, key, INITIATION)?;
+        let other = self.kernels.get_mut(to).filter(|other| other.key == key)?;
+        other.hear(now, own, from, INITIATION)?.handshake = Some(now);
+        let (_, from) = self.travel(now, to, own, RESPONSE).filter(|(back, _)| *back == host)?;
+        self.sessions += 1;
+        let session =
+            |is_initiator| Some(Session { number: self.sessions, born: now, is_initiator });
+        let timers = self.kernels.get_mut(host)?.hear(now, key, from, RESPONSE)?;
+        (timers.session, timers.wanted_since) = (session(true), None);
+        let timers = self.kernels.get_mut(to)?.timers.get_mut(&own)?;
+        (timers.session, timers.wanted_since) = (session(false), None);
+        Some(())
+    }
+
+    /// Sends a packet to a peer's endpoint; returns the host that gets it, and the source that it sees.
+    fn travel(
+        &mut self,
+        now: Time,
+        host: usize,
+        key: Key,
+        length: u64,
+    ) -> Option<(usize, SocketAddr)> {
+        let kernel = self.kernels.get_mut(host)?;
+        let peer = kernel.device.0.get_mut(&key)?;
+        let (mut to, mut from, mut site) =
+            (peer.endpoint?, SocketAddr::new(kernel.local, kernel.port), kernel.site);
+        peer.sent += length;
+        kernel.bytes.0 += length + HEADERS as u64;
+        if !self.hosts.contains_key(&(site, to.ip())) {
+            from = self.routers.get_mut(site)?.leave(now, from, to);
+            // No router leads a packet from inside back in.
+            let far = self.sites.get(&to.ip()).copied().filter(|far| *far != site)?;
+            if self.blocked.contains(&(site, far)) || self.draws.chance(self.loss) {
+                return None;
+            }
+            let router = self.routers.get_mut(far)?;
+            to = if router.edge.is_dialable() {
+                let mut of_site = self.hosts.range((far, IpAddr::from([0; 4]))..);
+                SocketAddr::new(of_site.next()?.0.1, to.port())
+            } else {
+                router.enter(now, from, to.port())?
+            };
+            site = far;
+        }
+        let receiver = *self.hosts.get(&(site, to.ip()))?;
+        let kernel = self
+            .kernels
+            .get_mut(receiver)
+            .filter(|kernel| kernel.is_on && kernel.port == to.port())?;
+        kernel.bytes.1 += length + HEADERS as u64;
+        Some((receiver, from))
+    }
+}
