@@ -60,8 +60,9 @@ pub(super) struct Link {
     pub(super) dial: Dial,
     /// The endpoint at which the other host sees this one.
     pub(super) observed: Option<SocketAddr>,
-    /// The other's endpoint: in the kernel, as it was last told, and when the way last worked.
+    /// The other's endpoint: in the kernel, in the last ping, in the last one that was answered, and when the way last worked.
     endpoint: Option<SocketAddr>,
+    pinged: Option<SocketAddr>,
     told: Option<SocketAddr>,
     last: Option<SocketAddr>,
     /// The kernel's counters: received, sent.
@@ -87,6 +88,7 @@ impl Link {
             dial: Dial::default(),
             observed: None,
             endpoint: None,
+            pinged: None,
             told: None,
             last: None,
             counted: (0, 0),
@@ -156,8 +158,9 @@ impl Link {
         if self.state == State::Up && unanswered.is_some_and(|span| span >= SILENCE) {
             (self.state, self.tell) = (State::Silent, Some((now, 0)));
         }
-        let is_in_doubt =
-            unanswered.is_some_and(|span| span >= DOUBT) || self.told != self.endpoint;
+        // A ping tells the other end where it is seen, and its pong tells this one.
+        let has_news = self.told != self.endpoint || self.observed.is_none();
+        let is_in_doubt = has_news || unanswered.is_some_and(|span| span >= DOUBT);
         if self.check.is_some() || (self.state == State::Up && is_in_doubt) {
             self.ping();
         } else if self.state != State::Up {
@@ -189,7 +192,6 @@ impl Link {
         match message {
             Direct::Ping(observed) => {
                 self.observed = observed.or(self.observed);
-                self.told = self.endpoint;
                 self.says.push(Say::Direct(Direct::Pong(self.endpoint)));
                 if self.state != State::Up && self.check.is_none() {
                     self.begin_check(now, false);
@@ -198,6 +200,7 @@ impl Link {
             }
             Direct::Pong(observed) => {
                 (self.observed, self.check) = (observed.or(self.observed), None);
+                self.told = self.pinged;
                 if self.state != State::Up {
                     self.come_up(now);
                 }
@@ -244,7 +247,7 @@ impl Link {
     }
 
     fn ping(&mut self) {
-        self.told = self.endpoint;
+        self.pinged = self.endpoint;
         self.says.push(Say::Direct(Direct::Ping(self.endpoint)));
     }
 
