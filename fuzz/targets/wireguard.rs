@@ -28,10 +28,10 @@ static HOSTS: LazyLock<[Announcement; 4]> = LazyLock::new(|| {
 });
 
 fuzz_target!(init: seeds::plant(seeds), |bytes: &[u8]| {
-    if let Ok(opened) = Announcement::open(CLUSTER, bytes) {
-        assert_eq!(opened.node(), HOSTS[0].node(), "only that one was signed");
-    }
     let ([own, others @ ..], mut now) = (&*HOSTS, Time(0));
+    if let Ok(opened) = Announcement::open(CLUSTER, bytes) {
+        assert_eq!(opened.node(), own.node(), "only that one was signed");
+    }
     let (mut peers, mut device) = (Peers::new(own.clone(), Device::default()), Device::default());
     let member = |host: &Announcement| Member { announcement: Arc::new(host.clone()), is_live: true, named: Vec::new() };
     peers.handle_members(now, others.iter().map(|host| (host.node(), member(host))).collect());
@@ -66,8 +66,8 @@ fn keys(seed: u8) -> Keys {
 
 /// A row; and a pong of the relay, then what it says of another host.
 fn seeds() -> Vec<Vec<u8>> {
-    let relayed = |kind: &[u8]| {
-        [&[0, 0, 1, 0, TICKS, 0, 2][..], &HOSTS[2].node().0, kind, &[TICKS; 8]].concat()
-    };
-    vec![keys(0).sign(&HOSTS[0]), relayed(&[0]), relayed(&[2, 1, 0])]
+    let [own, _, other, _] = &*HOSTS;
+    let relayed =
+        |kind: &[u8]| [&[0, 0, 1, 0, TICKS, 0, 2][..], &other.node().0, kind, &[TICKS; 8]].concat();
+    vec![keys(0).sign(own), relayed(&[0]), relayed(&[2, 1, 0])]
 }

@@ -175,7 +175,7 @@ pub(super) fn unanswered_during(
         let sent = scope.spawn(|| {
             let goes_on = |_: &usize| !is_over.load(Ordering::Relaxed);
             let send = |_: &usize| {
-                socket.send_to(b"?", to).map(|_| thread::sleep(Duration::from_millis(50))).unwrap()
+                socket.send_to(b"?", to).map(|_| thread::sleep(Duration::from_millis(50))).unwrap();
             };
             (0..2_000).take_while(goes_on).inspect(send).count()
         });

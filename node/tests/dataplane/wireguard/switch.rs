@@ -4,6 +4,7 @@ use std::{net::UdpSocket, path::Path};
 
 use netdb_tests::ping::gap_during;
 use netnode_api::{
+    networks::CreateNetwork,
     node::MemberState,
     wireguard::{Stage, SwitchWireGuard},
 };
@@ -61,7 +62,9 @@ fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
         let nat = "link add nat up type veth peer name nat-out\nlink set nat-out up\naddress add 10.0.2.15/24 dev nat";
         batch(&host.namespace, "ip", &format!("{nat}\nroute add default via 10.0.2.2"));
     }
-    daemons[0].create("overlay", "web", false);
+    // Of IPv4 alone: the lane `vm` runs this on a kernel without IPv6.
+    let web = CreateNetwork { name: "web".into(), driver: "overlay".into(), ..Default::default() };
+    daemons[0].ask(daemons[0].client.create_network(&web)).unwrap();
     until_known(&daemons, "web");
     let (near, far) = (lab.namespace("near"), lab.namespace("far"));
     daemons[0].attach_slowly("web", "near", &near);
