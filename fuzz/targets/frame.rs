@@ -80,11 +80,23 @@ fn unpack(batch: Batch) {
 fn seeds() -> Vec<Vec<u8>> {
     let mut messages = messages();
     messages.extend(questions());
+    messages.push(signed());
     let encoded: Vec<Vec<u8>> = messages.iter().map(wire::encode).collect();
     let alone = encoded.iter().map(|message| script::write([(STREAM, message.as_slice())]));
     let framed = encoded.iter().map(|message| (FRAME, message.as_slice()));
     let slowly = encoded.iter().map(|message| (WAIT, message.as_slice()));
     alone.chain([script::write(framed), script::write(slowly)]).collect()
+}
+
+/// A row with its manifest.
+fn signed() -> Message {
+    let (lone, network) = (Lone::start(), name(NETWORK));
+    let dot = Dot { writer: Writer::first_of(lone.id(), Lifetime::Cluster), sequence: 1 };
+    let entry = Arc::new(Entry::new(RowKey::shared("t", b"signed"), dot, 1, None));
+    lone.node().sign_for(&network, &entry);
+    let mut builder = BatchBuilder::new(0);
+    builder.add(&entry, Duration::ZERO);
+    Message::Push(Push { network, span: None, batch: builder.finish() })
 }
 
 /// Questions and answers for comparing two nodes by hand, and a request with its response.

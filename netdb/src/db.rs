@@ -314,6 +314,12 @@ impl NetDb {
         self.call(|driver| driver.node.stragglers(driver.now())).await
     }
 
+    /// Members that have sent this node a forged row within the last day. Nodes pass on only what they have checked, so these
+    /// have forged it themselves.
+    pub async fn forgers(&self) -> Result<Vec<NodeId>, Stopped> {
+        self.call(|driver| driver.node.forgers(driver.now())).await
+    }
+
     /// Starts a rotation of the cluster key. [`NetDb::keys`] shows its progress.
     pub async fn rotate_keys(&self) -> Result<(), ChangeError<RotateError>> {
         self.change(netdb_core::node::Node::rotate).await

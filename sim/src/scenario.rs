@@ -21,6 +21,7 @@ mod containers;
 mod create;
 mod evictions;
 mod forged_future;
+mod forgeries;
 mod forgotten;
 mod founder;
 mod idle;
@@ -128,6 +129,7 @@ pub fn all() -> Vec<Scenario> {
         founder::SCENARIO,
         evictions::SCENARIO,
         obstruction::SCENARIO,
+        forgeries::SCENARIO,
         routers::SCENARIO,
         moves::SCENARIO,
         names::SCENARIO,

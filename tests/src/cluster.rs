@@ -47,13 +47,19 @@ impl Cluster {
 
     /// Starts a cluster of one node.
     pub async fn found(binaries: Binaries, addresses: Addresses, flags: &[&str]) -> Result<Self> {
-        Self::found_at(binaries, Places::Loopback(addresses), flags).await
+        Self::found_at(binaries, Places::Loopback(addresses), flags, &[]).await
+    }
+
+    /// The same at this version of the protocol.
+    pub async fn found_speaking(binaries: Binaries, flags: &[&str], version: u8) -> Result<Self> {
+        let places = Places::Loopback(Addresses::apart());
+        Self::found_at(binaries, places, flags, &["--protocol", &version.to_string()]).await
     }
 
     /// Starts a cluster with one node on each of these hosts, and waits until all nodes see each other.
     pub async fn on_hosts(binaries: Binaries, hosts: &[Host], flags: &[&str]) -> Result<Self> {
         let places = Places::Hosts(hosts.to_vec().into());
-        let mut cluster = Self::found_at(binaries, places, flags).await?;
+        let mut cluster = Self::found_at(binaries, places, flags, &[]).await?;
         for _ in cluster.nodes.len()..hosts.len() {
             cluster.grow().await?;
         }
@@ -61,7 +67,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    async fn found_at(binaries: Binaries, places: Places, flags: &[&str]) -> Result<Self> {
+    async fn found_at(
+        binaries: Binaries,
+        places: Places,
+        flags: &[&str],
+        init: &[&str],
+    ) -> Result<Self> {
         let mut cluster = Self {
             nodes: Vec::new(),
             binaries,
@@ -71,7 +82,7 @@ impl Cluster {
             directory: tempfile::tempdir().context("making a directory for the nodes")?,
         };
         let mut first = cluster.prepare()?;
-        cluster.token = first.init().await?;
+        cluster.token = first.init_with(init).await?;
         first.start().await?;
         cluster.nodes.push(first);
         Ok(cluster)

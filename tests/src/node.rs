@@ -119,7 +119,12 @@ impl Node {
 
     /// Founds a cluster; returns its join token.
     pub async fn init(&self) -> Result<String> {
-        let ended = self.netnode(&["init"]).await?.succeeded()?;
+        self.init_with(&[]).await
+    }
+
+    /// The same with options.
+    pub async fn init_with(&self, options: &[&str]) -> Result<String> {
+        let ended = self.netnode(&[&["init"], options].concat()).await?.succeeded()?;
         Ok(ended.stdout.trim().to_owned())
     }
 

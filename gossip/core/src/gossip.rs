@@ -337,6 +337,9 @@ impl Gossip {
         let version = version.min(packet::LAST_VERSION);
         if version > self.version {
             (self.version, self.grace_ends) = (version, now.mono + VERSION_GRACE);
+            if version >= packet::SIGNED_SINCE {
+                self.membership.doubt_leaves();
+            }
         }
     }
 

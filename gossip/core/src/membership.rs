@@ -38,7 +38,7 @@ pub(crate) mod testing;
 mod view;
 
 use alloc::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     vec::Vec,
 };
 use core::{num::NonZeroUsize, time::Duration};
@@ -147,6 +147,8 @@ pub(crate) struct Membership {
     forgotten: Vec<NodeId>,
     /// Nodes that are out for good: no news of them is believed.
     excluded: BTreeSet<NodeId>,
+    /// Members that have said that they leave, and in which generation. `None` while anybody is believed that one has left.
+    leavers: Option<BTreeMap<NodeId, Generation>>,
     stats: MembershipStats,
 }
 
@@ -181,6 +183,7 @@ impl Membership {
             rtts: Vec::new(),
             forgotten: Vec::new(),
             excluded: BTreeSet::new(),
+            leavers: None,
             stats: MembershipStats::default(),
         };
         this.start_timers(now);
@@ -372,6 +375,7 @@ impl Membership {
             None => {
                 self.probes.remove(change.id);
                 self.paths.remove(change.id);
+                self.leavers.as_mut().map(|leavers| leavers.remove(&change.id));
                 self.dissemination.remove(change.id);
                 self.forgotten.push(change.id);
             }

@@ -23,6 +23,9 @@
 //! below n² / 2^193: 10,000 nodes sending 10,000 packets a second each for a whole rotation period of
 //! 12 h make n ≈ 2^42, so below 2^-109; even 2^64 packets under one key stay below 2^-65.
 //!
+//! From version 6 on, 64 of these bits are the pass of the two nodes. Their key is theirs alone, so 128 random bits
+//! are plenty: 2^40 packets of one pair repeat a nonce with a probability below 2^-49.
+//!
 //! The generator must not give the same numbers to two copies of a machine. So the shell hands in the
 //! operating system's, which the kernel reseeds when it learns that it was cloned, never one that was
 //! seeded once in the process. The simulator may use a seeded generator, since its packets protect
@@ -49,7 +52,8 @@ pub mod varint;
 pub use draft::Draft;
 pub use drops::{DropReason, Drops};
 pub use frame::{Frame, Frames};
-pub use header::{ClusterTag, FIRST_VERSION, LAST_VERSION, PROVEN_SINCE};
+pub use header::{ClusterTag, FIRST_VERSION, LAST_VERSION, PROVEN_SINCE, SIGNED_SINCE};
+pub(crate) use open::has_pass;
 pub use open::{Opened, open, open_between, proven_sender};
 pub(crate) use pair_keys::Pair;
 pub use pair_keys::{Agreed, SharedKey};

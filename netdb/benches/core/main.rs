@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `tables` | writes, reads, received entries, watches: the core alone, without socket and disk |
 //! | `packets` | sealing and opening, beside the bare cipher; encoding and decoding |
+//! | `signatures` | a write from one node to another, without and with signatures |
 //! | `commits` | acknowledged `Cluster` writes of an open node, with its disk |
 //!
 //! Rows have 16 bytes of key and 100 bytes of value, like those of the simulator's figures.
@@ -14,9 +15,10 @@
 
 mod commits;
 mod packets;
+mod signatures;
 mod tables;
 
 use criterion::{criterion_group, criterion_main};
 
-criterion_group!(benches, tables::measure, packets::measure, commits::measure);
+criterion_group!(benches, tables::measure, packets::measure, signatures::measure, commits::measure);
 criterion_main!(benches);

@@ -98,7 +98,7 @@ impl Alone {
     }
 }
 
-fn write(number: u32, operation: Operation) -> Write {
+pub(crate) fn write(number: u32, operation: Operation) -> Write {
     Write {
         network: network(),
         table: name("endpoints"),
@@ -240,7 +240,7 @@ pub(crate) fn message(sequence: &mut u64) -> Vec<u8> {
     wire::encode(&Message::Push(Push { network: network(), span: None, batch: builder.finish() }))
 }
 
-fn at(micros: u64) -> Now {
+pub(crate) fn at(micros: u64) -> Now {
     Now { mono: Time(1_000_000 + micros), wall: Wall(EPOCH_US + micros) }
 }
 
@@ -248,11 +248,11 @@ fn peer() -> NodeId {
     NodeId([9; 16])
 }
 
-fn name(text: &str) -> Name {
+pub(crate) fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
 
-fn network() -> Name {
+pub(crate) fn network() -> Name {
     name("net")
 }
 

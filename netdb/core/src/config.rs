@@ -39,7 +39,8 @@ pub struct Config {
     pub key_retire_after: Duration,
     /// The most members; a tenth as many former ones are remembered. 1 to 65,536.
     pub max_members: usize,
-    /// Limit of rows per network for local writes. At least 1.
+    /// Limit of rows per network for local writes. In a full network a member may still write its share: the limit divided
+    /// by the number of members. At least 1.
     pub max_entries: usize,
     /// Limit of bytes (keys and values) per network for local writes. At least 64 KiB.
     pub max_bytes: usize,

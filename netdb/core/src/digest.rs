@@ -4,13 +4,16 @@
 //! "Received" includes writes that lost their merge or were deleted since, so that a node can say "I
 //! had that write, and it is gone".
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 use core::hash::Hasher;
 
 use netdb_gossip_core::identity::NodeId;
 use siphasher::sip::SipHasher13;
 
-use crate::entry::{Dot, Lifetime, Writer, hash_writer};
+use crate::entry::{Dot, Lifetime, Writer, hash_writer, manifest::Manifest};
 
 /// The most ranges beyond a gap remembered per writer; further ones are forgotten and fetched again.
 pub const MAX_AHEAD_RANGES: usize = 256;
@@ -32,9 +35,16 @@ pub struct Progress {
     purged: u64,
     /// The writer's rows were dropped here, not deleted: peers may still hold them.
     dropped: bool,
+    /// The latest manifest of the writer, which proves that it has come so far.
+    manifest: Option<Arc<Manifest>>,
 }
 
 impl Progress {
+    /// The last sequence that the writer is known to have signed.
+    pub(crate) fn signed_through(&self) -> u64 {
+        self.manifest.as_ref().map_or(0, |manifest| manifest.through())
+    }
+
     /// The sequence up to which every write was received.
     pub fn contiguous(&self) -> u64 {
         self.contiguous
@@ -178,6 +188,27 @@ impl Digest {
     /// Marks everything of `writer` through `sequence` as received. False if it was already.
     pub fn advance(&mut self, writer: &Writer, sequence: u64) -> bool {
         self.change(writer, |progress| progress.advance(sequence))
+    }
+
+    /// The latest manifest of a writer.
+    pub(crate) fn manifest(&self, writer: &Writer) -> Option<&Arc<Manifest>> {
+        self.progress(writer)?.manifest.as_ref()
+    }
+
+    /// Keeps a manifest of a known writer, if it is the latest.
+    pub(crate) fn note_manifest(&mut self, manifest: &Arc<Manifest>) {
+        let writer = &manifest.statement.writer;
+        let known = self.active.get_mut(writer).or_else(|| self.retired.get_mut(writer));
+        if let Some(progress) = known.filter(|known| known.signed_through() < manifest.through()) {
+            progress.manifest = Some(Arc::clone(manifest));
+        }
+    }
+
+    /// Whether a writer of this node has a manifest.
+    pub(crate) fn has_signed(&self, node: NodeId) -> bool {
+        let retired = self.retired.range(Writer::first_of(node, Lifetime::Owner)..);
+        let retired = retired.take_while(|(writer, _)| writer.node == node);
+        self.writers_of(node).chain(retired).any(|(_, progress)| progress.manifest.is_some())
     }
 
     /// Notes that tombstones of `writer` through `sequence` may be purged.

@@ -1,12 +1,17 @@
 //! A write and its names: row key, dot, stamp, value. Plain data with total orders.
 
+pub(crate) mod manifest;
+
 use alloc::sync::Arc;
 use core::{cmp::Ordering, fmt, hash::Hasher};
 
 use netdb_gossip_core::identity::{Generation, Name, NodeId};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
+use spin::Once;
 
+use self::manifest::Manifest;
+use crate::hash::{self, Hash, Leaf, Of};
 pub use crate::key_bytes::KeyBytes;
 
 /// The most bytes of a key.
@@ -51,7 +56,21 @@ pub struct Writer {
     pub attachment: u32,
 }
 
+/// The bit of an attachment number that marks a `Cluster` writer as signing. Attachments are counted below it.
+const SIGNING: u32 = 1 << 31;
+
 impl Writer {
+    /// The writer that continues this one with signatures, in a cluster that has unsigned rows as well. Since it is another
+    /// writer, no unsigned row can take one of its dots.
+    pub(crate) fn signing(self) -> Self {
+        Self { attachment: self.attachment | SIGNING, ..self }
+    }
+
+    /// Whether it is such a writer.
+    pub(crate) fn is_signing(&self) -> bool {
+        self.attachment & SIGNING != 0
+    }
+
     /// Whether the node has left the network since, and returned as the writer `current`.
     pub fn is_left_behind_by(&self, current: &Self) -> bool {
         self < current && self.attachment < current.attachment
@@ -173,13 +192,80 @@ pub struct Entry {
     /// The value, or `None` for a tombstone.
     pub value: Option<Arc<[u8]>>,
     place: u64,
+    proof: Proof,
+}
+
+/// What proves a write. It follows from the write, and is no part of its identity.
+struct Proof {
+    hash: Hash,
+    /// Set once, after the write was made or unpacked.
+    manifest: Once<Arc<Manifest>>,
+}
+
+impl Clone for Proof {
+    fn clone(&self) -> Self {
+        let manifest = self.manifest.get().cloned().map_or_else(Once::new, Once::initialized);
+        Self { hash: self.hash, manifest }
+    }
+}
+
+impl PartialEq for Proof {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Proof {}
+
+impl fmt::Debug for Proof {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.manifest.is_completed() { "signed" } else { "unsigned" })
+    }
 }
 
 impl Entry {
     /// Builds a write.
     pub fn new(row: RowKey, dot: Dot, at: u64, value: Option<Arc<[u8]>>) -> Self {
         let place = row.place();
-        Self { row, dot, at, value, place }
+        let mut hasher = hash::Hasher::new(Of::Write);
+        // The node makes second preimages no easier to find among many writes.
+        hasher.add(&dot.writer.node.0).add(&dot.sequence.to_be_bytes()).add(&at.to_be_bytes());
+        for part in [row.table.as_bytes(), &row.key] {
+            hasher.add(&u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes()).add(part);
+        }
+        hasher.add(&[u8::from(value.is_some())]).add(value.as_deref().unwrap_or_default());
+        Self {
+            row,
+            dot,
+            at,
+            value,
+            place,
+            proof: Proof { hash: hasher.finish(), manifest: Once::new() },
+        }
+    }
+
+    /// Its sequence, and the hash over all that it says.
+    pub(crate) fn leaf(&self) -> Leaf {
+        (self.dot.sequence, self.proof.hash)
+    }
+
+    /// A part of that hash, for comparisons.
+    pub(crate) fn content(&self) -> u64 {
+        u64::from_be_bytes(self.proof.hash.first_chunk().copied().unwrap_or_default())
+    }
+
+    pub(crate) fn manifest(&self) -> Option<&Arc<Manifest>> {
+        self.proof.manifest.get()
+    }
+
+    /// Sets the manifest, unless it has one.
+    pub(crate) fn set_manifest(&self, manifest: &Arc<Manifest>) {
+        self.proof.manifest.call_once(|| Arc::clone(manifest));
+    }
+
+    /// Whether it has its writer's signature. A node signs its own writes when it sends them.
+    pub fn is_signed(&self) -> bool {
+        self.manifest().is_some()
     }
 
     /// [`RowKey::place`], computed once.

@@ -8,6 +8,8 @@ pub mod clock;
 pub mod config;
 pub mod digest;
 pub mod entry;
+mod hash;
+mod inventory;
 mod key_bytes;
 pub mod node;
 pub mod presence;

@@ -91,7 +91,7 @@ pub enum Cause {
     Disk,
     /// This host's clock is wrong.
     Clock,
-    /// A host lacks the cluster's key, or hosts can't be evicted.
+    /// A host lacks the cluster's key or forges rows, or hosts can't be evicted.
     Keys,
     /// Members don't answer at all.
     Down,

@@ -1,4 +1,4 @@
-//! Hosts that lack the cluster's key, and what keeps an eviction from working.
+//! Hosts that lack the cluster's key or forge rows, and what keeps an eviction from working.
 
 use netdb::{EvictionsInfo, MemberInfo, NetDb, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding};
@@ -21,6 +21,12 @@ pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Fi
         faults.push(format!(
             "the cluster's new key was not taken by {hosts}, and the rotation goes on without: run `netdbctl doctor` \
              there, or evict what you don't trust"
+        ));
+    }
+    if let Some(hosts) = hosts(db.forgers().await?) {
+        faults.push(format!(
+            "forged rows have come from {hosts}, and were refused: somebody else may control it. Evict it by `netdbctl node \
+             evict`"
         ));
     }
     if db.are_evictions_split().await? {

@@ -113,7 +113,7 @@ fn unfinished(world: &World, host: usize, liars: &[usize], others: &[usize]) -> 
     locked_out.map(|other| format!("n{host} has locked out n{other}: {:?}", state(*other)))
 }
 
-fn evict(world: &mut World, liars: &[usize]) -> Outcome {
+pub(super) fn evict(world: &mut World, liars: &[usize]) -> Outcome {
     let nodes = liars.iter().filter_map(|liar| world.host(*liar)).map(|host| host.id).collect();
     let Some(authority) = world.authority.clone() else {
         return Err(world.broken("eviction", "there is no authority"));

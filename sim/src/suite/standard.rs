@@ -1,5 +1,5 @@
 //! The suite that every change has to survive: churn with several sizes and losses, random steps of
-//! containers and routers, and every other scenario once.
+//! containers, forgeries and routers, and every other scenario once.
 
 use crate::{
     scenario::{self, Scenario},
@@ -18,7 +18,7 @@ pub const LOSSES: [u32; 3] = [0, 5, 20];
 pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
 /// The other scenarios that draw their steps at random.
-const RANDOM: [&str; 2] = ["containers", "routers"];
+const RANDOM: [&str; 3] = ["containers", "forgeries", "routers"];
 /// Runs of churn for each run of these.
 const CHURN_FOR_EACH: u64 = 18;
 
@@ -36,7 +36,7 @@ pub struct Run {
 }
 
 /// The runs of the suite: `seeds` runs of churn from seed `first` on, which cycle through all sizes and
-/// losses; then containers and routers with a part of these seeds, and every other scenario with at most `largest`
+/// losses; then containers, forgeries and routers with a part of these seeds, and every other scenario with at most `largest`
 /// nodes.
 pub fn runs(first: u64, seeds: u64, largest: usize) -> Vec<Run> {
     let mixes: Vec<(usize, u32)> =
@@ -72,7 +72,7 @@ mod tests {
         let names: BTreeSet<_> = all.iter().map(|run| run.scenario.name).collect();
         assert_eq!(names.len(), scenario::all().len());
         let random = all.iter().filter(|run| RANDOM.contains(&run.scenario.name));
-        assert_eq!(random.count(), 4);
+        assert_eq!(random.count(), 6);
         assert_eq!(all.len(), 36 + scenario::all().len() + 1);
     }
 

@@ -6,7 +6,8 @@ use netdb_core::node::Farewell;
 use netdb_gossip_core::{identity::Name, time::Time};
 
 use super::{
-    World, impairments::Bursts, internet::Internet, machine::Power, streams, wiretap::Wiretap,
+    Sabotage, World, impairments::Bursts, internet::Internet, machine::Power, streams,
+    wiretap::Wiretap,
 };
 use crate::broken::Outcome;
 
@@ -340,14 +341,17 @@ impl World {
     /// Whether a host was made to lie.
     pub fn is_liar(&self, host: usize) -> bool {
         self.hosts.get(host).is_some_and(|host| {
-            matches!(host.sabotage, Some(super::Sabotage::Lies | super::Sabotage::DeniesKeys))
+            matches!(host.sabotage, Some(Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges))
         })
     }
 
     /// Makes a host misbehave on purpose.
-    pub fn sabotage(&mut self, host: usize, how: super::Sabotage) {
+    pub fn sabotage(&mut self, host: usize, how: Sabotage) {
         // What lies do to others is no fault of theirs, as with a bad network.
-        self.faulty |= matches!(how, super::Sabotage::Lies | super::Sabotage::DeniesKeys);
+        self.faulty |= matches!(how, Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges);
+        if let Some(view) = self.views.get_mut(host).filter(|_| how == Sabotage::Forges) {
+            *view = None;
+        }
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.sabotage = Some(how);
         }

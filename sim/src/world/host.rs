@@ -13,6 +13,7 @@ use netdb_gossip_core::{
     time::Now,
 };
 use netnode_plan::numbers::ring::Ring;
+use siphasher::sip128::SipHasher13;
 
 use super::{
     content::Content,
@@ -30,6 +31,13 @@ fn agreement(own: PublicIdentity) -> Agreement {
         agreed.iter_mut().zip(pairs).for_each(|(to, (one, other))| *to = one ^ other);
         Some(agreed)
     })
+}
+
+/// Stands in for a signature. Anybody could make it, but liars only sign with their own keys.
+fn signature(keys: &PublicIdentity, message: &[u8]) -> [u8; 64] {
+    let key = keys.sign.first_chunk().copied().unwrap_or_default();
+    let hash = SipHasher13::new_with_key(&key).hash(message).as_bytes();
+    std::array::from_fn(|at| hash.get(at).copied().unwrap_or_default())
 }
 
 /// A host.
@@ -138,6 +146,7 @@ impl Host {
         let mut node = Node::start(setup, now)?;
         if options.protocol != Protocol::LastWithSecrets {
             node.set_agreement(agreement(self.public));
+            node.set_signature(signature);
         }
         self.node = Some(node);
         self.watch = None;

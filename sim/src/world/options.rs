@@ -18,9 +18,9 @@ use crate::seed::Seed;
 pub enum Protocol {
     /// The first, as in clusters with old releases: packets are sealed with the cluster's key alone.
     First,
-    /// The last. What nodes agree on to seal packets is a stand-in that costs nothing.
+    /// The last. Signatures, and what nodes agree on to seal packets, are stand-ins that cost little.
     Last,
-    /// The last, with real secrets. All that happens is the same.
+    /// The last, with real secrets and signatures. All that happens is the same.
     LastWithSecrets,
 }
 
@@ -50,6 +50,8 @@ pub struct Options {
     pub calm: bool,
     /// The version of the protocol that the cluster follows.
     pub protocol: Protocol,
+    /// The cluster is founded at the first version, and moves to that one at once.
+    pub is_upgraded: bool,
     /// The virtual seconds so far, for progress output on another thread.
     pub seconds: Arc<AtomicU64>,
 }
@@ -68,6 +70,7 @@ impl Options {
             all_see_failed: false,
             calm: false,
             protocol: Protocol::Last,
+            is_upgraded: false,
             seconds: Arc::default(),
         }
     }

@@ -31,6 +31,8 @@ pub enum Sabotage {
     Lies,
     /// It says that it holds no key, and so confirms no step of a rotation.
     DeniesKeys,
+    /// Its own copy of the tables is false, so nobody watches it.
+    Forges,
 }
 
 /// The events that a host's watcher gets instead of `event`.

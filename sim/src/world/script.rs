@@ -12,6 +12,7 @@ use netdb_core::{
 use netdb_gossip_core::{
     authority::Authority,
     identity::{Name, PublicIdentity},
+    packet::{FIRST_VERSION, LAST_VERSION},
     time::{Now, Time},
     token::Token,
 };
@@ -67,7 +68,7 @@ impl World {
     pub fn begin_cluster(&mut self, host: usize) -> Outcome {
         self.found(host)?;
         self.await_ready(host)?;
-        if self.options.protocol != Protocol::First {
+        if self.options.protocol != Protocol::First && self.options.is_upgraded {
             let moved = self.on(host, Node::finish_upgrade)?;
             moved.map_err(|what| self.broken(SCRIPT, format!("n{host}: {what}")))?;
         }
@@ -82,7 +83,9 @@ impl World {
         let cluster = authority.id().cluster();
         self.authority = Some(authority);
         let Some(entry) = self.hosts.get_mut(host) else { return Ok(()) };
-        let ops = Node::found(cluster, &mut entropy, &entry.public, &entry.name, wall);
+        let is_old = self.options.protocol == Protocol::First || self.options.is_upgraded;
+        let version = if is_old { FIRST_VERSION } else { LAST_VERSION };
+        let ops = Node::found_at(version, cluster, &mut entropy, &entry.public, &entry.name, wall);
         entry.member = true;
         self.fabric.write_disk(host, ops);
         self.boot(host)

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use netdb_core::{
-    entry::{Entry, RowKey, Writer},
+    entry::{Entry, Writer},
     node::{CLUSTER_NETWORK, Node},
     view::Filter,
 };
@@ -120,8 +120,9 @@ impl World {
 fn with_shared_name(tables: &mut BTreeMap<Arc<str>, Arc<str>>, entry: &Entry) -> Arc<Entry> {
     let table = tables.entry(Arc::clone(&entry.row.table));
     let table = Arc::clone(table.or_insert_with(|| Arc::clone(&entry.row.table)));
-    let row = RowKey { table, ..entry.row.clone() };
-    Arc::new(Entry::new(row, entry.dot, entry.at, entry.value.clone()))
+    let mut copy = entry.clone();
+    copy.row.table = table;
+    Arc::new(copy)
 }
 
 #[cfg(test)]

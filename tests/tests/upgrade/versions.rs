@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The last version that the current release speaks.
-const NEXT: u8 = 5;
+const NEXT: u8 = 6;
 /// How netdbctl ends where the cluster is not as far.
 const IN_THE_WAY: i32 = 5;
 /// The host that comes back with the released programs.

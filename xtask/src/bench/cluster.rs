@@ -62,6 +62,9 @@ pub(crate) struct Options {
     /// Measure only this; several with commas [default: all, idle only without loss]
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<Stage>,
+    /// The version of the protocol that the real processes follow [default: the last]
+    #[arg(long, value_name = "N")]
+    protocol: Option<u8>,
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
@@ -169,6 +172,7 @@ fn again(
     command.args(["bench", "cluster", "--nodes", &nodes, "--loss", &loss]);
     let place = if apart { APART } else { "here" };
     command.args(options.only.iter().flat_map(|stage| ["--only".to_owned(), stage.name()]));
+    command.args(options.protocol.map(|version| format!("--protocol={version}")));
     command.arg("--inside").arg(file).args([&seconds, place]);
     Shell::new("bench", Instant::now() + budget, false).aside().run(&mut command)?;
     let text = fs::read_to_string(file).context("reading what was measured")?;
@@ -193,7 +197,8 @@ fn inside(options: &Options, file: &Path, budget: Duration, apart: bool) -> Resu
 async fn measure(options: &Options, loss: u8, apart: bool, end: Instant) -> Result<Measured> {
     let wire = if apart { Some(Wire::up().await?) } else { None };
     let binaries = Binaries::within(&release())?;
-    let testbed = Testbed::start(usize::from(options.nodes), binaries, wire).await?;
+    let testbed =
+        Testbed::start(usize::from(options.nodes), binaries, wire, options.protocol).await?;
     stages::run(testbed, &stages::chosen(&options.only, loss), loss, end).await
 }
 

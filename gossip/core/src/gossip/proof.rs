@@ -14,7 +14,7 @@ use crate::{
     keyring::KeyId,
     link::Kind,
     membership::Member,
-    packet::{self, Agreed, Draft, DropReason, Opened, PROVEN_SINCE},
+    packet::{self, Agreed, Draft, DropReason, Opened, PROVEN_SINCE, SIGNED_SINCE},
     time::Now,
 };
 
@@ -69,6 +69,12 @@ impl Gossip {
     /// Whether something was sent to or received from a node whose keys are still wanted.
     pub fn is_unmet(&self, id: NodeId) -> bool {
         self.links.is_unmet(id) || self.early.iter().any(|early| early.sender == id)
+    }
+
+    /// Notes that a node has said itself, by other means, that it leaves in this generation. From version 6 on, others are
+    /// not believed otherwise when they say that it has left.
+    pub fn expect_leave(&mut self, id: NodeId, generation: Generation) {
+        self.membership.expect_leave(id, generation);
     }
 
     /// Forgets the secret shared with a node that is no member any more.
@@ -159,6 +165,11 @@ impl Gossip {
         }
         if let Some(key) = self.links.shared_key((me, sender), key) {
             return Some(packet::open_between(bytes, self.cluster, me, key));
+        }
+        if self.version >= SIGNED_SINCE && !packet::has_pass(bytes, self.cluster, me, key) {
+            // A member that still follows an older version has no pass: its next packet opens.
+            self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });
+            return Some(Err(DropReason::NotOpened));
         }
         if self.early.len() >= MAX_EARLY {
             self.early.pop_front();

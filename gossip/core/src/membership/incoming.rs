@@ -39,6 +39,9 @@ impl Membership {
         };
         let Incoming { header, mut updates, meant, view } = incoming;
         self.drop_forged(&mut updates);
+        for update in &mut updates {
+            self.doubt_leave(sender, update);
+        }
         let src = header.src;
         if self.is_stale(&src) {
             self.correct(now, src);
@@ -241,6 +244,31 @@ impl Membership {
         let before = updates.len();
         updates.retain(|update| update.id().generation <= self.highest_generation);
         self.stats.malformed += u64::from(updates.len() < before);
+    }
+
+    /// From now on only a member itself is believed that it has left.
+    pub(crate) fn doubt_leaves(&mut self) {
+        self.leavers.get_or_insert_default();
+    }
+
+    /// Notes that a member has said that it leaves.
+    pub(crate) fn expect_leave(&mut self, id: NodeId, generation: Generation) {
+        if let Some(leavers) = self.leavers.as_mut().filter(|_| self.view.get(id).is_some()) {
+            leavers.insert(id, generation);
+        }
+    }
+
+    /// Turns hearsay that a member has left into the claim that it is down, which it has time to refute.
+    fn doubt_leave(&self, sender: NodeId, update: &mut Update) {
+        let member = *update.id();
+        let is_leave = update.state() == State::Down && update.incarnation() == LEAVE_INCARNATION;
+        let leavers = self.leavers.as_ref().filter(|_| is_leave && member.id != sender);
+        let Some(leavers) = leavers else { return };
+        let is_expected = leavers.get(&member.id) == Some(&member.generation);
+        if let Some(known) = self.view.get(member.id).filter(|k| k.is_active() && !is_expected) {
+            let incarnation = known.incarnation.min(LEAVE_INCARNATION - 1);
+            *update = Update::new(member, incarnation, State::Down);
+        }
     }
 
     /// Refuses a node for good: it counts as down, and no news of it is believed any more.

@@ -12,7 +12,7 @@ use rand::CryptoRng;
 
 use super::{
     ClusterTag, FrameQueue, Framed, MAX_MTU, MIN_MTU, SharedKey, TAG_LEN, frame,
-    header::{self, Aad, FIRST_VERSION, Header, ID_LEN, NONCE_LEN},
+    header::{self, Aad, FIRST_VERSION, Header, ID_LEN, NONCE_LEN, SIGNED_SINCE},
     varint,
 };
 use crate::{
@@ -114,7 +114,7 @@ impl Draft {
         to: Option<NodeId>,
         entropy: &mut dyn CryptoRng,
     ) -> Vec<u8> {
-        self.close((key.id(), key.secret()), cluster, (None, to), entropy)
+        self.close((key.id(), key.secret()), cluster, (None, to), nonce(entropy))
     }
 
     /// Seals the packet for `to` with the key that only the two nodes have, which proves the sender.
@@ -126,7 +126,11 @@ impl Draft {
         entropy: &mut dyn CryptoRng,
     ) -> Vec<u8> {
         let sender = self.sender;
-        self.close((key.epoch(), key.secret()), cluster, (Some(sender), Some(to)), entropy)
+        let mut nonce = nonce(entropy);
+        if let Some(end) = nonce.last_chunk_mut().filter(|_| self.version >= SIGNED_SINCE) {
+            *end = key.pass;
+        }
+        self.close((key.epoch(), key.secret()), cluster, (Some(sender), Some(to)), nonce)
     }
 
     /// Seals the packet in place; a `sender` that is given stays in clear.
@@ -135,10 +139,8 @@ impl Draft {
         (key, secret): (KeyId, &[u8; 32]),
         cluster: ClusterTag,
         (sender, to): (Option<NodeId>, Option<NodeId>),
-        entropy: &mut dyn CryptoRng,
+        nonce: [u8; NONCE_LEN],
     ) -> Vec<u8> {
-        let mut nonce = [0; NONCE_LEN];
-        entropy.fill_bytes(&mut nonce);
         let (version, addressed) = (self.version, to.is_some());
         let header = Header { version, addressed, sender, cluster, key, nonce }.to_bytes();
         let aad = Aad::new(&header, sender, to);
@@ -156,4 +158,10 @@ impl Draft {
         }
         self.bytes
     }
+}
+
+fn nonce(entropy: &mut dyn CryptoRng) -> [u8; NONCE_LEN] {
+    let mut nonce = [0; NONCE_LEN];
+    entropy.fill_bytes(&mut nonce);
+    nonce
 }

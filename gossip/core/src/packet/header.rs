@@ -12,9 +12,11 @@ use crate::{
 pub const FIRST_VERSION: u8 = 1;
 /// The highest protocol version that this code speaks. `docs/protocol.md` lists the changes of each,
 /// and how a cluster moves to the next.
-pub const LAST_VERSION: u8 = 5;
+pub const LAST_VERSION: u8 = 6;
 /// The first version in which packets to a known node prove who sealed them.
 pub const PROVEN_SINCE: u8 = 3;
+/// The first version in which rows are signed by their writer, and packets between two nodes carry a [pass](super::SharedKey).
+pub const SIGNED_SINCE: u8 = 6;
 /// Flag: the receiver's id is authenticated with the packet.
 pub(super) const ADDRESSED: u8 = 1;
 /// Flag: sealed under a key that only sender and receiver have. The sender's id follows the header in

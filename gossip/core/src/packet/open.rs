@@ -8,11 +8,11 @@ use chacha20poly1305::{
 use super::{
     ClusterTag, DropReason, Frames, MAX_MTU, SharedKey, TAG_LEN,
     header::{self, Aad, Header, ID_LEN},
-    varint,
+    pair_keys, varint,
 };
 use crate::{
     identity::{Generation, NodeId},
-    keyring::{KeyId, Keyring},
+    keyring::{Key, KeyId, Keyring},
 };
 
 /// An opened packet.
@@ -45,6 +45,16 @@ pub fn proven_sender(
 ) -> Result<Option<(NodeId, KeyId)>, DropReason> {
     let header = parse_header(packet, cluster)?;
     Ok(header.sender.map(|sender| (sender, header.key)))
+}
+
+/// Whether a packet that names its sender shows that it was made with this key of the cluster.
+pub(crate) fn has_pass(packet: &[u8], cluster: ClusterTag, me: NodeId, key: &Key) -> bool {
+    let Ok(Header { sender: Some(sender), nonce, .. }) = parse_header(packet, cluster) else {
+        return false;
+    };
+    // In constant time.
+    let pass = u64::from_be_bytes(pair_keys::pass(key, me, sender));
+    nonce.last_chunk().is_some_and(|end| u64::from_be_bytes(*end) == pass)
 }
 
 /// Opens a packet of `cluster` as node `me`, unless it [proves its sender](proven_sender). On an error

@@ -7,9 +7,15 @@
 //!
 //! Both directions use one key; sender and receiver are authenticated along with each packet, so none
 //! can be turned around. Who lacks the cluster's present key can't make one, even with both identities.
+//!
+//! A *pass* shows that its sender knows the cluster's key, to a receiver that does not know the sender yet:
+//!
+//! ```text
+//! pass = SHA-256("netdb packet pass" ‖ the cluster's key ‖ lower id ‖ higher id)[..8]
+//! ```
 
 use hkdf::Hkdf;
-use sha2::Sha256;
+use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -20,11 +26,22 @@ use crate::{
 /// A secret that two nodes worked out from each other's X25519 keys.
 pub type Agreed = Zeroizing<[u8; 32]>;
 
+/// Bytes of a pass.
+const PASS_LEN: usize = 8;
+
+/// The pass of two nodes, given in any order.
+pub(super) fn pass(epoch: &Key, one: NodeId, other: NodeId) -> [u8; PASS_LEN] {
+    let hash = Sha256::new().chain_update(b"netdb packet pass").chain_update(epoch.secret());
+    let hash = hash.chain_update(one.min(other).0).chain_update(one.max(other).0).finalize();
+    hash.first_chunk().copied().unwrap_or_default()
+}
+
 /// The key of two nodes while the cluster uses one of its keys.
 #[derive(Clone)]
 pub struct SharedKey {
     epoch: KeyId,
     secret: Zeroizing<[u8; 32]>,
+    pub(super) pass: [u8; PASS_LEN],
 }
 
 impl SharedKey {
@@ -39,7 +56,7 @@ impl SharedKey {
             .expand(b"netdb packet v3", &mut *secret);
         // HKDF refuses only outputs over 8,160 bytes.
         debug_assert!(expanded.is_ok());
-        Self { epoch: epoch.id(), secret }
+        Self { epoch: epoch.id(), secret, pass: pass(epoch, one, other) }
     }
 
     /// The cluster's key that it is derived from.

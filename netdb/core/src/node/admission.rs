@@ -1,6 +1,6 @@
 //! Founding a cluster, letting nodes in, and processing the welcome on the joiner's side.
 
-use alloc::{string::ToString, vec::Vec};
+use alloc::{collections::BTreeMap, string::ToString, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
 use netdb_gossip_core::{
@@ -9,7 +9,7 @@ use netdb_gossip_core::{
     gossip::{Member, MemberState as Seen},
     identity::{ClusterId, Generation, Name, NodeId, PublicIdentity},
     keyring::Keyring,
-    packet::{FIRST_VERSION, LAST_VERSION},
+    packet::{FIRST_VERSION, LAST_VERSION, SIGNED_SINCE},
     time::{Now, Time, Wall, micros},
     token::{Token, TokenId},
 };
@@ -20,6 +20,7 @@ use super::{
     DiskOp, MemberState, Node, Refusal, TokenAnswer, TokenInfo,
     disk::{self, ClusterRecord, Disk},
     io::CLUSTER_NETWORK,
+    signing::Since,
 };
 use crate::{
     clock::MAX_AHEAD,
@@ -27,7 +28,7 @@ use crate::{
     presence::Presence,
     records::{self, AdmittedRecord, KeyRecord, KeyStage, ProtocolRecord, TokenRecord},
     replica::Replica,
-    wire::Batch,
+    wire::{Batch, BatchBuilder},
 };
 
 /// The most peers in a welcome; the joiner learns of the rest by gossip.
@@ -128,6 +129,10 @@ impl Node {
         let mut disk = first_disk(ClusterRecord { cluster, node: id }, &keyring, &[]);
         let generation = Generation(now.unix_secs());
         disk.put_generation(generation);
+        if version >= SIGNED_SINCE {
+            // These rows are signed at the first start.
+            disk.put_signing(Since::Founding);
+        }
         let writer = Writer { node: id, lifetime: Lifetime::Cluster, generation, attachment: 1 };
         let mut replica = Replica::new(Duration::MAX, usize::MAX);
         if let Ok(network) = Name::new(CLUSTER_NETWORK) {
@@ -159,11 +164,23 @@ impl Node {
         let mut disk = first_disk(record, &welcome.keyring, &welcome.peers);
         disk.put_generation(disk::believed(welcome.generation, welcome.wall));
         if !later.is_empty() {
-            let evictions: Evictions = codec::decode(later).map_err(|_| JoinRejected)?;
+            let (evictions, later): (Evictions, _) =
+                codec::decode_prefix(later).map_err(|_| JoinRejected)?;
             disk.put_evictions(&evictions);
+            if !later.is_empty() {
+                disk.put_signing(codec::decode(later).map_err(|_| JoinRejected)?);
+            }
         }
         let network = Name::new(CLUSTER_NETWORK).map_err(|_| JoinRejected)?;
-        let rows = welcome.admitted.unpack(|table| table.into()).map_err(|_| JoinRejected)?;
+        let unpacked = welcome.admitted.unpack_signed(|table| table.into());
+        let (rows, manifests) = unpacked.map_err(|_| JoinRejected)?;
+        // A joiner believes the member that lets it in, and keeps the signatures for others.
+        let mut keys = BTreeMap::new();
+        for manifest in manifests {
+            let node = manifest.statement.writer.node;
+            keys.extend(manifest.keys.map(|own| (node, own)));
+            manifest.accept(*keys.get(&node).ok_or(JoinRejected)?, &rows);
+        }
         let mut admitted = Vec::new();
         for row in rows {
             let record = row.entry.value.as_ref().and_then(|value| records::decode(value).ok());
@@ -274,7 +291,7 @@ impl Node {
         request: &[u8],
     ) -> Result<Vec<u8>, Refusal> {
         let (joiner, request) = self.let_in(now, identity, request)?;
-        let mut admitted = self.batch_with_version(MAX_VALUE);
+        let mut admitted = self.batch_with_version(BatchBuilder::new(MAX_VALUE));
         let row = RowKey::shared(records::ADMITTED, &joiner.0);
         let network = self.networks.get(&*self.cluster_name);
         if let Some(entry) = network.and_then(|network| network.replica.get(&row)) {
@@ -307,6 +324,7 @@ impl Node {
             let value = self.admission_of(&record);
             self.write_record(now, records::ADMITTED, &id.0, Some(value));
         }
+        self.sign_waiting();
         Ok((id, request))
     }
 
@@ -332,6 +350,7 @@ impl Node {
         // A joiner that does not know what follows does not speak this version either.
         if self.proves() {
             welcome.extend(codec::encode::<Evictions>(&self.evictions));
+            welcome.extend(self.signing.since.iter().flat_map(codec::encode::<Since>));
         }
         welcome
     }

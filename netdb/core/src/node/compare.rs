@@ -4,7 +4,6 @@ use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 
 use netdb_gossip_core::{
     identity::{Name, NodeId},
-    relay::Hop,
     time::{Now, micros},
 };
 
@@ -15,22 +14,17 @@ use super::{
     timers::Timer,
 };
 use crate::{
-    clock::Clock,
     config::Config,
     digest::MAX_SEQUENCE,
     entry::{Dot, Writer},
     sync::{self, narrow},
-    wire::{
-        self, Compare, Gone, Holding, Message, Part, PartContent, PullWhat, Reached, Unpacked, Want,
-    },
+    wire::{self, Compare, Message, Part, PartContent, PullWhat, Reached, Want},
 };
 
 /// The most networks in one comparison message; further ones follow in the next.
 const MAX_COMPARED: usize = 64;
 /// Agreements with peers that are not in sync themselves before this copy counts as in sync.
 const MAX_DOUBTS: u32 = 3;
-/// The most deletions beyond a gap sent in one answer; further ones follow in the next.
-const MAX_OVERTAKING: usize = 64;
 
 impl Node {
     /// Compares a network that is due, and with the same peer all others that are due soon.
@@ -214,9 +208,10 @@ impl Node {
                 self.differs(now, &network);
                 self.send(now, from, &Message::Received { network, cutoff, parts });
             } else if as_of.held != item.held {
-                let parts = begin(&sync::held_items(replica), item.held);
+                let by_content = self.signing.is_on();
+                let parts = begin(&sync::contents(replica, by_content), item.held);
                 self.differs(now, &item.network);
-                self.send(now, from, &Message::Held { network: item.network, parts });
+                self.send_held(now, from, &item.network, (parts, by_content));
             } else {
                 self.agrees(now, &item.network);
                 let whole = self.is_whole(&item.network);
@@ -230,7 +225,7 @@ impl Node {
     }
 
     /// After a comparison found a difference: compares again soon.
-    fn differs(&mut self, now: Now, name: &Name) {
+    pub(super) fn differs(&mut self, now: Now, name: &Name) {
         self.stats.differences += 1;
         self.plan_compare(name, |schedule, config| schedule.differs(now.mono, config));
     }
@@ -281,8 +276,9 @@ impl Node {
 
     /// The ranges that this node lacks of the writers that a peer knows.
     fn wants(&mut self, now: Now, name: &Name, theirs: &[Reached]) -> Vec<Want> {
-        let me = self.id;
-        for reached in theirs.iter().filter(|reached| reached.writer.node == me) {
+        // With signatures that is no proof: this node asks for the writes, and gets one.
+        let me = Some(self.id).filter(|_| !self.signing.is_on());
+        for reached in theirs.iter().filter(|reached| Some(reached.writer.node) == me) {
             self.notice_own(
                 now,
                 name,
@@ -326,82 +322,6 @@ impl Node {
                 network.replica.digest_mut().revive(writer);
             }
         }
-    }
-
-    pub(super) fn handle_held(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        name: &Name,
-        parts: Vec<Part<Holding>>,
-    ) {
-        let settled_before = self.cluster_time(now).0.saturating_sub(micros(SETTLE));
-        let Some(network) = self.networks.get(name) else { return };
-        let replica = &network.replica;
-        let in_full = parts.iter().all(|part| matches!(part.content, PartContent::Hash(_)));
-        let found = narrow::answer(&sync::held_items(replica), parts);
-        if in_full && found.answer.is_empty() {
-            // The digests differ, but neither side lacks a row: one of them has retired a finished
-            // writer earlier.
-            let same = alloc::vec![(name.clone(), network.sync == Sync::Whole)];
-            self.send(now, from, &Message::Same(same));
-            return;
-        }
-        let (mut gone, mut forgotten) = (Vec::new(), Vec::new());
-        let (mut wanted, mut overtaking) = (Vec::new(), Vec::new());
-        for Holding { place, dot } in found.theirs {
-            if !replica.digest().covers(&dot) {
-                if self.is_wanted(now, name, &dot.writer) {
-                    wanted.push(dot);
-                }
-                continue;
-            }
-            if replica.digest().is_abandoned(&dot.writer) && !self.is_outdated(name, &dot.writer) {
-                forgotten.push(Gone { dot, by: None });
-                continue;
-            }
-            // Received here and not held: it was deleted or overwritten.
-            let Some(standing) = replica.standing(place) else {
-                gone.push(Gone { dot, by: None });
-                continue;
-            };
-            if Clock::is_recent(settled_before, standing.at) {
-                // Still on its way to the peer as well.
-                continue;
-            }
-            // Digests cover contiguous sequences only, so a deletion beyond a gap has to be sent.
-            let counted =
-                standing.dot.sequence <= replica.digest().contiguous(&standing.dot.writer);
-            if counted || !standing.is_tombstone() {
-                gone.push(Gone { dot, by: Some(standing.dot) });
-            } else {
-                let age = replica.age(now.mono, standing);
-                overtaking.push(Unpacked { entry: Arc::clone(standing), age });
-            }
-        }
-        overtaking.truncate(MAX_OVERTAKING);
-        let hop = Hop { to: from, rest: None };
-        self.send_along(now, name, &overtaking, &[hop]);
-        self.differs(now, name);
-        if !found.answer.is_empty() {
-            let parts = found.answer;
-            self.send(now, from, &Message::Held { network: name.clone(), parts });
-        }
-        for (gone, forgotten) in [(gone, false), (forgotten, true)] {
-            if !gone.is_empty() {
-                self.send(now, from, &Message::Gone { network: name.clone(), gone, forgotten });
-            }
-        }
-        if !wanted.is_empty() {
-            self.pull(now, from, name, PullWhat::Dots(wanted));
-        }
-    }
-
-    /// Compares all held rows, because tombstones may have been purged.
-    pub(super) fn compare_held(&mut self, now: Now, peer: NodeId, name: &Name) {
-        let Some(network) = self.networks.get(name) else { return };
-        let parts = alloc::vec![narrow::whole(&sync::held_items(&network.replica))];
-        self.send(now, peer, &Message::Held { network: name.clone(), parts });
     }
 }
 

@@ -206,6 +206,7 @@ fn describe(timer: &Timer) -> (&'static str, Option<Name>) {
         Timer::Replace(name) => ("drop rows of an older generation", of(name)),
         Timer::Purge(name) => ("purge tombstones", of(name)),
         Timer::Release(name) => ("apply a set-aside write", of(name)),
+        Timer::Audit(name) => ("audit rows by their inventory", of(name)),
         Timer::Hold => ("end the hold of a restarting node", None),
         Timer::Keys => ("check the keyring", None),
         Timer::Versions => ("check for a higher protocol version", None),

@@ -1,6 +1,6 @@
 //! The layout of a node's disk: one ordered map from bytes to bytes.
 
-use alloc::{collections::BTreeMap, string::String, sync::Arc, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
 use netdb_gossip_core::{
@@ -16,10 +16,14 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{
     io::{CLUSTER_NETWORK, DiskOp, StartError},
     retired::Marked,
+    signing::Since,
 };
 use crate::{
-    entry::{Entry, RowKey, Writer},
-    wire::{Batch, BatchBuilder},
+    entry::{
+        Entry, RowKey, Writer,
+        manifest::{Lists, Manifest},
+    },
+    wire::{Batch, BatchBuilder, Include},
 };
 
 /// The highest attachment number accepted: each attachment and each start adds one.
@@ -39,6 +43,11 @@ mod kind {
     pub(super) const EVICTIONS: u8 = b'e';
     pub(super) const LEASE: u8 = b'l';
     pub(super) const MARKED: u8 = b'm';
+    pub(super) const SIGNING: u8 = b's';
+    /// A manifest that stored rows need.
+    pub(super) const MANIFEST: u8 = b'n';
+    /// The latest manifest of a writer.
+    pub(super) const LATEST: u8 = b'z';
 }
 
 /// The cluster that a disk belongs to, and the node.
@@ -97,6 +106,10 @@ pub(super) struct Loaded {
     /// The last renewal of the lease.
     pub(super) lease: Option<Wall>,
     pub(super) marked: Option<Marked>,
+    pub(super) signing: Option<Since>,
+    /// The manifests that rows may need; the rows have theirs already.
+    pub(super) manifests: Vec<(Name, Arc<Manifest>)>,
+    pub(super) latest: Vec<(Name, Arc<Manifest>)>,
     pub(super) peers: Vec<Member>,
     pub(super) attachments: BTreeMap<Name, Attachment>,
     pub(super) rows: BTreeMap<Name, Vec<LoadedRow>>,
@@ -139,10 +152,29 @@ impl Disk {
         self.pending.insert(alloc::vec![kind::CLUSTER], None);
         self.pending.insert(alloc::vec![kind::KEYRING], None);
         self.pending.insert(alloc::vec![kind::EVICTIONS], None);
+        self.pending.insert(alloc::vec![kind::SIGNING], None);
     }
 
     pub(super) fn put_evictions(&mut self, evictions: &Evictions) {
         self.put(alloc::vec![kind::EVICTIONS], evictions);
+    }
+
+    pub(super) fn put_signing(&mut self, since: Since) {
+        self.put(alloc::vec![kind::SIGNING], &since);
+    }
+
+    pub(super) fn put_manifest(&mut self, network: &Name, manifest: &Manifest) {
+        let pending = self.pending.entry(manifest_key(network, manifest)).or_default();
+        pending.get_or_insert_with(|| codec::encode(manifest));
+    }
+
+    pub(super) fn remove_manifest(&mut self, network: &Name, manifest: &Manifest) {
+        self.pending.insert(manifest_key(network, manifest), None);
+    }
+
+    pub(super) fn put_latest(&mut self, network: &Name, manifest: &Manifest) {
+        let key = writer_key(kind::LATEST, network, &manifest.statement.writer);
+        self.put(key, &manifest.listing(Lists::Nothing, Box::default()));
     }
 
     pub(super) fn put_lease(&mut self, renewed: Wall) {
@@ -194,7 +226,10 @@ impl Disk {
     }
 
     pub(super) fn put_row(&mut self, network: &Name, entry: &Entry, age: Duration, now: Wall) {
-        let mut builder = BatchBuilder::new(0);
+        if let Some(manifest) = entry.manifest() {
+            self.put_manifest(network, manifest);
+        }
+        let mut builder = BatchBuilder::new(0).including(Include::None);
         builder.add(entry, age);
         let row = StoredRow { batch: builder.finish(), stored_at: now.0 };
         self.put(row_key(network, &entry.row), &row);
@@ -212,11 +247,16 @@ impl Disk {
         purged: u64,
         retired: bool,
     ) {
-        self.put(writer_key(network, writer), &StoredWriter { contiguous, purged, retired });
+        self.put(
+            writer_key(kind::WRITER, network, writer),
+            &StoredWriter { contiguous, purged, retired },
+        );
     }
 
     pub(super) fn remove_writer(&mut self, network: &Name, writer: &Writer) {
-        self.pending.insert(writer_key(network, writer), None);
+        for kind in [kind::WRITER, kind::LATEST] {
+            self.pending.insert(writer_key(kind, network, writer), None);
+        }
     }
 }
 
@@ -249,14 +289,21 @@ impl DiskOp {
         let network = || codec::decode_prefix::<Name>(rest).map(|(network, _)| network);
         match *kind {
             kind::PEER => true,
-            kind::ROW | kind::WRITER => network().is_ok_and(|n| n.as_str() == CLUSTER_NETWORK),
+            kind::ROW | kind::WRITER | kind::MANIFEST | kind::LATEST => {
+                network().is_ok_and(|n| n.as_str() == CLUSTER_NETWORK)
+            }
             _ => false,
         }
     }
 }
 
-fn writer_key(network: &Name, writer: &Writer) -> Vec<u8> {
-    let mut key = alloc::vec![kind::WRITER];
+fn manifest_key(network: &Name, manifest: &Manifest) -> Vec<u8> {
+    let [first_half, _] = manifest.signature;
+    [&[kind::MANIFEST], codec::encode(network).as_slice(), &first_half].concat()
+}
+
+fn writer_key(kind: u8, network: &Name, writer: &Writer) -> Vec<u8> {
+    let mut key = alloc::vec![kind];
     key.extend(codec::encode(&(network, writer)));
     key
 }
@@ -270,6 +317,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
     let mut single: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
     let (mut peers, mut attachments) = (Vec::new(), BTreeMap::new());
     let (mut rows, mut writers) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+    let (mut manifests, mut latest) = (Vec::new(), Vec::new());
     for (key, value) in disk {
         let Some((kind, rest)) = key.split_first() else { continue };
         match *kind {
@@ -278,16 +326,12 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
                 peers.push(Member { generation: believed(peer.generation, now), ..peer });
             }
             kind::ATTACHMENT => {
-                let malformed = StartError::Damaged { what: "list of networks" };
-                let text = core::str::from_utf8(rest).map_err(|_| malformed.clone())?;
-                let name = Name::new(text).map_err(|_| malformed.clone())?;
-                let record: Attachment =
-                    codec::decode(&value).map_err(damaged("list of networks"))?;
-                if record.number > MAX_ATTACHMENT {
-                    return Err(malformed);
-                }
-                attachments.insert(name, record);
+                let loaded = load_attachment(rest, &value);
+                attachments
+                    .extend([loaded.ok_or(StartError::Damaged { what: "list of networks" })?]);
             }
+            kind::MANIFEST => manifests.push(load_manifest(rest, &value)?),
+            kind::LATEST => latest.push(load_manifest(rest, &value)?),
             kind::ROW => {
                 let (network, row) = load_row(rest, &value, now).map_err(damaged("table row"))?;
                 rows.entry(network).or_default().push(row);
@@ -312,8 +356,14 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
         Some(_) => record(&single, kind::EVICTIONS, "list of evictions")?,
         None => Evictions::default(),
     };
+    let signing =
+        single.contains_key(&kind::SIGNING).then(|| record(&single, kind::SIGNING, "version"));
+    give_manifests(&rows, &manifests);
     Ok(Loaded {
         evictions,
+        signing: signing.transpose()?,
+        manifests,
+        latest,
         cluster: record(&single, kind::CLUSTER, "cluster identity")?,
         generation: believed(record(&single, kind::GENERATION, "generation")?, now),
         clock: record(&single, kind::CLOCK, "clock reading")?,
@@ -326,6 +376,34 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
         rows,
         writers,
     })
+}
+
+fn load_attachment(key: &[u8], value: &[u8]) -> Option<(Name, Attachment)> {
+    let name = Name::new(core::str::from_utf8(key).ok()?).ok()?;
+    let record: Attachment = codec::decode(value).ok()?;
+    (record.number <= MAX_ATTACHMENT).then_some((name, record))
+}
+
+fn load_manifest(key: &[u8], value: &[u8]) -> Result<(Name, Arc<Manifest>), StartError> {
+    let what = damaged("signature of rows");
+    let (network, _) = codec::decode_prefix(key).map_err(&what)?;
+    Ok((network, Arc::new(codec::decode(value).map_err(&what)?)))
+}
+
+/// Gives each row the manifest that lists it.
+fn give_manifests(rows: &BTreeMap<Name, Vec<LoadedRow>>, manifests: &[(Name, Arc<Manifest>)]) {
+    let mut listed = BTreeMap::new();
+    for (network, manifest) in manifests {
+        let writer = &manifest.statement.writer;
+        listed.extend(manifest.leaves.iter().map(|leaf| ((*leaf, writer, network), manifest)));
+    }
+    for (network, rows) in rows {
+        for LoadedRow { entry, .. } in rows {
+            if let Some(manifest) = listed.get(&(entry.leaf(), &entry.dot.writer, network)) {
+                entry.set_manifest(manifest);
+            }
+        }
+    }
 }
 
 /// A generation from a disk or a welcome. One that no node can have reached was forged, and counts as

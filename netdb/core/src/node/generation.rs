@@ -148,6 +148,7 @@ impl Node {
     /// The new generation is on disk: publishes all rows of this node again under it.
     pub(super) fn resume_as(&mut self, now: Now, generation: Generation) {
         self.phase = Phase::Running;
+        self.sign_waiting();
         let former = self.gossip.me().generation;
         self.gossip.renew(now, generation);
         self.drain_gossip(now);

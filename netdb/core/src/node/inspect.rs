@@ -125,7 +125,7 @@ fn sum_writers(replica: &Replica, cutoff: u64, after: Option<Writer>) -> Answer 
     let start = after.map_or(Bound::Unbounded, Bound::Excluded);
     let mut all = replica.digest().range((start, Bound::Unbounded));
     let sum = |(writer, progress): (&Writer, &crate::digest::Progress)| {
-        let (rows, hash, last) = marks(replica.dots(writer, 0, u64::MAX));
+        let (rows, hash, last) = marks(replica, replica.dots(writer, 0, u64::MAX));
         let contiguous = progress.contiguous();
         let settled = settled.contiguous(writer, contiguous);
         WriterSum { writer: *writer, contiguous, settled, rows, hash, last }
@@ -149,7 +149,7 @@ fn held(replica: &Replica, range: &Want) -> Rows {
     if rows().nth(LIST_AT_MOST).is_none() {
         Rows::List(rows().filter_map(|entry| HeldRow::of(entry)).collect())
     } else {
-        let (count, hash, _) = marks(rows());
+        let (count, hash, _) = marks(replica, rows());
         Rows::Sum(count, hash)
     }
 }
@@ -161,9 +161,10 @@ fn live<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> impl Iterator<Item =
 }
 
 /// The number of live entries, the sum of their marks, and their highest sequence.
-fn marks<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> (u64, u64, u64) {
+fn marks<'a>(replica: &Replica, entries: impl Iterator<Item = EntryRef<'a>>) -> (u64, u64, u64) {
     live(entries).fold((0, 0u64, 0), |(count, sum, last), entry| {
-        (count + 1, sum.wrapping_add(entry.mark()), last.max(entry.dot.sequence))
+        let mark = entry.mark().wrapping_add(replica.content_of(entry));
+        (count + 1, sum.wrapping_add(mark), last.max(entry.dot.sequence))
     })
 }
 

@@ -53,6 +53,7 @@ impl Node {
     }
 
     fn introduce(&mut self, now: Now, to: (Option<NodeId>, SocketAddr), asks: bool) {
+        self.sign_waiting();
         let row = RowKey::shared(records::ADMITTED, &self.id.0);
         let Some(network) = self.networks.get(&*self.cluster_name) else { return };
         let Some(entry) = network.replica.get(&row) else { return };
@@ -72,7 +73,9 @@ impl Node {
     ) {
         let cluster = self.cluster_name.clone();
         let batch: Option<Batch> = codec::decode(body).ok();
-        let rows = batch.and_then(|batch| self.unpack(&cluster, batch)).map(|(_, rows)| rows);
+        let rows = batch
+            .and_then(|batch| self.unpack(now, None, &cluster, batch))
+            .map(|checked| checked.rows);
         let row =
             rows.into_iter().flatten().next().filter(|row| self.is_newcomer(from, &row.entry));
         self.handle_rows(now, from, &cluster, row.into_iter().collect());

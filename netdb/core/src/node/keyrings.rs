@@ -6,13 +6,14 @@ use core::{net::SocketAddr, time::Duration};
 use netdb_gossip_core::{
     identity::NodeId,
     keyring::{Key, Keyring},
+    packet::SIGNED_SINCE,
     time::{Now, Time},
 };
 
 use super::{Node, keys::MAX_KEY_AHEAD, timers::Timer};
 use crate::{
     records,
-    wire::{Batch, Message},
+    wire::{Batch, BatchBuilder, Include, Message},
 };
 
 /// The least time between two requests for a keyring.
@@ -138,14 +139,21 @@ impl Node {
         if self.evictions.estranged.contains(&to) {
             return;
         }
-        let admitted = self.admitted_batch();
         let keyring = self.gossip.keyring().clone();
+        if self.signing.is_upgraded() && !self.is_spoken_by(to, SIGNED_SINCE) {
+            // An older release can't read a message with manifests, and has to learn that it is too old.
+            let version = self.batch_with_version(BatchBuilder::new(0).including(Include::None));
+            let keys = Message::Keys { keyring: keyring.clone(), admitted: version.finish() };
+            self.send_on_stream(to, crate::wire::encode(&keys));
+        }
+        self.sign_waiting();
+        let admitted = self.admitted_batch();
         self.send_on_stream(to, crate::wire::encode(&Message::Keys { keyring, admitted }));
     }
 
     /// The admission rows, as many as fit.
     pub(super) fn admitted_batch(&self) -> Batch {
-        let mut batch = self.batch_with_version(ADMITTED_BUDGET);
+        let mut batch = self.batch_with_version(BatchBuilder::new(ADMITTED_BUDGET));
         for entry in self.record_rows(records::ADMITTED) {
             if !batch.add(&entry, Duration::ZERO) {
                 break;
@@ -166,9 +174,9 @@ impl Node {
         }
         let cluster = Arc::clone(&self.cluster_name);
         if !self.is_too_young_for(from)
-            && let Some((name, rows)) = self.unpack(&cluster, admitted)
+            && let Some(checked) = self.unpack(now, Some(from), &cluster, admitted)
         {
-            self.handle_rows(now, from, &name, rows);
+            self.handle_rows(now, from, &cluster, checked.rows);
         }
         let before = self.gossip.keyring().clone();
         let believable = before.highest_epoch().saturating_add(MAX_KEY_AHEAD);

@@ -1,22 +1,16 @@
 //! Members joining, failing, restarting and leaving, and the effect on their rows.
 
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    string::ToString,
-    sync::Arc,
-    vec::Vec,
-};
+use alloc::{collections::BTreeSet, string::ToString, sync::Arc, vec::Vec};
 use core::time::Duration;
 
 use netdb_gossip_core::{
     gossip::{Member, MemberEvent, MemberState as Seen},
-    identity::{Generation, Name, NodeId},
+    identity::{Name, NodeId},
     time::Now,
 };
 
 use super::{
-    MemberInfo, MemberState, Node, NodeEvent, NodeInfo, Output, io::CLUSTER_NETWORK,
-    peers::NO_ADDRESS, start::HOUSEKEEPING, timers::Timer,
+    MemberState, Node, NodeEvent, Output, io::CLUSTER_NETWORK, start::HOUSEKEEPING, timers::Timer,
 };
 use crate::{
     entry::{Entry, Lifetime, Writer},
@@ -61,6 +55,9 @@ impl Node {
     }
 
     fn member_seen(&mut self, now: Now, member: Member, seen: Seen) {
+        if seen != Seen::Down {
+            self.forget_unproven(now, member.id);
+        }
         let known = self.presences.get(member.id);
         // After a partition, updates from the other side can make nodes of this one look failed for a
         // moment.
@@ -112,6 +109,7 @@ impl Node {
                 self.show_owner(name, node, before, after.as_owner(), reason);
             }
             if attached && after == MemberState::Alive {
+                self.audit_returned(now, name, node);
                 self.expect_replacement(now, name, node);
             }
         }
@@ -187,7 +185,12 @@ impl Node {
             self.stats.malformed += 1;
             return;
         }
-        self.contact_from_record(now, entry, &record);
+        if !self.signing.unproven.contains(&node) {
+            self.contact_from_record(now, entry, &record);
+            if matches!(record.status, NodeStatus::Left | NodeStatus::ShuttingDown) {
+                self.gossip.expect_leave(node, generation);
+            }
+        }
         self.notice_name(now, &record);
         // The restart was announced that long ago already.
         let age = self.cluster_time(now).0.saturating_sub(entry.at);
@@ -341,7 +344,10 @@ impl Node {
     /// Whether missing writes of a writer are worth fetching from a peer now.
     pub(super) fn is_wanted(&self, now: Now, name: &Name, writer: &Writer) -> bool {
         let refused = || self.networks.get(name).is_some_and(|n| n.refuses(now.mono, writer));
-        self.is_believable(now, writer.generation) && !self.is_outdated(name, writer) && !refused()
+        self.is_believable(now, writer.generation)
+            && !self.is_outdated(name, writer)
+            && self.may_write(writer)
+            && !refused()
     }
 
     /// Drops rows from before a node left a network, which may have arrived late. Only rows of the same
@@ -391,7 +397,7 @@ impl Node {
         }
         let reached = network.replica.digest().contiguous(&current);
         match complete {
-            Some(sequence) if reached >= sequence => {
+            Some(sequence) if reached >= sequence && !network.audits.contains_key(&current) => {
                 self.drop_rows(now, &name, node, Some(current), DeleteReason::Deleted);
                 true
             }
@@ -440,6 +446,7 @@ impl Node {
             self.purge_presence(now, node);
         }
         self.clear_after_leaves(now);
+        self.drop_strangers(now);
         for name in &names {
             self.retire_writers(name);
         }
@@ -454,6 +461,7 @@ impl Node {
     pub(super) fn purge_presence(&mut self, now: Now, node: NodeId) {
         self.drop_everywhere(now, node, DeleteReason::OwnerLeft);
         self.presences.forget(node);
+        self.signing.unproven.remove(&node);
         self.versions.follows(node);
         self.mark_changed(node);
         for network in self.networks.values_mut() {
@@ -510,70 +518,5 @@ impl Node {
         };
         writer.generation < presence.member.generation
             || (writer.lifetime == Lifetime::Owner && !is_current())
-    }
-
-    /// The state of every known node, this one included, by id.
-    pub fn states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
-        let absent = self.long_absent().into_iter().map(|node| (node, MemberState::Failed));
-        let mut all: Vec<_> = self.recent_states().chain(absent).collect();
-        all.sort_by_key(|(node, _)| *node);
-        all.into_iter()
-    }
-
-    /// The same without members that have been down for longer than `purge_failed_after`.
-    pub(super) fn recent_states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
-        self.presences.iter().map(|(node, presence)| match presence.state() {
-            MemberState::Failed if self.is_given_up(*node) => (*node, MemberState::Left),
-            state => (*node, state),
-        })
-    }
-
-    /// The last known name of a node.
-    pub(super) fn name_of(&self, node: NodeId) -> Option<Name> {
-        let own = self.presences.record(node).map(|record| record.name.clone());
-        let recorded = || self.absences.records.get(&node)?.name.clone();
-        own.or_else(recorded).or_else(|| Some(self.admission(node)?.name))
-    }
-
-    /// Every known node, this one included.
-    pub fn members(&self) -> Vec<MemberInfo> {
-        let name = |p: &Presence| p.record.as_ref().map(|(_, r)| r.name.clone());
-        let mut names: BTreeMap<Name, u32> = BTreeMap::new();
-        let mut addrs: BTreeMap<core::net::SocketAddr, u32> = BTreeMap::new();
-        for (_, presence) in self.presences.iter().filter(|(_, p)| p.is_up()) {
-            if let Some(name) = name(presence) {
-                *names.entry(name).or_insert(0) += 1;
-            }
-            *addrs.entry(presence.member.addr).or_insert(0) += 1;
-        }
-        let conflicts = |p: &Presence| {
-            name(p).and_then(|name| names.get(&name)).is_some_and(|n| *n > 1)
-                || addrs.get(&p.member.addr).is_some_and(|n| *n > 1)
-        };
-        let info = |(id, state)| {
-            let up = self.presences.get(id).filter(|p| p.is_up());
-            let never_ran = Member { id, generation: Generation(0), revision: 0, addr: NO_ADDRESS };
-            MemberInfo {
-                member: self.last_known(id).unwrap_or(never_ran),
-                // A node that only seems up has no name until it is heard.
-                name: up.map_or_else(|| self.name_of(id), name),
-                state,
-                rtt: self.gossip.rtt(id),
-                conflict: up.is_some_and(conflicts),
-            }
-        };
-        self.states().map(info).collect()
-    }
-
-    /// Summary of the cluster and this node.
-    pub fn info(&self) -> NodeInfo {
-        NodeInfo {
-            cluster: self.cluster,
-            member: *self.gossip.me(),
-            name: self.name.clone(),
-            local_health: self.gossip.local_health(),
-            clock_offset: self.gossip.cluster_offset(),
-            isolated: self.is_isolated(),
-        }
     }
 }

@@ -8,6 +8,7 @@
 mod absence;
 mod address;
 mod admission;
+mod audits;
 mod compare;
 mod conflicts;
 mod deadlines;
@@ -16,8 +17,10 @@ mod disk;
 mod duplicate;
 mod evictions;
 mod farewell;
+mod forgeries;
 mod generation;
 mod gone;
+mod held;
 mod inspect;
 mod introductions;
 pub mod io;
@@ -25,6 +28,7 @@ mod keyrings;
 mod keys;
 mod lease;
 mod leaves;
+mod member_list;
 mod members;
 mod network;
 mod networks;
@@ -37,9 +41,11 @@ mod relayed_pushes;
 mod requests;
 mod retired;
 mod roll;
+mod room;
 mod roster;
 mod rotation;
 mod rows;
+mod signing;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -57,7 +63,7 @@ use core::net::SocketAddr;
 use netdb_gossip_core::{
     copy_on_write::Shared,
     gossip::{self, Gossip, Member},
-    identity::{ClusterId, Generation, Identity, Name, NodeId},
+    identity::{ClusterId, Generation, Identity, Name, NodeId, PublicIdentity},
     time::{Now, Time, Wall},
 };
 use rand::{Rng, SeedableRng};
@@ -76,6 +82,7 @@ pub use self::{
     },
     roster::{Roster, RosterEntry},
     rotation::STRAGGLER_WAIT,
+    signing::StandInSignature,
     versions::{UPGRADE_SETTLE, VersionsInfo},
 };
 use self::{
@@ -104,6 +111,7 @@ type Attached = BTreeMap<NodeId, (Generation, AttachmentRecord)>;
 pub struct Node {
     config: Config,
     identity: Identity,
+    keys: PublicIdentity,
     id: NodeId,
     name: Name,
     cluster: ClusterId,
@@ -144,6 +152,7 @@ pub struct Node {
     rotation: Rotation,
     exchanges: keyrings::Exchanges,
     versions: versions::Versions,
+    signing: signing::Signing,
     /// Until then, a stored peer may still answer.
     boot_until: Time,
     reborn_at: Option<Time>,
@@ -329,6 +338,7 @@ impl Node {
             Timer::Replace(network) => self.replace_due(now, &network),
             Timer::Purge(network) => self.purge_due(now, &network),
             Timer::Release(network) => self.release_due(now, &network),
+            Timer::Audit(network) => self.audits_due(now, &network),
             Timer::Hold => self.holds_due(now),
             Timer::Keys => self.keys_due(now),
             Timer::Boot => self.boot_due(now),
@@ -408,6 +418,9 @@ impl Node {
                 self.handle_received(now, from, &network, cutoff, parts);
             }
             Message::Held { network, parts } => self.handle_held(now, from, &network, parts),
+            Message::Contents { network, parts } => {
+                self.handle_contents(now, from, &network, (parts, true));
+            }
             Message::Pull(pull) => self.handle_pull(now, from, pull),
             Message::Chunk(chunk) => self.handle_chunk(now, from, chunk),
             Message::Gone { network, gone, forgotten: false } => {

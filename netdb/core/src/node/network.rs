@@ -2,7 +2,7 @@
 
 use alloc::{
     borrow::Cow,
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     vec::Vec,
 };
@@ -16,9 +16,8 @@ use netdb_gossip_core::{
 
 use crate::{
     config::Config,
-    entry::{Dot, Lifetime, Writer},
+    entry::{Dot, Lifetime, Writer, manifest::Manifest},
     replica::Replica,
-    wire::Reached,
 };
 
 /// Time in which a write reaches all nodes; younger ones don't count as a difference.
@@ -35,6 +34,11 @@ pub(super) struct Network {
     pub(super) attachment: u32,
     /// The last sequences of this node's `Owner` and `Cluster` writers.
     written: [u64; 2],
+    /// What this node needs to sign its writes.
+    pub(super) own: super::signing::OwnWrites,
+    /// Whether its `Cluster` writer is marked as [signing](Writer::signing).
+    is_upgraded: bool,
+    pub(super) audits: super::audits::Audits,
     /// The sequence from which this node's `Owner` rows are complete.
     pub(super) complete: Option<u64>,
     pub(super) sync: Sync,
@@ -106,7 +110,13 @@ pub(super) struct PullState {
     /// The peer's copy that the chunks come from, known after the first one.
     pub(super) copy: Option<u64>,
     /// Progress that counts once all chunks have arrived.
-    pub(super) complete: Vec<Reached>,
+    pub(super) complete: BTreeMap<Writer, u64>,
+    /// The latest manifests that came along, which prove it.
+    pub(super) manifests: BTreeMap<Writer, Arc<Manifest>>,
+    /// Writers of rows that were not taken.
+    pub(super) skipped: BTreeSet<Writer>,
+    /// The chunks that have brought a new write.
+    pub(super) fruitful: usize,
     pub(super) purged: bool,
     /// Whether the peer was not in sync itself.
     pub(super) doubtful: bool,
@@ -125,6 +135,9 @@ impl Network {
             replica: Shared::new(Replica::new(config.tombstone_life, config.max_tombstones)),
             attachment,
             written: [0; 2],
+            own: super::signing::OwnWrites::default(),
+            is_upgraded: false,
+            audits: BTreeMap::new(),
             complete: None,
             sync: Sync::Behind,
             doubts: 0,
@@ -145,7 +158,15 @@ impl Network {
 
     /// This node's current writer.
     pub(super) fn writer(&self, node: NodeId, generation: Generation, life: Lifetime) -> Writer {
-        Writer { node, lifetime: life, generation, attachment: self.attachment }
+        let writer = Writer { node, lifetime: life, generation, attachment: self.attachment };
+        if self.is_upgraded && life == Lifetime::Cluster { writer.signing() } else { writer }
+    }
+
+    /// Follows the version of the protocol in which rows are signed, in a cluster that `is_upgraded` to it or began with it.
+    pub(super) fn begin_signing(&mut self, is_upgraded: bool) {
+        let [_, cluster] = &mut self.written;
+        (*cluster, self.is_upgraded) = (0, is_upgraded);
+        self.replica.cover_content();
     }
 
     /// The next dot of this node.
@@ -166,6 +187,7 @@ impl Network {
     /// Starts new writers, for a new generation.
     pub(super) fn restart_streams(&mut self) {
         self.written = [0; 2];
+        self.own = super::signing::OwnWrites::default();
         self.complete = None;
     }
 

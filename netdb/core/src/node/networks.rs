@@ -59,6 +59,7 @@ impl Node {
         if !self.networks.contains_key(name) {
             return Err(AttachError::NotAttached(name.clone()));
         }
+        self.sign_waiting();
         self.write_record(now, records::ATTACHMENTS, name.as_str().as_bytes(), None);
         let Some(network) = self.networks.get(name) else { return Ok(()) };
         let name = Arc::clone(&network.name);
@@ -67,6 +68,7 @@ impl Node {
         for entry in rows {
             if entry.row.lifetime == Lifetime::Cluster {
                 self.disk.remove_row(&name, &entry.row);
+                entry.manifest().into_iter().for_each(|own| self.disk.remove_manifest(&name, own));
             }
             let change = Change { old: Some(entry), new: None };
             self.show_change(&name, &change, DeleteReason::Detached);
@@ -115,7 +117,10 @@ impl Node {
     pub(super) fn open_network(&mut self, now: Now, name: &Arc<Name>) -> &mut Network {
         let number = self.own_attachments.get(&**name).map_or(1, |a| a.number);
         let copy = self.rng.next_u64();
-        let network = Network::new(Arc::clone(name), number, copy, &self.config, now.mono);
+        let mut network = Network::new(Arc::clone(name), number, copy, &self.config, now.mono);
+        if self.signing.is_on() {
+            network.begin_signing(self.signing.is_upgraded());
+        }
         self.networks.entry(Arc::clone(name)).or_insert(network)
     }
 

@@ -13,7 +13,7 @@ use netdb_gossip_core::{
 use super::{MemberState, Node, Phase, timers::Timer};
 use crate::{
     digest::Progress,
-    entry::{Entry, Lifetime, Writer},
+    entry::{Dot, Entry, Lifetime, Writer},
     wire::Message,
 };
 
@@ -26,6 +26,27 @@ impl Node {
     /// Says this to another node, whether it is true or not.
     pub fn say(&mut self, now: Now, to: NodeId, message: &Message) {
         self.send(now, to, message);
+    }
+
+    /// Signs any write with this node's key, whether it is its own or not.
+    pub fn sign_for(&self, network: &Name, entry: &Arc<Entry>) {
+        self.manifest_for(
+            network,
+            (entry.dot.writer, entry.dot.sequence),
+            core::slice::from_ref(entry),
+            None,
+        );
+    }
+
+    /// Forgets these writes and holds those, known or not, as a member that lies about its copy. Watchers are not told.
+    pub fn falsify(&mut self, now: Now, network: &Name, hidden: &[Dot], shown: &[Arc<Entry>]) {
+        let Some(network) = self.networks.get_mut(network) else { return };
+        for dot in hidden {
+            network.replica.remove(dot);
+        }
+        for entry in shown {
+            network.replica.swap(now.mono, Arc::clone(entry), Duration::ZERO);
+        }
     }
 
     /// Adds these live members, and these writes of a network, as if peers had sent them. `received`

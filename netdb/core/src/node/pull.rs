@@ -1,6 +1,10 @@
 //! Fetching rows from a peer in chunks, serving such pulls, and asking for missing sequences.
 
-use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
 use core::time::Duration;
 
 use netdb_gossip_core::{
@@ -10,11 +14,12 @@ use netdb_gossip_core::{
 
 use super::{
     Node,
+    forgeries::Checked,
     network::{PullState, Sync},
     timers::Timer,
 };
 use crate::{
-    entry::{Entry, Lifetime},
+    entry::{Entry, Lifetime, Writer},
     sync::serve,
     wire::{self, Chunk, Message, Pull, PullWhat, Reached, Want},
 };
@@ -23,6 +28,8 @@ use crate::{
 const PULL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most ranges or dots in one pull; the next comparison finds the rest.
 const MAX_WANTS: usize = 8192;
+/// The most writers that one pull may tell of.
+const MAX_WRITERS: usize = 1 << 17;
 /// The most writers whose gaps are requested at once.
 const MAX_GAPS: usize = 64;
 
@@ -68,18 +75,30 @@ impl Node {
         }
         let deadline = now.mono + PULL_TIMEOUT;
         if let Some(network) = self.networks.get_mut(name) {
-            let complete = Vec::new();
-            let (purged, doubtful) = (false, false);
-            let (from, copy) = (peer, None);
             network.sweep_refusals(now.mono);
-            network.pull =
-                Some(PullState { id, from, deadline, all, copy, complete, purged, doubtful });
+            network.pull = Some(PullState {
+                id,
+                from: peer,
+                deadline,
+                all,
+                copy: None,
+                complete: BTreeMap::new(),
+                manifests: BTreeMap::new(),
+                skipped: BTreeSet::new(),
+                fruitful: 0,
+                purged: false,
+                doubtful: false,
+            });
             self.timers.set(deadline, Timer::Pull(Arc::clone(&network.name)));
         }
     }
 
-    pub(super) fn handle_pull(&mut self, now: Now, from: NodeId, pull: Pull) {
+    pub(super) fn handle_pull(&mut self, now: Now, from: NodeId, mut pull: Pull) {
+        self.sign_waiting();
         let Some(network) = self.networks.get(&pull.network) else { return };
+        if self.signing.is_on() && matches!(pull.what, PullWhat::All(None)) {
+            pull.what = serve::everything(&network.replica).unwrap_or(pull.what);
+        }
         let whole = network.sync == Sync::Whole;
         let chunk = serve::serve(&network.replica, network.copy, whole, now.mono, pull);
         self.stats.chunks_served += 1;
@@ -91,24 +110,46 @@ impl Node {
         let whole = more.is_none();
         // Request the next chunk before processing this one.
         let expected = self.advance_pull(now, from, &network, (id, copy), more);
-        let Some((name, rows)) = self.unpack(&network, batch) else {
+        let Some(checked) = self.unpack(now, Some(from), &network, batch) else {
             self.drop_pull(now, &network, id);
             return;
         };
-        if self.handle_rows(now, from, &name, rows) {
+        let Checked { network: name, mut rows, manifests, mut skipped } = checked;
+        // Admissions first: the rows of their nodes count only with them.
+        rows.sort_by_key(|row| row.entry.row.lifetime == Lifetime::Owner);
+        let owned =
+            rows.split_off(rows.partition_point(|row| row.entry.row.lifetime == Lifetime::Cluster));
+        let mut has_news = self.handle_rows(now, from, &name, rows);
+        skipped.extend(owned.iter().map(|row| row.entry.dot.writer).filter(|w| !self.may_write(w)));
+        has_news |= self.handle_rows(now, from, &name, owned);
+        if has_news {
             // Other peers may lack the same rows.
             self.compare_soon(now, &name);
         }
         let Some(network) = self.networks.get_mut(&name).filter(|_| expected) else { return };
         let Some(pull) = network.pull.as_mut() else { return };
-        // The first chunk of a full pull says what all of them complete. A repeated first chunk may
-        // claim more, but covers rows that were passed already.
-        if !pull.all || pull.complete.is_empty() {
-            pull.complete.extend(complete);
+        // The first chunk of a full pull in the order of rows says what all of them complete. A repeated first chunk may claim
+        // more, but covers rows that were passed already.
+        if !pull.all || self.signing.is_on() || pull.complete.is_empty() {
+            for Reached { writer, contiguous } in complete {
+                let reached = pull.complete.entry(writer).or_default();
+                *reached = contiguous.max(*reached);
+            }
         }
+        for manifest in manifests {
+            let latest =
+                pull.manifests.entry(manifest.statement.writer).or_insert(Arc::clone(&manifest));
+            if manifest.through() > latest.through() {
+                *latest = manifest;
+            }
+        }
+        pull.skipped.extend(skipped);
+        pull.fruitful += usize::from(has_news);
         pull.purged |= purged;
         pull.doubtful |= !synced;
-        if whole {
+        if pull.complete.len().max(pull.manifests.len()).max(pull.skipped.len()) > MAX_WRITERS {
+            self.drop_pull(now, &name, id);
+        } else if whole {
             self.finish_pull(now, &name);
         }
     }
@@ -151,29 +192,23 @@ impl Node {
 
     /// Handles the end of a pull: the progress that it completes counts from now on.
     fn finish_pull(&mut self, now: Now, name: &Arc<Name>) {
-        let generation = self.gossip.me().generation;
         let pull = self.networks.get_mut(name).and_then(|network| network.pull.take());
-        let Some(mut pull) = pull else { return };
-        let mut complete = core::mem::take(&mut pull.complete);
-        complete.retain(|reached| !self.is_outdated(name, &reached.writer));
-        let Some(network) = self.networks.get_mut(name) else { return };
-        let mut nodes = BTreeSet::new();
-        let mut refused = false;
-        for Reached { writer, contiguous } in complete {
+        let Some(pull) = pull else { return };
+        let (mut nodes, mut refused, mut has_news) = (BTreeSet::new(), false, pull.fruitful > 0);
+        for (writer, claimed) in &pull.complete {
+            if self.is_outdated(name, writer)
+                || pull.skipped.contains(writer)
+                || !self.may_write(writer)
+            {
+                continue;
+            }
             // If some of the pull's writes were refused, it does not complete their writer.
-            if network.refuses(now.mono, &writer) {
+            if self.networks.get(name).is_some_and(|network| network.refuses(now.mono, writer)) {
                 refused = true;
                 continue;
             }
-            // This node knows its current writer best; of its past ones, peers may know more.
-            if writer == network.writer(self.id, generation, writer.lifetime) {
-                continue;
-            }
-            network.replica.digest_mut().advance(&writer, contiguous);
+            has_news |= self.believe_progress(now, name, &pull, (writer, *claimed));
             nodes.insert(writer.node);
-            if writer.lifetime == Lifetime::Cluster {
-                self.unsaved.insert((Arc::clone(name), writer));
-            }
         }
         for node in nodes {
             self.expect_replacement(now, name, node);
@@ -181,10 +216,49 @@ impl Node {
         if pull.purged || refused {
             self.compare_held(now, pull.from, name);
         }
-        if pull.all {
+        if pull.all && pull.skipped.is_empty() {
             self.agreed(name, !pull.doubtful);
         }
-        self.compare_with(now, name, pull.from);
+        // A peer that claims writes and brings none must not keep this node asking it alone.
+        if has_news || pull.all && pull.skipped.is_empty() || !self.signing.is_on() {
+            self.compare_with(now, name, pull.from);
+        }
+    }
+
+    /// Takes a peer's word that nothing more of a writer is to come up to a sequence, as far as the writer has signed that one.
+    /// Returns whether that is news.
+    fn believe_progress(
+        &mut self,
+        now: Now,
+        name: &Arc<Name>,
+        pull: &PullState,
+        (writer, claimed): (&Writer, u64),
+    ) -> bool {
+        let (me, takes_unsigned) = (*self.gossip.me(), self.takes_unsigned(now, name, writer));
+        let Some(network) = self.networks.get_mut(name) else { return false };
+        let (digest, manifest) = (network.replica.digest(), pull.manifests.get(writer));
+        let signed = manifest.into_iter().chain(digest.manifest(writer)).map(|m| m.through()).max();
+        let reached = match signed {
+            None if takes_unsigned => claimed,
+            signed => claimed.min(signed.unwrap_or(0)),
+        };
+        // This node knows its current writer best; of its past ones, peers may know more.
+        if reached == 0 || *writer == network.writer(me.id, me.generation, writer.lifetime) {
+            return false;
+        }
+        let digest = network.replica.digest_mut();
+        let is_news = digest.advance(writer, reached);
+        if let Some(manifest) = manifest {
+            digest.note_manifest(manifest);
+        }
+        if writer.lifetime == Lifetime::Cluster {
+            self.unsaved.insert((Arc::clone(name), *writer));
+        } else if is_news && signed.is_some() {
+            self.audit_soon(now, name, *writer);
+        } else if is_news {
+            self.note_unsigned(writer);
+        }
+        is_news
     }
 
     pub(super) fn pull_due(&mut self, now: Now, name: &Arc<Name>) {

@@ -1,6 +1,10 @@
 //! Pushing writes to peers: this node's own, and those that it forwards over a span of the ring.
 
-use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
 use core::time::Duration;
 
 use netdb_gossip_core::{
@@ -10,8 +14,8 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 
-use super::{Node, timers::Timer};
-use crate::wire::{self, Batch, BatchBuilder, Message, Push, Unpacked};
+use super::{Node, forgeries::Checked, timers::Timer};
+use crate::wire::{self, Batch, BatchBuilder, Include, MANIFEST_COST, Message, Push, Unpacked};
 
 /// The most writes that wait until the attachments of other nodes are known; comparisons find the rest.
 const MAX_EARLY: usize = 65_536;
@@ -81,7 +85,8 @@ impl Node {
         let Some(first) = waiting.first() else { return };
         let overhead =
             wire::push_overhead(&first.network) + BatchBuilder::overhead(&first.write.entry);
-        let full = overhead + bytes + last > self.gossip.max_frame();
+        let signature = if self.signing.is_on() { MANIFEST_COST } else { 0 };
+        let full = overhead + signature + bytes + last > self.gossip.max_frame();
         if now.mono >= *open_at || full {
             self.flush_outbox(now);
         } else {
@@ -92,6 +97,7 @@ impl Node {
     /// Sends the waiting writes, grouped by destination. Writes of other networks wait while the
     /// cluster network is not in sync, because the attachments of other nodes are not known yet.
     pub(super) fn flush_outbox(&mut self, now: Now) {
+        self.sign_waiting();
         let mut routes: BTreeMap<Route, Vec<Unpacked>> = BTreeMap::new();
         let oriented = self.is_synced(&self.cluster_name);
         self.outbox.bytes = 0;
@@ -132,11 +138,11 @@ impl Node {
     /// Sends writes to some nodes, each with the span that it has to forward them to.
     pub(super) fn send_along(&mut self, now: Now, name: &Name, writes: &[Unpacked], hops: &[Hop]) {
         let room = self.gossip.max_frame().saturating_sub(wire::push_overhead(name));
-        for (batch, fits) in batches(writes, room) {
+        for batch in batches(writes, room) {
             let bytes = codec::encode(&batch);
             for hop in hops {
                 let message = wire::encode_push(name, hop.rest, &bytes);
-                if fits {
+                if bytes.len() <= room {
                     self.send_bytes(now, hop.to, message, true);
                 } else {
                     self.send_on_stream(hop.to, message);
@@ -149,7 +155,8 @@ impl Node {
     /// already (by comparing, or from another peer) may be new there. A repeated push is not forwarded
     /// again.
     pub(super) fn handle_push(&mut self, now: Now, from: NodeId, push: Push) {
-        let Some((name, rows)) = self.unpack(&push.network, push.batch) else { return };
+        let checked = self.unpack(now, Some(from), &push.network, push.batch);
+        let Some(Checked { network: name, rows, .. }) = checked else { return };
         if let Some(span) = push.span
             && self.relayed_pushes.is_first((from, &name, span), &rows)
         {
@@ -171,7 +178,8 @@ impl Node {
         }
         self.hand_over(now, to, &push);
         let Some(span) = push.span else { return };
-        let Some((name, rows)) = self.unpack(&push.network, push.batch) else { return };
+        let checked = self.unpack(now, None, &push.network, push.batch);
+        let Some(Checked { network: name, rows, .. }) = checked else { return };
         self.stats.takeovers += 1;
         for write in rows {
             let (network, except) = (Arc::clone(&name), Some(to));
@@ -190,45 +198,36 @@ impl Node {
             wire::encode_push(&push.network, Some(Span::only(to)), &codec::encode(&push.batch));
         self.send_bytes(now, other, message, true);
     }
-
-    /// Unpacks a batch, if it is well formed. Also for a network that this node has just left, since
-    /// others rely on it to forward the writes.
-    pub(super) fn unpack(
-        &mut self,
-        network: &Name,
-        batch: Batch,
-    ) -> Option<(Arc<Name>, Vec<Unpacked>)> {
-        let (name, rows) = match self.networks.get_mut(network) {
-            Some(network) => {
-                let rows = batch.unpack(|table| network.replica.intern(table));
-                (Arc::clone(&network.name), rows)
-            }
-            None => (Arc::new(network.clone()), batch.unpack(|table| Arc::from(table))),
-        };
-        if rows.is_err() {
-            self.stats.malformed += 1;
-        }
-        rows.ok().map(|rows| (name, rows))
-    }
 }
 
-/// Packs writes into batches that fit a frame; a write that is too large gets a batch of its own.
-fn batches(writes: &[Unpacked], room: usize) -> Vec<(Batch, bool)> {
-    let mut batches = Vec::new();
-    let mut builder = BatchBuilder::new(room);
+/// Packs writes into batches. Those of one manifest stay together, as their writer has packed them; unsigned ones fill frames. A
+/// write that is too large gets a batch of its own.
+fn batches(writes: &[Unpacked], room: usize) -> Vec<Batch> {
+    let new = |room| BatchBuilder::new(room).including(Include::WithoutKeys);
+    let (mut batches, mut signed) = (Vec::new(), BTreeMap::new());
+    let mut unsigned = new(room);
+    let mut seen = BTreeSet::new();
     for Unpacked { entry, age } in writes {
-        if BatchBuilder::cost_alone(entry) > room {
-            let mut alone = BatchBuilder::new(room);
+        if let Some(manifest) = entry.manifest() {
+            // Two peers may have asked for the same within a millisecond.
+            if !seen.insert(entry.leaf()) {
+                continue;
+            }
+            let at =
+                *signed.entry((manifest.signature, manifest.leaves.len())).or_insert(batches.len());
+            if at == batches.len() {
+                batches.push(new(usize::MAX));
+            }
+            batches.get_mut(at).map(|batch| batch.add(entry, *age));
+        } else if BatchBuilder::cost_alone(entry) > room {
+            let mut alone = new(room);
             alone.add(entry, *age);
-            batches.push((alone.finish(), false));
-        } else if !builder.add(entry, *age) {
-            let full = core::mem::replace(&mut builder, BatchBuilder::new(room));
-            batches.push((full.finish(), true));
-            builder.add(entry, *age);
+            batches.push(alone);
+        } else if !unsigned.add(entry, *age) {
+            batches.push(core::mem::replace(&mut unsigned, new(room)));
+            unsigned.add(entry, *age);
         }
     }
-    if !builder.is_empty() {
-        batches.push((builder.finish(), true));
-    }
-    batches
+    batches.extend(Some(unsigned).filter(|batch| !batch.is_empty()));
+    batches.into_iter().map(BatchBuilder::finish).collect()
 }

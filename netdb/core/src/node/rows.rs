@@ -15,26 +15,12 @@ use super::{
 };
 use crate::{
     clock::{Clock, HORIZON, MAX_AHEAD},
-    config::Config,
     entry::{Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey},
     records,
     replica::{Change, Replica},
     view::{DeleteReason, Filter, Row},
     wire::Unpacked,
 };
-
-/// Whether a peer's write may come in. A node writes none into a full network, so of a single one there
-/// can't be more than fit, and of all together only as many more as were written at the same time.
-fn has_room(config: &Config, replica: &Replica, entry: &Entry) -> bool {
-    let (rows, bytes) = (replica.live(), replica.bytes());
-    if (rows < config.max_entries && bytes < config.max_bytes) || entry.is_tombstone() {
-        return true;
-    }
-    let within = rows < config.max_entries * 2 && bytes < config.max_bytes * 2;
-    let replaces = || replica.get(&entry.row).is_some_and(|standing| !standing.is_tombstone());
-    let is_one_of_few = || replica.held_by(entry.dot.writer.node) < config.max_entries;
-    within && (replaces() || is_one_of_few())
-}
 
 impl Node {
     /// Writes one row. It is sent to the peers when the outputs are drained next. Acknowledge a
@@ -82,19 +68,8 @@ impl Node {
             Operation::Delete => return Ok(()),
             _ => {}
         }
-        let network_name = || write.network.clone();
-        let (rows, bytes) = (replica.live(), replica.bytes());
-        let replaced = standing.map_or(0, |entry| entry.size());
         let size = row.table.len() + row.key.len() + write.value.len();
-        if standing.is_none() && rows >= self.config.max_entries {
-            let limit = self.config.max_entries;
-            return Err(WriteError::TooManyEntries { network: network_name(), limit });
-        }
-        if bytes - replaced + size > self.config.max_bytes {
-            let limit = self.config.max_bytes;
-            return Err(WriteError::TooManyBytes { network: network_name(), limit });
-        }
-        Ok(())
+        self.check_room(write, replica, (size, standing.map(|entry| entry.size())))
     }
 
     /// Writes a row of the node's own tables in the cluster network; `None` deletes it.
@@ -144,6 +119,8 @@ impl Node {
         let applied =
             network.replica.apply_believed(now.mono, cluster_time, written, Duration::ZERO);
         let name = Arc::clone(&network.name);
+        let old = applied.change.as_ref().and_then(|change| change.old.as_deref());
+        self.sign_later(&name, &entry, old);
         self.compare_written(now, &name);
         let commit = (lifetime == Lifetime::Cluster).then(|| self.disk.next_commit());
         if let Some(change) = applied.change {
@@ -211,7 +188,8 @@ impl Node {
         entry: &Arc<Entry>,
         age: Duration,
     ) -> bool {
-        if entry.dot.writer.node == self.id {
+        // Later only a manifest shows that, since anybody can write an unsigned row.
+        if entry.dot.writer.node == self.id && !self.signing.is_on() {
             self.notice_own(now, name, &entry.dot);
         }
         let cluster_time = self.cluster_time(now);
@@ -219,11 +197,21 @@ impl Node {
             self.stats.malformed += 1;
             return false;
         }
-        if self.is_outdated(name, &entry.dot.writer) {
+        if self.is_outdated(name, &entry.dot.writer) || !self.may_write(&entry.dot.writer) {
+            return false;
+        }
+        if !entry.is_signed() {
+            self.note_unsigned(&entry.dot.writer);
+        }
+        let Some(replica) = self.networks.get(name).map(|n| &n.replica) else { return false };
+        let (has_room, is_known) =
+            (self.has_room(replica, entry), replica.digest().covers(&entry.dot));
+        if has_room && is_known {
+            self.handle_known(now, name, entry, age);
             return false;
         }
         let Some(network) = self.networks.get_mut(name) else { return false };
-        if !has_room(&self.config, &network.replica, entry) {
+        if !has_room {
             network.refuse(now.mono, entry.dot.writer);
             self.stats.rows_refused += 1;
             return false;
@@ -252,6 +240,31 @@ impl Node {
             self.expect_replacement(now, name, entry.dot.writer.node);
         }
         applied.fresh
+    }
+
+    /// Handles a write whose dot is known. If the held one says something else, its writer has run twice from one memory or
+    /// lies, or an unsigned row was changed on its way. All nodes keep the same of the two.
+    fn handle_known(&mut self, now: Now, name: &Arc<Name>, entry: &Arc<Entry>, age: Duration) {
+        let (me, cluster_time) = (*self.gossip.me(), self.cluster_time(now));
+        let network = self.networks.get_mut(name).filter(|_| self.signing.is_on());
+        let Some(network) = network else { return };
+        let is_own = entry.dot.writer == network.writer(me.id, me.generation, entry.row.lifetime);
+        let rank = |entry: &Entry| (entry.is_signed(), entry.leaf());
+        let wins = match network.replica.rival(entry) {
+            Some(_) if is_own => return self.take_generation_above(now, me.generation),
+            Some(held) => {
+                rank(entry) > rank(held) && !Clock::is_ahead(cluster_time + HORIZON, entry.at)
+            }
+            None => {
+                network.replica.was_held_back(entry)
+                    && !network.replica.digest().is_abandoned(&entry.dot.writer)
+            }
+        };
+        if wins {
+            for change in network.replica.swap(now.mono, Arc::clone(entry), age) {
+                self.row_changed(now, name, &change, DeleteReason::Deleted);
+            }
+        }
     }
 
     /// Acts on a changed row: disk, the node's own records, watchers.
@@ -287,6 +300,18 @@ impl Node {
             None => self.disk.remove_row(name, &entry.row),
         }
         self.disk.put_clock(self.clock.last());
+        if let Some(old) = &change.old {
+            self.release_manifest(name, old);
+        }
+    }
+
+    /// Removes the manifest of a `Cluster` row from the disk, if that was the last one to need it.
+    fn release_manifest(&mut self, name: &Name, gone: &Entry) {
+        if let Some((manifest, network)) = gone.manifest().zip(self.networks.get(name))
+            && !network.replica.holds_any_of(manifest)
+        {
+            self.disk.remove_manifest(name, manifest);
+        }
     }
 
     /// Adds the progress of changed writers to the commit that contains their rows.
@@ -298,6 +323,9 @@ impl Node {
                 let (contiguous, purged) = (replica.durable(&writer), progress.purged());
                 let retired = replica.digest().is_retired(&writer);
                 self.disk.put_writer(&name, &writer, contiguous, purged, retired);
+                if let Some(latest) = replica.digest().manifest(&writer) {
+                    self.disk.put_latest(&name, latest);
+                }
             }
         }
     }
@@ -309,6 +337,7 @@ impl Node {
         for entry in network.replica.purge_at(now.mono, cluster_time) {
             if entry.row.lifetime == Lifetime::Cluster {
                 self.disk.remove_row(name, &entry.row);
+                self.release_manifest(name, &entry);
                 self.unsaved.insert((Arc::clone(name), entry.dot.writer));
             }
         }

@@ -7,6 +7,7 @@ use netdb_gossip_core::{
     copy_on_write::Shared,
     gossip::{Gossip, Member, MemberState as Seen, Setup as GossipSetup},
     identity::{Generation, Name},
+    packet::SIGNED_SINCE,
     time::{Now, Wall},
 };
 
@@ -21,7 +22,11 @@ use super::{
     rotation::Rotation,
     timers::{Timer, Timers},
 };
-use crate::{clock::Clock, entry::Entry, watch::Watchers};
+use crate::{
+    clock::Clock,
+    entry::{Entry, manifest::Manifest},
+    watch::Watchers,
+};
 
 /// How long a node with stored peers waits for one of them before it believes itself alone.
 const BOOT_WAIT: Duration = Duration::from_secs(2);
@@ -43,20 +48,19 @@ impl Node {
         let generation = next_generation(loaded.generation, now);
         let mut disk = Disk::default();
         disk.put_generation(generation);
-        let mut gossip = Gossip::new(
-            GossipSetup {
-                config: setup.config.gossip.clone(),
-                cluster: loaded.cluster.cluster,
-                member: Member { id, generation, revision: 0, addr: setup.addr },
-                keyring: believed(loaded.keyring.clone()),
-                seed: setup.seed,
-                entropy: setup.entropy,
-            },
-            now,
-        );
+        let of_gossip = GossipSetup {
+            config: setup.config.gossip.clone(),
+            cluster: loaded.cluster.cluster,
+            member: Member { id, generation, revision: 0, addr: setup.addr },
+            keyring: believed(loaded.keyring.clone()),
+            seed: setup.seed,
+            entropy: setup.entropy,
+        };
+        let mut gossip = Gossip::new(of_gossip, now);
         gossip.hear_newcomers_under(Vec::new());
         gossip.set_identity(setup.identity.clone());
         let mut node = Self {
+            keys: setup.identity.public(),
             identity: setup.identity,
             id,
             name: setup.name,
@@ -89,6 +93,7 @@ impl Node {
             rotation: Rotation::default(),
             exchanges: super::keyrings::Exchanges::default(),
             versions: super::versions::Versions::default(),
+            signing: super::signing::Signing::new(loaded.signing),
             boot_until: now.mono + BOOT_WAIT,
             reborn_at: None,
             next_pull: 0,
@@ -107,7 +112,7 @@ impl Node {
 
     /// Opens the networks that this node was attached to, and loads their rows.
     fn restore(&mut self, now: Now, loaded: Loaded) {
-        let Loaded { mut rows, mut writers, attachments, .. } = loaded;
+        let Loaded { mut rows, mut writers, attachments, manifests, latest, .. } = loaded;
         if !self.saved_peers.is_empty() {
             // Only the clock at boot says that these have expired. If it is wrong, peers still have them,
             // and would discard a row that is created here below their stamp: they get one more life.
@@ -146,7 +151,25 @@ impl Node {
                 self.disk.remove_row(&name, &row.entry.row);
             }
         }
+        self.restore_manifests(manifests, latest);
         self.read_roll();
+    }
+
+    fn restore_manifests(
+        &mut self,
+        of_rows: Vec<(Name, Arc<Manifest>)>,
+        latest: Vec<(Name, Arc<Manifest>)>,
+    ) {
+        for (name, manifest) in of_rows {
+            if !self.networks.get(&name).is_some_and(|n| n.replica.holds_any_of(&manifest)) {
+                self.disk.remove_manifest(&name, &manifest);
+            }
+        }
+        for (name, manifest) in latest {
+            if let Some(network) = self.networks.get_mut(&name) {
+                network.replica.digest_mut().note_manifest(&manifest);
+            }
+        }
     }
 
     /// Takes part in the cluster, once the generation is durable.
@@ -160,6 +183,12 @@ impl Node {
         let me = *self.gossip.me();
         self.presences.seen(now.mono, me, Seen::Alive);
         self.mark_changed(self.id);
+        if self.signing.is_on() {
+            // A member may have lowered the row that says so.
+            self.follow_version(now, SIGNED_SINCE);
+            self.sign_stored(now);
+            self.publish_signing(now);
+        }
         let rows: Vec<_> = self.own_records();
         for change in rows {
             self.record_changed(now, &change);

@@ -13,6 +13,7 @@ mod leaves;
 mod net;
 mod parity;
 mod requests;
+mod signatures;
 mod stragglers;
 mod versions;
 

@@ -21,6 +21,8 @@ pub(super) enum Timer {
     Purge(Arc<Name>),
     /// Apply set-aside writes whose time has come.
     Release(Arc<Name>),
+    /// Hold rows against the inventories of their owners.
+    Audit(Arc<Name>),
     /// End the hold time of a restarting node.
     Hold,
     /// Check the keyring and its rotation.

@@ -16,6 +16,7 @@ use netdb_gossip_core::{
 
 use super::{MemberState, Node, Phase, io::UpgradeError, timers::Timer};
 use crate::{
+    entry::{Lifetime, RowKey},
     records::{self, ProtocolRecord, VersionsRecord},
     wire::BatchBuilder,
 };
@@ -146,6 +147,7 @@ impl Node {
                 // From now on it shows which evictions this node knows.
                 self.publish_version(now);
             }
+            self.begin_signing(now);
         }
     }
 
@@ -213,9 +215,17 @@ impl Node {
         versions.max().unwrap_or(FIRST_VERSION)
     }
 
-    /// A batch that begins with the protocol version, which nodes that join or were away need first.
-    pub(super) fn batch_with_version(&self, budget: usize) -> BatchBuilder {
-        let mut batch = BatchBuilder::new(budget);
+    /// Whether a node has told that it speaks this version.
+    pub(super) fn is_spoken_by(&self, node: NodeId, version: u8) -> bool {
+        let row =
+            RowKey::within(records::VERSIONS.into(), Lifetime::Owner, records::SELF_KEY, node);
+        let entry = self.networks.get(&*self.cluster_name).and_then(|n| n.replica.get(&row));
+        let record = entry.and_then(|entry| records::decode::<VersionsRecord>(entry.value()).ok());
+        record.is_some_and(|record| record.newest >= version)
+    }
+
+    /// Begins a batch with the protocol version, which nodes that join or were away need first.
+    pub(super) fn batch_with_version(&self, mut batch: BatchBuilder) -> BatchBuilder {
         for entry in self.record_rows(records::PROTOCOL) {
             batch.add(&entry, Duration::ZERO);
         }

@@ -5,6 +5,7 @@
 
 mod index;
 mod recent;
+mod signed;
 mod streams;
 mod table_names;
 #[cfg(test)]
@@ -21,6 +22,7 @@ use netdb_gossip_core::{
 };
 
 pub use self::recent::Recent;
+pub(crate) use self::signed::Usage;
 use self::{
     index::{ByRow, ByStamp},
     streams::Streams,
@@ -82,6 +84,10 @@ pub struct Replica {
     digest: Digest,
     recent: Recent,
     hash: u64,
+    /// Whether the hash covers stamps and values too.
+    covers_content: bool,
+    /// The live rows of each writer that has some.
+    usage: BTreeMap<Writer, Usage>,
     live: usize,
     bytes: usize,
 }
@@ -99,6 +105,8 @@ impl Replica {
             digest: Digest::default(),
             recent: Recent::default(),
             hash: 0,
+            covers_content: false,
+            usage: BTreeMap::new(),
             live: 0,
             bytes: 0,
         }
@@ -119,7 +127,7 @@ impl Replica {
         &self.recent
     }
 
-    /// Hash over the live and the set-aside entries, by row and dot.
+    /// Hash over the live and the set-aside entries, by row and dot; from version 6 of the protocol on by stamp and value too.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -248,6 +256,9 @@ impl Replica {
             return Applied { refused: true, ..Applied::default() };
         }
         let fresh = self.digest.add(&entry.dot);
+        if let Some(manifest) = entry.manifest() {
+            self.digest.note_manifest(manifest);
+        }
         if ahead {
             self.streams.insert(entry.clone());
             // Nodes where this delete has taken effect don't count it either.
@@ -400,6 +411,8 @@ impl Replica {
         } else {
             self.live += 1;
             self.bytes += entry.size();
+            let usage = self.usage.entry(entry.dot.writer).or_default();
+            *usage = Usage { rows: usage.rows + 1, bytes: usage.bytes + entry.size() };
             self.place(&entry);
         }
         self.streams.insert(entry.clone());
@@ -409,7 +422,7 @@ impl Replica {
     fn place(&mut self, entry: &Arc<Entry>) {
         let mark = entry.mark();
         self.places.insert((entry.place(), mark), entry.clone());
-        self.hash = self.hash.wrapping_add(mark);
+        self.hash = self.hash.wrapping_add(mark).wrapping_add(self.content_of(entry));
     }
 
     /// Removes a write from the hash and from every index but the rows.
@@ -421,7 +434,7 @@ impl Replica {
         }
         let mark = entry.mark();
         if self.places.remove(&(entry.place(), mark)).is_some() {
-            self.hash = self.hash.wrapping_sub(mark);
+            self.hash = self.hash.wrapping_sub(mark).wrapping_sub(self.content_of(entry));
         }
     }
 
@@ -429,6 +442,13 @@ impl Replica {
         if !entry.is_tombstone() {
             self.live -= 1;
             self.bytes -= entry.size();
+            if let Some(usage) =
+                self.usage.get_mut(&entry.dot.writer).filter(|usage| usage.rows > 1)
+            {
+                *usage = Usage { rows: usage.rows - 1, bytes: usage.bytes - entry.size() };
+            } else {
+                self.usage.remove(&entry.dot.writer);
+            }
         }
     }
 }

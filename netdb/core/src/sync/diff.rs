@@ -258,7 +258,11 @@ async fn network<A: Ask + Sync>(
     let of_rows = diff.rows.iter().map(row);
     let found = of_rows.chain(diff.writers.iter().map(|writer| writer.verdict)).max();
     diff.verdict = found.unwrap_or(Verdict::Equal);
-    if more && !settled {
+    // Listed rows have no values. If all else is equal, these differ, and the writers say where.
+    let has_other_rows = |writer: &WriterDiff| writer.verdict == Verdict::Equal;
+    let is_in_values = diff.rows.is_empty() && diff.writers.iter().any(has_other_rows);
+    diff.more |= is_in_values && diff.left.settled_held != diff.right.settled_held;
+    if diff.more && !settled {
         diff.verdict = Verdict::Different;
     }
     Ok(diff)

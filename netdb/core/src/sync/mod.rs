@@ -5,17 +5,17 @@ pub mod diff;
 pub mod narrow;
 pub mod serve;
 
-use alloc::vec::Vec;
+use alloc::{sync::Arc, vec::Vec};
 use core::hash::Hasher;
 
 use siphasher::sip::SipHasher13;
 
 use crate::{
     digest::{progress_mark, writer_place},
-    entry::hash_dot,
+    entry::{Entry, hash_dot},
     replica::Replica,
     sync::narrow::Item,
-    wire::{Holding, Reached},
+    wire::{Content, Holding, Reached},
 };
 
 impl Item for Reached {
@@ -40,6 +40,25 @@ impl Item for Holding {
         hash_dot(&mut hash, &self.dot);
         hash.finish()
     }
+}
+
+impl Item for Content {
+    fn place(&self) -> u64 {
+        self.holding.place
+    }
+
+    fn mark(&self) -> u64 {
+        self.holding.mark().wrapping_add(self.hash)
+    }
+}
+
+/// The held rows, sorted by place; their hashes are 0 unless `by_content`.
+pub(crate) fn contents(replica: &Replica, by_content: bool) -> Vec<Content> {
+    let content = |entry: &Arc<Entry>| Content {
+        holding: Holding { place: entry.place(), dot: entry.dot },
+        hash: if by_content { entry.content() } else { 0 },
+    };
+    replica.places(0, u64::MAX).map(content).collect()
 }
 
 /// The received progress of each writer as of a cutoff, sorted by place.

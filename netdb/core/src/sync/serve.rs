@@ -1,22 +1,36 @@
 //! Answering pulls: rows in bounded chunks, with the progress that they complete. Stateless between
 //! chunks.
 
-use alloc::{collections::BTreeSet, vec::Vec};
-use core::ops::Bound;
+use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
+use core::{ops::Bound, time::Duration};
 
 use netdb_gossip_core::{identity::Name, time::Time};
 
 use crate::{
-    entry::{Dot, Entry, RowKey, Writer},
+    digest::MAX_SEQUENCE,
+    entry::{
+        Dot, Entry, Lifetime, RowKey, Writer,
+        manifest::{Lists, MAX_LEAVES},
+    },
     replica::Replica,
     wire::{BatchBuilder, Chunk, Pull, PullWhat, Reached, Resume, Want},
 };
 
-/// Bytes of rows in one chunk.
+/// Bytes of rows in one chunk. The last inventory may add twice as many.
 pub const CHUNK_BUDGET: usize = 128 * 1024;
 
 /// The most writers completed by one chunk; the next comparison covers the others.
 const MAX_COMPLETE: usize = 8192;
+
+/// The most writers in [`everything`]: the request for the rest has to fit a message.
+const MAX_WRITERS: usize = 16_384;
+
+/// All rows, writer by writer, which keeps those of one manifest together. `None` if there are too many writers.
+pub(crate) fn everything(replica: &Replica) -> Option<PullWhat> {
+    let all = |(writer, _): (&Writer, _)| Want { writer: *writer, after: 0, through: MAX_SEQUENCE };
+    let wants: Vec<Want> = replica.digest().writers().map(all).collect();
+    (wants.len() <= MAX_WRITERS).then_some(PullWhat::Ranges(wants))
+}
 
 /// The answer to a pull.
 pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) -> Chunk {
@@ -34,7 +48,7 @@ pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) 
     let mut add = |entry: &Entry| rows.add(entry, replica.age(now, entry));
     match pull.what {
         PullWhat::All(resume) => all(replica, resume, &mut chunk, &mut add),
-        PullWhat::Ranges(wants) => ranges(replica, wants, &mut chunk, &mut add),
+        PullWhat::Ranges(wants) => ranges(replica, now, wants, &mut chunk, &mut rows),
         PullWhat::Dots(dots) => singles(replica, dots, &mut chunk, &mut add),
     }
     chunk.batch = rows.finish();
@@ -84,36 +98,78 @@ fn resume_behind(row: &RowKey) -> Option<Resume> {
 
 fn ranges(
     replica: &Replica,
+    now: Time,
     wants: Vec<Want>,
     chunk: &mut Chunk,
-    add: &mut impl FnMut(&Entry) -> bool,
+    rows: &mut BatchBuilder,
 ) {
     let mut wants = wants.into_iter();
     for want in wants.by_ref() {
-        let known = replica.digest().progress(&want.writer);
+        let (digest, writer) = (replica.digest(), want.writer);
         // If a writer's rows were dropped here, a missing one may still exist: nothing can be claimed
         // complete.
-        let known = known.filter(|_| !replica.digest().is_abandoned(&want.writer));
+        let known = digest.progress(&writer).filter(|_| !digest.is_abandoned(&writer));
         let Some(progress) = known else { continue };
         chunk.purged |= want.after < progress.purged();
         let through = want.through.min(progress.contiguous());
-        let mut reached = want.after;
-        for entry in replica.dots(&want.writer, want.after, through) {
-            if !add(entry) {
-                let rest = Want { after: reached, ..want };
-                let left = core::iter::once(rest).chain(wants).collect();
-                if reached > want.after {
-                    chunk.complete.push(Reached { writer: want.writer, contiguous: reached });
-                }
-                chunk.more = Some(PullWhat::Ranges(left));
-                return;
-            }
-            reached = entry.dot.sequence;
+        if through <= want.after {
+            continue;
         }
-        if through > want.after {
-            chunk.complete.push(Reached { writer: want.writer, contiguous: through });
+        let reached = match add_inventory(replica, &want, rows) {
+            Some(reached) => reached,
+            None => add_range(replica, now, Want { through, ..want }, rows),
+        };
+        if reached > want.after {
+            chunk.complete.push(Reached { writer, contiguous: reached });
+        }
+        if reached < through {
+            let left = core::iter::once(Want { after: reached, ..want }).chain(wants).collect();
+            chunk.more = Some(PullWhat::Ranges(left));
+            return;
         }
     }
+}
+
+/// Adds the writes of a range while they fit. Returns the sequence that the receiver has reached with them.
+fn add_range(replica: &Replica, now: Time, want: Want, rows: &mut BatchBuilder) -> u64 {
+    let (mut reached, mut signed) = (want.after, 0);
+    if rows.room() == 0 {
+        return reached;
+    }
+    for entry in replica.dots(&want.writer, want.after, want.through) {
+        if !rows.add(entry, replica.age(now, entry)) {
+            return reached;
+        }
+        reached = entry.dot.sequence;
+        signed = entry.manifest().map_or(signed, |manifest| manifest.through().max(signed));
+    }
+    if let Some(latest) = replica.digest().manifest(&want.writer).filter(|_| signed < want.through)
+    {
+        rows.add_manifest(latest);
+    }
+    want.through
+}
+
+/// Adds all live rows of an owner under the one signature of its inventory, if the receiver has none of them and this copy is
+/// of that very moment. Tombstones are left out: there is nothing that they would delete. Returns as [`add_range`].
+fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Option<u64> {
+    let writer = &want.writer;
+    let is_whole = want.after == 0 && writer.lifetime == Lifetime::Owner;
+    let latest = replica.digest().manifest(writer).filter(|_| is_whole)?;
+    let through = Some(latest.through()).filter(|n| *n == replica.digest().contiguous(writer))?;
+    let live: Vec<&Arc<Entry>> = replica.live_of(writer, through).take(MAX_LEAVES + 1).collect();
+    let bytes = live.iter().map(|entry| entry.size()).sum::<usize>();
+    let is_small = (1..=MAX_LEAVES).contains(&live.len()) && bytes <= 2 * CHUNK_BUDGET;
+    if !is_small || latest.statement.inventory != Some(replica.inventory(writer, through)) {
+        return None;
+    }
+    if rows.room() == 0 {
+        return Some(0);
+    }
+    let leaves = live.iter().map(|entry| entry.leaf()).collect();
+    let manifest = Arc::new(latest.listing(Lists::Inventory, leaves));
+    rows.add_whole(live.into_iter().map(|entry| (&**entry, Duration::ZERO)), Some(&manifest));
+    Some(through)
 }
 
 fn singles(

@@ -6,9 +6,10 @@ use core::time::Duration;
 use netdb_gossip_core::{codec::Malformed, identity::Name, time::micros};
 use serde::{Deserialize, Serialize};
 
+use super::manifests::{self, Include, Packer, Unchecked};
 use crate::{
     digest::MAX_SEQUENCE,
-    entry::{Dot, Entry, MAX_GENERATION, MAX_KEY, MAX_VALUE, RowKey, Writer},
+    entry::{Dot, Entry, MAX_GENERATION, MAX_KEY, MAX_VALUE, RowKey, Writer, manifest::Manifest},
 };
 
 /// Writes in their encoded form.
@@ -19,8 +20,8 @@ pub struct Batch {
     runs: Vec<Run>,
     writes: Vec<Packed>,
     tombstones: Vec<Tombstone>,
-    /// Reserved for the owners' signatures over their writes; no scheme for them exists yet.
-    signatures: Vec<Vec<u8>>,
+    /// None before version 6 of the protocol: older releases refuse a batch that has some.
+    manifests: Vec<manifests::Packed>,
 }
 
 /// Consecutive writes of one writer to one table.
@@ -90,21 +91,23 @@ impl Batch {
         self.writes.is_empty()
     }
 
-    /// Checks and unpacks every write.
+    /// Checks the form of every write and unpacks it, without its signature.
     ///
     /// # Errors
     /// [`Malformed`] for the batch as a whole if any write in it breaks a rule of the format.
-    pub fn unpack(
+    pub fn unpack(self, intern: impl FnMut(&str) -> Arc<str>) -> Result<Vec<Unpacked>, Malformed> {
+        self.unpack_signed(intern).map(|(writes, _)| writes)
+    }
+
+    /// The same with the manifests.
+    pub(crate) fn unpack_signed(
         self,
         mut intern: impl FnMut(&str) -> Arc<str>,
-    ) -> Result<Vec<Unpacked>, Malformed> {
+    ) -> Result<(Vec<Unpacked>, Vec<Unchecked>), Malformed> {
         let mut tables = Vec::with_capacity(self.tables.len().min(64));
         for table in &self.tables {
             Name::new(table).map_err(|_| Malformed)?;
             tables.push(intern(table));
-        }
-        if !self.signatures.is_empty() {
-            return Err(Malformed);
         }
         let (mut last, mut unpacked) = (Last::default(), Vec::with_capacity(self.writes.len()));
         let mut packed = (0..).zip(self.writes);
@@ -130,7 +133,8 @@ impl Batch {
             }
         }
         let whole = packed.next().is_none() && tombstones.next().is_none();
-        if whole { Ok(unpacked) } else { Err(Malformed) }
+        let manifests = manifests::unpack(self.manifests, &unpacked)?;
+        if whole { Ok((unpacked, manifests)) } else { Err(Malformed) }
     }
 }
 
@@ -184,11 +188,13 @@ pub struct BatchBuilder {
     writers: BTreeMap<Writer, u32>,
     tables: BTreeMap<Arc<str>, u32>,
     last: Last,
+    manifests: Packer,
     size: usize,
     budget: usize,
 }
 
-/// Upper bound for the lengths in a batch: writers, tables, runs, writes, tombstones, signatures.
+/// Upper bound for the lengths in a batch: writers, tables, runs, writes, tombstones, manifests. The first five
+/// leave room for a longer last one.
 const BATCH_COST: usize = 3 + 3 + 5 + 5 + 5 + 1;
 
 /// Upper bound for a tombstone in place of a value: the empty value, the write's index, its age.
@@ -231,9 +237,27 @@ impl BatchBuilder {
             writers: BTreeMap::new(),
             tables: BTreeMap::new(),
             last: Last::default(),
+            manifests: Packer::default(),
             size: BATCH_COST,
             budget,
         }
+    }
+
+    /// The same batch with fewer manifests or keys.
+    pub(crate) fn including(mut self, include: Include) -> Self {
+        self.manifests.include = include;
+        self
+    }
+
+    /// Bytes that are left of the budget.
+    pub(crate) fn room(&self) -> usize {
+        self.budget.saturating_sub(self.size)
+    }
+
+    /// Adds a manifest without writes, whatever the budget: it shows how far its writer has come.
+    pub(crate) fn add_manifest(&mut self, manifest: &Arc<Manifest>) {
+        self.size += self.manifests.cost_of(manifest, 1);
+        self.manifests.begin(index(self.batch.len()), Arc::clone(manifest));
     }
 
     /// Size of a batch of writes like this one, without the writes.
@@ -275,6 +299,31 @@ impl BatchBuilder {
     /// Adds a write, with its age if it is a tombstone. False if it does not fit; nothing is added
     /// then. The first write always fits.
     pub fn add(&mut self, entry: &Entry, age: Duration) -> bool {
+        self.add_signed(entry, age, entry.manifest())
+    }
+
+    /// Adds writes whatever the budget, with a manifest that lists them all.
+    pub(crate) fn add_whole<'a>(
+        &mut self,
+        writes: impl Iterator<Item = (&'a Entry, Duration)>,
+        manifest: Option<&Arc<Manifest>>,
+    ) {
+        let budget = core::mem::replace(&mut self.budget, usize::MAX);
+        for (entry, age) in writes {
+            self.add_signed(entry, age, manifest);
+        }
+        self.budget = budget;
+    }
+
+    fn add_signed(
+        &mut self,
+        entry: &Entry,
+        age: Duration,
+        manifest: Option<&Arc<Manifest>>,
+    ) -> bool {
+        let manifest = manifest.filter(|_| self.manifests.include != Include::None);
+        let at = index(self.batch.len());
+        let signing = manifest.map_or(0, |manifest| self.manifests.cost(at, entry, manifest));
         let known = self.writers.get(&entry.dot.writer).copied();
         let writer = known.unwrap_or_else(|| index(self.batch.writers.len()));
         let known_table = self.tables.get(&entry.row.table).copied();
@@ -289,10 +338,14 @@ impl BatchBuilder {
             - replaced
             + if known.is_none() { width_of_writer(&entry.dot.writer) } else { 0 }
             + if known_table.is_none() { entry.row.table.len() + 3 } else { 0 };
-        if self.size + cost > self.budget && !self.is_empty() {
+        let size = (self.size + cost).saturating_add_signed(signing);
+        if size > self.budget && !self.is_empty() {
             return false;
         }
-        self.size += cost;
+        self.size = size;
+        if let Some(manifest) = manifest {
+            self.manifests.add(at, entry, manifest);
+        }
         if known.is_none() {
             self.writers.insert(entry.dot.writer, writer);
             self.batch.writers.push(entry.dot.writer);
@@ -308,8 +361,7 @@ impl BatchBuilder {
         }
         self.batch.runs.push(longer.unwrap_or(next));
         if entry.is_tombstone() {
-            let write = index(self.batch.writes.len());
-            self.batch.tombstones.push(Tombstone { write, age_ms: micros(age) / 1000 });
+            self.batch.tombstones.push(Tombstone { write: at, age_ms: micros(age) / 1000 });
         }
         self.batch.writes.push(Packed {
             later,
@@ -322,7 +374,7 @@ impl BatchBuilder {
 
     /// The finished batch.
     pub fn finish(self) -> Batch {
-        self.batch
+        Batch { manifests: self.manifests.finish(), ..self.batch }
     }
 }
 

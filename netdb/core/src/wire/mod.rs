@@ -2,6 +2,7 @@
 
 mod batch;
 pub mod inspect;
+mod manifests;
 mod tally;
 
 use alloc::vec::Vec;
@@ -16,6 +17,7 @@ use netdb_gossip_core::{
 use serde::{Deserialize, Serialize};
 
 use self::inspect::{Answer, Question};
+pub(crate) use self::manifests::{Include, KEYS_COST, MANIFEST_COST, Unchecked};
 pub use self::{
     batch::{Batch, BatchBuilder, Unpacked},
     tally::{MessageKind, Tallies, Tally},
@@ -84,6 +86,13 @@ pub enum Message {
     Response(u64, #[serde(with = "serde_bytes")] Option<Vec<u8>>),
     /// All evictions that the sender knows, and the secret of the latest. On streams only.
     Evictions(Vec<Eviction>, Option<AdmissionSecret>),
+    /// As [`Held`](Self::Held), but by stamps and values too. It takes its place from version 6 of the protocol on.
+    Contents {
+        /// The network.
+        network: Name,
+        /// Ranges that differ, or may differ.
+        parts: Vec<Part<Content>>,
+    },
 }
 
 /// A write that was received and is no longer held.
@@ -157,6 +166,28 @@ pub struct Holding {
     pub place: u64,
     /// The dot of its write.
     pub dot: Dot,
+}
+
+/// A held row, and what it says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    /// The row.
+    pub holding: Holding,
+    /// A hash over its stamp and value.
+    pub hash: u64,
+}
+
+impl<T> Part<T> {
+    /// The same range with converted items.
+    pub(crate) fn map<U>(self, convert: impl Fn(T) -> U) -> Part<U> {
+        let all = |items: Vec<T>| items.into_iter().map(convert).collect();
+        let content = match self.content {
+            PartContent::Hash(hash) => PartContent::Hash(hash),
+            PartContent::Items(items) => PartContent::Items(all(items)),
+            PartContent::Differing(items) => PartContent::Differing(all(items)),
+        };
+        Part { from: self.from, through: self.through, content }
+    }
 }
 
 /// A request for rows. Stateless: the serving node keeps nothing between chunks.
@@ -267,6 +298,7 @@ impl Message {
             Self::NotAttached(network)
             | Self::Received { network, .. }
             | Self::Held { network, .. }
+            | Self::Contents { network, .. }
             | Self::Gone { network, .. } => Some(network),
             // A comparison of a network that this node is not attached to gets an answer of its own.
             Self::Compare(_)

@@ -1,7 +1,7 @@
 //! Messages counted by kind.
 
 /// The kinds of messages that are counted, in the order of [`Message`](super::Message); the index is the
-/// second byte of each message. Evictions are too rare to count.
+/// second byte of each message. Evictions are too rare to count, and contents count as `Held`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "they are those of `Message`")]
 pub enum MessageKind {
@@ -80,7 +80,11 @@ pub struct Tallies([Tally; MessageKind::ALL.len()]);
 impl Tallies {
     /// Counts an encoded message.
     pub fn count(&mut self, message: &[u8]) {
-        let kind = message.get(1).map_or(usize::MAX, |kind| usize::from(*kind));
+        const CONTENTS: u8 = 16;
+        let kind = match message.get(1) {
+            Some(&CONTENTS) => MessageKind::Held as usize,
+            kind => kind.map_or(usize::MAX, |kind| usize::from(*kind)),
+        };
         if let Some(tally) = self.0.get_mut(kind) {
             tally.messages += 1;
             tally.bytes += message.len() as u64;

@@ -228,3 +228,50 @@ fn an_excluded_node_is_neither_heard_nor_believed_alive() {
             .any(|packet| { packet::proven_sender(packet, ClusterTag::of(CLUSTER)).is_err() })
     );
 }
+
+#[test]
+fn a_stranger_gets_no_answer_and_keeps_nobody_waiting() {
+    let (mut zero, mut one) = (node(0), node(1));
+    one.meet(at(0), &identity(0).public());
+    outputs(&mut zero, at(0));
+    let real = said(&mut one, at(1), b"hello").remove(0);
+    let is_answered = |told: &[Output]| {
+        told.iter().any(|told| {
+            matches!(told, Output::KeysWanted { addr: Some(_), .. } | Output::Packet { .. })
+        })
+    };
+    // All that is in clear is known to it: another sender, or another pass, in any version.
+    for (at_byte, version) in [(38, LAST_VERSION), (37, LAST_VERSION), (38, PROVEN_SINCE)] {
+        let mut forged = real.clone();
+        (forged[0], forged[at_byte]) = (version, forged[at_byte] ^ 1);
+        assert!(!is_answered(&give(&mut zero, at(2), forged)));
+    }
+    assert_eq!((zero.early.len(), zero.stats().drops.get(DropReason::NotOpened)), (0, 3));
+    assert!(is_answered(&give(&mut zero, at(3), real)));
+}
+
+#[test]
+fn hearsay_that_a_member_has_left_only_makes_it_suspect() {
+    let mut zero = node(0);
+    zero.meet(at(0), &identity(2).public());
+    let agreed = identity(2).agree(&identity(0).public()).unwrap();
+    let key = packet::SharedKey::derive(keyring().primary(), &agreed, member(0).id, member(2).id);
+    let mut number = 0;
+    let mut tell = |zero: &mut Gossip, about: Member| {
+        number += 1;
+        let frame = message(member(2), member(0), 8, &[update_of(about, u16::MAX, 2)]);
+        let mut draft =
+            Draft::new(1400, member(2).id, member(2).generation, number).of_version(LAST_VERSION);
+        assert!(draft.push(Kind::Membership as u8, &frame));
+        give(
+            zero,
+            at(number),
+            draft.seal_between(&key, ClusterTag::of(CLUSTER), member(0).id, &mut entropy(8)),
+        );
+        zero.member(about.id).unwrap().1
+    };
+    assert_eq!(tell(&mut zero, member(1)), MemberState::Suspect);
+    zero.expect_leave(member(1).id, member(1).generation);
+    assert_eq!(tell(&mut zero, member(1)), MemberState::Down);
+    assert_eq!(tell(&mut zero, member(2)), MemberState::Down);
+}

@@ -205,12 +205,18 @@ fn no_member_deletes_the_rows_of_a_live_one() {
     net.tell(0, &rows);
     assert_eq!(net.node(0).stats().rows_gone, 0);
 
-    // Of an absent owner's row two peers have to say so.
+    // Of an absent owner's row two peers have to say so, and not in the first ten minutes.
     let rows = net.owned(0, 2);
     let gone: Vec<Gone> = rows.iter().map(|entry| Gone { dot: entry.dot, by: None }).collect();
     net.hosts[2].node = None;
     let failed = net.id(2);
     net.until(MINUTE, |net| net.node(0).presences.state(failed) == MemberState::Failed);
+    for from in [liar, net.id(3)] {
+        net.call(0, |node, now| node.handle_gone(now, from, &network, &gone));
+        net.call(0, |node, now| node.handle_forgotten(now, &network, &gone));
+    }
+    assert_eq!(net.owned(0, 2).len(), 1);
+    net.run(MINUTE * 10);
     net.call(0, |node, now| node.handle_gone(now, liar, &network, &gone));
     net.run(SECOND);
     assert_eq!(net.owned(0, 2).len(), 1, "node 3 still has it");

@@ -10,12 +10,13 @@ use alloc::{
 };
 use core::{ops::Bound, time::Duration};
 
+use netdb_gossip_core::packet::{FIRST_VERSION, LAST_VERSION};
 use proptest::prelude::*;
 
 use super::net::{Net, lives, name};
 use crate::{
     entry::{Dot, Lifetime, RowKey},
-    node::{NodeEvent, Operation},
+    node::{Node, NodeEvent, Operation},
     view::{Filter, Row},
 };
 
@@ -197,11 +198,20 @@ proptest! {
     #![proptest_config(lives())]
 
     #[test]
-    fn all_agree_and_nothing_returns(steps in prop::collection::vec(step(), 1..40)) {
-        let mut net = Net::with(NODES, |config| config.tombstone_life = LIFE);
+    fn all_agree_and_nothing_returns(
+        steps in prop::collection::vec(step(), 1..40),
+        version in prop::sample::select(&[FIRST_VERSION, LAST_VERSION][..]),
+        upgrade in any::<prop::sample::Index>(),
+    ) {
+        let mut net = Net::founded_at(version, NODES, |config| config.tombstone_life = LIFE);
+        let upgrade = upgrade.index(steps.len() * 2);
         net.attach_all();
         let mut history = History::default();
-        for step in steps {
+        for (index, step) in steps.into_iter().enumerate() {
+            if index == upgrade {
+                // It may be too early, or done.
+                let _ = net.call(0, Node::finish_upgrade);
+            }
             run(&mut net, &mut history, step);
         }
         net.cut.clear();
@@ -226,5 +236,6 @@ proptest! {
         }
         let reborn = |event: &NodeEvent| matches!(event, NodeEvent::Reborn(_));
         prop_assert!(!net.hosts.iter().any(|host| host.events.iter().any(reborn)));
+        prop_assert!((0..NODES).all(|node| net.node(node).forgers(net.now()).is_empty()));
     }
 }

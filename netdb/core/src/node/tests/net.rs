@@ -12,7 +12,7 @@ use core::{net::SocketAddr, time::Duration};
 
 use netdb_gossip_core::{
     identity::{Identity, Name, NodeId},
-    packet::LAST_VERSION,
+    packet::{FIRST_VERSION, LAST_VERSION},
     time::{Now, Time, Wall},
 };
 
@@ -80,6 +80,8 @@ pub(super) struct Net {
     /// Every address that anything was sent to.
     pub(super) contacted: BTreeSet<SocketAddr>,
     pub(super) config: Config,
+    /// The version of the protocol at the founding.
+    version: u8,
 }
 
 pub(super) fn entropy(seed: u64) -> ChaCha8Rng {
@@ -104,7 +106,21 @@ impl Net {
 
     /// The same with changed settings.
     pub(super) fn with(count: usize, settings: impl FnOnce(&mut Config)) -> Self {
+        Self::founded_at(FIRST_VERSION, count, settings)
+    }
+
+    /// The same in a cluster that has signed its rows from the beginning.
+    pub(super) fn signed(count: usize, settings: impl FnOnce(&mut Config)) -> Self {
+        Self::founded_at(LAST_VERSION, count, settings)
+    }
+
+    pub(super) fn founded_at(
+        version: u8,
+        count: usize,
+        settings: impl FnOnce(&mut Config),
+    ) -> Self {
         let mut net = Self {
+            version,
             now: Time(1_000_000),
             hosts: Vec::new(),
             wire: BTreeMap::new(),
@@ -147,7 +163,14 @@ impl Net {
         let now = self.now();
         let ops = if index == 0 {
             let cluster = ClusterId([7; 16]);
-            Node::found(cluster, &mut entropy(1), &identity.public(), &name, now.wall)
+            Node::found_at(
+                self.version,
+                cluster,
+                &mut entropy(1),
+                &identity.public(),
+                &name,
+                now.wall,
+            )
         } else {
             let request = Node::join_request(&name, addr, now.wall);
             let there = self.clocks(member);

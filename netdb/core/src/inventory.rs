@@ -1,0 +1,119 @@
+//! An inventory: one hash over all live rows of a writer, the root of a Merkle tree over their sequences.
+//!
+//! A branch has up to 16 children, and empty ones are left out. The tree is as high as the writer's last sequence needs. The
+//! writer keeps the [`Tree`], so a write costs it a few hashes; others work the [`root`] out when they have a doubt.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+
+use crate::hash::{Hash, Hasher, Leaf, Of};
+
+/// The bits of a sequence that one level of the tree takes.
+const BITS: u32 = 4;
+const LAST_SLOT: u64 = (1 << BITS) - 1;
+
+/// The number of levels of branches that sequences up to `through` need.
+fn height(through: u64) -> u32 {
+    through.max(1).ilog2() / BITS + 1
+}
+
+fn branch(level: u32, children: impl Iterator<Item = Leaf>) -> Hash {
+    let mut hasher = Hasher::new(Of::Branch);
+    hasher.add(&level.to_le_bytes()[..1]);
+    for (index, hash) in children {
+        hasher.add(&(index & LAST_SLOT).to_le_bytes()[..1]).add(&hash);
+    }
+    hasher.finish()
+}
+
+/// The inventory of a writer that has written up to `through`. The leaves ascend, and none is beyond that.
+pub(crate) fn root(leaves: impl Iterator<Item = Leaf>, through: u64) -> Hash {
+    let mut nodes: Vec<Leaf> = leaves.collect();
+    for level in 0..height(through) {
+        let siblings = nodes.chunk_by(|one, other| one.0 >> BITS == other.0 >> BITS);
+        let parent =
+            |all: &[Leaf]| Some((all.first()?.0 >> BITS, branch(level, all.iter().copied())));
+        nodes = siblings.filter_map(parent).collect();
+    }
+    nodes.first().map_or_else(Hash::default, |(_, root)| *root)
+}
+
+/// The tree of this node's own writer.
+#[derive(Debug, Default)]
+pub(crate) struct Tree {
+    /// By level and index; leaves are level 0.
+    nodes: BTreeMap<(u32, u64), Hash>,
+    /// Branches of the lowest level whose leaves have changed.
+    stale: BTreeSet<u64>,
+    /// The height at the last call of [`Tree::root`].
+    height: u32,
+}
+
+impl Tree {
+    /// Adds a live row, or removes it.
+    pub(crate) fn set(&mut self, sequence: u64, hash: Option<Hash>) {
+        self.put((0, sequence), hash);
+        self.stale.insert(sequence >> BITS);
+    }
+
+    fn put(&mut self, at: (u32, u64), hash: Option<Hash>) {
+        match hash {
+            Some(hash) => self.nodes.insert(at, hash),
+            None => self.nodes.remove(&at),
+        };
+    }
+
+    /// The same as [`root`]. `through` never goes down.
+    pub(crate) fn root(&mut self, through: u64) -> Hash {
+        let mut stale = core::mem::take(&mut self.stale);
+        for level in 0..height(through) {
+            if level >= self.height {
+                // The former root is a child of this new branch.
+                stale.insert(0);
+            }
+            for index in &stale {
+                let first = index << BITS;
+                let children = self.nodes.range((level, first)..=(level, first | LAST_SLOT));
+                let mut children = children.map(|((_, index), hash)| (*index, *hash)).peekable();
+                let hash = children.peek().is_some().then(|| branch(level, children));
+                self.put((level + 1, *index), hash);
+            }
+            stale = stale.into_iter().map(|index| index >> BITS).collect();
+        }
+        self.height = height(through);
+        self.nodes.get(&(self.height, 0)).copied().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_writers_tree_has_the_root_that_others_work_out(
+            steps in prop::collection::vec((1..600_u64, any::<Option<Hash>>(), any::<prop::sample::Index>(), any::<bool>()), 1..40),
+        ) {
+            let (mut tree, mut live, mut through) = (Tree::default(), BTreeMap::new(), 0);
+            let mut roots = BTreeMap::new();
+            for (step, hash, replaced, is_signed) in steps {
+                through += step;
+                if let Some(old) = live.keys().nth(replaced.index(live.len() * 2 + 1)).copied() {
+                    live.remove(&old);
+                    tree.set(old, None);
+                }
+                live.extend(hash.map(|hash| (through, hash)));
+                tree.set(through, hash);
+                if is_signed {
+                    let root = root(live.clone().into_iter(), through);
+                    prop_assert_eq!(tree.root(through), root);
+                    prop_assert!(roots.insert(root, live.clone()).is_none_or(|same| same == live));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The limits of a network, and each member's share of them.
+//!
+//! Nobody writes into a full network, but a hostile member can fill one. So from version 6 of the protocol on, each member
+//! may still write its share: the limit divided by the number of members. A change that is no larger than its row always passes.
+
+use netdb_gossip_core::identity::NodeId;
+
+use super::{Node, Write, WriteError, signing::Since};
+use crate::{
+    entry::{Entry, Lifetime, Writer},
+    replica::{Replica, Usage},
+};
+
+impl Node {
+    /// Whether this node may write a row of this size, in the place of one with the size `replaced`.
+    pub(super) fn check_room(
+        &self,
+        write: &Write,
+        replica: &Replica,
+        (size, replaced): (usize, Option<usize>),
+    ) -> Result<(), WriteError> {
+        let (rows, bytes) = (self.config.max_entries, self.config.max_bytes);
+        let share = || self.share_left(replica, self.id, 1);
+        if replaced.is_none() && replica.live() >= rows && share().rows == 0 {
+            return Err(WriteError::TooManyEntries { network: write.network.clone(), limit: rows });
+        }
+        let growth = size.saturating_sub(replaced.unwrap_or(0));
+        if growth > 0 && replica.bytes() + growth > bytes && size > share().bytes {
+            return Err(WriteError::TooManyBytes { network: write.network.clone(), limit: bytes });
+        }
+        Ok(())
+    }
+
+    /// Whether a peer's write may come in. Beyond the limits come writes that were made at the same time, and shares. Both get
+    /// twice the room, since their writers may have counted fewer rows or members.
+    pub(super) fn has_room(&self, replica: &Replica, entry: &Entry) -> bool {
+        let (max_rows, max_bytes) = (self.config.max_entries, self.config.max_bytes);
+        let (rows, bytes, writer) = (replica.live(), replica.bytes(), entry.dot.writer);
+        if (rows < max_rows && bytes < max_bytes) || entry.is_tombstone() {
+            return true;
+        }
+        let standing = replica.get(&entry.row).filter(|standing| !standing.is_tombstone());
+        let is_within = bytes < max_bytes * 2
+            && (standing.is_some()
+                || rows < max_rows * 2 && replica.held_by(writer.node) < max_rows);
+        let is_in_share = || {
+            let left = self.share_left(replica, writer.node, 2);
+            self.is_proven(&writer)
+                && (standing.is_some() || left.rows > 0)
+                && entry.size() <= left.bytes
+        };
+        is_within
+            || standing.is_some_and(|standing| entry.size() <= standing.size())
+            || is_in_share()
+    }
+
+    /// What is left of so many shares of a node.
+    fn share_left(&self, replica: &Replica, node: NodeId, shares: usize) -> Usage {
+        if !self.signing.is_on() || !self.admits(node) {
+            return Usage::default();
+        }
+        let share = |limit: usize| (limit / self.admitted.len().max(1)).saturating_mul(shares);
+        let mut left =
+            Usage { rows: share(self.config.max_entries), bytes: share(self.config.max_bytes) };
+        for (_, used) in replica.usage(node).filter(|(writer, _)| self.is_proven(writer)) {
+            left.rows = left.rows.saturating_sub(used.rows);
+            left.bytes = left.bytes.saturating_sub(used.bytes);
+        }
+        left
+    }
+
+    /// Whether nobody else can have written a writer's rows.
+    fn is_proven(&self, writer: &Writer) -> bool {
+        self.signing.since == Some(Since::Founding)
+            || writer.lifetime == Lifetime::Owner
+            || writer.is_signing()
+    }
+}

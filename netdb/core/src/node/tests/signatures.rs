@@ -1,0 +1,347 @@
+//! Members that forge rows, hold them back, or claim what their owners never signed.
+
+use alloc::{format, vec};
+
+use netdb_gossip_core::{codec, packet::SIGNED_SINCE};
+
+use super::*;
+use crate::{
+    entry::RowKey,
+    wire::{Batch, BatchBuilder, Push},
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_mins(1);
+const OWNER: usize = 1;
+const LIAR: usize = 2;
+
+/// Three attached nodes, in a cluster that began with signatures and in one that was upgraded. The owner has a row `k`.
+fn clusters(settings: impl Fn(&mut Config)) -> [Net; 2] {
+    let mut upgraded = Net::with(3, &settings);
+    upgraded.call(0, Node::finish_upgrade).unwrap();
+    [Net::signed(3, &settings), upgraded].map(|mut net| {
+        net.attach_all();
+        put(&mut net, OWNER, "k", "true");
+        net.run(SECOND * 3);
+        net
+    })
+}
+
+fn put(net: &mut Net, index: usize, key: &str, value: &str) {
+    net.write(index, Lifetime::Owner, key, Operation::Upsert, value.as_bytes()).unwrap();
+}
+
+fn batch(entry: &Entry) -> Batch {
+    let mut batch = BatchBuilder::new(0);
+    batch.add(entry, Duration::ZERO);
+    batch.finish()
+}
+
+fn push(net: &mut Net, (from, to): (usize, usize), network: &str, batch: Batch) {
+    let (message, to) =
+        (Message::Push(Push { network: name(network), span: None, batch }), net.id(to));
+    net.call(from, |node, now| node.say(now, to, &message));
+    net.run(DELAY * 5);
+}
+
+fn forgers(net: &Net, index: usize) -> Vec<NodeId> {
+    net.node(index).forgers(net.now())
+}
+
+fn was_reborn(net: &Net, index: usize) -> bool {
+    net.hosts[index].events.iter().any(|event| matches!(event, NodeEvent::Reborn(_)))
+}
+
+/// Has node 0 fetch the network anew, from the liar alone.
+fn fetch_from_liar(net: &mut Net) {
+    net.call(0, |node, now| node.detach(now, &name("net"))).unwrap();
+    net.run(SECOND);
+    let liar = net.id(LIAR);
+    net.call(0, |node, now| {
+        node.attach(now, &name("net")).unwrap();
+        node.fetch_all_if_empty(now, &name("net"), liar);
+    });
+    net.until(SECOND, |net| net.node(0).networks[&name("net")].pull.is_none());
+}
+
+#[test]
+fn no_member_makes_another_leave() {
+    for mut net in clusters(|_| {}) {
+        let (id, cluster) = (net.id(OWNER), name(CLUSTER_NETWORK));
+        let record = net.node(0).presences.record(id).unwrap().clone();
+        let (writer, _) = net.node(0).current_stream(&cluster, id).unwrap();
+        let left =
+            records::encode(&records::NodeRecord { status: records::NodeStatus::Left, ..record });
+        let row = RowKey::of(&name(records::NODES), Lifetime::Owner, records::SELF_KEY, id);
+        let entry = Arc::new(Entry::new(row, Dot { writer, sequence: 100 }, 1, Some(left.into())));
+        for is_signed in [false, true] {
+            if is_signed {
+                net.node(LIAR).sign_for(&cluster, &entry);
+            }
+            for to in [0, OWNER] {
+                push(&mut net, (LIAR, to), CLUSTER_NETWORK, batch(&entry));
+            }
+            assert_eq!(net.node(0).presences.state(id), MemberState::Alive);
+        }
+        net.run(SECOND * 10);
+        assert!(!was_reborn(&net, OWNER) && net.agree());
+        assert_eq!((forgers(&net, 0), forgers(&net, LIAR)), (vec![net.id(LIAR)], vec![]));
+    }
+}
+
+#[test]
+fn no_byte_of_a_signed_row_can_be_changed_on_its_way() {
+    for mut net in clusters(|_| {}) {
+        net.call(OWNER, |node, now| node.attach(now, &name("other"))).unwrap();
+        net.call(0, |node, now| node.attach(now, &name("other"))).unwrap();
+        put(&mut net, OWNER, "new", "true");
+        net.run(SECOND);
+        let entry = net.owned(OWNER, OWNER).pop().unwrap();
+        let (bytes, now) = (codec::encode(&batch(&entry)), net.now());
+        let node = net.hosts[0].node.as_mut().unwrap();
+        let mut taken = |network: &str, bytes: &[u8]| {
+            let checked = node.unpack(now, None, &name(network), codec::decode(bytes).ok()?)?;
+            checked.rows.first().map(|row| Entry::clone(&row.entry))
+        };
+        assert_eq!(taken("net", &bytes).as_ref(), Some(&*entry));
+        assert_eq!(taken("other", &bytes), None);
+        for at in 0..bytes.len() * 8 {
+            let mut changed = bytes.clone();
+            changed[at / 8] ^= 1 << (at % 8);
+            assert!(taken("net", &changed).is_none_or(|taken| taken == *entry), "bit {at}");
+        }
+    }
+}
+
+#[test]
+fn progress_counts_only_as_far_as_its_writer_has_signed() {
+    for mut net in clusters(|_| {}) {
+        net.write(OWNER, Lifetime::Cluster, "shared", Operation::Create, b"1").unwrap();
+        net.run(SECOND);
+        let id = net.id(OWNER);
+        net.call(LIAR, |node, now| {
+            let writers = node.received(&name("net")).into_iter().filter(|(w, _)| w.node == id);
+            let far: Vec<_> = writers.map(|(writer, _)| (writer, 1 << 40)).collect();
+            node.learn(now, &[], &name("net"), &[], &far);
+        });
+        fetch_from_liar(&mut net);
+        net.run(MINUTE);
+        put(&mut net, OWNER, "later", "true");
+        net.write(OWNER, Lifetime::Cluster, "shared", Operation::Update, b"2").unwrap();
+        net.run(DELAY * 5);
+        assert_eq!(net.values(0), net.values(OWNER));
+        assert!(!was_reborn(&net, OWNER));
+        assert!(net.node(LIAR).stats().chunks_served < 400, "nobody asks it without a pause");
+    }
+}
+
+#[test]
+fn rows_that_are_held_back_or_brought_back_are_mended_by_their_owner() {
+    for mut net in clusters(|_| {}) {
+        put(&mut net, OWNER, "deleted", "true");
+        net.run(SECOND);
+        let [hidden, deleted] = net.owned(LIAR, OWNER).try_into().unwrap();
+        let deletion =
+            net.write(OWNER, Lifetime::Owner, "deleted", Operation::Delete, b"").unwrap();
+        net.run(SECOND * 20);
+        // The liar talks to nobody but its victim, which would not compare with the owner for long.
+        net.cut.extend([(LIAR, OWNER), (OWNER, LIAR)]);
+        net.call(LIAR, |node, now| {
+            node.falsify(now, &name("net"), &[hidden.dot, deletion.dot], &[deleted]);
+        });
+        fetch_from_liar(&mut net);
+        assert_eq!(net.values(0), [(b"deleted".to_vec(), b"true".to_vec())]);
+        net.until(DELAY * 20, |net| net.values(0) == net.values(OWNER));
+        net.run(SECOND);
+        assert!(net.node(0).networks[&name("net")].audits.is_empty());
+    }
+}
+
+#[test]
+fn nobody_elses_word_removes_the_rows_of_a_restarting_owner() {
+    for mut net in clusters(|_| {}) {
+        let gone = vec![Gone { dot: net.owned(0, OWNER)[0].dot, by: None }];
+        let lie = |net: &mut Net| {
+            for (from, forgotten) in [(LIAR, false), (LIAR, true), (0, false)] {
+                let message = Message::Gone { network: name("net"), gone: gone.clone(), forgotten };
+                let from = net.id(from);
+                net.call(0, |node, now| node.handle_stream(now, from, &wire::encode(&message)));
+            }
+            assert_eq!(net.values(0).len(), 1);
+        };
+        net.call(OWNER, |node, now| node.farewell(now, Farewell::Restarting));
+        net.run(SECOND);
+        net.hosts[OWNER].node = None;
+        net.run(SECOND * 20);
+        lie(&mut net);
+        net.start(OWNER);
+        net.run(SECOND * 2);
+        lie(&mut net);
+    }
+}
+
+#[test]
+fn two_values_under_one_dot_are_found_and_settled() {
+    for mut net in clusters(|_| {}) {
+        let first = net.owned(0, OWNER).remove(0);
+        let other =
+            Arc::new(Entry::new(first.row.clone(), first.dot, first.at, Some(b"other"[..].into())));
+        // As a virtual machine does that is resumed twice.
+        net.node(OWNER).sign_for(&name("net"), &other);
+        net.call(0, |node, now| node.falsify(now, &name("net"), &[], &[other]));
+        assert!(!net.agree());
+        net.until(MINUTE, Net::agree);
+        assert!((1..3).all(|index| net.values(index) == net.values(0)));
+    }
+}
+
+#[test]
+fn a_full_network_leaves_each_member_its_share() {
+    for mut net in clusters(|config| (config.max_entries, config.max_bytes) = (30, 64 * 1024)) {
+        for n in 0..100_u8 {
+            let stranger = Identity::generate(&mut net::entropy(n.into()));
+            let own = core::mem::replace(
+                &mut net.hosts[LIAR].node.as_mut().unwrap().identity,
+                stranger.clone(),
+            );
+            for lifetime in [Lifetime::Owner, Lifetime::Cluster] {
+                let (node, generation) = (stranger.node_id(), Generation(1));
+                let dot = Dot {
+                    writer: Writer { node, lifetime, generation, attachment: 1 },
+                    sequence: 1,
+                };
+                let row = RowKey::of(&name("t"), lifetime, &[b'x', n], node);
+                let entry = Arc::new(Entry::new(row, dot, 1, Some(vec![0; 2_500].into())));
+                net.hosts[LIAR].node.as_mut().unwrap().keys = stranger.public();
+                net.node(LIAR).sign_for(&name("net"), &entry);
+                (0..2).for_each(|to| push(&mut net, (LIAR, to), "net", batch(&entry)));
+            }
+            let liar = net.hosts[LIAR].node.as_mut().unwrap();
+            (liar.keys, liar.identity) = (own.public(), own);
+        }
+        let replica = &net.node(0).networks[&name("net")].replica;
+        assert!(replica.live() > 30 && replica.bytes() >= 128 * 1024);
+        assert_eq!(
+            replica.rows_from(core::ops::Bound::Unbounded).filter(|e| e.owner().is_some()).count(),
+            1
+        );
+        put(&mut net, OWNER, "k", "a longer value");
+        (0..9).for_each(|n| put(&mut net, OWNER, &format!("k{n}"), "true"));
+        let beyond = net.write(OWNER, Lifetime::Owner, "beyond", Operation::Create, b"");
+        assert!(matches!(beyond, Err(WriteError::TooManyEntries { .. })));
+        net.run(SECOND);
+        assert_eq!(net.owned(0, OWNER), net.owned(OWNER, OWNER));
+    }
+}
+
+#[test]
+fn who_fetches_all_rows_checks_one_signature_for_each_owner() {
+    for mut net in clusters(|_| {}) {
+        for n in 0..300 {
+            put(&mut net, OWNER, &format!("k{}", n % 200), &format!("{n}"));
+            net.run(DELAY * 2);
+        }
+        net.write(OWNER, Lifetime::Owner, "k", Operation::Delete, b"").unwrap();
+        net.run(SECOND);
+        fetch_from_liar(&mut net);
+        let signatures: BTreeSet<_> =
+            net.owned(0, OWNER).iter().map(|e| e.manifest().unwrap().signature).collect();
+        assert_eq!((net.values(0).len(), signatures.len()), (200, 1));
+        assert!(net.node(0).networks[&name("net")].audits.is_empty());
+        // It can prove each of them to others, also when the inventory is outdated.
+        put(&mut net, OWNER, "k7", "changed");
+        net.run(SECOND);
+        let one = net.owned(0, OWNER).remove(5);
+        let (now, node) = (net.now(), net.hosts[LIAR].node.as_mut().unwrap());
+        assert_eq!(node.unpack(now, None, &name("net"), batch(&one)).unwrap().rows.len(), 1);
+    }
+}
+
+#[test]
+fn signatures_of_shared_rows_outlive_restarts_and_their_writer() {
+    for mut net in clusters(|_| {}) {
+        let manifests = |net: &Net| net.hosts[0].disk.keys().filter(|key| key[0] == b'n').count();
+        let before = manifests(&net);
+        for n in 0..50 {
+            net.write(OWNER, Lifetime::Cluster, "shared", Operation::Upsert, &[n]).unwrap();
+            net.run(DELAY * 2);
+        }
+        assert_eq!(manifests(&net), before + 1);
+        // Killed when this one is on disk, and neither signed nor sent.
+        net.write(OWNER, Lifetime::Cluster, "shared", Operation::Upsert, b"sent").unwrap();
+        net.write(OWNER, Lifetime::Cluster, "last", Operation::Create, b"stored").unwrap();
+        net.start(OWNER);
+        net.until(SECOND * 30, |net| net.dots(0).contains_key("last") && net.agree());
+        net.call(OWNER, |node, now| node.farewell(now, Farewell::Leaving));
+        net.run(SECOND);
+        for index in [OWNER, LIAR] {
+            net.hosts[index].node = None;
+        }
+        net.start(0);
+        net.run(SECOND * 30);
+        net.add(3);
+        net.run(SECOND * 30);
+        net.call(3, |node, now| node.attach(now, &name("net"))).unwrap();
+        net.until(SECOND * 30, |net| net.values(3).len() == 2 && net.agree());
+        assert_eq!(forgers(&net, 3), []);
+    }
+}
+
+#[test]
+fn an_upgrade_signs_rows_unnoticed_and_keeps_those_of_absent_owners() {
+    let mut net = Net::new(4);
+    net.attach_all();
+    for index in 0..4 {
+        put(&mut net, index, "k", "true");
+        net.write(index, Lifetime::Cluster, &index.to_string(), Operation::Create, b"1").unwrap();
+    }
+    net.run(SECOND * 3);
+    net.cut.extend((0..3).flat_map(|index| [(index, 3), (3, index)]));
+    net.run(MINUTE);
+    let filter = Filter { network: Some(name("net")), include_failed: true, ..Filter::default() };
+    let watch = net.call(0, |node, now| node.watch(now, filter.clone()));
+    net.poll(0, watch);
+    assert_eq!(net.call(0, Node::finish_upgrade), Ok(SIGNED_SINCE));
+    net.run(SECOND * 5);
+    assert!(net.poll(0, watch).is_empty());
+    assert!((0..4).all(|owner| net.owned(0, owner)[0].is_signed() == (owner < 3)));
+    // A joiner gets them too, and believes what a liar says of the absent one.
+    net.add(4);
+    net.cut.extend([(4, 3), (3, 4)]);
+    net.run(SECOND * 30);
+    net.call(4, |node, now| node.attach(now, &name("net"))).unwrap();
+    net.until(SECOND * 30, |net| net.node(4).rows(&filter).len() == 8);
+    let real = net.owned(4, 3).remove(0);
+    let forged = Entry::new(
+        real.row.clone(),
+        Dot { sequence: 9, ..real.dot },
+        1,
+        Some(b"forged"[..].into()),
+    );
+    push(&mut net, (LIAR, 4), "net", batch(&forged));
+    assert_eq!(net.owned(4, 3)[0].value(), b"forged");
+    let watch = net.call(4, |node, now| node.watch(now, Filter::default()));
+    net.cut.clear();
+    net.until(MINUTE * 2, |net| net.values(4).len() == 8 && net.agree());
+    assert!(
+        net.poll(4, watch)
+            .iter()
+            .filter_map(|event| event.kind.entry())
+            .all(|e| e.value() != b"forged")
+    );
+    assert!(
+        (0..5).all(|index| net.owned(index, 3)[0].is_signed() && forgers(&net, index).is_empty())
+    );
+}
+
+#[test]
+fn a_lowered_version_does_not_end_signatures() {
+    let mut net = Net::signed(2, |_| {});
+    net.call(1, |node, now| node.write_own_table(now, records::PROTOCOL, records::AGREED, None));
+    net.run(DELAY * 2);
+    net.start(0);
+    net.run(SECOND);
+    assert_eq!(net.node(0).protocol_version(), SIGNED_SINCE);
+    net.until(SECOND * 10, Net::agree);
+    assert_eq!(forgers(&net, 1), []);
+}

@@ -1,0 +1,90 @@
+//! What signed rows add to a replica: inventories, shares, and comparisons of values.
+
+use alloc::{sync::Arc, vec::Vec};
+use core::time::Duration;
+
+use netdb_gossip_core::{identity::NodeId, time::Time};
+
+use super::{Change, Recent, Replica};
+use crate::{
+    entry::{Dot, Entry, Lifetime, Writer, manifest::Manifest},
+    hash::Hash,
+    inventory,
+};
+
+/// An amount of live rows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Replica {
+    /// Has the hash cover stamps and values from now on.
+    pub(crate) fn cover_content(&mut self) {
+        if !core::mem::replace(&mut self.covers_content, true) {
+            let contents = self.places.values().map(|entry| entry.content());
+            self.hash = contents.fold(self.hash, u64::wrapping_add);
+            self.recent = Recent::default();
+        }
+    }
+
+    /// What stamp and value of a write add to the hash.
+    pub(crate) fn content_of(&self, entry: &Entry) -> u64 {
+        if self.covers_content { entry.content() } else { 0 }
+    }
+
+    /// The live rows of each writer of a node.
+    pub(crate) fn usage(&self, node: NodeId) -> impl Iterator<Item = (&Writer, &Usage)> {
+        let writers = self.usage.range(Writer::first_of(node, Lifetime::Owner)..);
+        writers.take_while(move |(writer, _)| writer.node == node)
+    }
+
+    /// The live rows of a writer, up to a sequence.
+    pub(crate) fn live_of(
+        &self,
+        writer: &Writer,
+        through: u64,
+    ) -> impl Iterator<Item = &Arc<Entry>> {
+        self.dots(writer, 0, through).filter(|entry| !entry.is_tombstone())
+    }
+
+    /// The hash over these.
+    pub(crate) fn inventory(&self, writer: &Writer, through: u64) -> Hash {
+        inventory::root(self.live_of(writer, through).map(|entry| entry.leaf()), through)
+    }
+
+    /// Whether a held write needs this manifest.
+    pub(crate) fn holds_any_of(&self, manifest: &Manifest) -> bool {
+        let writer = manifest.statement.writer;
+        let leaves = manifest.leaves.iter().rev();
+        let mut held =
+            leaves.filter_map(|(sequence, _)| self.dot(&Dot { writer, sequence: *sequence }));
+        held.any(|entry| entry.manifest().is_some_and(|own| own.signature == manifest.signature))
+    }
+
+    /// The held write with the same dot as this one, if it says something else.
+    pub(crate) fn rival(&self, entry: &Entry) -> Option<&Arc<Entry>> {
+        self.dot(&entry.dot).filter(|held| held.leaf() != entry.leaf())
+    }
+
+    /// Whether this signed `Owner` write is later than the held one of its row. If its dot counts as received all the same, a peer
+    /// has held it back.
+    pub(crate) fn was_held_back(&self, entry: &Entry) -> bool {
+        let is_proven = entry.row.lifetime == Lifetime::Owner && entry.is_signed();
+        is_proven
+            && self.get(&entry.row).is_some_and(|held| held.dot < entry.dot && !held.is_tombstone())
+    }
+
+    /// Takes a write whose dot counts as received, in the place of its [rival](Self::rival) if it has one.
+    pub(crate) fn swap(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Vec<Change> {
+        match (self.remove(&entry.dot), self.settle(now, entry, age)) {
+            (Some(Change { old: Some(old), .. }), Some(Change { old: None, new: Some(new) }))
+                if old.row == new.row =>
+            {
+                Vec::from([Change { old: Some(old), new: Some(new) }])
+            }
+            (removed, settled) => removed.into_iter().chain(settled).collect(),
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Manifests in a batch. Each stands beside the writes that it signs, and leaves out all that follows from these.
+
+use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
+use core::ops::Range;
+
+use netdb_gossip_core::{
+    codec::Malformed,
+    identity::{NodeId, PublicIdentity},
+};
+use serde::{Deserialize, Serialize};
+
+use super::Unpacked;
+use crate::{
+    digest::MAX_SEQUENCE,
+    entry::{
+        Entry, MAX_GENERATION, Writer,
+        manifest::{self, Lists, MAX_LEAVES, Manifest, Signature, Statement},
+    },
+    hash::{Hash, Leaf},
+    inventory,
+};
+
+/// Bytes of a manifest beside all its writes: their number, the signature, the inventory, and no [`Rest`].
+pub(crate) const MANIFEST_COST: usize = 1 + 64 + 17 + 1;
+/// Upper bound for a [`Rest`] with the writer's keys, beside all writes.
+pub(crate) const KEYS_COST: usize = 1 + 1 + 1 + 1 + 65;
+/// Upper bounds for any other [`Rest`] without keys and leaves, and for a leaf.
+const REST_COST: usize = 5 + 9 + (1 + 31 + 16) + 3;
+const LEAF_COST: usize = 9 + 16;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Packed {
+    /// It signs so many writes of the batch, behind those of the manifest before.
+    writes: u32,
+    signature: Signature,
+    inventory: Option<Hash>,
+    rest: Option<Box<Rest>>,
+}
+
+/// What a packet of new writes does without.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Rest {
+    /// Unsigned writes before its own.
+    skipped: u32,
+    /// Its last sequence, unless that is the one of the last leaf.
+    through: Option<u64>,
+    /// The news, unless the leaves are those of the news. With a writer there are no leaves.
+    news: Option<(Option<Writer>, Hash)>,
+    /// The leaves whose writes are not in the batch.
+    others: Vec<Leaf>,
+    keys: Option<PublicIdentity>,
+}
+
+/// A manifest as it arrived: nobody has checked its signature.
+#[derive(Debug)]
+pub(crate) struct Unchecked {
+    /// The writes of the batch that it signs.
+    pub(crate) writes: Range<usize>,
+    pub(crate) statement: Statement,
+    pub(crate) signature: Signature,
+    pub(crate) keys: Option<PublicIdentity>,
+    pub(crate) lists: Lists,
+    leaves: Box<[Leaf]>,
+}
+
+impl Unchecked {
+    /// The manifest, once it is known that these keys made it.
+    pub(crate) fn accept(self, keys: PublicIdentity, rows: &[Unpacked]) -> Arc<Manifest> {
+        let Self { writes, statement, signature, lists, leaves, .. } = self;
+        let manifest = Arc::new(Manifest { statement, signature, keys, lists, leaves });
+        rows.get(writes).into_iter().flatten().for_each(|row| row.entry.set_manifest(&manifest));
+        manifest
+    }
+}
+
+/// Works out what each manifest says of the writes beside it.
+pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<Unchecked>, Malformed> {
+    let mut end = 0;
+    let next = |packed: Packed| {
+        let manifest = packed.unpack(end, rows).ok_or(Malformed)?;
+        end = manifest.writes.end;
+        Ok(manifest)
+    };
+    all.into_iter().map(next).collect()
+}
+
+impl Packed {
+    fn unpack(self, after: usize, rows: &[Unpacked]) -> Option<Unchecked> {
+        let Rest { skipped, through, news, mut others, keys } = *self.rest.unwrap_or_default();
+        let start = after.checked_add(usize::try_from(skipped).ok()?)?;
+        let signed = start..start.checked_add(usize::try_from(self.writes).ok()?)?;
+        let rows = rows.get(signed.clone())?;
+        let writer =
+            rows.first().map(|row| row.entry.dot.writer).or(news.and_then(|news| news.0))?;
+        others.extend(rows.iter().map(|row| row.entry.leaf()));
+        others.sort_unstable();
+        let leaves = others.into_boxed_slice();
+        let last = leaves.last().map(|(sequence, _)| *sequence);
+        let through = through.or(last)?;
+        let is_sane = leaves.len() <= MAX_LEAVES
+            && leaves.is_sorted_by(|one, next| one.0 < next.0)
+            && (last.unwrap_or(1)..=MAX_SEQUENCE).contains(&through)
+            && writer.generation <= MAX_GENERATION
+            && rows.iter().all(|row| row.entry.dot.writer == writer);
+        let (lists, news, inventory) = match news.filter(|_| is_sane) {
+            None if is_sane => (Lists::News, manifest::news(&leaves), self.inventory),
+            Some((None, news)) => {
+                (Lists::Inventory, news, Some(inventory::root(leaves.iter().copied(), through)))
+            }
+            Some((Some(_), news)) if leaves.is_empty() => (Lists::Nothing, news, self.inventory),
+            _ => return None,
+        };
+        let statement = Statement { writer, through, news, inventory };
+        Some(Unchecked {
+            writes: signed,
+            statement,
+            signature: self.signature,
+            keys,
+            lists,
+            leaves,
+        })
+    }
+}
+
+/// Which manifests go into a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Include {
+    /// All, and the keys of each node once.
+    #[default]
+    WithKeys,
+    /// All, but keys only with a writer's first write: receivers know them by then.
+    WithoutKeys,
+    None,
+}
+
+/// Writes in a row that one manifest signs.
+#[derive(Debug)]
+struct Run {
+    manifest: Arc<Manifest>,
+    /// The index of the first in the batch.
+    start: u32,
+    sequences: Vec<u64>,
+    has_keys: bool,
+}
+
+/// Collects the manifests of a batch.
+#[derive(Debug, Default)]
+pub(super) struct Packer {
+    pub(super) include: Include,
+    runs: Vec<Run>,
+    with_keys: BTreeSet<NodeId>,
+}
+
+impl Packer {
+    fn goes_on(&self, at: u32, entry: &Entry, manifest: &Manifest) -> bool {
+        self.runs.last().is_some_and(|run| {
+            (run.manifest.signature, run.manifest.lists) == (manifest.signature, manifest.lists)
+                && run.end() == at
+                && run.sequences.last().is_some_and(|last| *last < entry.dot.sequence)
+        })
+    }
+
+    fn needs_keys(&self, manifest: &Manifest) -> bool {
+        let is_first = manifest.leaves.first().is_some_and(|(sequence, _)| *sequence == 1);
+        (is_first || self.include == Include::WithKeys)
+            && !self.with_keys.contains(&manifest.statement.writer.node)
+    }
+
+    /// Upper bound for the bytes that the write with this index adds. A further write of a manifest saves its leaf.
+    pub(super) fn cost(&self, at: u32, entry: &Entry, manifest: &Manifest) -> isize {
+        if self.goes_on(at, entry, manifest) {
+            return -LEAF_COST.cast_signed();
+        }
+        self.cost_of(manifest, manifest.leaves.len().saturating_sub(1)).cast_signed()
+    }
+
+    pub(super) fn cost_of(&self, manifest: &Manifest, leaves: usize) -> usize {
+        let is_bare = leaves == 0 && manifest.lists == Lists::News;
+        MANIFEST_COST
+            + if is_bare { 5 + 9 + 4 } else { REST_COST + leaves * LEAF_COST }
+            + if self.needs_keys(manifest) { KEYS_COST } else { 0 }
+    }
+
+    /// Adds the manifest of the write with this index.
+    pub(super) fn add(&mut self, at: u32, entry: &Entry, manifest: &Arc<Manifest>) {
+        if !self.goes_on(at, entry, manifest) {
+            self.begin(at, Arc::clone(manifest));
+        }
+        self.runs.last_mut().into_iter().for_each(|run| run.sequences.push(entry.dot.sequence));
+    }
+
+    /// Begins the writes of a manifest, of which there may be none.
+    pub(super) fn begin(&mut self, start: u32, manifest: Arc<Manifest>) {
+        let node = manifest.statement.writer.node;
+        let has_keys = self.needs_keys(&manifest) && self.with_keys.insert(node);
+        self.runs.push(Run { manifest, start, sequences: Vec::new(), has_keys });
+    }
+
+    pub(super) fn finish(self) -> Vec<Packed> {
+        let mut end = 0;
+        let pack = |run: &Run| run.pack(core::mem::replace(&mut end, run.end()));
+        self.runs.iter().map(pack).collect()
+    }
+}
+
+impl Run {
+    fn end(&self) -> u32 {
+        self.start.saturating_add(u32::try_from(self.sequences.len()).unwrap_or(u32::MAX))
+    }
+
+    fn pack(&self, after: u32) -> Packed {
+        let Manifest { statement, signature, keys, lists, ref leaves } = *self.manifest;
+        let Statement { writer, through, news, inventory } = statement;
+        let (news, inventory, leaves) = match lists {
+            _ if self.sequences.is_empty() => (Some((Some(writer), news)), inventory, &[][..]),
+            Lists::Inventory => (Some((None, news)), None, &**leaves),
+            Lists::News | Lists::Nothing => (None, inventory, &**leaves),
+        };
+        let others = leaves.iter().filter(|leaf| self.sequences.binary_search(&leaf.0).is_err());
+        let rest = Rest {
+            skipped: self.start - after,
+            through: Some(through).filter(|_| leaves.last().is_none_or(|leaf| leaf.0 != through)),
+            news,
+            others: others.copied().collect(),
+            keys: self.has_keys.then_some(keys),
+        };
+        let rest = (rest != Rest::default()).then(|| Box::new(rest));
+        Packed { writes: self.end() - self.start, signature, inventory, rest }
+    }
+}
