@@ -7,6 +7,7 @@ mod host;
 mod identity;
 pub(crate) mod keys;
 pub(crate) mod networks;
+pub(crate) mod passive;
 mod ports;
 pub(crate) mod reach;
 pub(crate) mod refused;
@@ -77,15 +78,14 @@ async fn look_around(
     (networks, endpoints, wireguard): (&Networks, &Endpoints, &WireGuard),
     members: &[MemberInfo],
 ) -> Result<(Vec<Finding>, BTreeSet<NodeId>), Stopped> {
-    let (mut reach, mut back, of_host) = tokio::join!(
+    let (mut reach, mut back, of_host, of_kernel) = tokio::join!(
         reach::reach(db, members, endpoints),
         back::reached(db, members),
         host::examine(db, networks, endpoints),
+        host::kernel(),
     );
     let info = db.info().await?;
     let mut findings = of_node(db, &info, members, reach.refused_by.as_deref()).await?;
-    let copies = duplicates::warnings(db, members).await?;
-    findings.extend(copies.into_iter().map(|copy| fault(Cause::Copy, copy)));
     let port = info.node.member.addr.port();
     let (udp, tcp) = (Opening::Udp(port), Opening::Tcp(port));
     let mut needs = firewall::needs(port, endpoints, &networks.catalog());
@@ -112,8 +112,20 @@ async fn look_around(
     }
     findings.extend([reach.no_tcp, reach.no_udp, back].into_iter().flatten());
     findings.extend(reach.unreached.into_iter().chain(reach.told_by_others));
-    findings.extend(of_host?);
+    findings.extend(of_host?.into_iter().chain(of_kernel));
     findings.extend(wireguard::examine(wireguard, members, &reach.down).await?);
+    findings.extend(of_planned(db, (networks, endpoints), members).await?);
+    Ok((findings, reach.down))
+}
+
+/// Findings about what this host has planned, and about its place in the cluster.
+async fn of_planned(
+    db: &NetDb,
+    (networks, endpoints): (&Networks, &Endpoints),
+    members: &[MemberInfo],
+) -> Result<Vec<Finding>, Stopped> {
+    let copies = duplicates::warnings(db, members).await?;
+    let mut findings: Vec<_> = copies.into_iter().map(|copy| fault(Cause::Copy, copy)).collect();
     findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
     findings.extend(roster::minority(db, members).await?);
@@ -121,7 +133,7 @@ async fn look_around(
     findings.extend(networks::conflicts(&networks.catalog()));
     findings.extend(networks::set_aside(&db.networks().await?));
     findings.extend(ports::of_programs(endpoints));
-    Ok((findings, reach.down))
+    Ok(findings)
 }
 
 /// Examines this host once after its start, and logs what is wrong. What is wrong with tunnels is logged as soon as it is

@@ -1,374 +1,620 @@
-// The dashboard. It asks the control API, read-only, and shows what it says; all text is set as text, never as markup.
+// The dashboard. It only reads. All text is set as text, never as markup, and the commands that it offers come from its own host.
 
-const given = location.hash.slice(1);
-const isSecret = /^[0-9a-f]{32}$/.test(given);
-const secret = isSecret ? given : sessionStorage.getItem('secret') ?? '';
-sessionStorage.setItem('secret', secret);
-if (isSecret) history.replaceState(null, '', location.pathname);
-
+const MOST = { cards: 24, pills: 14, tiles: 600, talkers: 12, chips: 12, events: 10, kept: 500, ways: 12 };
 const byId = (id) => document.getElementById(id);
-const filter = byId('filter');
 
-async function ask(path) {
-  const answer = await fetch(path, { headers: { Authorization: `Bearer ${secret}` } });
-  if (!answer.ok) {
-    const { error } = await answer.json().catch(() => ({}));
-    throw new Error([error?.message ?? answer.statusText, error?.hint].filter(Boolean).join('. '));
+// The view is in the fragment: `#host=a&q=web`. A link may begin with the secret, which is taken out of the address bar.
+
+let secret = sessionStorage.getItem('secret') ?? '';
+let view;
+
+function readView() {
+  const [, given, rest] = location.hash.match(/^#?(?:([0-9a-f]{32})(?:&|$))?(.*)/s);
+  if (given) {
+    sessionStorage.setItem('secret', (secret = given));
+    history.replaceState(null, '', `#${rest}`);
   }
-  return answer;
+  view = Object.fromEntries(new URLSearchParams(rest));
 }
-const get = async (path) => (await ask(path)).json();
+const linkTo = (subject) => `#${new URLSearchParams({ ...subject, ...(view.q && { q: view.q }) })}`;
 
-// Elements
+async function get(path) {
+  const answer = await fetch(path, { headers: { Authorization: `Bearer ${secret}` }, signal: AbortSignal.timeout(60_000) });
+  const body = await answer.json();
+  if (!answer.ok) throw new Error(body.error?.message ?? answer.statusText);
+  return body;
+}
 
-function make(tag, properties, ...children) {
-  const { dataset, attributes, ...plain } = properties ?? {};
-  const element = Object.assign(document.createElement(tag), plain);
-  Object.assign(element.dataset, dataset);
-  for (const [name, value] of Object.entries(attributes ?? {})) element.setAttribute(name, value);
-  element.append(...children.flat().filter((child) => child !== null && child !== undefined));
+// Elements and words
+
+function fill(element, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) if (value || value === 0) element.setAttribute(name, value);
+  element.append(...children.flat(Infinity).filter((child) => child || child === 0));
   return element;
 }
+const make = (tag, attributes, ...children) => fill(document.createElement(tag), attributes, children);
+const draw = (tag, attributes, ...children) => fill(document.createElementNS('http://www.w3.org/2000/svg', tag), attributes, children);
+const said = (text, tone) => make('span', { class: `said ${tone}` }, text);
+// A line doesn't break at the hyphen of a name.
+const whole = (text) => text.split(/(\S+-\S+)/).map((part, place) => (place % 2 ? make('span', { class: 'whole' }, part) : part));
+const faint = (text) => make('p', { class: 'faint' }, text);
+const isChosen = (subject) => Object.entries(subject).every(([key, value]) => view[key] === value);
+const link = (subject, attributes, ...children) => make('a', { href: linkTo(subject), ...attributes }, children);
+const choice = (subject, attributes, ...children) => link(subject, { 'aria-current': isChosen(subject) && 'true', ...attributes }, children);
 
-function draw(tag, attributes, ...children) {
-  const element = document.createElementNS('http://www.w3.org/2000/svg', tag);
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children);
-  return element;
+// Replaces what an element shows only if that has changed, and keeps the focus where it was.
+function show(id, ...children) {
+  const [old, fresh] = [byId(id), make('div', {}, children)];
+  if (old.innerHTML === fresh.innerHTML) return;
+  const focusable = () => [...old.querySelectorAll('a, button, summary, [tabindex]')];
+  const nameOf = (element) => element.getAttribute('href') ?? element.textContent;
+  const focused = old.contains(document.activeElement) && nameOf(document.activeElement);
+  old.replaceChildren(...fresh.childNodes);
+  if (focused) focusable().find((element) => nameOf(element) === focused)?.focus({ preventScroll: true });
 }
 
-const said = (text, look) => make('span', { className: look ?? '' }, String(text));
+const collator = new Intl.Collator('en', { numeric: true });
+const byName = (one, other) => collator.compare(one.name, other.name);
+const count = (number, noun) => `${number.toLocaleString('en')} ${noun}${number === 1 ? '' : 's'}`;
+const sum = (all, of) => all.reduce((total, one) => total + of(one), 0);
+const millis = (us) => (us ? `${Number((us / 1000).toPrecision(2))} ms` : '');
+const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
-// A table. `columns`: names, with `>` before those of numbers; `rows`: cells as texts or elements.
-function table(caption, columns, rows) {
-  const words = filter.value.toLowerCase().split(/\s+/).filter(Boolean);
-  const text = (row) => row.map((cell) => cell?.textContent ?? cell ?? '').join(' ').toLowerCase();
-  const shown = rows.filter((row) => words.every((word) => text(row).includes(word)));
-  const look = (place) => (columns[place].startsWith('>') ? 'number' : '');
-  const heading = columns.map((name, place) =>
-    make('th', { scope: 'col', className: look(place) }, name.replace('>', '')));
-  const body = shown.slice(0, 500).map((row) =>
-    make('tr', {}, row.map((cell, place) => make('td', { className: look(place) }, cell ?? ''))));
-  const left = shown.length > body.length ? `; the first ${body.length} are shown: use the filter` : '';
-  const count = words.length ? `${shown.length} of ${rows.length}` : `${rows.length}`;
-  return make('div', { className: 'scroll' }, make('table', {},
-    make('caption', {}, `${caption}: ${count}${left}`),
-    make('thead', {}, make('tr', {}, heading)), make('tbody', {}, body)));
+function listed(names, noun) {
+  if (names.length > 3) return count(names.length, noun);
+  return new Intl.ListFormat('en-GB').format(names);
 }
 
-// Figures
-
-const byName = (one, other) => named(one).localeCompare(named(other), undefined, { numeric: true });
-const named = (who) => who?.name ?? who?.id?.slice(0, 8) ?? '–';
-const millis = (us) => (us === undefined || us === null ? '–' : `${(us / 1000).toPrecision(3)} ms`);
-const looks = {
-  alive: 'good', ready: 'good', healthy: 'good', suspect: 'doubtful', restarting: 'doubtful', pending: 'doubtful',
-  degraded: 'doubtful', failed: 'bad', conflict: 'bad', error: 'bad', unhealthy: 'bad',
-};
-
-function bytes(count) {
-  const units = ['B', 'kB', 'MB', 'GB'];
-  let unit = 0;
-  for (; count >= 1000 && unit < units.length - 1; unit += 1) count /= 1000;
-  return `${count >= 100 || unit === 0 ? Math.round(count) : count.toPrecision(2)} ${units[unit]}/s`;
+function rate(bytes) {
+  const unit = Math.min(3, Math.floor(Math.log10(Math.max(1, bytes)) / 3));
+  return `${Number((bytes / 1000 ** unit).toPrecision(2))} ${['B', 'kB', 'MB', 'GB'][unit]}/s`;
 }
 
-function stateOf(it) {
-  const state = it.state.state === 'ready' && it.degraded?.length ? 'degraded' : it.state.state;
-  const why = state === 'degraded' ? it.degraded.join('; ') : it.state.why;
-  return said(why ? `${state}: ${why}` : state, looks[state]);
+function ago(us) {
+  const seconds = (Date.now() + cluster.skew - us / 1000) / 1000;
+  const words = seconds < 45 ? 'just now' : seconds < 3570 ? `${Math.round(seconds / 60)} min ago` : `${Math.round(seconds / 3600)} h ago`;
+  const at = new Date(us / 1000);
+  return make('time', { datetime: at.toJSON(), title: at.toLocaleString() }, words);
 }
 
-// Data, asked for as often as a view needs it. `last` keeps answers, so that a view shows something at once.
+function copy(text, button) {
+  const label = button.textContent;
+  navigator.clipboard.writeText(text).then(() => {
+    button.textContent = 'Copied';
+    setTimeout(() => { button.textContent = label.replace('Copied', 'Copy'); }, 1500);
+  }, () => prompt('Copy this:', text));
+}
 
-const last = {};
-const paths = {
-  status: '/v1/status', members: '/v1/members', networks: '/v1/networks', services: '/v1/services',
-  endpoints: '/v1/hosts/endpoints', usage: '/v1/ipam/usage', links: '/v1/hosts/links', flows: '/v1/hosts/flows',
-  spread: '/v1/hosts/spread',
-};
+// The cluster. `/overview` sends endpoints and events only where they have changed.
 
-const events = [];
-let drawing = 0;
-const repeats = (event, other) => other.host.id === event.host.id && other.kind === event.kind && other.name === event.name
-  && (other.repeated?.first_us ?? other.at_us) === event.repeated.first_us;
-async function follow() {
-  const reader = (await ask('/v1/events?since_s=86400')).body.pipeThrough(new TextDecoderStream()).getReader();
-  let text = '';
-  for (;;) {
-    const { value, done } = await reader.read();
-    if (done) return;
-    const lines = (text + value).split('\n');
-    text = lines.pop();
-    for (const line of lines) {
-      const event = line.startsWith('data:') ? JSON.parse(line.slice(5)) : null;
-      if (!event) continue;
-      // A repeat stands for the events before it.
-      const earlier = event.repeated ? events.findIndex((other) => repeats(event, other)) : -1;
-      if (earlier >= 0) events.splice(earlier, 1);
-      events.unshift(event);
-    }
-    events.length = Math.min(events.length, 2000);
-    if (current.wants.includes('events') && !drawing) drawing = setTimeout(() => { drawing = 0; show(); }, 500);
+const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], problems: [] };
+const hostOf = (id) => cluster.byId.get(id) ?? { id, name: id.slice(0, 8) };
+const colour = (network) => `c${Math.min(7, cluster.colours.get(network) ?? 7)}`;
+const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: network });
+
+function learn(overview, networks, services) {
+  const isAnew = overview.version < cluster.version;
+  const events = [...overview.events, ...(isAnew ? [] : cluster.events)];
+  Object.assign(cluster, overview, { networks, skew: overview.now_us / 1000 - Date.now() });
+  cluster.events = events.sort((one, other) => other.at_us - one.at_us).slice(0, MOST.kept);
+  cluster.hosts.sort(byName);
+  cluster.byId = new Map(cluster.hosts.map((host) => [host.id, host]));
+  cluster.colours = new Map(networks.toSorted((one, other) => one.created_us - other.created_us).map(({ name }, place) => [name, place]));
+  cluster.endpoints = new Map(cluster.hosts.map((host) => [host.id, host.endpoints ?? cluster.endpoints.get(host.id) ?? []]));
+  for (const host of cluster.hosts) {
+    // The endpoints of one container have its name.
+    host.containers = [...Map.groupBy(cluster.endpoints.get(host.id), ({ name }) => name)].map(([name, endpoints]) => ({
+      name, endpoints, host, fault: endpoints.find(({ fault }) => fault)?.fault,
+      text: [host.name, name, ...endpoints.flatMap((it) => [it.network, it.service, ...it.addresses])].join(' ').toLowerCase(),
+    })).sort(byName);
   }
+  const backends = cluster.hosts.flatMap((host) => cluster.endpoints.get(host.id).filter(({ service }) => service).map((it) => ({ ...it, host })));
+  const ofService = Map.groupBy(backends, (it) => `${it.network} ${it.service}`);
+  const blocked = new Set(cluster.problems.filter((it) => it.is_fault && /firewall|blocked|cut-off/.test(it.cause)).flatMap((it) => it.hosts));
+  cluster.services = services.map((service) => {
+    const all = ofService.get(`${service.network_name} ${service.name}`) ?? [];
+    const ready = all.filter((it) => it.serves && it.host.state !== 'failed');
+    return { ...service, all, ready: ready.length, blocked: ready.filter((it) => blocked.has(it.host.id)).length };
+  }).sort(byName);
+  const boxes = new Map(cluster.hosts.flatMap((host) => host.containers.flatMap(boxesOf)));
+  const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${name}`;
+  cluster.flows = cluster.flows.map((flow) => ({ ...flow, ends: [flow.from, flow.to], from: boxOf(flow.network, flow.from), to: boxOf(flow.network, flow.to) }));
 }
 
-// How long writes took since the page was opened: the difference to the first answer of each host.
-const firstSpread = new Map();
-function spread() {
-  const { bounds_us: bounds, hosts } = last.spread ?? { bounds_us: [], hosts: [] };
-  const sums = Array(bounds.length + 1).fill(0);
-  for (const { host, counts } of hosts) {
-    if (!firstSpread.has(host.id)) firstSpread.set(host.id, counts);
-    const first = firstSpread.get(host.id);
-    counts.forEach((count, place) => { sums[place] += Math.max(0, count - first[place]); });
-  }
-  const all = sums.reduce((sum, count) => sum + count, 0);
-  const within = (share) => {
-    let sum = 0;
-    const place = sums.findIndex((count) => (sum += count) >= share * all);
-    return place < bounds.length ? `${bounds[place] / 1000} ms` : `more than ${bounds.at(-1) / 1000} ms`;
+// A box in the graph is `NETWORK NAME`, so two stacks may use one name. On all its networks a container has one box, that of its service.
+function boxesOf({ name, endpoints }) {
+  const all = endpoints.toSorted((one, other) => collator.compare(one.network, other.network));
+  return all.map((it) => {
+    const home = all.find(({ service }) => service && service === (it.service ?? service)) ?? all[0];
+    return [`${it.network} ${it.service ?? name}`, `${home.network} ${home.service ?? name}`];
+  });
+}
+const partsOf = (box) => box.split(/ (.*)/s);
+
+// What a click or the filter leaves of it
+
+const words = () => (view.q ?? '').toLowerCase().split(/\s+/).filter(Boolean);
+const matches = (text) => words().every((word) => text.toLowerCase().includes(word));
+const isNarrowed = () => Boolean(view.q || view.host || view.service || view.network);
+
+function narrow() {
+  const wanted = words();
+  const isOn = (it) => (!view.network || it.network === view.network) && (!view.service || it.service === view.service);
+  const fits = (it) => (!view.container || it.name === view.container) && it.endpoints.some(isOn) && wanted.every((word) => it.text.includes(word));
+  const hosts = cluster.hosts.filter((host) => !view.host || host.name === view.host)
+    .map((host) => ({ ...host, containers: isNarrowed() ? host.containers.filter(fits) : host.containers }))
+    .filter((host) => host.containers.length || (!view.network && !view.service && matches(`${host.name} ${host.address}`)));
+  const endpoints = isNarrowed() ? hosts.flatMap((host) => host.containers.flatMap((it) => it.endpoints.filter(isOn))) : [];
+  const names = new Set(endpoints.flatMap((it) => [`${it.network} ${it.name}`, `${it.network} ${it.service}`]));
+  const has = (network, name) => !isNarrowed() || names.has(`${network} ${name}`);
+  const isNamed = ({ network_name: network, name, vips }) =>
+    !view.host && isOn({ network, service: name }) && matches([network, name, ...vips].join(' '));
+  return {
+    hosts, has,
+    services: cluster.services.filter((service) => has(service.network_name, service.name) || isNamed(service)),
+    flows: cluster.flows.filter((flow) => flow.ends.some((name) => has(flow.network, name)) || [flow.from, flow.to].some((box) => has(...partsOf(box)))),
   };
-  if (!all) return make('p', { className: 'faint' }, 'Waiting for the first writes to arrive at other hosts …');
-  const [width, height, most] = [46, 110, Math.max(...sums)];
-  const bars = sums.map((count, place) => {
-    const high = (count / most) * height;
-    const label = place < bounds.length ? `${bounds[place] / 1000}` : 'more';
-    return draw('g', { transform: `translate(${place * width} 0)` },
-      draw('rect', { class: 'bar', x: 2, width: width - 4, y: height - high, height: high }),
-      draw('text', { x: width / 2, y: height + 14, 'text-anchor': 'middle' }, label));
-  });
-  const size = `0 0 ${width * sums.length} ${height + 18}`;
-  return make('div', {},
-    make('p', { id: 'spread' }, `Half of ${all} arrivals took at most ${within(0.5)}, 99 % at most ${within(0.99)}.`),
-    draw('svg', { viewBox: size, width: width * sums.length, role: 'img', 'aria-label': 'arrivals by milliseconds' }, ...bars),
-    make('p', { className: 'faint' }, 'Milliseconds from a write on one host until it is on another, since this page was opened.'));
 }
 
-// The paths between hosts
+// The verdict
 
-function pairs() {
-  const hosts = last.links?.hosts ?? [];
-  const names = new Map((last.members ?? []).map((member) => [member.id, named(member)]));
-  return hosts.flatMap(({ host, links }) => links.map((link) => ({ ...link, from: host.id, fromName: named(host), toName: names.get(link.to) ?? link.to.slice(0, 8) })));
-}
-
-const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
-
-function portText({ published, target, protocol, count }) {
-  const numbers = (first) => (count ? `${first}-${first + count - 1}` : first);
-  return `${numbers(published)}→${numbers(target)}/${protocol}`;
-}
-
-// One square for each pair of hosts: worse is stronger. The table below it says the same of the worst.
-function matrix(all) {
-  const names = new Map(all.flatMap((pair) => [[pair.from, pair.fromName], [pair.to, pair.toName]]));
-  const hosts = [...names].map(([id, name]) => ({ id, name })).sort(byName);
-  const places = new Map(hosts.map(({ id }, place) => [id, place]));
-  const cell = Math.max(2, Math.min(22, Math.floor(900 / Math.max(1, hosts.length))));
-  const left = cell >= 14 ? 130 : 0;
-  const canvas = make('canvas', {
-    width: left + cell * hosts.length, height: cell * hosts.length,
-    attributes: { role: 'img', 'aria-label': 'round trips between all hosts; the table lists the worst' },
-  });
-  const context = canvas.getContext('2d');
-  const slowest = all.reduce((most, pair) => Math.max(most, pair.rtt_us ?? 0), 1);
-  context.font = '13px system-ui, sans-serif';
-  context.fillStyle = colour('ink');
-  if (left) hosts.forEach(({ name }, place) => context.fillText(name, 0, place * cell + 15, left - 8));
-  for (const pair of all) {
-    const isBad = pair.cut_off || pair.loss_permille >= 50;
-    context.fillStyle = colour(isBad ? 'bad' : 'accent');
-    context.globalAlpha = isBad ? 1 : 0.15 + 0.85 * ((pair.rtt_us ?? 0) / slowest);
-    const gap = cell > 4 ? 1 : 0;
-    context.fillRect(left + places.get(pair.to) * cell, places.get(pair.from) * cell, cell - gap, cell - gap);
-  }
-  const byPlace = new Map(all.map((pair) => [`${places.get(pair.to)} ${places.get(pair.from)}`, pair]));
-  canvas.addEventListener('mousemove', (event) => {
-    const scale = canvas.width / canvas.clientWidth;
-    const at = [event.offsetX * scale - left, event.offsetY * scale].map((offset) => Math.floor(offset / cell));
-    const pair = byPlace.get(at.join(' '));
-    canvas.title = pair ? `${pair.fromName} → ${pair.toName}: ${health(pair)}` : '';
-  });
-  return canvas;
-}
-
-const health = (pair) =>
-  `${millis(pair.rtt_us)}, ${pair.loss_permille / 10} % lost${pair.cut_off ? ', containers cut off' : ''}`;
-
-// Views: what each is called, wants to know, and shows
-
-const eventRows = (count) => events.slice(0, count).map((event) => [
-  new Date(event.at_us / 1000).toLocaleString(), named(event.host), event.kind,
-  [event.network, event.name].filter(Boolean).join(' / '),
-  event.repeated ? `${event.what} (${event.repeated.times} times)` : event.what, event.by,
-]);
-const EVENTS = ['Time', 'Host', 'Kind', 'Name', 'What happened', 'By'];
-
-const views = {
-  Overview: {
-    wants: ['status', 'members', 'services', 'endpoints', 'usage', 'links', 'spread', 'events'],
-    show() {
-      const members = (last.members ?? []).filter((member) => member.state !== 'left');
-      const failed = members.filter((member) => member.state !== 'alive').length;
-      const endpoints = last.endpoints?.endpoints ?? [];
-      const troubled = endpoints.filter((it) => it.state.state !== 'ready' || it.degraded?.length).length;
-      const services = last.services ?? [];
-      const unserved = services.filter((service) => service.backends?.ready === 0).length;
-      const full = (last.usage?.spaces ?? []).filter((space) => space.percent >= 90).length;
-      const cut = pairs().filter((pair) => pair.cut_off).length;
-      const tile = (view, count, name, bad, what) => make('li', {}, make('a', { href: `#${view}` },
-        make('strong', {}, count), name, make('br'), said(bad ? `${bad} ${what}` : 'all well', bad ? 'bad' : 'good')));
-      return [
-        make('ul', { className: 'tiles' },
-          tile('Hosts', members.length, 'hosts', failed, 'not alive'),
-          tile('Networks', endpoints.length, 'endpoints', troubled, 'not ready'),
-          tile('Services', services.length, 'services', unserved, 'without backends'),
-          tile('Networks', (last.usage?.spaces ?? []).length, 'address ranges', full, 'nearly full'),
-          tile('Hosts', pairs().length, 'paths', cut, 'lose packets')),
-        ...(last.status?.warnings ?? []).map((warning) => make('p', { className: 'bad' }, warning)),
-        make('h2', {}, 'How fast a write spreads'), spread(),
-        make('h2', {}, 'Latest events'), table('Events', EVENTS, eventRows(12)),
-      ];
-    },
-  },
-  Hosts: {
-    wants: ['members', 'links', 'endpoints'],
-    show() {
-      const all = pairs();
-      const counts = Map.groupBy(last.endpoints?.endpoints ?? [], (it) => it.host.id);
-      const isFine = (member) => member.state === 'alive';
-      const members = (last.members ?? []).toSorted((one, other) => isFine(one) - isFine(other) || byName(one, other));
-      const rows = members.map((member) => [
-        named(member), said(member.state, looks[member.state]), member.route ?? member.address,
-        counts.get(member.id)?.length ?? 0, member.is_self ? 'this host' : millis(member.rtt_us),
-      ]);
-      const worst = all.toSorted((one, other) =>
-        other.cut_off - one.cut_off || other.loss_permille - one.loss_permille || (other.rtt_us ?? 0) - (one.rtt_us ?? 0));
-      return [
-        make('h2', {}, 'Paths between hosts'),
-        make('p', { className: 'faint' }, 'From the host of a row to that of a column: the stronger, the slower; red loses packets.'),
-        matrix(all),
-        table('The worst paths', ['From', 'To', '>Round trip', '>Lost', 'Containers'], worst.slice(0, 10).map((pair) => [
-          pair.fromName, pair.toName, millis(pair.rtt_us), `${pair.loss_permille / 10} %`,
-          pair.cut_off ? said('cut off: netdbctl doctor', 'bad') : said('reachable', 'good'),
-        ])),
-        make('h2', {}, 'Hosts'),
-        table('Hosts', ['Name', 'State', 'Address', '>Endpoints', '>Round trip'], rows),
-      ];
-    },
-  },
-  Networks: {
-    wants: ['networks', 'usage', 'endpoints'],
-    show() {
-      const spaces = Map.groupBy(last.usage?.spaces ?? [], (space) => space.network_id);
-      const works = (it) => it.state.state === 'ready' && !it.degraded?.length;
-      const endpoints = (last.endpoints?.endpoints ?? []).toSorted((one, other) => works(one) - works(other));
-      const counts = Map.groupBy(endpoints, (it) => it.network);
-      const rows = (last.networks ?? []).map((network) => {
-        const subnets = (spaces.get(network.id) ?? []).map((space) => make('div', {},
-          `${space.space} `, make('meter', { max: 100, high: 90, value: space.percent, title: `${space.percent} %` }),
-          ` ${space.used} of ${space.size} used`));
-        return [network.name, network.driver, subnets.length ? make('div', {}, subnets) : '–', counts.get(network.id)?.length ?? 0];
-      });
-      return [
-        table('Networks', ['Name', 'Driver', 'Addresses', '>Endpoints'], rows),
-        make('h2', {}, 'Endpoints'),
-        table('Endpoints', ['Network', 'Name', 'Host', 'Addresses', 'Service', 'State'], endpoints.map((it) => [
-          it.network_name, it.name, named(it.host), it.addresses.join(' '), it.backend?.service, stateOf(it),
-        ])),
-      ];
-    },
-  },
-  Services: {
-    wants: ['services', 'endpoints', 'flows'],
-    show() {
-      const serving = (last.endpoints?.endpoints ?? []).filter((it) => it.backend);
-      const rows = (last.services ?? []).map((service) => [
-        service.name, service.network_name, service.vips.join(' ') || '–',
-        service.ports.map(portText).join(' '),
-        service.backends ? `${service.backends.ready} of ${service.backends.all}` : '–', stateOf(service),
-      ]);
-      const { flows = [], uncounted = [] } = last.flows ?? {};
-      const most = Math.max(1, ...flows.map((flow) => flow.bytes_per_s));
-      return [
-        table('Services', ['Name', 'Network', 'Address', 'Ports', '>Backends ready', 'State'], rows),
-        make('h2', {}, 'Backends'),
-        table('Backends', ['Service', 'Name', 'Host', 'Addresses', 'Health', 'State'], serving.map((it) => [
-          it.backend.service, it.name, named(it.host), it.addresses.join(' '),
-          said(it.backend.health, looks[it.backend.health]), stateOf(it),
-        ])),
-        make('h2', {}, 'Who talks to whom'),
-        ...uncounted.map(({ host, why }) => make('p', { className: 'doubtful' }, `${named(host)}: ${why}`)),
-        table('Pairs with traffic', ['Network', 'From', 'To', 'Traffic', '>Connections'], flows.map((flow) => [
-          flow.network, flow.from, flow.to,
-          make('span', {}, make('meter', { max: most, value: flow.bytes_per_s }), ` ${bytes(flow.bytes_per_s)}`),
-          `${(flow.opened_per_1000_s / 1000).toFixed(1)} /s`,
-        ])),
-      ];
-    },
-  },
-  Timeline: {
-    wants: ['events'],
-    show: () => [table('Events of the last day', EVENTS, eventRows(events.length))],
-  },
+// For each cause of `netdbctl doctor`: the headline, and the words on the card of a host.
+const CAUSES = {
+  conntrack: ['The conntrack table is full on %', 'conntrack table full'],
+  address: ['A wrong address is advertised by %', 'wrong address'],
+  copy: ['Hosts share a name, an address or their keys, as seen on %', 'sees a copy'],
+  setting: ['A setting differs from other hosts on %', 'setting differs'],
+  firewall: ['The firewall of % blocks other hosts', 'firewall blocks traffic'],
+  wireguard: ['WireGuard has trouble on %', 'WireGuard trouble'],
+  blocked: ['Containers on % can’t reach other hosts', 'tunnel blocked'],
+  'cut-off': ['No other host answers %', 'cut off'],
+  mtu: ['Large packets get lost at %', 'loses large packets'],
+  checksums: ['Packets have wrong checksums at %', 'wrong checksums'],
+  routes: ['A network overlaps other routes on %', 'routes overlap'],
+  network: ['A network has trouble on %', 'network trouble'],
+  endpoint: ['Containers have no network on %', 'containers without network'],
+  port: ['A published port is taken on %', 'port taken'],
+  container: ['A container lacks a name or port on %', 'container trouble'],
+  disk: ['The disk is full or failing on %', 'disk trouble'],
+  clock: ['The clock is wrong on %', 'wrong clock'],
+  keys: ['Keys or evictions need attention, as seen on %', 'key trouble'],
+  down: ['% $ down', 'down'],
 };
+const namesOf = (ids) => ids.map((id) => hostOf(id).name).sort(collator.compare);
 
-let current = views.Overview;
-let name = 'Overview';
-
-function show() {
-  const focused = document.activeElement?.closest?.('main a')?.getAttribute('href');
-  const silent = new Map(['endpoints', 'links', 'flows'].filter((key) => current.wants.includes(key))
-    .flatMap((key) => last[key]?.silent ?? []).map((who) => [who.id, named(who)]));
-  const missing = silent.size ? [make('p', { className: 'doubtful' }, `No answer from ${[...silent.values()].join(', ')}: down, or of an older release`)] : [];
-  byId('view').replaceChildren(...missing, ...current.show());
-  if (focused) byId('view').querySelector(`a[href="${CSS.escape(focused)}"]`)?.focus();
-}
-
-function choose(wanted) {
-  name = wanted in views ? wanted : 'Overview';
-  current = views[name];
-  for (const link of byId('views').children) {
-    if (link.textContent === name) link.setAttribute('aria-current', 'page');
-    else link.removeAttribute('aria-current');
+function problems() {
+  const all = cluster.problems.map((problem) => {
+    const names = namesOf(problem.hosts);
+    const hosts = names.length > 3 ? count(names.length, 'host') : `${names.length > 1 ? 'hosts' : 'host'} ${listed(names)}`;
+    const title = (CAUSES[problem.cause]?.[0] ?? 'Trouble on %').replace('$', names.length > 1 ? 'are' : 'is').replace('%', () => hosts);
+    const lost = sum(problem.hosts, (id) => hostOf(id).containers?.length ?? 0);
+    const advice = `${count(lost, 'container')} affected. Check that ${names.length > 1 ? 'these machines are' : 'the machine is'} on and connected, and that netnode runs.`;
+    return { ...problem, title: capital(title), lines: problem.cause === 'down' ? [{ what: advice }] : problem.lines };
+  });
+  const [unserved, silent] = [cluster.services.filter((it) => it.all.length && !it.ready), cluster.hosts.filter((host) => host.is_silent)];
+  if (unserved.length) {
+    const title = `No backend is ready for ${listed(unserved.map(({ name }) => name), 'service')}`;
+    const isEffect = unserved.every((it) => it.all.every(({ host }) => host.state === 'failed'));
+    const [lines, commands] = isEffect ? [[{ what: 'all backends are on hosts that are down' }], []] : [[], [{ command: 'netdbctl service ls', hosts: [] }]];
+    all.push({ title, is_fault: true, isEffect, lines, commands });
   }
-  document.title = `${name} – netnode`;
-  show();
-  refresh();
+  if (silent.length) {
+    const title = `No report from ${listed(silent.map(({ name }) => name), 'host')}`;
+    all.push({ title, lines: [{ what: 'netnode there is restarting, can’t be reached from here, or is of an older release' }], commands: [] });
+  }
+  return all;
 }
 
-let round = 0;
+function problemBlock({ title, is_fault: isFault, lines, commands }, isHeadline) {
+  return make('div', { class: `problem ${isFault ? 'bad' : 'doubtful'}` },
+    !isHeadline && make('strong', {}, whole(title)),
+    lines.map(({ host, what }) => make('p', {}, host && make('span', { class: 'faint' }, `${hostOf(host).name} reports: `), whole(host ? what : capital(what)))),
+    commands.map(({ command, hosts }) => make('div', { class: 'command' },
+      make('span', {}, `Run on ${hosts.length ? listed(namesOf(hosts).slice(0, 3)) : 'any host'}${hosts.length > 3 ? ` and ${hosts.length - 3} more` : ''}:`),
+      make('code', {}, command), make('button', { type: 'button', 'data-copy': command, 'aria-label': `Copy ${command}` }, 'Copy'))));
+}
+
+function headline(tone, sign, text) {
+  byId('verdict').className = tone;
+  show('headline', make('span', { 'aria-hidden': 'true' }, `${sign} `), whole(text));
+  document.title = `${sign} ${text} – netnode`;
+}
+
+function showVerdict() {
+  const all = problems();
+  const [faults, warnings] = [all.filter((it) => it.is_fault), all.filter((it) => !it.is_fault)];
+  const isUnsure = cluster.hosts.some((host) => host.is_silent);
+  const others = faults.slice(1).filter((it) => !it.isEffect).length;
+  if (faults.length) headline('bad', '✕', faults[0].title + (others ? `, and ${count(others, 'more problem')}` : ''));
+  else if (cluster.is_examining) headline('waiting', '…', 'Examining the hosts');
+  else if (isUnsure) headline('doubtful', '?', warnings.at(-1).title);
+  else headline('good', '✓', 'All is well');
+  const figures = [[cluster.hosts.length, 'host'], [sum(cluster.hosts, (host) => host.containers.length), 'container'], [cluster.services.length, 'service']];
+  const isOpen = byId('problems').querySelector('details')?.open;
+  show('problems',
+    faults.map((fault, place) => problemBlock(fault, place === 0)),
+    faint(`${figures.map((figure) => count(...figure)).join(' · ')} · seen from ${hostOf(cluster.host).name}`),
+    warnings.length > 0 && make('details', { open: isOpen && 'open' },
+      make('summary', {}, `${count(warnings.length, 'warning')}: ${warnings[0].title}${warnings.length > 1 ? ' …' : ''}`), warnings.map((it) => problemBlock(it))));
+}
+
+// Who talks to whom: callers on the left or on top, and an arrow for both directions of a pair
+
+function conversations(flows) {
+  const pairs = Map.groupBy(flows.filter(({ from, to }) => from !== to), (flow) => [flow.network, ...[flow.from, flow.to].sort()].join(' '));
+  return [...pairs.values()].map((both) => {
+    // Without new connections, the one that sends less is taken for the caller.
+    const [caller] = both.toSorted((one, other) => other.opened_per_1000_s - one.opened_per_1000_s || one.bytes_per_s - other.bytes_per_s);
+    return { ...caller, bytes: sum(both, (flow) => flow.bytes_per_s) };
+  }).sort((one, other) => other.bytes - one.bytes);
+}
+
+// Sorts names into layers. An arrow that skips layers gets a free place in each of them, so it runs behind no box.
+function layersOf(names, edges) {
+  const depth = new Map(names.map((name) => [name, 0]));
+  const descend = (name, path) => {
+    for (const { to } of edges.filter(({ from, to }) => from === name && !path.includes(to) && depth.get(to) < path.length && path.length < 4)) {
+      depth.set(to, path.length);
+      descend(to, [...path, to]);
+    }
+  };
+  for (const name of names) if (!depth.get(name)) descend(name, [name]);
+  edges.forEach((edge, rank) => {
+    const [first, last] = [depth.get(edge.from), depth.get(edge.to)];
+    const skipped = [0, 1, 2, 3].filter((level) => (level - first) * (last - level) > 0).sort((one, other) => (one - other) * (last - first));
+    for (const level of skipped) depth.set(` ${rank} ${level}`, level);
+    edge.route = [edge.from, ...skipped.map((level) => ` ${rank} ${level}`), edge.to];
+  });
+  const layers = [0, 1, 2, 3].map((level) => [...depth.keys()].filter((name) => depth.get(name) === level)).filter((layer) => layer.length);
+  // Each stands beside its callers, so that few arrows cross.
+  const place = new Map();
+  for (const layer of layers) {
+    const beside = (name) => {
+      const callers = edges.map(({ route }) => route[route.indexOf(name) - 1]).filter((caller) => place.has(caller));
+      return sum(callers, (caller) => place.get(caller)) / (callers.length || 1);
+    };
+    layer.sort((one, other) => beside(one) - beside(other)).forEach((name, at) => place.set(name, (at + 0.5) / layer.length));
+  }
+  return layers;
+}
+
+const readiness = ({ all, ready, blocked }) => (blocked ? `${blocked} of ${all.length} blocked` : all.length ? `${ready}/${all.length} ready` : 'no backends');
+const toneOf = ({ all, ready, blocked }) => (!blocked && ready >= 0.9 * all.length ? '' : ready ? 'doubtful' : 'bad');
+
+function talker(box, boxes) {
+  const [network, name] = partsOf(box);
+  if (!network) return make('i', { class: 'passage', 'data-name': box });
+  const service = cluster.services.find((it) => it.name === name && it.network_name === network);
+  const hosts = cluster.hosts.filter((host) => host.containers.some((it) => it.name === name && it.endpoints.some((on) => on.network === network)));
+  const subject = service ? { service: name, network } : hosts.length === 1 ? { container: name, host: hosts[0].name } : { network };
+  const note = service ? readiness(service) : hosts.length ? `on ${listed(hosts.map((host) => host.name), 'host')}` : '';
+  const hasNamesake = [...boxes].some((other) => other !== box && partsOf(other)[1] === name);
+  const tone = service ? toneOf(service) : '';
+  return choice(subject, { class: `talker ${colour(network)} ${tone}`, 'data-name': box, title: `${name}, network ${network}` },
+    make('b', {}, name), hasNamesake && make('small', {}, network), make('small', { class: tone && `said ${tone}` }, note));
+}
+
+let arrows = [];
+function showTalk({ flows, services }) {
+  const [all, boxes] = [conversations(flows), new Set()];
+  arrows = all.filter(({ from, to }) => {
+    const added = [from, to].filter((box) => !boxes.has(box));
+    if (boxes.size + added.length > MOST.talkers * (innerWidth < 700 ? 0.7 : innerWidth > 1800 ? 1.5 : 1)) return false;
+    added.forEach((box) => boxes.add(box));
+    return true;
+  }).slice(0, 2 * MOST.talkers);
+  const layers = layersOf([...boxes].sort(collator.compare), arrows);
+  const rest = services.filter((it) => !boxes.has(`${it.network_name} ${it.name}`)).sort((one, other) => Boolean(toneOf(other)) - Boolean(toneOf(one)));
+  const chips = innerWidth < 700 ? 4 : MOST.chips;
+  byId('talk').querySelector('svg')?.remove();
+  show('talk',
+    arrows.length ? make('div', { class: 'graph' }, layers.map((layer) => make('div', { class: 'layer' }, layer.map((box) => talker(box, boxes)))))
+      : faint('No traffic between containers right now.'),
+    arrows.length > 0 && (view.host || view.container) && faint('Rates are those of whole services.'),
+    all.length > arrows.length && faint(`The busiest ${arrows.length} of ${count(all.length, 'pair')}. Click a service or use the filter for others.`),
+    rest.length > 0 && make('div', { class: 'row' }, make('span', { class: 'faint' }, arrows.length ? 'Other services:' : 'Services:'),
+      rest.slice(0, chips).map((it) => choice({ service: it.name, network: it.network_name }, { class: `pill ${colour(it.network_name)} ${toneOf(it)}` },
+        dot(it.network_name), make('span', {}, it.name), make('small', {}, readiness(it)))),
+      rest.length > chips && make('span', { class: 'faint' }, `and ${rest.length - chips} more${toneOf(rest[chips]) ? '' : ', none in trouble'}`)),
+    cluster.uncounted.length > 0 && faint(`Not counted on ${listed(namesOf(cluster.uncounted.map(({ host }) => host)), 'host')}: ${cluster.uncounted[0].what}`));
+  drawArrows();
+}
+
+function drawArrows() {
+  const graph = byId('talk').querySelector('.graph');
+  if (!graph) return;
+  const boxes = new Map([...graph.querySelectorAll('[data-name]')].map((it) => [it.dataset.name, it]));
+  const isWide = getComputedStyle(graph).flexDirection === 'row';
+  // Points are [along the layers, across them].
+  const point = ([along, across]) => (isWide ? [along, across] : [across, along]);
+  const box = (name) => {
+    const it = boxes.get(name);
+    const [[start, side], [length, breadth]] = [point([it.offsetLeft, it.offsetTop]), point([it.offsetWidth, it.offsetHeight])];
+    return { start, end: start + length, side, breadth };
+  };
+  // The arrows of a box share its side, in the order of their other ends.
+  const port = (name, edge, step) => {
+    const next = ({ route }) => route.includes(name) && route[route.indexOf(name) + step];
+    const all = arrows.filter(next).sort((one, other) => box(next(one)).side - box(next(other)).side);
+    return box(name).side + (box(name).breadth * (all.indexOf(edge) + 1)) / (all.length + 1);
+  };
+  const [lines, labels] = [[], []];
+  const isLost = ({ to }) => boxes.get(to).classList.contains('bad');
+  const label = (edge) => (isLost(edge) ? 'fails' : rate(edge.bytes));
+  const isFree = ([x, y]) => labels.every((it) => Math.abs(it.x - x) > 62 || Math.abs(it.y - y) > 16);
+  for (const edge of arrows) {
+    const width = Math.max(1.5, Math.log10(edge.bytes) - 2) ** 1.25;
+    const hops = edge.route.slice(1).map((name, at) => {
+      const [from, to] = [box(edge.route[at]), box(name)];
+      const [way, isBeside] = [to.start > from.end ? 1 : -1, to.start < from.end && from.start < to.end];
+      const a = [way > 0 || isBeside ? from.end : from.start, port(edge.route[at], edge, 1)];
+      const tip = [way > 0 ? to.start : to.end, port(name, edge, -1)];
+      const b = [tip[0] - way * (6 + width), tip[1]];
+      return { a, b, tip, bend: isBeside ? Math.max(a[0], b[0]) + 50 : (a[0] + b[0]) / 2 };
+    });
+    const d = hops.map(({ a, b, bend }, at) => `${at ? 'L' : 'M'}${point(a)} C${point([bend, a[1]])} ${point([bend, b[1]])} ${point(b)}`).join(' ');
+    const { a, b, tip, bend } = hops.at(-1);
+    lines.push(draw('g', { class: isLost(edge) ? 'lost' : colour(edge.network) }, draw('path', { d, 'stroke-width': width }), draw('path', { d, class: 'moving', 'stroke-width': width }),
+      draw('polygon', { points: [tip, [b[0], b[1] - 3 - width / 2], [b[0], b[1] + 3 + width / 2]].map(point).join(' ') })));
+    // A label takes the first place on its curve that is free.
+    const on = (t) => point([(1 - t) ** 3 * a[0] + 3 * t * (1 - t) * bend + t ** 3 * b[0], a[1] + (b[1] - a[1]) * t * t * (3 - 2 * t)]);
+    const [x, y] = [0.5, 0.35, 0.65].map(on).find(isFree) ?? [];
+    if (x) labels.push({ x, y, text: label(edge) });
+  }
+  const spoken = arrows.map((edge) => `${partsOf(edge.from)[1]} to ${partsOf(edge.to)[1]}: ${label(edge)}`).join('. ');
+  graph.querySelector('svg')?.remove();
+  graph.append(draw('svg', { role: 'img', 'aria-label': spoken }, lines, labels.map(({ x, y, text }) => draw('text', { x, y }, text))));
+}
+
+// What runs where: cards for a few hosts and for those in trouble, tiles for many
+
+function trouble(host) {
+  const problem = cluster.problems.find((it) => it.is_fault && it.hosts.includes(host.id));
+  if (problem) return ['bad', CAUSES[problem.cause]?.[1] ?? 'trouble'];
+  if (host.state !== 'alive') return ['doubtful', host.state === 'suspect' ? 'doesn’t answer' : host.state];
+  return host.is_silent ? ['doubtful', 'no report'] : [];
+}
+
+function pill(container, name = container.name, subject = { container: name, host: container.host.name }) {
+  const networks = container.endpoints.map(({ network }) => network);
+  return choice(subject, { class: `pill ${colour(networks[0])} ${container.fault ? 'bad' : ''}`, title: container.fault },
+    networks.map(dot), make('span', {}, name), container.fault && make('small', {}, container.fault.split(':')[0]));
+}
+
+function card(host, most) {
+  const [tone, why] = trouble(host);
+  const all = host.containers.toSorted((one, other) => Boolean(other.fault) - Boolean(one.fault));
+  const total = hostOf(host.id).containers.length;
+  return make('article', { class: `host ${tone ?? ''} ${host.state === 'failed' ? 'down' : ''}` },
+    make('p', {}, link({ host: host.name }, {}, host.name), make('small', {}, (all.length < total ? `${all.length} of ` : '') + count(total, 'container'))),
+    why && make('p', { class: 'said' }, `${tone === 'bad' ? '✕' : '?'} ${why}`),
+    make('div', { class: 'row' }, all.slice(0, most).map((it) => pill(it)),
+      all.length > most && link({ host: host.name }, { class: 'faint' }, `and ${all.length - most} more`)));
+}
+
+function tile(host, fullest) {
+  const [tone, why] = trouble(host);
+  const parts = [...Map.groupBy(host.containers, (it) => it.endpoints[0].network)].sort(([one], [other]) => collator.compare(colour(one), colour(other)));
+  const bar = parts.map(([network, all]) => {
+    const part = make('i', { class: colour(network) });
+    part.style.width = `${((100 * all.length) / fullest).toFixed(1)}%`;
+    return part;
+  });
+  const title = [host.name, count(host.containers.length, 'container'), why].filter(Boolean).join(', ');
+  return link({ host: host.name }, { class: `host ${tone ?? ''}`, title, 'aria-label': title },
+    make('span', {}, make('b', {}, host.name), make('small', {}, host.containers.length)), make('span', { class: 'bar' }, bar));
+}
+
+function showHosts({ hosts }) {
+  const isFew = hosts.length <= MOST.cards;
+  const troubled = hosts.filter((host) => trouble(host).length);
+  const cards = isFew ? hosts : troubled.slice(0, 6);
+  const tiles = isFew ? [] : [...troubled.slice(6), ...hosts.filter((host) => !trouble(host).length)];
+  const fullest = tiles.reduce((most, host) => Math.max(most, host.containers.length), 1);
+  show('hosts',
+    make('div', { class: 'cards' }, cards.map((host) => card(host, hosts.length === 1 ? MOST.tiles : MOST.pills))),
+    make('div', { class: 'tiles' }, tiles.slice(0, MOST.tiles).map((host) => tile(host, fullest))),
+    tiles.length > MOST.tiles && faint(`And ${count(tiles.length - MOST.tiles, 'more host')}: use the filter.`),
+    !hosts.length && faint('No host has anything like that.'));
+}
+
+function showLegend() {
+  const networks = cluster.networks.toSorted(byName).sort((one, other) => matches(other.name) - matches(one.name));
+  show('legend', networks.length > 0 && make('span', { class: 'faint' }, 'Networks:'),
+    networks.slice(0, MOST.chips).map(({ name }) => link({ network: name }, { class: `pill ${colour(name)}`, 'aria-current': view.network === name && !view.service && 'true' }, dot(name), make('span', {}, name))),
+    networks.length > MOST.chips && make('span', { class: 'faint' }, `and ${networks.length - MOST.chips} more`),
+    isNarrowed() && make('a', { href: '#', class: 'pill' }, '✕ Show everything'));
+}
+
+// What changed: like events within two minutes make one sentence, and what the verdict or a later event says is left out
+
+const HOST_STATES = { alive: 'came up', failed: 'went down', left: 'left the cluster', restarting: 'restarted' };
+
+function verbOf({ kind, what }) {
+  if (kind === 'host') return HOST_STATES[what] ?? (what === 'suspect' ? null : `: ${what}`);
+  if (/^(degraded|refused|pending)/.test(what) || what === 'opened' || what === 'works again') return null;
+  if (kind !== 'endpoint') return /^(created|removed|updated|changed|evicted)$/.test(what) ? `was ${what}` : `: ${what}`;
+  if (/^(attached|moved here)/.test(what)) return 'joined';
+  return /^(detached|ended)/.test(what) ? 'left' : `: ${what}`;
+}
+
+// No host keeps a history of faults, so the page notes those that come and go while it is open.
+function noteFaults() {
+  if (cluster.is_examining) return;
+  const [before, now] = [cluster.faults, problems().filter((it) => it.is_fault && it.cause !== 'down').map(({ title }) => title)];
+  const note = (name, what) => cluster.events.unshift({ kind: 'fault', name, what, network: name, host: {}, at_us: cluster.now_us });
+  before?.filter((title) => !now.includes(title)).forEach((title) => note(title, 'over'));
+  now.filter((title) => before && !before.includes(title)).forEach((title) => note(title, 'found'));
+  cluster.faults = now;
+}
+
+function sentence(group) {
+  const [{ kind, name, network, verb, by, at_us: at }] = group;
+  if (kind === 'fault') return make('li', {}, verb === ': over' ? make('span', {}, 'Over: ', whole(name)) : said(whole(name), 'bad'), ago(at));
+  const distinct = (of) => [...new Set(group.map(of))].sort(collator.compare);
+  const [names, hosts, noun] = [distinct((it) => it.name), distinct((it) => it.host.name ?? 'a host'), kind === 'endpoint' ? 'container' : kind];
+  const who = names.length > 3 ? count(names.length, noun) : [kind !== 'cluster' && `${capital(noun)}${names.length > 1 ? 's' : ''} `, make('b', {}, whole(listed(names)))];
+  const does = verb.startsWith(':') ? verb : ` ${names.length > 1 ? verb.replace(/^was /, 'were ') : verb}`;
+  const where = kind === 'endpoint' ? `${/joined|left/.test(verb) ? ` network ${network}` : ''} on ${listed(hosts, 'host')}` : '';
+  return make('li', { title: by && `by ${by}` }, make('span', { class: verb === 'went down' && 'said bad' }, who, whole(does + where)), ago(at));
+}
+
+function sentences(isWanted, most) {
+  const groups = [];
+  for (const event of cluster.events.filter(isWanted)) {
+    const it = { ...event, verb: verbOf(event) };
+    const like = groups.find(([first]) => ['kind', 'verb', 'network'].every((key) => first[key] === it[key]) && first.at_us - it.at_us < 120e6);
+    if (like) like.push(it);
+    else if (it.verb && groups.length < most) groups.push([it]);
+  }
+  return groups.length ? groups.map(sentence) : make('li', { class: 'faint' }, 'Nothing in the last day.');
+}
+
+function showEvents({ hosts, has }) {
+  const isAbout = (event) => {
+    if (event.kind === 'host') return !view.service && !view.container && hosts.some(({ name }) => name === event.name);
+    const isThere = (!view.host || event.host.name === view.host) && (!view.network || [event.network, event.name].includes(view.network));
+    const subject = view.container ?? view.service;
+    return isThere && (has(event.network, event.name) || (subject ? event.name === subject : matches(`${event.name} ${event.network} ${event.host.name}`)));
+  };
+  show('events', sentences((event) => !isNarrowed() || isAbout(event), MOST.events));
+}
+
+// Details. `more` has what is asked only while they are open.
+
+let more = {};
+const facts = (all) => make('dl', {}, Object.entries(all).filter(([, value]) => value?.length !== 0 && value)
+  .map(([name, value]) => [make('dt', {}, name), make('dd', {}, value)]));
+const each = (all) => all.map((one) => make('div', {}, one));
+
+function portText({ published, target, protocol, count: ports }) {
+  const numbers = (first) => (ports ? `${first}-${first + ports - 1}` : first);
+  return `${numbers(published)} → ${numbers(target)}/${protocol}`;
+}
+
+function hostDetails(host) {
+  const [tone = 'good', why = 'up'] = trouble(host);
+  const ways = (more.for === host.id ? more.ways ?? [] : []).filter(({ to }) => cluster.byId.has(to))
+    .sort((one, other) => other.cut_off - one.cut_off || other.loss_permille - one.loss_permille || (other.rtt_us ?? 0) - (one.rtt_us ?? 0));
+  const way = (it) => {
+    if (it.cut_off || it.way?.kind === 'none') return said('blocked', 'bad');
+    return [it.way?.by ? `by ${it.way.by.name}` : 'direct', it.loss_permille >= 10 && said(`, ${Math.round(it.loss_permille / 10)} % lost`, 'doubtful')];
+  };
+  return [facts({ State: said(why, tone), Address: host.address, Id: host.id.slice(0, 12) }),
+    ways.length > 0 && [make('h3', {}, ways.length > MOST.ways ? `The worst ${MOST.ways} of its ${ways.length} ways` : 'Ways to other hosts'),
+      make('table', {}, ways.slice(0, MOST.ways).map((it) => make('tr', {},
+        make('td', {}, link({ host: hostOf(it.to).name }, {}, hostOf(it.to).name)), make('td', {}, way(it)), make('td', {}, millis(it.rtt_us)))))]];
+}
+
+function containerDetails({ host, endpoints }) {
+  return [facts({ Host: link({ host: host.name }, {}, host.name) }), endpoints.map((it) => [
+    make('h3', {}, dot(it.network), ` Network ${it.network}`),
+    facts({
+      State: host.state === 'failed' ? said('its host is down', 'bad') : said(it.fault ?? it.note ?? 'ready', it.fault ? 'bad' : it.note ? 'doubtful' : 'good'),
+      Addresses: each(it.addresses), Ports: each(it.published),
+      Serves: it.service && [link({ service: it.service, network: it.network }, {}, it.service), !it.serves && said(' gets no requests', 'doubtful')],
+    })])];
+}
+
+function serviceDetails(it) {
+  return facts({
+    State: it.state.why ? said(it.state.why, 'bad') : said(readiness(it), toneOf(it) || 'good'),
+    Network: link({ network: it.network_name }, {}, it.network_name), Address: each(it.vips), Ports: each(it.ports.map(portText)),
+    Notes: each([...it.degraded ?? [], ...it.notes ?? []]),
+  });
+}
+
+function networkDetails(it) {
+  const spaces = (more.spaces ?? []).filter((space) => space.network_id === it.id);
+  // Nobody runs out of IPv6 addresses.
+  const used = (space) => (Number(space.size) > 2 ** 32 ? `${space.used} used` : said(`${space.used} of ${space.size} used`, space.warning ? 'doubtful' : ''));
+  return facts({
+    Driver: `${it.driver}${it.options?.encrypted ? ', encrypted' : ''}${it.internal ? ', internal' : ''}`,
+    Subnets: each(spaces.map((space) => [space.space, make('br', {}), used(space)])),
+  });
+}
+
+// Of two hosts with one name, the one that is up.
+const chosenHost = () => cluster.hosts.filter(({ name }) => name === view.host).sort((one, other) => (one.state === 'failed') - (other.state === 'failed'))[0];
+
+function showDetails() {
+  const [kind, found, details] = [
+    ['container', chosenHost()?.containers.find(({ name }) => name === view.container), containerDetails],
+    ['host', chosenHost(), hostDetails],
+    ['service', cluster.services.find((it) => it.name === view.service && it.network_name === view.network), serviceDetails],
+    ['network', cluster.networks.find(({ name }) => name === view.network), networkDetails],
+  ].find(([key]) => view[key]) ?? [];
+  byId('details').hidden = !kind;
+  show('details', kind && [link({}, { class: 'close' }, 'Close'), make('h2', { id: 'subject', tabindex: -1 }, `${capital(kind)} ${view[kind]}`),
+    found ? details(found) : faint('It is not there any more.')]);
+}
+
+function showAll() {
+  if (!cluster.byId) return;
+  const narrowed = narrow();
+  byId('picture').className = view.host ? 'hosts-first' : '';
+  showVerdict();
+  showLegend();
+  showDetails();
+  showTalk(narrowed);
+  showHosts(narrowed);
+  showEvents(narrowed);
+}
+
+// Asking: one round at a time, and none while the page is hidden
+
+async function askForMore() {
+  const host = !view.container && chosenHost();
+  if (host && host.state !== 'failed') more = { for: host.id, ways: await get(`/ways?host=${host.id}`) };
+  else if (view.network && !view.service && more.for !== view.network) more = { for: view.network, ...await get('/v1/ipam/usage') };
+}
+
+let timer;
+let isAsking = false;
 async function refresh() {
-  round += 1;
-  const mine = round;
-  const begun = performance.now();
-  const wanted = new Set(['status', ...current.wants.filter((key) => key in paths)]);
-  const answers = await Promise.allSettled([...wanted].map(async (key) => { last[key] = await get(paths[key]); }));
-  if (mine !== round) return;
-  const failed = answers.find((answer) => answer.status === 'rejected');
-  byId('trouble').hidden = !failed;
-  byId('trouble').textContent = failed ? failed.reason.message : '';
-  byId('host').textContent = last.status?.name ?? byId('host').textContent;
-  show();
-  // A large cluster takes a while to answer, and has other things to do.
-  const pause = Math.max(2000, 5 * (performance.now() - begun));
-  setTimeout(() => { if (mine === round) refresh(); }, pause);
+  clearTimeout(timer);
+  if (document.hidden || isAsking) return;
+  isAsking = true;
+  try {
+    learn(...await Promise.all([`/overview?after=${cluster.version}`, '/v1/networks', '/v1/services'].map(get)));
+    noteFaults();
+    document.body.classList.remove('stale');
+    showAll();
+    await askForMore().then(showDetails, () => {});
+  } catch (error) {
+    document.body.classList.add('stale');
+    headline('waiting', '?', 'This page has lost its host');
+    show('problems', make('p', {}, `${capital(error.message)}. Run `, make('code', {}, 'netdbctl dashboard'), ' again, and open its new link.'));
+  }
+  isAsking = false;
+  timer = setTimeout(refresh, cluster.period_ms ?? 2000);
 }
 
-byId('views').append(...Object.keys(views).map((view) => make('a', { href: `#${view}` }, view)));
 addEventListener('hashchange', () => {
-  // Somebody pasted a new link.
-  if (/^#[0-9a-f]{32}$/.test(location.hash)) location.reload();
-  else { choose(location.hash.slice(1)); byId('view').focus(); }
+  const before = secret;
+  readView();
+  if (secret !== before) return location.reload();
+  byId('filter').value = view.q ?? '';
+  more = {};
+  showAll();
+  byId('subject')?.focus();
+  return askForMore().then(showDetails, () => {});
 });
-filter.addEventListener('input', show);
-choose(location.hash.slice(1));
-(async () => {
-  for (;;) {
-    // `refresh` says what is wrong; a stream that ended is opened again.
-    await follow().catch(() => {});
-    events.length = 0;
-    await new Promise((resolve) => setTimeout(resolve, 5000));
-  }
-})();
+byId('filter').addEventListener('input', ({ target }) => {
+  const { q, ...subject } = view;
+  view = { ...subject, q: target.value };
+  history.replaceState(null, '', linkTo(subject));
+  showAll();
+});
+addEventListener('click', ({ target }) => {
+  if (target.dataset.copy) copy(target.dataset.copy, target);
+  if (target.id === 'share') copy(`${location.origin}/#${secret}&${location.hash.slice(1)}`, target);
+});
+addEventListener('keydown', ({ key }) => {
+  if (key === 'Escape' && !byId('details').hidden) location.hash = linkTo({});
+});
+addEventListener('resize', showAll);
+document.addEventListener('visibilitychange', refresh);
+readView();
+byId('filter').value = view.q ?? '';
+refresh();

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
 use futures_util::future::join_all;
-use netdb::{MAX_REQUEST, MemberState, NodeId, Stopped};
+use netdb::{MAX_REQUEST, MemberState, NetDb, NodeId, Stopped};
 use netnode_api::{
     endpoints::{Endpoint, MAX_ALIASES},
     hosts::{AllEndpoints, HostEndpoint, Kind},
@@ -14,7 +14,9 @@ use netnode_api::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{Control, endpoints, journal::Noted, names::Names, problem::Refused};
+use super::{
+    Control, dashboard::report::Have, endpoints, journal::Noted, names::Names, problem::Refused,
+};
 
 /// The topic of these questions.
 const TOPIC: &str = "hosts";
@@ -44,6 +46,10 @@ pub(super) enum Question {
     Flows,
     /// How many writes reached it, by the time that they took.
     Spread,
+    /// Its report to a dashboard, from the part at this place on.
+    Report { have: Have, from: usize },
+    /// Its ways to hosts with an id after this one.
+    Ways { after: String },
 }
 
 /// An endpoint in an answer.
@@ -111,6 +117,13 @@ pub(crate) async fn serve(control: Arc<Control>) {
                 Ok(counts) => page(counts, false),
                 Err(Stopped) => return,
             },
+            Ok(Question::Report { have, from }) => {
+                page(control.report(have).into_iter().skip(from), true)
+            }
+            Ok(Question::Ways { after }) => match control.own_ways().await {
+                Ok(ways) => page(ways.into_iter().filter(|way| way.link.to > after), true),
+                Err(Stopped) => return,
+            },
             Err(_) => Vec::new(),
         };
         // It fails only if the node is stopping.
@@ -139,6 +152,33 @@ fn page<T: Serialize>(items: impl IntoIterator<Item = T>, go_on: bool) -> Vec<u8
     format!("{text}],\"more\":{more}}}").into_bytes()
 }
 
+/// Asks one host for all pages; `None` if it doesn't answer in time. `next` makes the question from the last item so far.
+pub(super) async fn ask_host<T: DeserializeOwned>(
+    db: &NetDb,
+    node: NodeId,
+    next: impl Fn(Option<&T>) -> Question,
+) -> Option<Vec<T>> {
+    let all = async {
+        let (mut all, mut before) = (Vec::new(), Vec::new());
+        for _ in 0..MAX_PAGES {
+            let question = serde_json::to_vec(&next(all.last())).ok()?;
+            // Only a faulty host would make it ask the same again.
+            if question == before {
+                break;
+            }
+            let answer = db.ask(node, TOPIC, question.clone()).await.ok()?;
+            let Page { items, more } = serde_json::from_slice::<Page<T>>(&answer).ok()?;
+            all.extend(items);
+            if !more {
+                break;
+            }
+            before = question;
+        }
+        Some(all)
+    };
+    timeout(PATIENCE, all).await.ok().flatten()
+}
+
 impl Control {
     /// Asks every other member that is up. `own` is this host's answer; `next` makes the question to another one, from the
     /// last item that it gave.
@@ -159,27 +199,10 @@ impl Control {
             let (db, next, node) = (self.db.clone(), next.clone(), info.member.id);
             let is_up = info.state != MemberState::Failed;
             asking.spawn(async move {
-                let all = async {
-                    let (mut all, mut before) = (Vec::new(), Vec::new());
-                    for _ in 0..MAX_PAGES {
-                        let question = serde_json::to_vec(&next(node, all.last())).ok()?;
-                        // Only a faulty host would make it ask the same again.
-                        if question == before {
-                            break;
-                        }
-                        let answer = db.ask(node, TOPIC, question.clone()).await.ok()?;
-                        let Page { items, more } =
-                            serde_json::from_slice::<Page<T>>(&answer).ok()?;
-                        all.extend(items);
-                        if !more {
-                            break;
-                        }
-                        before = question;
-                    }
-                    Some(all)
-                };
-                let all = if is_up { timeout(PATIENCE, all).await.ok().flatten() } else { None };
-                (node, all)
+                (
+                    node,
+                    if is_up { ask_host(&db, node, |last| next(node, last)).await } else { None },
+                )
             });
         }
         answers.extend(asking.join_all().await);

@@ -110,6 +110,7 @@ pub(crate) struct Control {
     wireguard: WireGuard,
     docker: Option<netnode_docker::Config>,
     journal: Journal,
+    examination: dashboard::report::Examination,
     /// When a row was last written to see how it spreads.
     wrote: Arc<Mutex<Option<Instant>>>,
     /// A place for each load of rows.
@@ -139,6 +140,7 @@ impl Control {
             wireguard,
             docker,
             journal,
+            examination: dashboard::report::Examination::default(),
             wrote: Arc::default(),
             loads: Arc::new(Semaphore::new(load::MAX_LOADS)),
             started,

@@ -101,28 +101,35 @@ pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<Al
 pub(super) async fn flows(State(control): State<Arc<Control>>) -> Result<Json<AllFlows>, Refused> {
     let Answers { names, items, silent } =
         control.ask_hosts(control.own_flows(), |_, _| Question::Flows).await?;
-    let (mut all, mut sums) = (AllFlows::default(), BTreeMap::<_, Flow>::new());
+    let mut all = AllFlows::default();
     for (node, counted) in items {
         for one in counted {
             match one {
-                Counted::Flow(flow) => {
-                    let pair = (flow.network.clone(), flow.from.clone(), flow.to.clone());
-                    let none = Flow { bytes_per_s: 0, opened_per_1000_s: 0, ..flow.clone() };
-                    let sum = sums.entry(pair).or_insert(none);
-                    sum.bytes_per_s = sum.bytes_per_s.saturating_add(flow.bytes_per_s);
-                    sum.opened_per_1000_s =
-                        sum.opened_per_1000_s.saturating_add(flow.opened_per_1000_s);
-                }
+                Counted::Flow(flow) => all.flows.push(flow),
                 Counted::Uncounted(why) => {
                     all.uncounted.push(Uncounted { host: names.who(node), why });
                 }
             }
         }
     }
-    all.flows = sums.into_values().collect();
-    all.flows.sort_by_key(|flow| std::cmp::Reverse(flow.bytes_per_s));
+    all.flows = summed(all.flows);
     all.silent = names.all(silent);
     Ok(Json(all))
+}
+
+/// The flows of all hosts by pairs, the busiest first.
+pub(super) fn summed(flows: Vec<Flow>) -> Vec<Flow> {
+    let mut sums = BTreeMap::<_, Flow>::new();
+    for flow in flows {
+        let pair = (flow.network.clone(), flow.from.clone(), flow.to.clone());
+        let none = Flow { bytes_per_s: 0, opened_per_1000_s: 0, ..flow.clone() };
+        let sum = sums.entry(pair).or_insert(none);
+        sum.bytes_per_s = sum.bytes_per_s.saturating_add(flow.bytes_per_s);
+        sum.opened_per_1000_s = sum.opened_per_1000_s.saturating_add(flow.opened_per_1000_s);
+    }
+    let mut all: Vec<Flow> = sums.into_values().collect();
+    all.sort_by_key(|flow| std::cmp::Reverse(flow.bytes_per_s));
+    all
 }
 
 pub(super) async fn spread(

@@ -48,11 +48,15 @@ pub(super) async fn examine(
                 used.iter().flat_map(|(record, has_host)| hidden(&nets, record, *has_host)),
             );
         }
-        let lacking = missing_features().into_iter().flatten();
-        findings.extend(lacking.map(|lack| warning(Cause::Kernel, lack.to_string())));
         findings
     };
     Ok(spawn_blocking(look).await.unwrap_or_default())
+}
+
+/// What the kernel lacks. Finding that out makes a namespace with links, which is too much for every few seconds.
+pub(super) async fn kernel() -> Vec<Finding> {
+    let lacking = spawn_blocking(missing_features).await.into_iter().flatten().flatten();
+    lacking.map(|lack| warning(Cause::Kernel, lack.to_string())).collect()
 }
 
 /// A finding if the kernel's table of connections is full, or nearly.

@@ -287,6 +287,11 @@ impl Endpoints {
         Cause::ALL.map(|cause| (cause, shown.paths.counts.get(&cause).copied().unwrap_or_default()))
     }
 
+    /// What is wrong with the paths to other hosts, as far as their regular tests have found.
+    pub(crate) fn path_advice(&self) -> Vec<Advice> {
+        self.shown.borrow().paths.advice.clone()
+    }
+
     /// The hosts that packets of containers don't get to, or don't come from.
     pub(crate) fn cut_off(&self) -> BTreeSet<NodeId> {
         self.shown.borrow().paths.cut_off.clone()

@@ -87,6 +87,31 @@ impl Browser {
         self.call("POST", "/url", &json!({ "url": url }));
     }
 
+    fn devtools(&self, command: &str, parameters: &Value) {
+        let answer = self.call(
+            "POST",
+            "/goog/cdp/execute",
+            &json!({ "cmd": command, "params": parameters }),
+        );
+        assert!(answer.get("error").is_none(), "{command}: {answer}");
+    }
+
+    /// Has a script run in each page that is opened from now on, before that page's own.
+    pub(crate) fn prepare(&self, script: &str) {
+        self.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": script }));
+    }
+
+    /// Sets the size of the screen, and one preference of its user, such as `("prefers-color-scheme", "dark")`.
+    pub(crate) fn screen(&self, (width, height): (u32, u32), (name, value): (&str, &str)) {
+        let size =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", &size);
+        self.devtools(
+            "Emulation.setEmulatedMedia",
+            &json!({ "features": [{ "name": name, "value": value }] }),
+        );
+    }
+
     /// Runs a script in the page; returns what it returns.
     pub(crate) fn run(&self, script: &str) -> Value {
         self.call("POST", "/execute/sync", &json!({ "script": script, "args": [] }))

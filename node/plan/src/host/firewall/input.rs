@@ -24,7 +24,7 @@ pub const MAX_BARRIERS: usize = 8;
 const ESP: u8 = 50;
 
 /// Packets that a host has to let in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Opening {
     /// To a UDP port.
     Udp(u16),

@@ -2,13 +2,23 @@
 //!
 //! Every user of the host can connect to that port, so the API behind it wants a token, which only the opener gets. It
 //! can read everything but the join token, and change nothing.
+//!
+//! | module | what it owns |
+//! | --- | --- |
+//! | `report` | what each host reports of itself |
+//! | `verdict` | the findings of all hosts as problems |
+//! | `survey` | asking all hosts, and what the page gets |
+
+pub(super) mod report;
+mod survey;
+mod verdict;
 
 use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use axum::{
-    Router,
+    Json, Router,
     body::Bytes,
-    extract::{Request, State, rejection::BytesRejection},
+    extract::{Query, Request, State, rejection::BytesRejection},
     http::{HeaderMap, HeaderValue, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
@@ -22,10 +32,19 @@ use netnode_api::{
     hosts::Kind,
     paths,
 };
-use tokio::{net::TcpListener, sync::watch, time::sleep};
+use serde::Deserialize;
+use tokio::{
+    net::TcpListener,
+    sync::{Mutex, watch},
+    time::sleep,
+};
 
+use self::{report::HostWay, survey::Survey};
 use super::{
-    Control, Server, no_such_method, no_such_path,
+    Control, Server,
+    hosts::{Question, ask_host},
+    names::Names,
+    no_such_method, no_such_path,
     problem::{Refused, body},
     routes, stopped,
     stream::{self, Source, respond, sse_event},
@@ -41,9 +60,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// The files of the page: path, type, text.
 const FILES: [(&str, &str, &str); 3] = [
-    ("/", "text/html; charset=utf-8", include_str!("../../web/index.html")),
-    ("/style.css", "text/css; charset=utf-8", include_str!("../../web/style.css")),
-    ("/page.js", "text/javascript; charset=utf-8", include_str!("../../web/page.js")),
+    ("/", "text/html; charset=utf-8", include_str!("../../../web/index.html")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("../../../web/style.css")),
+    ("/page.js", "text/javascript; charset=utf-8", include_str!("../../../web/page.js")),
 ];
 
 /// Closes the port when the response ends.
@@ -88,7 +107,7 @@ pub(super) async fn open(
     let secret = Payload(secret.to_vec()).to_hex();
     let (close, closed) = watch::channel(false);
     let url = Some(format!("http://127.0.0.1:{port}/#{secret}"));
-    // It ends by itself when it is told to.
+    // It ends by itself when it is reports to.
     let _ = Server::start(listener, router(control.clone(), &secret), closed);
     control.note(Kind::Cluster, "dashboard", None, "opened").await;
     Ok(respond(Open { control, url, close }))
@@ -100,8 +119,13 @@ fn router(control: Arc<Control>, secret: &str) -> Router {
         .into_iter()
         .filter(|route| route.method == "get" && !KEPT_BACK.contains(&route.path));
     let proof: Arc<str> = format!("Bearer {secret}").into();
+    let survey = Arc::new(Mutex::new(Survey::default()));
+    // These two are for the page alone, and change with it.
+    let own = Router::new()
+        .route("/overview", get(move |control, since| overview(control, since, survey)))
+        .route("/ways", get(ways));
     let api = readable
-        .fold(Router::new(), |router, route| router.route(route.path, route.handler))
+        .fold(own, |router, route| router.route(route.path, route.handler))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(middleware::from_fn_with_state(proof, check))
@@ -110,6 +134,40 @@ fn router(control: Arc<Control>, secret: &str) -> Router {
         router.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }))
     });
     page.fallback_service(api).layer(middleware::map_response(guarded))
+}
+
+/// The version of the overview that a page has.
+#[derive(Deserialize)]
+struct Since {
+    after: u64,
+}
+
+async fn overview(
+    State(control): State<Arc<Control>>,
+    Query(Since { after }): Query<Since>,
+    survey: Arc<Mutex<Survey>>,
+) -> Result<Response, Refused> {
+    Ok(Json(survey.lock().await.overview(&control, after).await?).into_response())
+}
+
+#[derive(Deserialize)]
+struct OfHost {
+    host: String,
+}
+
+/// The ways from one host to all others; none if it doesn't answer.
+async fn ways(
+    State(control): State<Arc<Control>>,
+    Query(OfHost { host }): Query<OfHost>,
+) -> Result<Json<Vec<HostWay>>, Refused> {
+    let node = Names::ask(&control.db).await?.find(&host)?;
+    if node == control.db.id() {
+        return Ok(Json(control.own_ways().await?));
+    }
+    let next = |last: Option<&HostWay>| Question::Ways {
+        after: last.map(|last| last.link.to.clone()).unwrap_or_default(),
+    };
+    Ok(Json(ask_host(&control.db, node, next).await.unwrap_or_default()))
 }
 
 /// Lets only requests through that know the secret.

@@ -1,0 +1,166 @@
+//! What a host reports to a dashboard: all in one answer, and its endpoints only if they have changed.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use netdb::Stopped;
+use netnode_api::{
+    endpoints::{Endpoint, EndpointState},
+    traffic::HostLink,
+    wireguard::Way,
+};
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use crate::{
+    control::{Control, docker, endpoints, find, journal::Noted, traffic::Counted, wireguard},
+    doctor::{self, passive::ReportedFinding},
+};
+
+/// A host examines itself again when it is asked and its findings are older than this.
+const FRESH: Duration = Duration::from_secs(3);
+/// Findings of a dashboard that was open earlier are not shown.
+const STALE: Duration = Duration::from_secs(40);
+/// The most findings, flows and blocked hosts in one report.
+const MAX_LISTED: usize = 64;
+
+/// What a dashboard has of a host already.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(in crate::control) struct Have {
+    /// The hash over its endpoints.
+    pub(super) endpoints: Option<u64>,
+    /// The number of its latest event; older ones than `since_us` are not wanted, nor more than `most`.
+    pub(super) event: u64,
+    pub(super) since_us: u64,
+    pub(super) most: usize,
+}
+
+/// One part of a report.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::control) enum Part {
+    /// It has no findings yet, since nobody has asked for long.
+    Examining,
+    Finding(ReportedFinding),
+    /// Packets of containers get lost between it and this node.
+    CutOff(String),
+    Counted(Counted),
+    Event(Noted),
+    /// Its endpoints have changed, and all follow.
+    Endpoints,
+    Endpoint(Brief),
+}
+
+/// An endpoint as the page shows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::control) struct Brief {
+    name: String,
+    network: String,
+    addresses: Vec<String>,
+    published: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    service: Option<String>,
+    /// It gets requests of its service.
+    serves: bool,
+    /// Why it does not work.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fault: Option<String>,
+    /// What else is not as it should be.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
+}
+
+impl From<Endpoint> for Brief {
+    fn from(it: Endpoint) -> Self {
+        let is_ready = it.state == EndpointState::Ready;
+        let is_faulty =
+            !it.works && !matches!(it.state, EndpointState::Ready | EndpointState::Pending(_));
+        let state = (!is_ready || !it.degraded.is_empty()).then(|| find::state(&it));
+        let (fault, note) = if is_faulty { (state, None) } else { (None, state) };
+        let serves = it.backend.as_ref().is_some_and(|backend| {
+            (is_ready || it.works) && backend.health == "healthy" && backend.state == "ready"
+        });
+        let Endpoint { name, network, network_name, addresses, published, backend, .. } = it;
+        let (network, service) = (network_name.unwrap_or(network), backend.map(|it| it.service));
+        Self { name, network, addresses, published, service, serves, fault, note }
+    }
+}
+
+/// The way from a host to another.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::control) struct HostWay {
+    #[serde(flatten)]
+    pub(in crate::control) link: HostLink,
+    way: Option<Way>,
+}
+
+/// This host's latest findings. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(in crate::control) struct Examination(Arc<Mutex<Examined>>);
+
+#[derive(Debug, Default)]
+struct Examined {
+    latest: Option<(Instant, Vec<ReportedFinding>)>,
+    is_running: bool,
+}
+
+impl Control {
+    /// The parts of this host's report, each with its place.
+    pub(in crate::control) fn report(&self, have: Have) -> Vec<(usize, Part)> {
+        let mut parts: Vec<Part> = match self.findings() {
+            Some(findings) => findings.into_iter().take(MAX_LISTED).map(Part::Finding).collect(),
+            None => vec![Part::Examining],
+        };
+        let cut_off = self.endpoints.cut_off().into_iter().take(MAX_LISTED);
+        parts.extend(cut_off.map(|node| Part::CutOff(node.to_string())));
+        parts.extend(self.own_flows().into_iter().take(MAX_LISTED).map(Part::Counted));
+        let events = self.journal.since(have.event, have.since_us, have.most);
+        parts.extend(events.into_iter().map(Part::Event));
+        let own: Vec<Brief> = endpoints::all(self).into_iter().map(Brief::from).collect();
+        if have.endpoints != Some(hash_of(&own)) {
+            parts.push(Part::Endpoints);
+            parts.extend(own.into_iter().map(Part::Endpoint));
+        }
+        parts.into_iter().enumerate().collect()
+    }
+
+    /// The latest findings. An examination takes seconds if endpoints are in trouble, so nobody waits for it.
+    fn findings(&self) -> Option<Vec<ReportedFinding>> {
+        let mut state = self.examination.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let age = state.latest.as_ref().map_or(Duration::MAX, |(at, _)| at.elapsed());
+        if age > FRESH && !std::mem::replace(&mut state.is_running, true) {
+            tokio::spawn(self.clone().examine());
+        }
+        state.latest.as_ref().filter(|_| age < STALE).map(|(_, findings)| findings.clone())
+    }
+
+    async fn examine(self) {
+        let of_endpoints = doctor::endpoints::examine(|| endpoints::all(&self));
+        let (of_endpoints, of_docker) = tokio::join!(of_endpoints, docker::findings(&self));
+        let parts = (&self.networks, &self.endpoints, &self.wireguard);
+        let found =
+            doctor::passive::examine(&self.db, parts, [of_endpoints, of_docker].concat()).await;
+        let latest = found.ok().map(|mut findings| {
+            findings.sort_by_key(|it| !it.finding.is_fault);
+            (Instant::now(), findings)
+        });
+        *self.examination.0.lock().unwrap_or_else(PoisonError::into_inner) =
+            Examined { latest, is_running: false };
+    }
+
+    /// The ways from this host to others, by their ids.
+    pub(in crate::control) async fn own_ways(&self) -> Result<Vec<HostWay>, Stopped> {
+        let (shown, members) = (self.wireguard.shown(), self.db.members().await?);
+        let way = |link: HostLink| {
+            let way = link.to.parse().ok().and_then(|to| wireguard::way(&shown, to, &members));
+            HostWay { link, way }
+        };
+        Ok(self.own_links().await?.into_iter().map(way).collect())
+    }
+}
+
+pub(super) fn hash_of(endpoints: &[Brief]) -> u64 {
+    SipHasher13::new().hash(&serde_json::to_vec(endpoints).unwrap_or_default())
+}

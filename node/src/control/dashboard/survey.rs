@@ -1,0 +1,244 @@
+//! What a dashboard knows of all hosts. It asks them when a page asks, but no more often than its period, however many pages are
+//! open; and a page gets only the endpoints and events that are new to it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use netdb::{MemberState, NodeId, Stopped};
+use netnode_api::{
+    hosts::{HostEvent, Kind},
+    node,
+    traffic::Flow,
+};
+use serde::Serialize;
+
+use super::{
+    report::{Brief, Have, Part, hash_of},
+    verdict::{self, Found, Line, Problem},
+};
+use crate::control::{
+    Control, convert,
+    hosts::{Answers, Question},
+    journal::is_provisional,
+    traffic::{Counted, summed},
+};
+
+/// The period grows with the hosts, so that the work of asking them stays the same. Beyond the longest, they would stop counting
+/// traffic in between.
+const FOR_EACH_HOST: Duration = Duration::from_millis(40);
+const SHORTEST: Duration = Duration::from_secs(2);
+const LONGEST: Duration = Duration::from_secs(12);
+/// The pause while hosts examine themselves, as a part of the period.
+const SOON: u32 = 4;
+/// How far back events are fetched at first, how many are kept, and the fewest that are taken from one host at a time.
+const HISTORY_US: u64 = 24 * 3600 * 1_000_000;
+const MAX_EVENTS: usize = 500;
+const FEWEST_EVENTS: usize = 20;
+/// The most flows that a page gets, the busiest ones.
+const MAX_FLOWS: usize = 1_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// Counts the rounds of questions.
+    version: u64,
+    next: Option<Instant>,
+    hosts: BTreeMap<NodeId, Surveyed>,
+    /// With the round that brought them.
+    events: VecDeque<(u64, HostEvent)>,
+    latest: Latest,
+}
+
+#[derive(Debug, Default)]
+struct Surveyed {
+    have: Have,
+    endpoints: Vec<Brief>,
+    /// The round in which these changed.
+    changed: u64,
+    shown: Option<Host>,
+}
+
+#[derive(Debug, Serialize)]
+struct Host {
+    id: String,
+    name: String,
+    address: String,
+    state: node::MemberState,
+    /// It is alive, and gave no report.
+    is_silent: bool,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Latest {
+    problems: Vec<Problem>,
+    /// Some host has not examined itself yet.
+    is_examining: bool,
+    flows: Vec<Flow>,
+    uncounted: Vec<Line>,
+}
+
+/// The answer to a page.
+#[derive(Serialize)]
+pub(super) struct Overview<'a> {
+    version: u64,
+    /// When to ask again.
+    period_ms: u64,
+    now_us: u64,
+    host: String,
+    hosts: Vec<ShownHost<'a>>,
+    events: Vec<&'a HostEvent>,
+    #[serde(flatten)]
+    latest: &'a Latest,
+}
+
+#[derive(Serialize)]
+struct ShownHost<'a> {
+    #[serde(flatten)]
+    host: &'a Host,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    endpoints: Option<&'a [Brief]>,
+}
+
+impl Survey {
+    /// What has changed after the round `after`.
+    pub(super) async fn overview(
+        &mut self,
+        control: &Control,
+        after: u64,
+    ) -> Result<Overview<'_>, Stopped> {
+        let now_us = control.now_us().await;
+        if self.next.is_none_or(|next| next <= Instant::now()) {
+            self.ask(control, now_us).await?;
+        }
+        let after = if after > self.version { 0 } else { after };
+        let hosts = self.hosts.values().filter_map(|it| {
+            let endpoints = (it.changed > after).then_some(it.endpoints.as_slice());
+            Some(ShownHost { host: it.shown.as_ref()?, endpoints })
+        });
+        let events = self.events.iter().filter(|(round, _)| *round > after).map(|(_, event)| event);
+        let wait =
+            self.next.map_or(SHORTEST, |next| next.saturating_duration_since(Instant::now()));
+        Ok(Overview {
+            version: self.version,
+            period_ms: convert::millis(wait) + 1,
+            now_us,
+            host: control.db.id().to_string(),
+            hosts: hosts.collect(),
+            events: events.collect(),
+            latest: &self.latest,
+        })
+    }
+
+    async fn ask(&mut self, control: &Control, now_us: u64) -> Result<(), Stopped> {
+        let mut members = control.db.members().await?;
+        members.retain(|info| info.state != MemberState::Left);
+        let (own, most) = (control.db.id(), (MAX_EVENTS / members.len().max(1)).max(FEWEST_EVENTS));
+        let new = Have { since_us: now_us.saturating_sub(HISTORY_US), most, ..Have::default() };
+        let have = self.hosts.iter().map(|(node, it)| {
+            (*node, Have { endpoints: it.have.endpoints, event: it.have.event, ..new })
+        });
+        let have = Arc::new(have.collect::<BTreeMap<_, _>>());
+        let have = move |node| have.get(&node).copied().unwrap_or(new);
+        let report = control.report(Have { most: MAX_EVENTS, ..have(own) });
+        let next = move |node, last: Option<&(usize, Part)>| Question::Report {
+            have: have(node),
+            from: last.map_or(0, |(place, _)| place.saturating_add(1)),
+        };
+        let Answers { names, items, silent } = control.ask_hosts(report, next).await?;
+        let absent = control.endpoints_of_absent(&silent, &BTreeSet::new()).await?;
+
+        // Nothing waits from here on: a page that goes away leaves no round half done.
+        self.version += 1;
+        let (mut before, mut down) = (std::mem::take(&mut self.hosts), BTreeSet::new());
+        for info in &members {
+            let (node, state) = (info.member.id, convert::member_state(info.state));
+            let name = names.of(node).map_or_else(|| node.short(), ToOwned::to_owned);
+            let is_silent = info.state == MemberState::Alive && silent.contains(&node);
+            let host = Host {
+                id: node.to_string(),
+                name,
+                address: info.member.addr.to_string(),
+                state,
+                is_silent,
+            };
+            down.extend((info.state == MemberState::Failed).then(|| node.to_string()));
+            self.hosts.insert(
+                node,
+                Surveyed { shown: Some(host), ..before.remove(&node).unwrap_or_default() },
+            );
+        }
+        self.take_rows(&silent, absent.into_iter().map(|(node, endpoint)| (node, endpoint.into())));
+        self.latest = Latest::default();
+        let mut found = BTreeMap::new();
+        for (node, parts) in items {
+            let parts = parts.into_iter().filter_map(|(_, mut part)| {
+                if let Part::Event(noted) = &mut part {
+                    // No host speaks for another, and members are seen from here.
+                    noted.event.host = names.who(node);
+                    return (node == own || noted.event.kind != Kind::Host).then_some(part);
+                }
+                Some(part)
+            });
+            found.insert(node.to_string(), self.take(node, parts));
+        }
+        self.events.make_contiguous().sort_by_key(|(_, event)| std::cmp::Reverse(event.at_us));
+        self.events.truncate(MAX_EVENTS);
+        self.latest.flows = summed(std::mem::take(&mut self.latest.flows));
+        self.latest.flows.truncate(MAX_FLOWS);
+        self.latest.problems = verdict::problems(&own.to_string(), &found, &down);
+        let period = FOR_EACH_HOST
+            .saturating_mul(u32::try_from(members.len()).unwrap_or(u32::MAX))
+            .clamp(SHORTEST, LONGEST);
+        self.next = Some(
+            Instant::now()
+                + if self.latest.is_examining && self.version < 4 { period / SOON } else { period },
+        );
+        Ok(())
+    }
+
+    /// Of a host that has never reported, the endpoints are those that its rows tell of.
+    fn take_rows(&mut self, silent: &[NodeId], endpoints: impl Iterator<Item = (NodeId, Brief)>) {
+        let mut all: BTreeMap<NodeId, Vec<Brief>> =
+            silent.iter().map(|node| (*node, Vec::new())).collect();
+        endpoints.for_each(|(node, endpoint)| all.entry(node).or_default().push(endpoint));
+        for (node, endpoints) in all {
+            let host = self.hosts.get_mut(&node).filter(|host| host.have.endpoints.is_none());
+            if let Some(host) = host.filter(|host| host.endpoints != endpoints) {
+                (host.endpoints, host.changed) = (endpoints, self.version);
+            }
+        }
+    }
+
+    /// Takes the report of one host.
+    fn take(&mut self, node: NodeId, parts: impl Iterator<Item = Part>) -> Found {
+        let mut found = Found::default();
+        let Some(host) = self.hosts.get_mut(&node) else { return found };
+        for part in parts {
+            match part {
+                Part::Examining => self.latest.is_examining = true,
+                Part::Finding(finding) => found.findings.push(finding),
+                Part::CutOff(other) => drop(found.cut_off.insert(other)),
+                Part::Counted(Counted::Flow(flow)) => self.latest.flows.push(flow),
+                Part::Counted(Counted::Uncounted(what)) => {
+                    self.latest.uncounted.push(Line { host: node.to_string(), what });
+                }
+                Part::Event(noted) if noted.number > host.have.event => {
+                    host.have.event = noted.number;
+                    if !is_provisional(noted.event.kind, &noted.event.name) {
+                        self.events.push_back((self.version, noted.event));
+                    }
+                }
+                Part::Event(_) => {}
+                Part::Endpoints => (host.endpoints, host.changed) = (Vec::new(), self.version),
+                Part::Endpoint(endpoint) => host.endpoints.push(endpoint),
+            }
+        }
+        // Of what has arrived: if the host changed between two pages, the next round mends that.
+        if host.changed == self.version {
+            host.have.endpoints = Some(hash_of(&host.endpoints));
+        }
+        found
+    }
+}

@@ -1,0 +1,283 @@
+//! The dashboard in a real browser: of real hosts, and of a made-up large cluster.
+
+use std::{
+    fs,
+    io::{Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
+    path::PathBuf,
+    process::Command,
+    sync::mpsc::{self, RecvTimeoutError, SyncSender},
+    thread,
+    time::{Duration, Instant},
+};
+
+use netdb_tests::skips::left_out;
+use netnode_api::{endpoints::AttachEndpoint, services::CreateService};
+use serde_json::json;
+
+use crate::{
+    browser::Browser,
+    daemon::{Daemon, addresses, members, serving, until, until_known},
+    lab::{Lab, by_hand, inside},
+};
+
+const ENTER: &str = "\u{e007}";
+const ESCAPE: &str = "\u{e00c}";
+const LIGHT: (&str, &str) = ("prefers-color-scheme", "light");
+const DARK: (&str, &str) = ("prefers-color-scheme", "dark");
+const DESK: (u32, u32) = (1280, 480);
+/// Containers: name, host, network, service.
+const SHOP: [(&str, usize, &str, Option<&str>); 7] = [
+    ("proxy", 0, "front", None),
+    ("web-1", 0, "front", Some("web")),
+    ("web-2", 1, "front", Some("web")),
+    ("api-1", 1, "back", Some("api")),
+    ("api-2", 2, "back", Some("api")),
+    ("postgres-1", 2, "back", Some("postgres")),
+    ("backup", 0, "back", None),
+];
+/// Who fetches how many bytes from whom, again and again.
+const CALLS: [(&str, &str, usize); 5] = [
+    ("proxy", "web-2", 90_000),
+    ("web-1", "api-1", 30_000),
+    ("api-1", "postgres-1", 8_000),
+    ("backup", "postgres-1", 8_000),
+    ("web-1", "api-2", 30_000),
+];
+
+fn start(test: &str, hosts: u8) -> Option<(Lab, Browser)> {
+    let lab = Lab::new(test, hosts)?;
+    by_hand(&lab.hosts[0].namespace, "ip link set lo up");
+    let browser = Browser::start(&lab.hosts[0].namespace);
+    if browser.is_none() {
+        left_out(test, "chromedriver is not installed");
+    }
+    Some((lab, browser?))
+}
+
+#[test]
+fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
+    let test = "a_browser_shows_what_runs_where_who_talks_and_what_is_wrong";
+    let Some((lab, browser)) = start(test, 3) else { return };
+    let mut daemons = members(&lab, 3);
+    let _calls = open_shop(&lab, &daemons);
+    let opened = daemons[0].ask(daemons[0].client.open_dashboard(0)).unwrap();
+    let secret = opened.url.split_once('#').unwrap().1.to_owned();
+    browser.screen(DESK, LIGHT);
+    browser.open(&opened.url);
+    shows(
+        &browser,
+        &["All is well", "3 hosts · 7 containers · 3 services", "postgres-1", "2/2 ready"],
+    );
+    until("all traffic is shown", || {
+        let spoken =
+            browser.run("return document.querySelector('.graph svg')?.ariaLabel").to_string();
+        ["proxy to web", "web to api", "api to postgres", "backup to postgres"]
+            .iter()
+            .all(|it| spoken.contains(it))
+    });
+    assert!(!browser.run("return location.href").to_string().contains(&secret));
+    browser.picture("dashboard");
+    on_all_screens(&browser, "calm");
+    details(&browser, &opened.url);
+
+    create_as_a_program_called(&daemons[2], "<i>x");
+    until("it says who did it", || {
+        browser.run("return document.querySelector('[title*=\"<i>x\"]') !== null") == true
+    });
+
+    let blocked = &lab.hosts[1].namespace;
+    for words in [
+        "table inet wall",
+        "chain inet wall in { type filter hook input priority 0 ; }",
+        "rule inet wall in udp dport 4789 drop",
+    ] {
+        by_hand(blocked, &format!("nft add {words}"));
+    }
+    // All ends of its tunnels know then, and it is one problem all the same.
+    for daemon in &daemons {
+        daemon.ask(daemon.client.doctor()).unwrap();
+    }
+    shows(
+        &browser,
+        &["The firewall of host n1 blocks other hosts", "Run on n1:", "1 of 2 blocked"],
+    );
+    thread::sleep(Duration::from_secs(6));
+    assert_eq!(
+        browser.run("return document.querySelectorAll('.problem.bad, .host.bad').length"),
+        2
+    );
+    on_all_screens(&browser, "blocked");
+    let command = browser.run("return document.querySelector('[data-copy]').dataset.copy");
+    let mended =
+        inside(blocked, || Command::new("sh").args(["-c", command.as_str().unwrap()]).status());
+    assert!(mended.unwrap().success(), "{command}");
+    for daemon in &daemons {
+        daemon.ask(daemon.client.doctor()).unwrap();
+    }
+    shows(&browser, &["All is well", "Over: The firewall of host n1"]);
+
+    daemons[2].kill();
+    shows(
+        &browser,
+        &["Host n2 is down", "Host n2 went down", "No backend is ready for postgres", "postgres-1"],
+    );
+    on_all_screens(&browser, "dead");
+    daemons[1].ask(daemons[1].client.leave()).unwrap();
+    shows(&browser, &["Host n1 left the cluster"]);
+    assert_eq!(browser.run("return document.querySelectorAll('.host').length"), 2);
+    assert!(!daemons[0].log().contains(&secret));
+    drop(opened);
+    shows(&browser, &["This page has lost its host"]);
+}
+
+/// A click narrows the picture and shows details; keyboard, Back, a sent link and the filter lead there too.
+fn details(browser: &Browser, link: &str) {
+    let containers = || {
+        browser
+            .run("return [...document.querySelectorAll('#hosts .pill')].map((it) => it.innerText)")
+    };
+    browser.click("n1");
+    shows(browser, &["Host n1", "Ways to other hosts", "n2\tdirect"]);
+    assert_eq!(containers(), json!(["api-1", "web-2"]));
+    browser.run("document.querySelector('#hosts .pill').focus()");
+    browser.press(ENTER);
+    shows(
+        browser,
+        &["Container api-1", "Network back", "Container api-1 joined network back on n1"],
+    );
+    assert_eq!(browser.run("return document.activeElement.innerText"), "Container api-1");
+    browser.picture("details");
+    browser.run("history.back()");
+    shows(browser, &["Ways to other hosts"]);
+    browser.open(&format!("{link}&service=api&network=back"));
+    shows(browser, &["Service api"]);
+    assert_eq!(containers(), json!(["api-1", "api-2"]));
+    browser.click("front");
+    shows(browser, &["Network front", " used"]);
+    assert!(!browser.text().contains("18446744"));
+    browser.press(ESCAPE);
+    browser.run("document.getElementById('filter').focus()");
+    browser.press("postgres");
+    until("the filter works", || containers() == json!(["postgres-1"]));
+    browser.click("✕ Show everything");
+    browser.screen(DESK, ("prefers-reduced-motion", "reduce"));
+    until("nothing moves", || browser.run("return document.getAnimations().length") == 0);
+}
+
+#[test]
+fn a_browser_shows_300_hosts_and_rests_while_it_is_hidden() {
+    let Some((lab, browser)) = start("a_browser_shows_300_hosts_and_rests_while_it_is_hidden", 1)
+    else {
+        return;
+    };
+    let daemon = members(&lab, 1).remove(0);
+    let opened = daemon.ask(daemon.client.open_dashboard(0)).unwrap();
+    browser.prepare(&format!(
+        "{}({{ HOSTS: 300, EACH: 34, TROUBLE: 'down' }})",
+        include_str!("crowd.js")
+    ));
+    browser.open(&opened.url);
+    shows(&browser, &["Host node-2 is down", "node-300"]);
+    assert!(browser.run("return document.querySelectorAll('*').length").as_u64().unwrap() < 5_000);
+    on_all_screens(&browser, "crowd");
+    browser.run("Object.defineProperty(document, 'hidden', { value: true }); document.dispatchEvent(new Event('visibilitychange'))");
+    let asked = browser.run("return window.asked");
+    thread::sleep(Duration::from_secs(5));
+    assert_eq!(browser.run("return window.asked"), asked);
+}
+
+/// Nothing is wider than the screen, from a phone to a wall.
+fn on_all_screens(browser: &Browser, name: &str) {
+    for (size, colours) in [((390, 1500), DARK), ((2560, 1300), DARK), ((1280, 1000), LIGHT)] {
+        browser.screen(size, colours);
+        until("it fits the screen", || {
+            browser.run("return document.documentElement.scrollWidth <= innerWidth") == true
+        });
+        browser.picture(&format!("{name}-{}", size.0));
+    }
+}
+
+/// Starts the containers of [`SHOP`]. They call each other until the result is dropped.
+fn open_shop(lab: &Lab, daemons: &[Daemon]) -> SyncSender<()> {
+    for network in ["front", "back"] {
+        daemons[0].create("overlay", network, true);
+        until_known(daemons, network);
+    }
+    for (name, network) in [("web", "front"), ("api", "back"), ("postgres", "back")] {
+        let service = CreateService {
+            name: name.into(),
+            network: network.into(),
+            ..CreateService::default()
+        };
+        daemons[0].ask(daemons[0].client.create_service(&service)).unwrap();
+    }
+    let started = SHOP.map(|(name, host, network, service)| {
+        let sandbox = lab.namespace(name);
+        let wanted =
+            AttachEndpoint { service: service.map(Into::into), ..serving(network, name, &sandbox) };
+        let endpoint = daemons[host].ask(daemons[host].client.attach_endpoint(&wanted)).unwrap();
+        (name, sandbox, SocketAddr::new(addresses(&endpoint)[0], 80))
+    });
+    let find = |wanted| started.iter().find(|(name, ..)| *name == wanted).unwrap();
+    let both = AttachEndpoint { service: None, ..serving("back", "web-1", &find("web-1").1) };
+    daemons[0].ask(daemons[0].client.attach_endpoint(&both)).unwrap();
+    let calls: [(PathBuf, SocketAddr); 5] = CALLS.map(|(from, to, bytes)| {
+        let (_, server, address) = find(to);
+        // A second caller finds it listening.
+        if let Ok(listener) = inside(server, || TcpListener::bind(address)) {
+            // The client may be gone already.
+            thread::spawn(move || {
+                listener
+                    .incoming()
+                    .flatten()
+                    .for_each(|mut it| drop(it.write_all(&vec![0; bytes])));
+            });
+        }
+        (find(from).1.clone(), *address)
+    });
+    let (stop, stopped) = mpsc::sync_channel(0);
+    let patience = Duration::from_millis(200);
+    thread::spawn(move || {
+        while stopped.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
+            for (client, address) in calls.iter().filter(|(client, _)| client.exists()) {
+                // It fails while a host is blocked or dead.
+                let _ = inside(client, || {
+                    let mut stream = TcpStream::connect_timeout(address, patience)?;
+                    stream.set_read_timeout(Some(patience))?;
+                    stream.read_to_end(&mut Vec::new())
+                });
+            }
+        }
+    });
+    stop
+}
+
+fn shows(browser: &Browser, texts: &[&str]) {
+    let missing = || {
+        let text = browser.text().replace('\n', " ");
+        texts.iter().copied().find(|wanted| !text.contains(wanted))
+    };
+    let mut last = None;
+    let end = Instant::now() + Duration::from_secs(30);
+    while Instant::now() < end {
+        last = missing();
+        if last.is_none() {
+            return;
+        }
+        thread::sleep(Duration::from_millis(200));
+    }
+    panic!("{last:?} is not shown: {}", browser.text());
+}
+
+/// The name of the program that asks is shown with what it changed.
+fn create_as_a_program_called(daemon: &Daemon, name: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let program = folder.path().join(name);
+    let real = Command::new("sh").args(["-c", "command -v curl"]).output().unwrap().stdout;
+    fs::copy(String::from_utf8(real).unwrap().trim(), &program).unwrap();
+    let mut asked = Command::new(program);
+    asked.args(["--silent", "--fail", "--unix-socket"]).arg(daemon.socket());
+    asked.args(["--data", r#"{"name":"second","driver":"overlay"}"#, "http://netnode/v1/networks"]);
+    assert!(asked.output().unwrap().status.success());
+}
