@@ -129,6 +129,8 @@ pub(super) struct Dial {
     walk: Option<Walk>,
     /// Whether the two could take turns at the last look.
     could_talk: bool,
+    /// Whether this host had a direct way to a public one then.
+    was_anchored: bool,
 }
 
 /// This host's turn.
@@ -171,7 +173,11 @@ impl Dial {
         pair: &Pair<'_>,
         is_wanted: bool,
     ) -> Option<Time> {
-        if core::mem::replace(&mut self.could_talk, pair.can_talk()) != pair.can_talk() {
+        let is_anchored = pair.unanchored.is_none();
+        // Without its last public host, this one may have no way to most others.
+        let is_stranded = core::mem::replace(&mut self.was_anchored, is_anchored) && !is_anchored;
+        let could_talk = core::mem::replace(&mut self.could_talk, pair.can_talk());
+        if is_stranded || could_talk != pair.can_talk() {
             self.restart(now);
         }
         let due = self.turn.map(|_| Time(0)).or((is_wanted && self.due <= now).then_some(self.due));
