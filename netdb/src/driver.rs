@@ -32,7 +32,7 @@ pub(crate) use self::questions::{MAX_QUESTIONS, NoAnswer};
 pub use self::watches::MAX_WATCHES;
 use self::{
     acks::Acks,
-    backlog::{Backlog, RoundTrips},
+    backlog::{Backlogs, RoundTrips},
     questions::Questions,
     requests::WriteReply,
     synced::Waiters,
@@ -81,7 +81,7 @@ pub(crate) struct Driver {
     acks: Acks,
     questions: Questions,
     topics: Topics,
-    backlog: Backlog<(Write, WriteReply)>,
+    backlogs: Backlogs,
     round_trips: RoundTrips,
     deferred: Vec<(Write, WriteReply)>,
     synced: Waiters,
@@ -121,7 +121,7 @@ impl Driver {
             acks: Acks::default(),
             questions: Questions::default(),
             topics: Topics::default(),
-            backlog: Backlog::new(Instant::now()),
+            backlogs: Backlogs::default(),
             round_trips: RoundTrips::default(),
             deferred: Vec::new(),
             synced: Waiters::default(),

@@ -4,6 +4,8 @@
 //! other writer, not for all that these have to write. Rows of one node are still sent in the order of their sequences, since
 //! a receiver asks for every gap at once.
 //!
+//! Each network has its own backlog, so a slow peer holds back only the networks that it is attached to.
+//!
 //! Must never stop writers for good: a peer that confirms slowly on purpose only slows them to [`LEAST_RATE`].
 
 use std::{
@@ -12,7 +14,10 @@ use std::{
 };
 
 use netdb_core::node::Write;
-use netdb_gossip_core::{gossip::LinkInfo, identity::NodeId};
+use netdb_gossip_core::{
+    gossip::LinkInfo,
+    identity::{Name, NodeId},
+};
 use tokio::time::Instant;
 
 use super::{Driver, requests::WriteReply};
@@ -30,14 +35,30 @@ const QUEUEING: Duration = Duration::from_millis(2);
 const LEAST_IN_FLIGHT: usize = 4;
 /// How long the shortest round trip counts: a route may have changed.
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// The most writes that wait. With a further one, the next in turn is written at once.
+/// The most writes that wait in a network. With a further one, the next in turn is written at once.
 const MAX_WAITING: usize = 65_536;
 
 /// Identifies a writer: a [`Table`](crate::Table) with its clones.
 pub(crate) type WriterId = u64;
 
-/// Writes that wait for their turn.
-pub(super) struct Backlog<T> {
+/// The backlogs of the attached networks.
+#[derive(Default)]
+pub(super) struct Backlogs(BTreeMap<Name, Backlog<(Write, WriteReply)>>);
+
+impl Backlogs {
+    /// The number of writes that wait.
+    pub(super) fn len(&self) -> usize {
+        self.0.values().map(Backlog::len).sum()
+    }
+
+    fn waiting(&self) -> Vec<Name> {
+        let waiting = self.0.iter().filter(|(_, backlog)| backlog.len() > 0);
+        waiting.map(|(name, _)| name.clone()).collect()
+    }
+}
+
+/// Writes of one network that wait for their turn.
+struct Backlog<T> {
     waiting: BTreeMap<WriterId, VecDeque<(usize, T)>>,
     /// The writers that have some, the next one first.
     turns: VecDeque<WriterId>,
@@ -48,7 +69,7 @@ pub(super) struct Backlog<T> {
 }
 
 impl<T> Backlog<T> {
-    pub(super) fn new(now: Instant) -> Self {
+    fn new(now: Instant) -> Self {
         Self {
             waiting: BTreeMap::new(),
             turns: VecDeque::new(),
@@ -58,8 +79,7 @@ impl<T> Backlog<T> {
         }
     }
 
-    /// The number of writes that wait.
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.count
     }
 
@@ -117,28 +137,40 @@ impl Driver {
     /// Makes a write, now or when it is its writer's turn.
     pub(crate) fn write_in_turn(&mut self, writer: WriterId, write: Write, reply: WriteReply) {
         let bytes = OVERHEAD + write.key.len() + write.value.len();
-        if let Some(due) = self.backlog.push(writer, bytes, (write, reply)) {
+        let backlogs = &mut self.backlogs.0;
+        if !backlogs.contains_key(&write.network) {
+            // Only to bound their number: a new one begins with all credit.
+            backlogs
+                .retain(|_, backlog| backlog.len() > 0 || backlog.credited.elapsed() < REMEMBERED);
+        }
+        let backlog =
+            backlogs.entry(write.network.clone()).or_insert_with(|| Backlog::new(Instant::now()));
+        if let Some(due) = backlog.push(writer, bytes, (write, reply)) {
             self.write_due(due);
         }
     }
 
     /// Makes the writes that there is room for. The outputs have to be drained before, and again if this returns true.
     pub(super) fn release_writes(&mut self) -> bool {
-        let waiting = self.backlog.len();
-        if waiting > 0 {
-            let (now, has_room) = (Instant::now(), self.links_have_room());
-            self.backlog.refill(now, has_room);
+        let mut due = Vec::new();
+        for name in self.backlogs.waiting() {
+            let (now, has_room) = (Instant::now(), self.links_have_room(&name));
             self.round_trips.0.retain(|_, (_, at)| now - *at <= REMEMBERED);
-            while let Some(due) = self.backlog.pop() {
-                self.write_due(due);
+            if let Some(backlog) = self.backlogs.0.get_mut(&name) {
+                backlog.refill(now, has_room);
+                due.extend(std::iter::from_fn(|| backlog.pop()));
             }
         }
-        self.backlog.len() < waiting
+        let has_written = !due.is_empty();
+        for write in due {
+            self.write_due(write);
+        }
+        has_written
     }
 
     /// Waits until further writes may be released, if no input comes before; for ever if none waits.
     pub(super) fn next_release(&mut self) -> impl Future<Output = ()> + use<> {
-        let has_room = (self.backlog.len() > 0).then(|| self.links_have_room());
+        let has_room = self.backlogs.waiting().iter().map(|name| self.links_have_room(name)).max();
         async move {
             match has_room {
                 Some(true) => tokio::task::yield_now().await,
@@ -150,8 +182,10 @@ impl Driver {
 
     /// Makes all writes that wait: the node is about to stop.
     pub(super) fn release_all_writes(&mut self) {
-        while let Some(due) = self.backlog.take() {
-            self.write_due(due);
+        for mut backlog in std::mem::take(&mut self.backlogs.0).into_values() {
+            while let Some(due) = backlog.take() {
+                self.write_due(due);
+            }
         }
     }
 
@@ -162,10 +196,12 @@ impl Driver {
         }
     }
 
-    /// Whether no link to a peer that answers has more to send than keeps it busy.
-    fn links_have_room(&mut self) -> bool {
+    /// Whether no link to a peer of this network that answers has more to send than keeps it busy.
+    fn links_have_room(&mut self, network: &Name) -> bool {
         let gossip = self.node.gossip();
-        let used = gossip.queues().filter(|(_, bytes)| *bytes > 0);
+        let used = gossip
+            .queues()
+            .filter(|(peer, bytes)| *bytes > 0 && self.node.is_attached(network, *peer));
         let used = used.filter_map(|(peer, _)| {
             Some((peer, gossip.link(peer).filter(|link| link.responsive)?))
         });

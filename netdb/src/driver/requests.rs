@@ -118,7 +118,7 @@ impl Driver {
         let gossip = self.node.gossip();
         Queues {
             calls: self.commands.len(),
-            callers: self.acks.len() + self.deferred.len() + self.backlog.len(),
+            callers: self.acks.len() + self.deferred.len() + self.backlogs.len(),
             records: self.disk.unsaved(),
             link_bytes: gossip.members().map(|(member, _)| gossip.queued(member.id)).sum(),
             watches: self.watches.behind(),

@@ -11,6 +11,11 @@ use super::{MemberInfo, MemberState, Node, NodeInfo, peers::NO_ADDRESS};
 use crate::presence::Presence;
 
 impl Node {
+    /// Whether a node is attached to a network, as far as this one knows.
+    pub fn is_attached(&self, network: &Name, node: NodeId) -> bool {
+        self.takes_part(network, node)
+    }
+
     /// The state of every known node, this one included, by id.
     pub fn states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
         let absent = self.long_absent().into_iter().map(|node| (node, MemberState::Failed));
