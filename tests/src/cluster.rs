@@ -58,8 +58,18 @@ impl Cluster {
 
     /// Starts a cluster with one node on each of these hosts, and waits until all nodes see each other.
     pub async fn on_hosts(binaries: Binaries, hosts: &[Host], flags: &[&str]) -> Result<Self> {
+        Self::on_hosts_with(binaries, hosts, flags, &[]).await
+    }
+
+    /// The same with options for `netnode init`.
+    pub async fn on_hosts_with(
+        binaries: Binaries,
+        hosts: &[Host],
+        flags: &[&str],
+        init: &[&str],
+    ) -> Result<Self> {
         let places = Places::Hosts(hosts.to_vec().into());
-        let mut cluster = Self::found_at(binaries, places, flags, &[]).await?;
+        let mut cluster = Self::found_at(binaries, places, flags, init).await?;
         for _ in cluster.nodes.len()..hosts.len() {
             cluster.grow().await?;
         }

@@ -22,7 +22,9 @@ fn ranges_outlast_a_host_that_goes_back() {
 
 async fn go_back(Releases { released, current }: Releases) -> Result<()> {
     let hosts = Hosts::new(2)?;
-    let mut cluster = Cluster::on_hosts(current.clone(), &hosts.hosts, FLAGS).await?;
+    // A host can go back only while the cluster follows a version that its release speaks.
+    let init = ["--protocol", "1"];
+    let mut cluster = Cluster::on_hosts_with(current.clone(), &hosts.hosts, FLAGS, &init).await?;
     create_overlay(&cluster.nodes, NETWORK).await?;
     let [new, old] = &mut cluster.nodes[..] else { panic!("two hosts were asked for") };
     say(new, &format!("service create --network {NETWORK} -p {RANGE} turn")).await?;

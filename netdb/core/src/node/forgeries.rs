@@ -2,7 +2,7 @@
 //!
 //! A node passes on only what it has checked. So whoever sends a false signature has made it, and is named.
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::time::Duration;
 
 use netdb_gossip_core::{
@@ -58,8 +58,12 @@ impl Node {
         self.stats.malformed += u64::from(unpacked.is_err());
         let (mut rows, unchecked) = unpacked.ok()?;
         let (mut manifests, mut skipped) = (Vec::new(), Vec::new());
-        for manifest in unchecked {
+        // The keys of a node come only with its first manifest.
+        let mut brought = BTreeMap::new();
+        for mut manifest in unchecked {
             let writer = manifest.statement.writer;
+            manifest.keys = manifest.keys.or_else(|| brought.get(&writer.node).copied());
+            brought.extend(manifest.keys.map(|keys| (writer.node, keys)));
             match self.check_manifest(&network, manifest, &rows) {
                 Verdict::Valid(manifest) => manifests.push(manifest),
                 Verdict::Unknown => skipped.push(writer),
@@ -67,21 +71,17 @@ impl Node {
             }
         }
         skipped.sort_unstable();
-        let (mut is_forged, mut unsigned) = (false, Vec::new());
+        let mut unsigned = Vec::new();
         rows.retain(|Unpacked { entry, .. }| {
             let writer = entry.dot.writer;
             if entry.manifest().is_some() || skipped.binary_search(&writer).is_ok() {
                 return entry.manifest().is_some();
             }
             let counts = self.takes_unsigned(now, &network, &writer);
-            // After an upgrade, honest peers still have unsigned rows that this node no longer takes.
-            is_forged |= !counts && self.signing.since == Some(Since::Founding);
+            // Nobody is blamed: honest peers send those after an upgrade, or if they were taken back to an older release.
             unsigned.extend((!counts).then_some(writer));
             counts
         });
-        if is_forged {
-            return self.blame(now, from);
-        }
         skipped.extend(unsigned);
         for manifest in manifests
             .iter()

@@ -476,7 +476,8 @@ impl Node {
     fn send_on_stream(&mut self, to: NodeId, message: Vec<u8>) -> bool {
         let addr = self.gossip.route(to).or_else(|| Some(self.last_known(to)?.addr));
         // A member that never ran before is answered on the stream that it has opened.
-        let addr = addr.or(self.absences.records.contains_key(&to).then_some(peers::NO_ADDRESS));
+        let is_member = self.admits(to) || self.absences.records.contains_key(&to);
+        let addr = addr.or(is_member.then_some(peers::NO_ADDRESS));
         let addr = addr.filter(|addr| *addr == peers::NO_ADDRESS || self.gossip.may_contact(*addr));
         let addr = addr.filter(|_| !self.gossip.is_silent() && !self.is_dismissed(to));
         match addr {

@@ -39,6 +39,8 @@ pub(super) struct Network {
     /// Whether its `Cluster` writer is marked as [signing](Writer::signing).
     is_upgraded: bool,
     pub(super) audits: super::audits::Audits,
+    /// What this node has added to shared rows since the network is full.
+    pub(super) added: crate::replica::Usage,
     /// The sequence from which this node's `Owner` rows are complete.
     pub(super) complete: Option<u64>,
     pub(super) sync: Sync,
@@ -138,6 +140,7 @@ impl Network {
             own: super::signing::OwnWrites::default(),
             is_upgraded: false,
             audits: BTreeMap::new(),
+            added: crate::replica::Usage::default(),
             complete: None,
             sync: Sync::Behind,
             doubts: 0,

@@ -40,6 +40,7 @@ impl Node {
         let network = self.networks.get(&write.network).ok_or_else(not_attached)?;
         let row = network.replica.row(&write.table, write.lifetime, &write.key, self.id);
         self.check(write, &network.replica, &row)?;
+        self.count_added(write, &row);
         let value = (write.operation != Operation::Delete).then(|| Arc::clone(&write.value));
         let (entry, commit) =
             self.write_row(now, &write.network, row, value, None).ok_or_else(not_attached)?;
@@ -96,7 +97,7 @@ impl Node {
 
     /// Makes a write with stamp `at` or a new one, applies it and queues it for the peers. `None` if
     /// the network is not attached.
-    fn write_row(
+    pub(super) fn write_row(
         &mut self,
         now: Now,
         name: &Name,

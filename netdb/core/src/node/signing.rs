@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::{Node, Phase};
 use crate::{
     entry::{
-        Entry, Lifetime, Writer,
+        Entry, Lifetime, RowKey, Writer,
         manifest::{self, Lists, MAX_NEWS, Manifest, Statement},
     },
     hash::Hash,
@@ -31,7 +31,7 @@ use crate::{
     wire::{self, BatchBuilder, KEYS_COST, MANIFEST_COST},
 };
 
-/// The table of the cluster network that [`Node::publish_signing`] writes to.
+/// The table of tombstones that are written only for their signature.
 const SIGNING: &str = "_signing";
 
 /// Stands in for Ed25519, for simulators: real signatures take most of the time of a thousand nodes. It works out the
@@ -203,8 +203,8 @@ impl Node {
         }
     }
 
-    /// Begins to sign when a running cluster reaches that version. This node's `Owner` rows are written again, so that others
-    /// have a signature for each. Watchers see no event, since no value changes.
+    /// Begins to sign when a running cluster reaches that version. This node's rows and tombstones are written again, so that
+    /// others have a signature for each. Watchers see no event, since no value changes.
     pub(super) fn begin_signing(&mut self, now: Now) {
         if self.signing.is_on() || self.protocol_version().min(self.versions.speaks) < SIGNED_SINCE
         {
@@ -217,9 +217,21 @@ impl Node {
         for name in self.networks.keys().cloned().collect::<Vec<_>>() {
             let Some(network) = self.networks.get_mut(&name) else { continue };
             network.begin_signing(true);
-            let mut own = self.own_rows(&name, generation);
-            own.retain(|_| !matches!(self.phase, Phase::Leaving { .. }));
-            self.write_again(now, &name, own);
+            if matches!(self.phase, Phase::Leaving { .. }) {
+                continue;
+            }
+            let owner = network.writer(self.id, generation, Lifetime::Owner);
+            let held = network.replica.dots(&owner, 0, u64::MAX);
+            let (tombstones, live): (Vec<_>, Vec<_>) =
+                held.cloned().partition(|e| e.is_tombstone());
+            // Others believe a writer's progress only up to a manifest.
+            let needs_one = network.written(Lifetime::Owner) > 0 && live.is_empty();
+            self.write_again(now, &name, tombstones);
+            self.write_again(now, &name, self.own_rows(&name, generation));
+            if let Some(table) = Name::new(SIGNING).ok().filter(|_| needs_one) {
+                let row = RowKey::of(&table, Lifetime::Owner, records::SELF_KEY, self.id);
+                let _ = self.write_row(now, &name, row, None, None);
+            }
         }
         self.publish_signing(now);
     }

@@ -82,6 +82,8 @@ fn no_member_makes_another_leave() {
                 push(&mut net, (LIAR, to), CLUSTER_NETWORK, batch(&entry));
             }
             assert_eq!(net.node(0).presences.state(id), MemberState::Alive);
+            // A host that was taken back to an older release sends unsigned rows, too.
+            assert_eq!(forgers(&net, 0).len(), usize::from(is_signed));
         }
         net.run(SECOND * 10);
         assert!(!was_reborn(&net, OWNER) && net.agree());
@@ -344,4 +346,60 @@ fn a_lowered_version_does_not_end_signatures() {
     assert_eq!(net.node(0).protocol_version(), SIGNED_SINCE);
     net.until(SECOND * 10, Net::agree);
     assert_eq!(forgers(&net, 1), []);
+}
+
+#[test]
+fn rows_that_were_deleted_before_an_upgrade_hold_up_nobody() {
+    for is_expired in [false, true] {
+        let mut net = Net::with(3, |config| config.tombstone_life = MINUTE * 3);
+        net.attach_all();
+        put(&mut net, OWNER, "k", "true");
+        net.run(SECOND * 3);
+        net.write(OWNER, Lifetime::Owner, "k", Operation::Delete, b"").unwrap();
+        net.run(if is_expired { MINUTE * 4 } else { SECOND });
+        assert_eq!(net.call(0, Node::finish_upgrade), Ok(SIGNED_SINCE));
+        net.run(SECOND * 3);
+        net.add(3);
+        net.run(SECOND * 10);
+        net.call(3, |node, now| node.attach(now, &name("net"))).unwrap();
+        net.run(SECOND * 10);
+        assert!(net.node(3).is_synced(&name("net")));
+        assert_eq!(net.node(3).received(&name("net")), net.node(OWNER).received(&name("net")));
+    }
+}
+
+#[test]
+fn shared_rows_that_others_overwrite_do_not_free_a_share_of_a_full_network() {
+    for mut net in clusters(|config| config.max_entries = 30) {
+        for key in (0..100).map(|n| format!("job{n}")) {
+            if net.write(0, Lifetime::Cluster, &key, Operation::Create, b"todo").is_ok() {
+                net.run(DELAY * 5);
+                net.write(OWNER, Lifetime::Cluster, &key, Operation::Update, b"done").unwrap();
+                net.run(DELAY * 5);
+            }
+        }
+        assert_eq!(net.values(0).len(), 40);
+        net.add(3);
+        net.run(SECOND * 10);
+        net.call(3, |node, now| node.attach(now, &name("net"))).unwrap();
+        net.until(SECOND * 10, |net| net.values(3) == net.values(0));
+    }
+}
+
+#[test]
+fn the_keys_of_a_former_member_count_for_all_its_manifests_in_a_batch() {
+    let mut net = Net::signed(3, |_| {});
+    net.attach_all();
+    for key in ["a", "b", "c"] {
+        net.write(OWNER, Lifetime::Cluster, key, Operation::Create, b"1").unwrap();
+        net.run(SECOND);
+    }
+    let replica = &net.node(0).networks[&name("net")].replica;
+    let what = sync::serve::everything(replica).unwrap();
+    let pull = wire::Pull { network: name("net"), id: 1, what };
+    let batch = sync::serve::serve(replica, 0, true, net.now().mono, pull).batch;
+    let (now, node) = (net.now(), net.hosts[LIAR].node.as_mut().unwrap());
+    node.admitted = Shared::default();
+    node.networks.remove(&name("net"));
+    assert_eq!(node.unpack(now, None, &name("net"), batch).unwrap().rows.len(), 3);
 }
