@@ -51,7 +51,7 @@ const ROWS: [&str; 2] = ["wrote row", "deleted row"];
 /// The most characters of a key in an event.
 const MAX_KEY: usize = 64;
 /// The least time between two writes of the file, and the time until the next attempt after one that failed.
-const SAVING: Duration = Duration::from_millis(200);
+const SAVING: Duration = Duration::from_millis(10);
 const SAVING_AGAIN: Duration = Duration::from_secs(10);
 
 tokio::task_local! {

@@ -43,7 +43,7 @@ impl JournalFile {
         Self { path, saved: saved.unwrap_or_default(), lines: None }
     }
 
-    /// Adds the events that it lacks. They survive a kill; a power loss takes those of the last seconds.
+    /// Adds the events that it lacks. They survive a kill from then on; a power loss takes those of the last seconds.
     pub(super) fn save(&mut self, journal: &Journal) -> io::Result<()> {
         let news = journal.since(self.saved, 0, MAX_EVENTS);
         if news.is_empty() {
