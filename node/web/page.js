@@ -16,6 +16,14 @@ function readView() {
   }
   view = Object.fromEntries(new URLSearchParams(rest));
 }
+// A link that is opened in a new tab gets the secret from the open one.
+const tabs = new BroadcastChannel('secret');
+tabs.onmessage = ({ data }) => {
+  if (secret && !data) tabs.postMessage(secret);
+  if (secret || !data) return;
+  sessionStorage.setItem('secret', data);
+  location.reload();
+};
 const linkTo = (subject) => `#${new URLSearchParams({ ...subject, ...(view.q && { q: view.q }) })}`;
 
 async function get(path) {
@@ -42,15 +50,17 @@ const isChosen = (subject) => Object.entries(subject).every(([key, value]) => vi
 const link = (subject, attributes, ...children) => make('a', { href: linkTo(subject), ...attributes }, children);
 const choice = (subject, attributes, ...children) => link(subject, { 'aria-current': isChosen(subject) && 'true', ...attributes }, children);
 
+const focusable = (within) => [...within.querySelectorAll('a, button, summary, [tabindex]')];
+const keyOf = (element) => element.getAttribute('href') ?? element.dataset.copy ?? element.tagName;
+
 // Replaces what an element shows only if that has changed, and keeps the focus where it was.
 function show(id, ...children) {
   const [old, fresh] = [byId(id), make('div', {}, children)];
-  if (old.innerHTML === fresh.innerHTML) return;
-  const focusable = () => [...old.querySelectorAll('a, button, summary, [tabindex]')];
-  const nameOf = (element) => element.getAttribute('href') ?? element.textContent;
-  const focused = old.contains(document.activeElement) && nameOf(document.activeElement);
+  if (old.shown === fresh.innerHTML) return;
+  old.shown = fresh.innerHTML;
+  const focused = old.contains(document.activeElement) && keyOf(document.activeElement);
   old.replaceChildren(...fresh.childNodes);
-  if (focused) focusable().find((element) => nameOf(element) === focused)?.focus({ preventScroll: true });
+  if (focused) focusable(old).find((element) => keyOf(element) === focused)?.focus({ preventScroll: true });
 }
 
 const collator = new Intl.Collator('en', { numeric: true });
@@ -95,26 +105,34 @@ const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: net
 function learn(overview, networks, services) {
   const isAnew = overview.version < cluster.version;
   const events = [...overview.events, ...(isAnew ? [] : cluster.events)];
-  Object.assign(cluster, overview, { networks, skew: overview.now_us / 1000 - Date.now() });
+  Object.assign(cluster, overview, { skew: overview.now_us / 1000 - Date.now() });
   cluster.events = events.sort((one, other) => other.at_us - one.at_us).slice(0, MOST.kept);
+  const namesakes = Map.groupBy(cluster.hosts, ({ name }) => name);
+  for (const host of cluster.hosts) if (namesakes.get(host.name).length > 1) host.name += ` (${host.id.slice(0, 8)})`;
   cluster.hosts.sort(byName);
   cluster.byId = new Map(cluster.hosts.map((host) => [host.id, host]));
-  cluster.colours = new Map(networks.toSorted((one, other) => one.created_us - other.created_us).map(({ name }, place) => [name, place]));
   cluster.endpoints = new Map(cluster.hosts.map((host) => [host.id, host.endpoints ?? cluster.endpoints.get(host.id) ?? []]));
+  // What has been moved off a dead host is not there any more.
+  const living = new Set(cluster.hosts.filter(({ state }) => state !== 'failed').flatMap(({ id }) => cluster.endpoints.get(id).map((it) => it.id)));
   for (const host of cluster.hosts) {
-    // The endpoints of one container have its name.
-    host.containers = [...Map.groupBy(cluster.endpoints.get(host.id), ({ name }) => name)].map(([name, endpoints]) => ({
-      name, endpoints, host, fault: endpoints.find(({ fault }) => fault)?.fault,
-      text: [host.name, name, ...endpoints.flatMap((it) => [it.network, it.service, ...it.addresses])].join(' ').toLowerCase(),
+    const own = cluster.endpoints.get(host.id).filter(({ id }) => host.state !== 'failed' || !living.has(id));
+    host.containers = [...Map.groupBy(own, ({ name, netns }) => `${name} ${netns}`).values()].map((endpoints) => ({
+      name: endpoints[0].name, endpoints, host, fault: endpoints.find(({ fault }) => fault)?.fault,
+      text: [host.name, host.address, ...endpoints.flatMap((it) => [it.name, it.network, it.service, ...it.addresses])].join(' ').toLowerCase(),
     })).sort(byName);
   }
-  const backends = cluster.hosts.flatMap((host) => cluster.endpoints.get(host.id).filter(({ service }) => service).map((it) => ({ ...it, host })));
-  const ofService = Map.groupBy(backends, (it) => `${it.network} ${it.service}`);
-  const blocked = new Set(cluster.problems.filter((it) => it.is_fault && /firewall|blocked|cut-off/.test(it.cause)).flatMap((it) => it.hosts));
+  const endpoints = cluster.hosts.flatMap((host) => host.containers.flatMap((container) => container.endpoints.map((it) => ({ ...it, host }))));
+  const local = new Set(endpoints.map(({ network }) => network)).difference(new Set(networks.map(({ name }) => name)));
+  cluster.networks = [...networks.toSorted((one, other) => one.created_us - other.created_us), ...[...local].map((name) => ({ name, driver: 'local to its host' }))];
+  cluster.colours = new Map(cluster.networks.map(({ name }, place) => [name, place]));
+  const ofService = Map.groupBy(endpoints, (it) => `${it.network} ${it.service}`);
+  const blocked = new Set(cluster.problems.filter((it) => it.blocks).flatMap((it) => it.hosts));
   cluster.services = services.map((service) => {
-    const all = ofService.get(`${service.network_name} ${service.name}`) ?? [];
-    const ready = all.filter((it) => it.serves && it.host.state !== 'failed');
-    return { ...service, all, ready: ready.length, blocked: ready.filter((it) => blocked.has(it.host.id)).length };
+    const reported = ofService.get(`${service.network_name} ${service.name}`) ?? [];
+    const serving = reported.filter((it) => it.serves && it.host.state !== 'failed');
+    // The tables also count backends on hosts that give no report.
+    const [all, ready] = [Math.max(reported.length, service.backends?.all ?? 0), service.backends?.ready ?? serving.length];
+    return { ...service, reported, all, ready, blocked: serving.filter((it) => blocked.has(it.host.id)).length };
   }).sort(byName);
   const boxes = new Map(cluster.hosts.flatMap((host) => host.containers.flatMap(boxesOf)));
   const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${name}`;
@@ -135,6 +153,7 @@ const partsOf = (box) => box.split(/ (.*)/s);
 
 const words = () => (view.q ?? '').toLowerCase().split(/\s+/).filter(Boolean);
 const matches = (text) => words().every((word) => text.toLowerCase().includes(word));
+const isContainer = (it, name, network) => it.name === name && (!network || it.endpoints.some((on) => on.network === network));
 const isNarrowed = () => Boolean(view.q || view.host || view.service || view.network);
 
 function narrow() {
@@ -166,7 +185,7 @@ const CAUSES = {
   setting: ['A setting differs from other hosts on %', 'setting differs'],
   firewall: ['The firewall of % blocks other hosts', 'firewall blocks traffic'],
   wireguard: ['WireGuard has trouble on %', 'WireGuard trouble'],
-  blocked: ['Containers on % can’t reach other hosts', 'tunnel blocked'],
+  blocked: ['Traffic between hosts is blocked at %', 'traffic blocked'],
   'cut-off': ['No other host answers %', 'cut off'],
   mtu: ['Large packets get lost at %', 'loses large packets'],
   checksums: ['Packets have wrong checksums at %', 'wrong checksums'],
@@ -182,26 +201,31 @@ const CAUSES = {
 };
 const namesOf = (ids) => ids.map((id) => hostOf(id).name).sort(collator.compare);
 
+const isSilent = (host) => host.is_silent || host.state === 'suspect' || host.state === 'restarting';
+
+function titled(problem) {
+  const names = namesOf(problem.hosts);
+  const hosts = !names.length ? 'another host' : names.length > 3 ? count(names.length, 'host') : `${names.length > 1 ? 'hosts' : 'host'} ${listed(names)}`;
+  const isDown = problem.cause === 'down';
+  const form = isDown && !problem.is_fault ? 'Only a minority of the hosts is up' : CAUSES[problem.cause]?.[0] ?? 'Trouble on %';
+  const lost = count(sum(problem.hosts, (id) => hostOf(id).containers?.length ?? 0), 'container');
+  const what = `${lost} affected. Check that ${names.length > 1 ? 'these machines are' : 'the machine is'} on and connected, and that netnode runs.`;
+  const title = capital(form.replace('$', names.length > 1 ? 'are' : 'is').replace('%', () => hosts));
+  return { ...problem, title, lines: isDown && problem.is_fault ? [{ what }] : problem.lines };
+}
+
 function problems() {
-  const all = cluster.problems.map((problem) => {
-    const names = namesOf(problem.hosts);
-    const hosts = names.length > 3 ? count(names.length, 'host') : `${names.length > 1 ? 'hosts' : 'host'} ${listed(names)}`;
-    const title = (CAUSES[problem.cause]?.[0] ?? 'Trouble on %').replace('$', names.length > 1 ? 'are' : 'is').replace('%', () => hosts);
-    const lost = sum(problem.hosts, (id) => hostOf(id).containers?.length ?? 0);
-    const advice = `${count(lost, 'container')} affected. Check that ${names.length > 1 ? 'these machines are' : 'the machine is'} on and connected, and that netnode runs.`;
-    return { ...problem, title: capital(title), lines: problem.cause === 'down' ? [{ what: advice }] : problem.lines };
-  });
-  const [unserved, silent] = [cluster.services.filter((it) => it.all.length && !it.ready), cluster.hosts.filter((host) => host.is_silent)];
-  if (unserved.length) {
-    const title = `No backend is ready for ${listed(unserved.map(({ name }) => name), 'service')}`;
-    const isEffect = unserved.every((it) => it.all.every(({ host }) => host.state === 'failed'));
-    const [lines, commands] = isEffect ? [[{ what: 'all backends are on hosts that are down' }], []] : [[], [{ command: 'netdbctl service ls', hosts: [] }]];
-    all.push({ title, is_fault: true, isEffect, lines, commands });
-  }
-  if (silent.length) {
-    const title = `No report from ${listed(silent.map(({ name }) => name), 'host')}`;
-    all.push({ title, lines: [{ what: 'netnode there is restarting, can’t be reached from here, or is of an older release' }], commands: [] });
-  }
+  const all = cluster.problems.map(titled);
+  const add = (subjects, noun, title, rest) => subjects.length
+    && all.push({ title: `${title} ${listed(subjects.map(({ name }) => name), noun)}`, lines: [], commands: [], ...rest });
+  const commands = [{ command: 'netdbctl service ls', hosts: [] }];
+  const unserved = cluster.services.filter((it) => toneOf(it) === 'bad');
+  const isEffect = unserved.every(({ reported }) => reported.length && reported.every(({ host }) => host.state === 'failed'));
+  add(unserved, 'service', 'No backend is ready for', { is_fault: true, isEffect, ...(isEffect ? { lines: [{ what: 'all backends are on hosts that are down' }] } : { commands }) });
+  const clashing = cluster.services.filter(({ state }) => state.state === 'conflict');
+  add(clashing, 'service', 'A conflict hinders', { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
+  add(cluster.services.filter((it) => !it.all), 'service', 'There is no backend for', { commands });
+  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode there is stopped, can’t be reached from here, or is of an older release' }] });
   return all;
 }
 
@@ -210,7 +234,7 @@ function problemBlock({ title, is_fault: isFault, lines, commands }, isHeadline)
     !isHeadline && make('strong', {}, whole(title)),
     lines.map(({ host, what }) => make('p', {}, host && make('span', { class: 'faint' }, `${hostOf(host).name} reports: `), whole(host ? what : capital(what)))),
     commands.map(({ command, hosts }) => make('div', { class: 'command' },
-      make('span', {}, `Run on ${hosts.length ? listed(namesOf(hosts).slice(0, 3)) : 'any host'}${hosts.length > 3 ? ` and ${hosts.length - 3} more` : ''}:`),
+      make('span', {}, `Run on ${hosts.length > 3 ? `${namesOf(hosts).slice(0, 3).join(', ')} and ${hosts.length - 3} more` : listed(namesOf(hosts)) || 'any host'}:`),
       make('code', {}, command), make('button', { type: 'button', 'data-copy': command, 'aria-label': `Copy ${command}` }, 'Copy'))));
 }
 
@@ -223,11 +247,11 @@ function headline(tone, sign, text) {
 function showVerdict() {
   const all = problems();
   const [faults, warnings] = [all.filter((it) => it.is_fault), all.filter((it) => !it.is_fault)];
-  const isUnsure = cluster.hosts.some((host) => host.is_silent);
+  const isUnsure = cluster.hosts.some(isSilent);
   const others = faults.slice(1).filter((it) => !it.isEffect).length;
   if (faults.length) headline('bad', '✕', faults[0].title + (others ? `, and ${count(others, 'more problem')}` : ''));
-  else if (cluster.is_examining) headline('waiting', '…', 'Examining the hosts');
   else if (isUnsure) headline('doubtful', '?', warnings.at(-1).title);
+  else if (cluster.is_examining) headline('waiting', '…', 'Examining the hosts');
   else headline('good', '✓', 'All is well');
   const figures = [[cluster.hosts.length, 'host'], [sum(cluster.hosts, (host) => host.containers.length), 'container'], [cluster.services.length, 'service']];
   const isOpen = byId('problems').querySelector('details')?.open;
@@ -241,7 +265,9 @@ function showVerdict() {
 // Who talks to whom: callers on the left or on top, and an arrow for both directions of a pair
 
 function conversations(flows) {
-  const pairs = Map.groupBy(flows.filter(({ from, to }) => from !== to), (flow) => [flow.network, ...[flow.from, flow.to].sort()].join(' '));
+  // Neighbour discovery and the like go to no container.
+  const isChatter = (flow) => flow.ends.includes('elsewhere') && !flow.opened_per_1000_s && flow.bytes_per_s < 500;
+  const pairs = Map.groupBy(flows.filter((flow) => flow.from !== flow.to && !isChatter(flow)), (flow) => [flow.network, ...[flow.from, flow.to].sort()].join(' '));
   return [...pairs.values()].map((both) => {
     // Without new connections, the one that sends less is taken for the caller.
     const [caller] = both.toSorted((one, other) => other.opened_per_1000_s - one.opened_per_1000_s || one.bytes_per_s - other.bytes_per_s);
@@ -278,16 +304,22 @@ function layersOf(names, edges) {
   return layers;
 }
 
-const readiness = ({ all, ready, blocked }) => (blocked ? `${blocked} of ${all.length} blocked` : all.length ? `${ready}/${all.length} ready` : 'no backends');
-const toneOf = ({ all, ready, blocked }) => (!blocked && ready >= 0.9 * all.length ? '' : ready ? 'doubtful' : 'bad');
+function readiness({ all, ready, blocked, state }) {
+  if (state.state === 'conflict') return 'in conflict';
+  return blocked ? `${blocked} of ${all} blocked` : all ? `${ready}/${all} ready` : 'no backends';
+}
+function toneOf({ all, ready, blocked, state }) {
+  if (all && !ready && !blocked) return 'bad';
+  return !all || blocked || ready < 0.9 * all || state.state === 'conflict' ? 'doubtful' : '';
+}
 
 function talker(box, boxes) {
   const [network, name] = partsOf(box);
   if (!network) return make('i', { class: 'passage', 'data-name': box });
   const service = cluster.services.find((it) => it.name === name && it.network_name === network);
-  const hosts = cluster.hosts.filter((host) => host.containers.some((it) => it.name === name && it.endpoints.some((on) => on.network === network)));
-  const subject = service ? { service: name, network } : hosts.length === 1 ? { container: name, host: hosts[0].name } : { network };
-  const note = service ? readiness(service) : hosts.length ? `on ${listed(hosts.map((host) => host.name), 'host')}` : '';
+  const containers = service ? [] : cluster.hosts.flatMap((host) => host.containers.filter((it) => isContainer(it, name, network)));
+  const subject = service ? { service: name, network } : containers.length === 1 ? subjectOf(containers[0]) : { network };
+  const note = service ? readiness(service) : containers.length ? `on ${listed(containers.map(({ host }) => host.name), 'host')}` : '';
   const hasNamesake = [...boxes].some((other) => other !== box && partsOf(other)[1] === name);
   const tone = service ? toneOf(service) : '';
   return choice(subject, { class: `talker ${colour(network)} ${tone}`, 'data-name': box, title: `${name}, network ${network}` },
@@ -306,7 +338,6 @@ function showTalk({ flows, services }) {
   const layers = layersOf([...boxes].sort(collator.compare), arrows);
   const rest = services.filter((it) => !boxes.has(`${it.network_name} ${it.name}`)).sort((one, other) => Boolean(toneOf(other)) - Boolean(toneOf(one)));
   const chips = innerWidth < 700 ? 4 : MOST.chips;
-  byId('talk').querySelector('svg')?.remove();
   show('talk',
     arrows.length ? make('div', { class: 'graph' }, layers.map((layer) => make('div', { class: 'layer' }, layer.map((box) => talker(box, boxes)))))
       : faint('No traffic between containers right now.'),
@@ -371,12 +402,17 @@ function drawArrows() {
 function trouble(host) {
   const problem = cluster.problems.find((it) => it.is_fault && it.hosts.includes(host.id));
   if (problem) return ['bad', CAUSES[problem.cause]?.[1] ?? 'trouble'];
-  if (host.state !== 'alive') return ['doubtful', host.state === 'suspect' ? 'doesn’t answer' : host.state];
+  if (host.state !== 'alive') return ['doubtful', { suspect: 'doesn’t answer', restarting: 'netnode is stopped' }[host.state] ?? host.state];
   return host.is_silent ? ['doubtful', 'no report'] : [];
 }
 
-function pill(container, name = container.name, subject = { container: name, host: container.host.name }) {
-  const networks = container.endpoints.map(({ network }) => network);
+// The network tells apart containers with one name on one host.
+function subjectOf({ name, host, endpoints }) {
+  return { container: name, host: host.name, ...(host.containers.filter((it) => it.name === name).length > 1 && { network: endpoints[0].network }) };
+}
+
+function pill(container) {
+  const [name, subject, networks] = [container.name, subjectOf(container), container.endpoints.map(({ network }) => network)];
   return choice(subject, { class: `pill ${colour(networks[0])} ${container.fault ? 'bad' : ''}`, title: container.fault },
     networks.map(dot), make('span', {}, name), container.fault && make('small', {}, container.fault.split(':')[0]));
 }
@@ -428,7 +464,7 @@ function showLegend() {
 
 // What changed: like events within two minutes make one sentence, and what the verdict or a later event says is left out
 
-const HOST_STATES = { alive: 'came up', failed: 'went down', left: 'left the cluster', restarting: 'restarted' };
+const HOST_STATES = { alive: 'came up', failed: 'went down', left: 'left the cluster', restarting: 'stopped netnode' };
 
 function verbOf({ kind, what }) {
   if (kind === 'host') return HOST_STATES[what] ?? (what === 'suspect' ? null : `: ${what}`);
@@ -459,12 +495,21 @@ function sentence(group) {
   return make('li', { title: by && `by ${by}` }, make('span', { class: verb === 'went down' && 'said bad' }, who, whole(does + where)), ago(at));
 }
 
+// A host may have been noted before its name was known.
+function withNames(event) {
+  const meant = event.kind === 'host' && /^[0-9a-f]{8}$/.test(event.name) && cluster.hosts.find(({ id }) => id.startsWith(event.name));
+  return { ...event, name: meant?.name ?? event.name, host: cluster.byId.get(event.host.id) ?? event.host };
+}
+
 function sentences(isWanted, most) {
-  const groups = [];
-  for (const event of cluster.events.filter(isWanted)) {
-    const it = { ...event, verb: verbOf(event) };
-    const like = groups.find(([first]) => ['kind', 'verb', 'network'].every((key) => first[key] === it[key]) && first.at_us - it.at_us < 120e6);
-    if (like) like.push(it);
+  const [groups, placed] = [[], new Map()];
+  for (const event of cluster.events.map(withNames).filter(isWanted)) {
+    const [it, subject] = [{ ...event, verb: verbOf(event) }, `${event.kind} ${event.network} ${event.name}`];
+    // An event never stands above a later one of its subject.
+    const isLike = ([first], place) => place >= (placed.get(subject) ?? 0) && ['kind', 'verb', 'network'].every((key) => first[key] === it[key]) && first.at_us - it.at_us < 120e6;
+    const like = groups.findIndex(isLike);
+    if (it.verb) placed.set(subject, like < 0 ? groups.length : like);
+    if (like >= 0) groups[like].push(it);
     else if (it.verb && groups.length < most) groups.push([it]);
   }
   return groups.length ? groups.map(sentence) : make('li', { class: 'faint' }, 'Nothing in the last day.');
@@ -473,6 +518,7 @@ function sentences(isWanted, most) {
 function showEvents({ hosts, has }) {
   const isAbout = (event) => {
     if (event.kind === 'host') return !view.service && !view.container && hosts.some(({ name }) => name === event.name);
+    if (event.kind === 'service' && event.name === view.service) return true;
     const isThere = (!view.host || event.host.name === view.host) && (!view.network || [event.network, event.name].includes(view.network));
     const subject = view.container ?? view.service;
     return isThere && (has(event.network, event.name) || (subject ? event.name === subject : matches(`${event.name} ${event.network} ${event.host.name}`)));
@@ -534,12 +580,11 @@ function networkDetails(it) {
   });
 }
 
-// Of two hosts with one name, the one that is up.
-const chosenHost = () => cluster.hosts.filter(({ name }) => name === view.host).sort((one, other) => (one.state === 'failed') - (other.state === 'failed'))[0];
+const chosenHost = () => cluster.hosts.find(({ name }) => name === view.host);
 
 function showDetails() {
   const [kind, found, details] = [
-    ['container', chosenHost()?.containers.find(({ name }) => name === view.container), containerDetails],
+    ['container', chosenHost()?.containers.find((it) => isContainer(it, view.container, view.network)), containerDetails],
     ['host', chosenHost(), hostDetails],
     ['service', cluster.services.find((it) => it.name === view.service && it.network_name === view.network), serviceDetails],
     ['network', cluster.networks.find(({ name }) => name === view.network), networkDetails],
@@ -553,7 +598,7 @@ function showAll() {
   if (!cluster.byId) return;
   const narrowed = narrow();
   byId('picture').className = view.host ? 'hosts-first' : '';
-  showVerdict();
+  if (!document.body.classList.contains('stale')) showVerdict();
   showLegend();
   showDetails();
   showTalk(narrowed);
@@ -566,38 +611,46 @@ function showAll() {
 async function askForMore() {
   const host = !view.container && chosenHost();
   if (host && host.state !== 'failed') more = { for: host.id, ways: await get(`/ways?host=${host.id}`) };
-  else if (view.network && !view.service && more.for !== view.network) more = { for: view.network, ...await get('/v1/ipam/usage') };
+  else if (view.network && !view.service && !view.container) more = { for: view.network, ...await get('/v1/ipam/usage') };
+}
+
+function showLost(...advice) {
+  document.body.classList.add('stale');
+  headline('waiting', '?', 'This page has lost its host');
+  show('problems', make('p', {}, advice));
 }
 
 let timer;
 let isAsking = false;
 async function refresh() {
+  if (isAsking) return;
   clearTimeout(timer);
-  if (document.hidden || isAsking) return;
+  if (document.hidden) return;
   isAsking = true;
+  timer = setTimeout(showLost, 8000, 'It doesn’t answer. What is shown below is old.');
   try {
     learn(...await Promise.all([`/overview?after=${cluster.version}`, '/v1/networks', '/v1/services'].map(get)));
+    clearTimeout(timer);
     noteFaults();
     document.body.classList.remove('stale');
     showAll();
     await askForMore().then(showDetails, () => {});
   } catch (error) {
-    document.body.classList.add('stale');
-    headline('waiting', '?', 'This page has lost its host');
-    show('problems', make('p', {}, `${capital(error.message)}. Run `, make('code', {}, 'netdbctl dashboard'), ' again, and open its new link.'));
+    showLost(`${capital(error.message)}. Run `, make('code', {}, 'netdbctl dashboard'), ' again, and open its new link.');
   }
+  clearTimeout(timer);
   isAsking = false;
   timer = setTimeout(refresh, cluster.period_ms ?? 2000);
 }
 
-addEventListener('hashchange', () => {
+addEventListener('hashchange', ({ oldURL }) => {
   const before = secret;
   readView();
   if (secret !== before) return location.reload();
   byId('filter').value = view.q ?? '';
   more = {};
   showAll();
-  byId('subject')?.focus();
+  (byId('subject') ?? focusable(byId('picture')).find(({ href }) => href === oldURL))?.focus();
   return askForMore().then(showDetails, () => {});
 });
 byId('filter').addEventListener('input', ({ target }) => {
@@ -616,5 +669,6 @@ addEventListener('keydown', ({ key }) => {
 addEventListener('resize', showAll);
 document.addEventListener('visibilitychange', refresh);
 readView();
+if (!secret) tabs.postMessage('');
 byId('filter').value = view.q ?? '';
 refresh();

@@ -53,7 +53,9 @@ pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<
             let what = format!(
                 "{one} and {other} both advertise {at}: give each its own, by the setting `advertise`"
             );
-            findings.push(fault(Cause::Copy, what));
+            let is_own = [first.member.id, id].contains(&db.id());
+            let place = Some(if is_own { Place::Here } else { Place::There });
+            findings.push(Finding { place, ..fault(Cause::Copy, what) });
         }
         let Some(name) = &info.name else { continue };
         let first: &MemberInfo = names.entry(name).or_insert(info);
@@ -86,7 +88,7 @@ pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Opt
             "the address of {hosts} is not used: loopback, link-local and metadata addresses lead elsewhere from here. Set \
              `advertise` there to an address that all hosts reach"
         );
-        fault(Cause::Address, what)
+        Finding { place: Some(Place::There), ..fault(Cause::Address, what) }
     })
 }
 

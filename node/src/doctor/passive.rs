@@ -1,12 +1,12 @@
-//! What is wrong on this host, as far as that shows without a packet to another one: cheap enough for the dashboard to ask
-//! every host again and again.
+//! What is wrong on this host, as far as that shows without asking all others: cheap enough for the dashboard to ask every host
+//! again and again.
 
 use netdb::{NetDb, Stopped};
 use netnode_api::doctor::Finding;
 use netnode_plan::host::firewall::{Barrier, Opening};
 use serde::{Deserialize, Serialize};
 
-use super::{firewall, host, of_advice, of_node, of_planned, refused::refused_by, wireguard};
+use super::{back, firewall, host, of_advice, of_node, of_planned, refused::refused_by, wireguard};
 use crate::{endpoints::Endpoints, networks::Networks, wireguard::WireGuard};
 
 /// A finding, as hosts tell it to each other.
@@ -57,4 +57,12 @@ pub(crate) async fn examine(
     findings.extend(of_planned(db, (networks, endpoints), &members).await?);
     let others = findings.into_iter().chain(of_containers);
     Ok(rules.chain(others.map(|finding| ReportedFinding { finding, rule: None })).collect())
+}
+
+/// The fault if other hosts can't connect to this one. It asks those after it in the list, so that not all ask the same.
+pub(crate) async fn tcp(db: &NetDb) -> Option<ReportedFinding> {
+    let mut members = db.members().await.ok()?;
+    let own = members.iter().position(|info| info.member.id == db.id());
+    members.rotate_left(own.unwrap_or_default());
+    Some(ReportedFinding { finding: back::reached(db, &members).await?, rule: None })
 }

@@ -297,6 +297,12 @@ impl Endpoints {
         self.shown.borrow().paths.cut_off.clone()
     }
 
+    /// The hosts to which the path has a fault, though small packets pass.
+    pub(crate) fn impaired(&self) -> BTreeSet<NodeId> {
+        let paths = &self.shown.borrow().paths;
+        &paths.faulty - &paths.cut_off
+    }
+
     /// Tests the paths to other hosts again. Returns their number, and what is wrong with them.
     pub(crate) async fn test_paths(&self) -> Result<(usize, Vec<Advice>), Stopped> {
         let (reply, count) = oneshot::channel();

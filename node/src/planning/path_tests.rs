@@ -33,6 +33,8 @@ pub(crate) struct PathFaults {
     pub(crate) degraded: BTreeMap<EndpointId, Vec<String>>,
     /// Hosts that packets don't get to, or don't come from.
     pub(crate) cut_off: BTreeSet<NodeId>,
+    /// Hosts to which the path has any fault.
+    pub(crate) faulty: BTreeSet<NodeId>,
     /// The faults with what to do.
     pub(crate) advice: Vec<Advice>,
     /// What this host has to let in for plain overlays, and for encrypted ones.
@@ -99,6 +101,7 @@ impl PathTests {
         PathFaults {
             degraded: self.degraded(planner),
             cut_off: self.cut_off(),
+            faulty: self.faults.borrow().keys().map(|path| path.node).collect(),
             advice: self.advice(planner),
             openings: [false, true].map(|encrypted| openings(planner.host(), encrypted)),
             counts: self.counts(),

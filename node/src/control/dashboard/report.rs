@@ -1,7 +1,7 @@
 //! What a host reports to a dashboard: all in one answer, and its endpoints only if they have changed.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -23,6 +23,8 @@ use crate::{
 const FRESH: Duration = Duration::from_secs(3);
 /// Findings of a dashboard that was open earlier are not shown.
 const STALE: Duration = Duration::from_secs(40);
+/// How long it is believed that other hosts can connect to this one.
+const REACHED: Duration = Duration::from_secs(20);
 /// The most findings, flows and blocked hosts in one report.
 const MAX_LISTED: usize = 64;
 
@@ -46,6 +48,8 @@ pub(in crate::control) enum Part {
     Finding(ReportedFinding),
     /// Packets of containers get lost between it and this node.
     CutOff(String),
+    /// Some of them get lost or damaged.
+    Impaired(String),
     Counted(Counted),
     Event(Noted),
     /// Its endpoints have changed, and all follow.
@@ -56,7 +60,10 @@ pub(in crate::control) enum Part {
 /// An endpoint as the page shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::control) struct Brief {
+    id: String,
     name: String,
+    /// Endpoints with the same are those of one container.
+    netns: String,
     network: String,
     addresses: Vec<String>,
     published: Vec<String>,
@@ -82,9 +89,11 @@ impl From<Endpoint> for Brief {
         let serves = it.backend.as_ref().is_some_and(|backend| {
             (is_ready || it.works) && backend.health == "healthy" && backend.state == "ready"
         });
-        let Endpoint { name, network, network_name, addresses, published, backend, .. } = it;
+        let Endpoint {
+            id, name, netns, network, network_name, addresses, published, backend, ..
+        } = it;
         let (network, service) = (network_name.unwrap_or(network), backend.map(|it| it.service));
-        Self { name, network, addresses, published, service, serves, fault, note }
+        Self { id, name, netns, network, addresses, published, service, serves, fault, note }
     }
 }
 
@@ -104,6 +113,8 @@ pub(in crate::control) struct Examination(Arc<Mutex<Examined>>);
 struct Examined {
     latest: Option<(Instant, Vec<ReportedFinding>)>,
     is_running: bool,
+    /// When another host could connect to this one.
+    reached: Option<Instant>,
 }
 
 impl Control {
@@ -115,6 +126,8 @@ impl Control {
         };
         let cut_off = self.endpoints.cut_off().into_iter().take(MAX_LISTED);
         parts.extend(cut_off.map(|node| Part::CutOff(node.to_string())));
+        let impaired = self.endpoints.impaired().into_iter().take(MAX_LISTED);
+        parts.extend(impaired.map(|node| Part::Impaired(node.to_string())));
         parts.extend(self.own_flows().into_iter().take(MAX_LISTED).map(Part::Counted));
         let events = self.journal.since(have.event, have.since_us, have.most);
         parts.extend(events.into_iter().map(Part::Event));
@@ -128,7 +141,7 @@ impl Control {
 
     /// The latest findings. An examination takes seconds if endpoints are in trouble, so nobody waits for it.
     fn findings(&self) -> Option<Vec<ReportedFinding>> {
-        let mut state = self.examination.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.examined();
         let age = state.latest.as_ref().map_or(Duration::MAX, |(at, _)| at.elapsed());
         if age > FRESH && !std::mem::replace(&mut state.is_running, true) {
             tokio::spawn(self.clone().examine());
@@ -142,12 +155,24 @@ impl Control {
         let parts = (&self.networks, &self.endpoints, &self.wireguard);
         let found =
             doctor::passive::examine(&self.db, parts, [of_endpoints, of_docker].concat()).await;
-        let latest = found.ok().map(|mut findings| {
+        let mut found = found.ok();
+        let mut reached = self.examined().reached.filter(|at| at.elapsed() < REACHED);
+        // A rule that is missing here explains it already.
+        let unexplained = found.as_mut().filter(|all| all.iter().all(|it| it.rule.is_none()));
+        if let Some(findings) = unexplained.filter(|_| reached.is_none()) {
+            let closed = doctor::passive::tcp(&self.db).await;
+            reached = closed.is_none().then(Instant::now);
+            findings.extend(closed);
+        }
+        let latest = found.map(|mut findings| {
             findings.sort_by_key(|it| !it.finding.is_fault);
             (Instant::now(), findings)
         });
-        *self.examination.0.lock().unwrap_or_else(PoisonError::into_inner) =
-            Examined { latest, is_running: false };
+        *self.examined() = Examined { latest, is_running: false, reached };
+    }
+
+    fn examined(&self) -> MutexGuard<'_, Examined> {
+        self.examination.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The ways from this host to others, by their ids.

@@ -220,6 +220,7 @@ impl Survey {
                 Part::Examining => self.latest.is_examining = true,
                 Part::Finding(finding) => found.findings.push(finding),
                 Part::CutOff(other) => drop(found.cut_off.insert(other)),
+                Part::Impaired(other) => drop(found.impaired.insert(other)),
                 Part::Counted(Counted::Flow(flow)) => self.latest.flows.push(flow),
                 Part::Counted(Counted::Uncounted(what)) => {
                     self.latest.uncounted.push(Line { host: node.to_string(), what });

@@ -13,11 +13,12 @@ use crate::doctor::passive::ReportedFinding;
 const MAX_LINES: usize = 3;
 const MAX_TEXT: usize = 300;
 
-/// What a host has found, and the hosts that its containers can't reach.
+/// What a host has found, and the hosts that its containers can't reach, or not well.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) findings: Vec<ReportedFinding>,
     pub(super) cut_off: BTreeSet<String>,
+    pub(super) impaired: BTreeSet<String>,
 }
 
 /// One cause. Hosts are named by their ids.
@@ -25,7 +26,10 @@ pub(super) struct Found {
 pub(super) struct Problem {
     cause: Cause,
     is_fault: bool,
+    /// Those that have the cause; none if only others report it.
     hosts: BTreeSet<String>,
+    /// It cuts containers on these hosts off.
+    blocks: bool,
     lines: Vec<Line>,
     commands: Vec<Command>,
 }
@@ -57,7 +61,7 @@ pub(super) fn problems(
     {
         causes.entry((!it.finding.is_fault, it.finding.cause)).or_default().push((host, it));
     }
-    let centres = centres(found);
+    let (centres, impaired) = (centres(found, |of| &of.cut_off), centres(found, |of| &of.impaired));
     if !centres.is_empty() && centres.is_subset(down) {
         // Tunnels to a dead host lose packets, too.
         causes.remove(&(false, Cause::Blocked));
@@ -74,6 +78,7 @@ pub(super) fn problems(
         cause: Cause::Down,
         is_fault: true,
         hosts: down.clone(),
+        blocks: false,
         lines: Vec::new(),
         commands: vec![Command {
             command: "systemctl status netnode".to_owned(),
@@ -81,19 +86,29 @@ pub(super) fn problems(
         }],
     });
     let causes = causes.into_iter().filter(|(_, reports)| !reports.is_empty());
-    let mut all: Vec<_> = causes
-        .map(|((is_warning, cause), reports)| problem(own, (cause, !is_warning), reports, &centres))
-        .collect();
+    let all = causes.map(|((is_warning, cause), reports)| {
+        let centres = match cause {
+            Cause::Firewall | Cause::Blocked | Cause::Setting => &centres,
+            Cause::Mtu => &impaired,
+            _ => &BTreeSet::new(),
+        };
+        let problem = problem(own, (cause, !is_warning), nearest(reports, centres));
+        Problem { blocks: cause != Cause::Mtu && !problem.hosts.is_disjoint(centres), ..problem }
+    });
+    let mut all: Vec<_> = all.collect();
     // A firewall that drops gossip is why its host seems dead.
     let place = all.iter().take_while(|it| it.is_fault && it.cause <= Cause::Firewall).count();
     all.splice(place..place, dead);
     all
 }
 
-/// The hosts that most blocked tunnels have in common.
-fn centres(found: &BTreeMap<String, Found>) -> BTreeSet<String> {
+/// The hosts that most of these faulty paths have in common.
+fn centres(
+    found: &BTreeMap<String, Found>,
+    others: fn(&Found) -> &BTreeSet<String>,
+) -> BTreeSet<String> {
     let ends =
-        found.iter().flat_map(|(host, of)| of.cut_off.iter().map(move |other| (host, other)));
+        found.iter().flat_map(|(host, of)| others(of).iter().map(move |other| (host, other)));
     let pairs: BTreeSet<_> = ends.map(|(one, other)| (one.min(other), one.max(other))).collect();
     let mut counts = BTreeMap::<&String, usize>::new();
     for host in pairs.into_iter().flat_map(<[_; 2]>::from) {
@@ -103,21 +118,23 @@ fn centres(found: &BTreeMap<String, Found>) -> BTreeSet<String> {
     counts.into_iter().filter(|(_, count)| count * 2 > most).map(|(host, _)| host.clone()).collect()
 }
 
-fn problem(
-    own: &str,
-    (cause, is_fault): (Cause, bool),
-    mut reports: Reports<'_>,
-    centres: &BTreeSet<String>,
-) -> Problem {
-    // Both ends of a path report its fault: the end that has the cause speaks for all.
-    if reports.iter().any(|(_, it)| it.rule.is_some()) {
-        reports.retain(|(_, it)| it.rule.is_some());
-    } else if matches!(cause, Cause::Firewall | Cause::Blocked | Cause::Setting)
-        && reports.iter().any(|(host, _)| centres.contains(*host))
-    {
-        reports.retain(|(host, _)| centres.contains(*host));
-    }
-    let hosts: BTreeSet<String> = reports.iter().map(|(host, _)| (*host).clone()).collect();
+/// Both ends of a path report its fault, and all hosts that of a member: who has the cause speaks for all.
+fn nearest<'a>(mut reports: Reports<'a>, centres: &BTreeSet<String>) -> Reports<'a> {
+    let mut prefer = |is_near: &dyn Fn(&(&String, &ReportedFinding)) -> bool| {
+        if reports.iter().any(is_near) {
+            reports.retain(is_near);
+        }
+    };
+    prefer(&|(_, it)| it.rule.is_some());
+    prefer(&|(_, it)| it.finding.place != Some(Place::There));
+    prefer(&|(host, _)| centres.contains(*host));
+    reports
+}
+
+fn problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'_>) -> Problem {
+    let here = reports.iter().filter(|(_, it)| it.finding.place != Some(Place::There));
+    let hosts: BTreeSet<String> = here.map(|(host, _)| (*host).clone()).collect();
+    let mut rest: BTreeSet<String> = reports.iter().map(|(host, _)| (*host).clone()).collect();
     let (mut lines, mut commands) =
         (Vec::<Line>::new(), BTreeMap::<String, BTreeSet<String>>::new());
     for (host, ReportedFinding { finding, rule }) in reports {
@@ -128,13 +145,13 @@ fn problem(
         let is_own = host == own && finding.place != Some(Place::There);
         let command = match rule {
             Some(rule) => rule.command(),
-            None => finding.command.clone().filter(|_| is_own),
+            None if is_own => finding.command.clone(),
+            None => finding.is_safe.then(|| "netdbctl doctor --fix".to_owned()),
         };
         if let Some(command) = command {
             commands.entry(command).or_default().insert(host.clone());
         }
     }
-    let mut rest = hosts.clone();
     let mut commands: Vec<_> = commands
         .into_iter()
         .take(MAX_LINES)
@@ -144,7 +161,7 @@ fn problem(
     commands.extend(
         (!rest.is_empty()).then(|| Command { command: "netdbctl doctor".to_owned(), hosts: rest }),
     );
-    Problem { cause, is_fault, hosts, lines, commands }
+    Problem { cause, is_fault, hosts, blocks: false, lines, commands }
 }
 
 #[cfg(test)]
@@ -161,7 +178,8 @@ mod tests {
             finding: Finding { command, place, ..fault(cause, what) },
             rule: None,
         }];
-        Found { findings, cut_off: cut_off.iter().map(ToString::to_string).collect() }
+        let cut_off = cut_off.iter().map(ToString::to_string).collect();
+        Found { findings, cut_off, impaired: BTreeSet::new() }
     }
 
     fn verdict(
@@ -178,10 +196,30 @@ mod tests {
             ["a", "c", "d"].map(|host| (host, found(Cause::Blocked, "nothing gets to b", &["b"])));
         let blocked = ("b", found(Cause::Blocked, "nothing comes", &["a", "c", "d"]));
         let wanted = json!([{
-            "cause": "blocked", "is_fault": true, "hosts": ["b"], "lines": [{ "host": "b", "what": "nothing comes" }],
+            "cause": "blocked", "is_fault": true, "hosts": ["b"], "blocks": true,
+            "lines": [{ "host": "b", "what": "nothing comes" }],
             "commands": [{ "command": "netdbctl doctor", "hosts": ["b"] }],
         }]);
         assert_eq!(verdict(others.into_iter().chain([blocked]), &[]), wanted);
+    }
+
+    #[test]
+    fn the_host_with_the_cause_is_named_and_not_those_that_see_it() {
+        let there = |cause| {
+            let mut found = found(cause, "b is wrong", &[]);
+            found.findings[0].finding.place = Some(Place::There);
+            found
+        };
+        let seen = verdict([("a", there(Cause::Address)), ("c", there(Cause::Address))], &[]);
+        assert_eq!(seen[0]["hosts"], json!([]));
+        let ends = [("a", there(Cause::Firewall)), ("b", found(Cause::Firewall, "drops", &["a"]))];
+        assert_eq!(verdict(ends, &[])[0]["hosts"], json!(["b"]));
+        let narrow = |host, others| {
+            let Found { findings, cut_off: impaired, .. } = found(Cause::Mtu, "lost", others);
+            (host, Found { findings, impaired, cut_off: BTreeSet::new() })
+        };
+        let all = [narrow("a", &["b"]), narrow("b", &["a", "c"]), narrow("c", &["b"])];
+        assert_eq!(verdict(all, &[])[0]["hosts"], json!(["b"]));
     }
 
     #[test]

@@ -11,7 +11,7 @@
     id: id(n), name: `node-${n + 1}`, address: `192.0.${2 + (n >> 8)}.${n & 255}:7940`, state: TROUBLE === 'down' && n === 1 ? 'failed' : 'alive',
     endpoints: Array.from({ length: EACH + ((n * 7) % EACH) - (EACH >> 1) }, (__, at) => {
       const service = names[(n * 3 + at * (1 + (n % 4))) % names.length];
-      const own = { name: `${service}.${n * 100 + at + 1}`, network: networkOf(service), addresses: [`10.${n >> 8}.${n & 255}.${at}/16`], published: [] };
+      const own = { id: `${n} ${at}`, netns: '', name: `${service}.${n * 100 + at + 1}`, network: networkOf(service), addresses: [`10.${n >> 8}.${n & 255}.${at}/16`], published: [] };
       // Who calls a database is on its network, too.
       const isCaller = [1, 2, 6].includes(names.indexOf(service) % 10);
       return [{ ...own, service, serves: true }, ...(isCaller ? [{ ...own, network: 'data' }] : [])];
@@ -25,7 +25,7 @@
   const problems = {
     down: [{ cause: 'down', is_fault: true, hosts: [id(1)], lines: [], commands: [{ command: 'systemctl status netnode', hosts: [id(1)] }] }],
     firewall: [{
-      cause: 'firewall', is_fault: true, hosts: [id(1)], lines: [{ host: id(1), what: 'ufw drops what comes by UDP port 4789, which overlays need' }],
+      cause: 'firewall', is_fault: true, blocks: true, hosts: [id(1)], lines: [{ host: id(1), what: 'ufw drops what comes by UDP port 4789, which overlays need' }],
       commands: [{ command: 'ufw prepend allow proto udp from any to any port 4789', hosts: [id(1)] }],
     }],
   }[TROUBLE] ?? [];

@@ -117,7 +117,14 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     }
     shows(&browser, &["All is well", "Over: The firewall of host n1"]);
 
+    two_stacks(&lab, &daemons[1], &browser);
     daemons[2].kill();
+    until("all is not well", || !browser.text().contains("All is well"));
+    until("it has failed", || {
+        let shown = browser.text();
+        assert!(!shown.contains("All is well"), "{shown}");
+        shown.contains("is down")
+    });
     shows(
         &browser,
         &["Host n2 is down", "Host n2 went down", "No backend is ready for postgres", "postgres-1"],
@@ -129,6 +136,21 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     assert!(!daemons[0].log().contains(&secret));
     drop(opened);
     shows(&browser, &["This page has lost its host"]);
+    let after = "dispatchEvent(new Event('resize')); return document.title";
+    assert!(browser.run(after).to_string().contains("lost its host"));
+}
+
+/// Two containers with one name on one host are two, and each has its details.
+fn two_stacks(lab: &Lab, daemon: &Daemon, browser: &Browser) {
+    for network in ["front", "back"] {
+        daemon.attach(network, "db", &lab.namespace(&format!("db-{network}")));
+    }
+    shows(browser, &["9 containers"]);
+    browser.run("document.querySelector('#hosts [href*=\"db\"][href*=\"front\"]').click()");
+    shows(browser, &["Container db", "Network front"]);
+    assert!(!browser.text().contains("Network back"));
+    browser.press(ESCAPE);
+    until("the focus is back", || browser.run("return document.activeElement.innerText") == "db");
 }
 
 /// A click narrows the picture and shows details; keyboard, Back, a sent link and the filter lead there too.

@@ -130,11 +130,15 @@ impl Barrier {
     /// Whether it may be shown as part of a command, though another host said it.
     pub fn is_sound(&self) -> bool {
         let is_name = |name: &str| {
-            let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | ' ');
+            let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
             name.len() <= MAX_NAME && !name.starts_with('-') && name.chars().all(fits)
         };
         match self {
-            Self::Nft { table, chain } => is_name(table) && is_name(chain) && !chain.contains(' '),
+            Self::Nft { table, chain } => {
+                let table = table.split_once(' ');
+                is_name(chain)
+                    && table.is_some_and(|(family, name)| is_name(family) && is_name(name))
+            }
             _ => true,
         }
     }
@@ -291,6 +295,7 @@ mod tests {
             ("inet `x`", "input"),
             ("-f x", "input"),
             ("inet fw", "a b"),
+            ("inet fw input drop", "input"),
             ("inet \u{1b}[2J", "input"),
             (&"x".repeat(99), "input"),
         ] {
