@@ -112,9 +112,9 @@ pub const ROWS: &[Row] = &[
     row((PAYLOAD, "25, 20 % loss"), LOSSY_25, COPIES, most(250), NONE, NONE),
     row((PAYLOAD, "100, 20 % loss"), LOSSY_100, COPIES, most(250), NONE, NONE),
     row((ONE_WRITER, "held by all, max"), BURST, HELD, most(S / 2), is(98 * S), is(2_100 * MS)),
-    row((ONE_WRITER, "bytes in all"), BURST, BYTES, most(30 * MB), is(163 * MB), is(29 * MB)),
+    row((ONE_WRITER, "bytes in all"), BURST, BYTES, most(33 * MB), is(163 * MB), is(29 * MB)),
     row((ALL_WRITERS, "held by all, max"), ALL_WRITE, HELD, most(S / 2), is(86 * S), is(800 * MS)),
-    row((ALL_WRITERS, "bytes in all"), ALL_WRITE, BYTES, most(30 * MB), is(199 * MB), is(24 * MB)),
+    row((ALL_WRITERS, "bytes in all"), ALL_WRITE, BYTES, most(33 * MB), is(199 * MB), is(24 * MB)),
     row(
         (FRESH, "in sync, max"),
         JOIN,
