@@ -63,6 +63,8 @@ pub(crate) struct Site {
     pub(crate) releases: Releases,
     /// Which of its hosts have the current release.
     pub(crate) is_new: [bool; HOSTS],
+    /// Bytes at the start of each host's log in which faults are expected.
+    pub(crate) excused: [usize; HOSTS],
     /// The version of the protocol that the cluster follows, and the last that the released programs speak.
     pub(crate) protocol: (u8, u8),
     /// A container of each host that asks.
@@ -123,12 +125,22 @@ impl Site {
         backends.sort_unstable();
         let known = cluster.nodes[0].client().networks().await.unwrap();
         let networks = known.into_iter().filter(|n| n.driver == "overlay").map(|n| n.id).collect();
-        let is_new = [false; HOSTS];
+        let (is_new, excused) = ([false; HOSTS], [0; HOSTS]);
         // The first release knows no versions.
         let told = cluster.nodes[0].client().upgrade().await;
         let protocol = told.map_or((1, 1), |told| (told.protocol, told.speaks));
-        let site =
-            Self { cluster, hosts, releases, is_new, protocol, clients, backends, vip, networks };
+        let site = Self {
+            cluster,
+            hosts,
+            releases,
+            is_new,
+            excused,
+            protocol,
+            clients,
+            backends,
+            vip,
+            networks,
+        };
         for table in still() {
             for node in &site.cluster.nodes {
                 table.load(node.client(), rows_of(node)).await.unwrap();
@@ -234,10 +246,10 @@ impl Site {
         for scope in self.networks.iter().map(String::as_str).chain([SCOPE]) {
             wait_agreed(&nodes, scope).await.unwrap();
         }
-        for node in nodes {
+        for (node, excused) in nodes.into_iter().zip(self.excused) {
             until_ready(node).await;
             // Between healthy hosts nothing gets lost, whoever restarts and whatever release the other one has.
-            assert!(!node.log().contains("cause="), "{}", node.log());
+            assert!(!node.log()[excused..].contains("cause="), "{}", node.log());
         }
     }
 

@@ -95,6 +95,8 @@ pub(crate) async fn finish(site: &mut Site) {
     .unwrap();
     let late = &mut site.cluster.nodes[LATE];
     late.terminate().await.unwrap();
+    // A released netnode that is left out for long reports that others don't answer.
+    site.excused[LATE] = late.log().len();
     late.set_binaries(new);
     late.start().await.unwrap();
     follows(&site.cluster.nodes[LATE], NEXT).await;
