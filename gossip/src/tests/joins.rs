@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use netdb_gossip_core::packet::ClusterTag;
+use netdb_gossip_core::packet::{ClusterTag, LAST_VERSION};
 
 use super::*;
 use crate::{
@@ -133,12 +133,13 @@ async fn a_closed_port_and_a_silent_server_are_told_apart() {
 }
 
 /// A server that sends `words` to the first connection and closes.
-fn saying(words: &'static [u8]) -> SocketAddr {
+fn saying(words: &[u8]) -> SocketAddr {
+    let words = words.to_vec();
     let listener = std::net::TcpListener::bind(loopback()).unwrap();
     let addr = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        stream.write_all(words).unwrap();
+        stream.write_all(&words).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
         // Reads until the joiner closes: unread bytes would turn the end into a reset.
         let _ = stream.read_to_end(&mut Vec::new());
@@ -154,7 +155,8 @@ async fn other_programs_and_other_versions_are_named() {
     assert!(matches!(error, JoinError::Version { theirs: 9, .. }), "{error}");
     let error = try_join(saying(b""), &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::Closed(_)), "{error}");
-    let error = try_join(saying(b"NDBr\x04\x00\x00\x03abc"), &token()).await.unwrap_err();
+    let unproven = [b"NDBr".as_slice(), &[LAST_VERSION], b"\x00\x00\x03abc"].concat();
+    let error = try_join(saying(&unproven), &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::NotProven(_)), "{error}");
 }
 
@@ -180,8 +182,8 @@ async fn a_joiner_of_another_version_is_told_so() {
     let server = server();
     let addr = server.addr;
     // Shorter than a hello of this version.
-    let reply = replied(addr, b"NDBs\x05\x01".to_vec());
-    assert_eq!(reply.await.unwrap(), *b"NDBr\x04\x04");
+    let reply = replied(addr, [b"NDBs".as_slice(), &[LAST_VERSION + 1, 1]].concat());
+    assert_eq!(reply.await.unwrap(), [b'N', b'D', b'B', b'r', LAST_VERSION, 4]);
 }
 
 /// A release with a single protocol version reads this reply, and says which side to upgrade.
@@ -217,7 +219,7 @@ async fn a_joiner_speaks_to_older_releases_as_they_do() {
         matches!(error, JoinError::Version { theirs: 1, .. } | JoinError::Closed(_)),
         "{error}"
     );
-    assert_eq!(heard.join().unwrap(), [4, 1]);
+    assert_eq!(heard.join().unwrap(), [LAST_VERSION, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -54,8 +54,8 @@ Examples:
   netdbctl events --since 1h | tail
   netdbctl events --since 1h --json --no-follow | jq -r .what
 
-Each host remembers its latest 1,024 changes, also over restarts. Members that fail
-are reported as this host sees them.";
+Each host remembers its latest 1,024 changes, also over restarts. Members that
+fail are reported as this host sees them.";
 
 pub(crate) const DASHBOARD: &str = "\
 Prints a link and serves the page until Ctrl-C. Only this host can open it, and

@@ -73,7 +73,7 @@ mod tests {
         assert_eq!(names.len(), scenario::all().len());
         let random = all.iter().filter(|run| RANDOM.contains(&run.scenario.name));
         assert_eq!(random.count(), 6);
-        assert_eq!(all.len(), 36 + scenario::all().len() + 1);
+        assert_eq!(all.len(), 36 + scenario::all().len() - 1 + RANDOM.len());
     }
 
     #[test]

@@ -160,7 +160,11 @@ mod tests {
         let node = world.node(host).unwrap();
         let networks = node.networks().into_iter().map(|info| {
             let received = node.received(&info.name);
-            (info.name, info.synced, info.entries, info.hash, info.peers, received)
+            // A hash covers stamps, which differ from one world to the other.
+            let mut of_first = world.node(host % 2).unwrap().networks().into_iter();
+            let agrees = of_first.any(|its| (&its.name, its.hash) == (&info.name, info.hash));
+            assert!(agrees, "n{host} differs in {}", info.name);
+            (info.name, info.synced, info.entries, info.peers, received)
         });
         (networks.collect::<Vec<_>>(), node.states().collect::<Vec<_>>())
     }

@@ -275,10 +275,15 @@ mod tests {
     /// A filter without a match would be a lane that passes without a test.
     #[test]
     fn tests_for_the_virtual_machine_exist() {
-        for filter in [VM_TESTS, VM_TESTS_WITHOUT_V6, VM_LONG_TESTS].concat() {
+        let all =
+            [VM_TESTS, VM_TESTS_OF_VPNS, VM_TESTS_BEHIND_NAT, VM_TESTS_WITHOUT_V6, VM_LONG_TESTS];
+        for filter in all.concat() {
             let (module, test) = filter.split_once("::").unwrap();
-            let file = root().join("node/tests/dataplane").join(module).with_extension("rs");
-            let code = fs::read_to_string(&file).unwrap();
+            let module = root().join("node/tests/dataplane").join(module);
+            // In a folder the second word names a file.
+            let (file, test) =
+                if module.is_dir() { (module.join(test), "") } else { (module, test) };
+            let code = fs::read_to_string(file.with_extension("rs")).unwrap();
             assert!(code.contains(&format!("fn {test}")), "{filter}");
         }
     }
