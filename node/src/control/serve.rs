@@ -2,7 +2,7 @@
 //!
 //! Must never let a client that stalls keep a slot for ever, or the daemon from stopping.
 
-use std::{io, time::Duration};
+use std::{future::ready, io, time::Duration};
 
 use axum::{
     Router,
@@ -11,8 +11,11 @@ use axum::{
     middleware::Next,
     response::Response,
 };
-use futures_util::{TryStreamExt as _, stream};
-use hyper::server::conn::http1;
+use futures_util::{FutureExt as _, TryStreamExt as _, future::Either, stream};
+use hyper::{
+    server::conn::http1,
+    service::{Service as _, service_fn},
+};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
@@ -184,11 +187,20 @@ async fn connection(
     patience: Duration,
     mut stopping: signal::Receiver<bool>,
 ) {
+    let router = TowerToHyperService::new(router);
+    // Begins each request at once: hyper drops one that has not begun when it finds that the client is gone.
+    let service = service_fn(move |request| {
+        let mut response = Box::pin(router.call(request));
+        match (&mut response).now_or_never() {
+            Some(done) => Either::Left(ready(done)),
+            None => Either::Right(response),
+        }
+    });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(patience)
         .max_buf_size(MAX_HEAD)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+        .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     let served = tokio::select! {
         served = connection.as_mut() => served,

@@ -47,3 +47,14 @@ fn what_a_client_asked_for_is_done_also_if_it_goes_away() {
     until("it is detached", || there() == 0);
     until("its addresses are free", || in_use(daemon).iter().all(|(_, used)| used == "0"));
 }
+
+/// Whether the daemon finds the end of a connection together with its request is a matter of chance.
+#[test]
+fn no_request_is_dropped_because_its_client_is_gone_already() {
+    let test = "no_request_is_dropped_because_its_client_is_gone_already";
+    let Some(site) = Site::new(test, 1) else { return };
+    for name in (0..100).map(|n| format!("none-{n}-such")) {
+        ask_and_go(&site.daemons[0], &format!("DELETE {}/{name}", paths::NETWORKS), "");
+        until("it is refused", || site.daemons[0].log().contains(&name));
+    }
+}
