@@ -1,4 +1,4 @@
-//! What signatures cost: the same writes from one node to another, at the last version of the protocol without them and at the
+//! The cost of signatures: the same writes from one node to another, at the last version of the protocol without them and at the
 //! first with them. Bytes are counted, not timed, and go to standard error.
 
 use std::time::{Duration, Instant};

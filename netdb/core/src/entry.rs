@@ -195,7 +195,7 @@ pub struct Entry {
     proof: Proof,
 }
 
-/// What proves a write. It follows from the write, and is no part of its identity.
+/// The hash and the manifest of a write. Comparisons of entries ignore them.
 struct Proof {
     hash: Hash,
     /// Set once, after the write was made or unpacked.

@@ -10,7 +10,7 @@ pub(crate) type Hash = [u8; 16];
 /// A write in a list that is signed: its sequence and its hash.
 pub(crate) type Leaf = (u64, Hash);
 
-/// What a hash is of. It is the first byte hashed, so no hash can stand in for one of another kind.
+/// The domain separator. It is the first byte hashed, so no hash can stand in for one of another kind.
 #[derive(Clone, Copy)]
 pub(crate) enum Of {
     Write = 0,

@@ -31,7 +31,7 @@ pub(crate) enum Lists {
     Nothing,
 }
 
-/// What is signed.
+/// The signed fields of a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Statement {
     pub(crate) writer: Writer,

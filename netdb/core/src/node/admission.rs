@@ -1,6 +1,6 @@
 //! Founding a cluster, letting nodes in, and processing the welcome on the joiner's side.
 
-use alloc::{collections::BTreeMap, string::ToString, vec::Vec};
+use alloc::{string::ToString, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
 use netdb_gossip_core::{
@@ -175,11 +175,9 @@ impl Node {
         let unpacked = welcome.admitted.unpack_signed(|table| table.into());
         let (rows, manifests) = unpacked.map_err(|_| JoinRejected)?;
         // A joiner believes the member that lets it in, and keeps the signatures for others.
-        let mut keys = BTreeMap::new();
         for manifest in manifests {
-            let node = manifest.statement.writer.node;
-            keys.extend(manifest.keys.map(|own| (node, own)));
-            manifest.accept(*keys.get(&node).ok_or(JoinRejected)?, &rows);
+            let keys = manifest.keys.ok_or(JoinRejected)?;
+            manifest.accept(keys, &rows);
         }
         let mut admitted = Vec::new();
         for row in rows {

@@ -2,7 +2,7 @@
 //!
 //! A node passes on only what it has checked. So whoever sends a false signature has made it, and is named.
 
-use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{sync::Arc, vec::Vec};
 use core::time::Duration;
 
 use netdb_gossip_core::{
@@ -58,12 +58,8 @@ impl Node {
         self.stats.malformed += u64::from(unpacked.is_err());
         let (mut rows, unchecked) = unpacked.ok()?;
         let (mut manifests, mut skipped) = (Vec::new(), Vec::new());
-        // The keys of a node come only with its first manifest.
-        let mut brought = BTreeMap::new();
-        for mut manifest in unchecked {
+        for manifest in unchecked {
             let writer = manifest.statement.writer;
-            manifest.keys = manifest.keys.or_else(|| brought.get(&writer.node).copied());
-            brought.extend(manifest.keys.map(|keys| (writer.node, keys)));
             match self.check_manifest(&network, manifest, &rows) {
                 Verdict::Valid(manifest) => manifests.push(manifest),
                 Verdict::Unknown => skipped.push(writer),
@@ -78,17 +74,13 @@ impl Node {
                 return entry.manifest().is_some();
             }
             let counts = self.takes_unsigned(now, &network, &writer);
-            // Nobody is blamed: honest peers send those after an upgrade, or if they were taken back to an older release.
+            // An unsigned row is no forgery: honest peers send some after an upgrade, or if they were taken back to an older release.
             unsigned.extend((!counts).then_some(writer));
             counts
         });
         skipped.extend(unsigned);
-        for manifest in manifests
-            .iter()
-            .filter(|manifest| manifest.keys == self.keys)
-            .cloned()
-            .collect::<Vec<_>>()
-        {
+        let own = self.keys;
+        for manifest in manifests.iter().filter(|manifest| manifest.keys == own) {
             let dot = Dot { writer: manifest.statement.writer, sequence: manifest.through() };
             self.notice_own(now, &network, &dot);
         }

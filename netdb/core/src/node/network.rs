@@ -34,12 +34,12 @@ pub(super) struct Network {
     pub(super) attachment: u32,
     /// The last sequences of this node's `Owner` and `Cluster` writers.
     written: [u64; 2],
-    /// What this node needs to sign its writes.
+    /// This node's unsigned writes, and its inventory.
     pub(super) own: super::signing::OwnWrites,
     /// Whether its `Cluster` writer is marked as [signing](Writer::signing).
     is_upgraded: bool,
     pub(super) audits: super::audits::Audits,
-    /// What this node has added to shared rows since the network is full.
+    /// The shared rows and bytes that this node has added since the network is full.
     pub(super) added: crate::replica::Usage,
     /// The sequence from which this node's `Owner` rows are complete.
     pub(super) complete: Option<u64>,
@@ -103,6 +103,7 @@ pub(super) struct Schedule {
 
 /// A running pull.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct PullState {
     pub(super) id: u64,
     pub(super) from: NodeId,
@@ -117,8 +118,8 @@ pub(super) struct PullState {
     pub(super) manifests: BTreeMap<Writer, Arc<Manifest>>,
     /// Writers of rows that were not taken.
     pub(super) skipped: BTreeSet<Writer>,
-    /// The chunks that have brought a new write.
-    pub(super) fruitful: usize,
+    /// Whether a chunk has brought a new write.
+    pub(super) has_news: bool,
     pub(super) purged: bool,
     /// Whether the peer was not in sync itself.
     pub(super) doubtful: bool,

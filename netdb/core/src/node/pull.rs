@@ -85,7 +85,7 @@ impl Node {
                 complete: BTreeMap::new(),
                 manifests: BTreeMap::new(),
                 skipped: BTreeSet::new(),
-                fruitful: 0,
+                has_news: false,
                 purged: false,
                 doubtful: false,
             });
@@ -144,7 +144,7 @@ impl Node {
             }
         }
         pull.skipped.extend(skipped);
-        pull.fruitful += usize::from(has_news);
+        pull.has_news |= has_news;
         pull.purged |= purged;
         pull.doubtful |= !synced;
         if pull.complete.len().max(pull.manifests.len()).max(pull.skipped.len()) > MAX_WRITERS {
@@ -194,7 +194,7 @@ impl Node {
     fn finish_pull(&mut self, now: Now, name: &Arc<Name>) {
         let pull = self.networks.get_mut(name).and_then(|network| network.pull.take());
         let Some(pull) = pull else { return };
-        let (mut nodes, mut refused, mut has_news) = (BTreeSet::new(), false, pull.fruitful > 0);
+        let (mut nodes, mut refused, mut has_news) = (BTreeSet::new(), false, pull.has_news);
         for (writer, claimed) in &pull.complete {
             if self.is_outdated(name, writer)
                 || pull.skipped.contains(writer)

@@ -1,6 +1,6 @@
 //! The limits of a network, and each member's share of them.
 //!
-//! Nobody writes into a full network, but a hostile member can fill one. So from version 6 of the protocol on, each member
+//! A full network refuses writes, and a hostile member can fill one. So from version 6 of the protocol on, each member
 //! may still write its share: the limit divided by the number of members. A change that is no larger than its row always passes.
 
 use netdb_gossip_core::identity::NodeId;
@@ -86,7 +86,7 @@ impl Node {
             || is_in_share()
     }
 
-    /// What is left of so many shares of a node.
+    /// The rows and bytes that a node may still add, if it has so many shares.
     fn share_left(&self, replica: &Replica, node: NodeId, shares: usize) -> Usage {
         if !self.signing.is_on() || !self.admits(node) {
             return Usage::default();

@@ -47,7 +47,7 @@ pub(super) enum Since {
     Upgrade(Wall),
 }
 
-/// What a node knows about signatures.
+/// A node's state for signing and checking rows.
 #[derive(Debug, Default)]
 pub(super) struct Signing {
     pub(super) since: Option<Since>,

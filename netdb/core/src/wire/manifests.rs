@@ -1,6 +1,11 @@
 //! Manifests in a batch. Each stands beside the writes that it signs, and leaves out all that follows from these.
 
-use alloc::{boxed::Box, collections::BTreeSet, sync::Arc, vec::Vec};
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
 use core::ops::Range;
 
 use netdb_gossip_core::{
@@ -37,7 +42,7 @@ pub(super) struct Packed {
     rest: Option<Box<Rest>>,
 }
 
-/// What a packet of new writes does without.
+/// Fields that a packet of new writes leaves out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Rest {
     /// Unsigned writes before its own.
@@ -75,10 +80,14 @@ impl Unchecked {
 
 /// Works out what each manifest says of the writes beside it.
 pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<Unchecked>, Malformed> {
-    let mut end = 0;
+    let (mut end, mut keys) = (0, BTreeMap::new());
     let next = |packed: Packed| {
-        let manifest = packed.unpack(end, rows).ok_or(Malformed)?;
+        let mut manifest = packed.unpack(end, rows).ok_or(Malformed)?;
         end = manifest.writes.end;
+        // The keys of a node are packed only with its first manifest.
+        let node = manifest.statement.writer.node;
+        keys.extend(manifest.keys.map(|own| (node, own)));
+        manifest.keys = keys.get(&node).copied();
         Ok(manifest)
     };
     all.into_iter().map(next).collect()
