@@ -23,7 +23,7 @@ use super::{
 const STEP: Duration = Duration::from_millis(900);
 /// The most endpoints in one attempt.
 const MAX_ENDPOINTS: usize = 8;
-/// The first pause between two attempts of hosts behind NAT: their routers have forgotten the one before by then.
+/// The shortest pause between two attempts of hosts behind NAT: their routers have forgotten the one before by then.
 const FORGOTTEN_S: u64 = 40;
 
 /// What is known of two hosts.
@@ -102,7 +102,8 @@ impl Pair<'_> {
         let has_open_end = self.is_dialable() || self.own.is_public;
         let (first, most) = match (self.can_talk(), self.unanchored.is_some()) {
             (true, _) if has_open_end => (2, 300),
-            (true, _) => (FORGOTTEN_S / 2, 600),
+            // Each host is first twice before the pauses grow: one lost packet spoils an attempt.
+            (true, _) => (FORGOTTEN_S / 4, 600),
             (false, true) if self.is_dialable() => (1, 1),
             (false, true) => (2, 16),
             (false, false) if self.is_dialable() => (2, 16),
@@ -141,6 +142,8 @@ struct Walk {
     next: Time,
     /// Whether it is the other host's turn afterwards.
     passes_turn: bool,
+    /// Something has changed since the endpoints were chosen.
+    is_outdated: bool,
 }
 
 /// The next step of an attempt.
@@ -151,9 +154,23 @@ pub(super) struct Step {
 }
 
 impl Dial {
-    /// Something has changed: the next attempt is the first, and is due at once.
+    /// Something has changed: the next attempt is the first, and is due at once, or right after the one under way.
     pub(super) fn restart(&mut self, now: Time) {
         (self.round, self.due) = (0, self.due.min(now));
+        if let Some(walk) = &mut self.walk {
+            walk.is_outdated = true;
+        }
+    }
+
+    /// Restarts if the pair has gained or lost its relay, or this host its last public one.
+    fn follow(&mut self, now: Time, pair: &Pair<'_>) {
+        let is_anchored = pair.unanchored.is_none();
+        // Without its last public host, this one may have no way to most others.
+        let is_stranded = core::mem::replace(&mut self.was_anchored, is_anchored) && !is_anchored;
+        let could_talk = core::mem::replace(&mut self.could_talk, pair.can_talk());
+        if is_stranded || could_talk != pair.can_talk() {
+            self.restart(now);
+        }
     }
 
     /// Whether endpoints are being tried.
@@ -173,13 +190,7 @@ impl Dial {
         pair: &Pair<'_>,
         is_wanted: bool,
     ) -> Option<Time> {
-        let is_anchored = pair.unanchored.is_none();
-        // Without its last public host, this one may have no way to most others.
-        let is_stranded = core::mem::replace(&mut self.was_anchored, is_anchored) && !is_anchored;
-        let could_talk = core::mem::replace(&mut self.could_talk, pair.can_talk());
-        if is_stranded || could_talk != pair.can_talk() {
-            self.restart(now);
-        }
+        self.follow(now, pair);
         let due = self.turn.map(|_| Time(0)).or((is_wanted && self.due <= now).then_some(self.due));
         due.filter(|_| self.walk.is_none())
     }
@@ -204,18 +215,24 @@ impl Dial {
         let mut left = pair.endpoints(last);
         left.reverse();
         let passes_turn = turn.map_or(pair.can_talk(), |is_last| !is_last);
-        self.walk = Some(Walk { left, next: now, passes_turn });
+        self.walk = Some(Walk { left, next: now, passes_turn, is_outdated: false });
         self.step(now, pair)
     }
 
     /// Tries the next endpoint, if it is time for that.
     pub(super) fn step(&mut self, now: Time, pair: &Pair<'_>) -> Step {
+        self.follow(now, pair);
         let Some(walk) = self.walk.as_mut().filter(|walk| walk.next <= now) else {
             return Step::default();
         };
         if let Some(at) = walk.left.pop() {
             walk.next = now + STEP;
             return Step { reset: Some(Reset::Dial(at)), say: None };
+        }
+        if walk.is_outdated {
+            // The turn stays: this host's router may not be open yet for the handshakes of the other.
+            self.walk = None;
+            return Step { reset: Some(Reset::Listen), say: None };
         }
         let say = walk.passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
         self.end(now, pair);

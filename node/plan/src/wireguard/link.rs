@@ -19,8 +19,10 @@ use super::{
 const DOUBT: Duration = Duration::from_millis(400);
 /// After so long the way doesn't work.
 const SILENCE: Duration = Duration::from_millis(2_400);
-/// How long pings wait for a pong.
-const CHECK: Duration = Duration::from_millis(1_400);
+/// For how many ticks pings wait for a pong. No clock measures that: while this host stalls, the pong waits unread.
+const CHECK_TICKS: u8 = 3;
+/// How long the other end may take to close a way.
+const CLOSING: Duration = Duration::from_millis(1_400);
 /// Bytes of a keepalive, which gets no answer.
 const KEEPALIVE: u64 = 32;
 /// How long a direct way is kept after it was last needed.
@@ -47,9 +49,9 @@ pub(super) enum Say {
 }
 
 /// Pings that wait for a pong.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Check {
-    since: Time,
+    ticks: u8,
     /// The other end has said that the way is lost.
     is_disputed: bool,
 }
@@ -76,6 +78,8 @@ pub(super) struct Link {
     kept_until: Time,
     /// The peer is reset at the next tick, when its last message has left.
     is_closing: bool,
+    /// The peer was reset, and has had no session since.
+    has_ended: bool,
     pub(super) reset: Option<Reset>,
     pub(super) says: Vec<Say>,
 }
@@ -98,6 +102,7 @@ impl Link {
             tell: (!is_used).then_some((now, 0)),
             kept_until: now + IDLE,
             is_closing: false,
+            has_ended: false,
             reset: None,
             says: Vec::new(),
         }
@@ -133,9 +138,9 @@ impl Link {
                 State::Silent => {
                     self.come_up(now);
                     // The other end may have changed to the relay meanwhile.
-                    self.begin_check(now, false);
+                    self.begin_check(false);
                 }
-                State::Relayed => self.begin_check(now, false),
+                State::Relayed => self.begin_check(false),
             }
         } else if peer.sent > sent.saturating_add(KEEPALIVE) {
             self.unanswered.get_or_insert(now);
@@ -144,7 +149,7 @@ impl Link {
 
     /// Handles the passing of time. `is_wanted`: this host needs the direct way.
     pub(super) fn handle_tick(&mut self, now: Time, pair: &Pair<'_>, is_wanted: bool) {
-        if let Some(check) = self.check.take_if(|check| now.since(check.since) >= CHECK) {
+        if let Some(check) = self.check.take_if(|check| check.ticks >= CHECK_TICKS) {
             if check.is_disputed {
                 self.give_up(now);
                 self.says.push(Say::Relayed(Relayed::Agreed));
@@ -153,6 +158,9 @@ impl Link {
                 self.tell = self.tell.or(Some((now, 0)));
                 self.reset = Some(Reset::Listen);
             }
+        }
+        if let Some(check) = &mut self.check {
+            check.ticks = check.ticks.saturating_add(1);
         }
         let unanswered = self.unanswered.map(|since| now.since(since));
         if self.state == State::Up && unanswered.is_some_and(|span| span >= SILENCE) {
@@ -194,10 +202,12 @@ impl Link {
                 self.observed = observed.or(self.observed);
                 self.says.push(Say::Direct(Direct::Pong(self.endpoint)));
                 if self.state != State::Up && self.check.is_none() {
-                    self.begin_check(now, false);
+                    self.begin_check(false);
                     self.ping();
                 }
             }
+            // Its session is gone, but the way has worked a moment ago.
+            Direct::Pong(_) if self.has_ended => self.dial.restart(now),
             Direct::Pong(observed) => {
                 (self.observed, self.check) = (observed.or(self.observed), None);
                 self.told = self.pinged;
@@ -209,7 +219,7 @@ impl Link {
             Direct::Idle | Direct::Closed => {
                 self.says.extend((message == Direct::Idle).then_some(Say::Direct(Direct::Closed)));
                 (self.state, self.check, self.is_closing) = (State::Relayed, None, true);
-                self.tell = Some((now + CHECK, 0));
+                self.tell = Some((now + CLOSING, 0));
             }
         }
     }
@@ -221,7 +231,7 @@ impl Link {
         }
         match self.state {
             // It may be late, or made up by a relay that wants to read along: the way stays if a pong comes.
-            State::Up => return self.begin_check(now, true),
+            State::Up => return self.begin_check(true),
             State::Silent => self.give_up(now),
             State::Relayed => self.tell = None,
         }
@@ -242,8 +252,9 @@ impl Link {
         self.kept_until = now;
     }
 
-    fn begin_check(&mut self, since: Time, is_disputed: bool) {
-        self.check.get_or_insert(Check { since, is_disputed }).is_disputed |= is_disputed;
+    fn begin_check(&mut self, is_disputed: bool) {
+        self.has_ended = false;
+        self.check.get_or_insert_default().is_disputed |= is_disputed;
     }
 
     fn ping(&mut self) {
@@ -264,6 +275,7 @@ impl Link {
     pub(super) fn take_reset(&mut self) -> Option<Reset> {
         let reset = self.reset.take()?;
         (self.counted, self.endpoint, self.unanswered) = ((0, 0), None, None);
+        self.has_ended = reset == Reset::Listen;
         Some(reset)
     }
 }

@@ -83,6 +83,26 @@ impl Rig {
         }
     }
 
+    /// Lets time pass until this host passes the turn to another one.
+    fn until_turn(&mut self, other: &Announcement) -> Relayed {
+        let turn = |message: Message| match message {
+            Message::To(node, turn @ Relayed::Turn { .. }) if node == other.node() => Some(turn),
+            _ => None,
+        };
+        self.sent.clear();
+        let mut turns = (0..1_000).filter_map(|_| {
+            self.ticks(1);
+            self.sent.drain(..).find_map(turn)
+        });
+        turns.next().unwrap()
+    }
+
+    /// The handshake and the first ping of another host arrive.
+    fn is_dialled_by(&mut self, other: &Announcement) {
+        self.device.0.get_mut(&other.key()).unwrap().endpoint = other.observed.first().copied();
+        self.hear(other, Message::Direct(Direct::Ping(None)));
+    }
+
     fn carry_out(&mut self) {
         while let Some(output) = self.peers.poll_output() {
             match output {
@@ -174,6 +194,7 @@ fn a_large_cluster_has_direct_ways_only_for_hosts_that_talk() {
     }
     rig.ticks(10);
     assert!(has_tried(&rig));
+    rig.is_dialled_by(busy);
     rig.hear(busy, Message::Direct(Direct::Pong(None)));
     rig.now += Duration::from_mins(10);
     rig.ticks(1);
@@ -228,4 +249,83 @@ fn a_former_member_has_no_peer_and_no_address_at_the_relay() {
     let relay = rig.relay.addresses();
     let left: Vec<_> = rig.device.0.values().map(|peer| peer.allowed.clone()).collect();
     assert_eq!(left, [[relay.cluster(), relay.link()].into()]);
+}
+
+/// A host behind a router of its own, which dials before this one in the first round, or after it.
+fn behind_router(is_first: bool) -> Announcement {
+    let own = host(0).node();
+    let mut other = (2..u16::MAX).map(host).find(|other| (other.node() < own) == is_first).unwrap();
+    other.observed.push(([203, 0, 113, 7], DEFAULT_PORT).into());
+    other
+}
+
+/// A host as it announces itself before a public one has seen it.
+fn unobserved(mut host: Announcement) -> Announcement {
+    host.observed.clear();
+    host
+}
+
+#[test]
+fn the_turn_is_not_passed_before_the_router_of_the_other_host_is_dialled() {
+    let other = behind_router(false);
+    let mut rig = Rig::new(&[unobserved(other.clone())]);
+    rig.ticks(1);
+    assert_eq!(rig.dialled.len(), 1, "its LAN is being dialled");
+    rig.members(core::slice::from_ref(&other));
+    rig.until_turn(&other);
+    assert!(rig.dialled.contains(&other.observed[0]), "{:?}", rig.dialled);
+}
+
+#[test]
+fn an_endpoint_that_is_announced_during_the_second_turn_begins_a_new_attempt() {
+    let other = behind_router(true);
+    let mut rig = Rig::new(&[unobserved(other.clone())]);
+    rig.until_turn(&other);
+    let turn = Relayed::Turn { round: 0, is_last: true };
+    rig.hear(&rig.relay.clone(), Message::From(other.node(), turn));
+    rig.ticks(1);
+    rig.members(core::slice::from_ref(&other));
+    let began = rig.now;
+    assert_eq!(rig.until_turn(&other), Relayed::Turn { round: 0, is_last: false });
+    assert!(rig.now.since(began) < Duration::from_secs(3));
+}
+
+#[test]
+fn each_host_is_first_twice_before_the_pauses_grow() {
+    let other = behind_router(false);
+    let mut rig = Rig::new(core::slice::from_ref(&other));
+    let times = [(); 5].map(|()| {
+        rig.until_turn(&other);
+        rig.now
+    });
+    let pauses: Vec<u64> = times.windows(2).map(|two| two[1].since(two[0]).as_secs()).collect();
+    assert!(pauses[..3].iter().all(|pause| (40..45).contains(pause)), "{pauses:?}");
+    assert!(pauses[3] >= 80, "{pauses:?}");
+}
+
+#[test]
+fn a_pong_that_waits_while_this_host_stalls_is_in_time() {
+    let other = behind_router(true);
+    let mut rig = Rig::new(core::slice::from_ref(&other));
+    rig.until_turn(&other);
+    rig.is_dialled_by(&other);
+    rig.now += Duration::from_secs(3);
+    rig.ticks(1);
+    rig.hear(&other, Message::Direct(Direct::Pong(None)));
+    assert_eq!(rig.ways()[&other.node()], Way::Direct(Some(other.observed[0])));
+}
+
+#[test]
+fn a_pong_of_a_session_that_has_ended_moves_no_address_and_begins_a_new_attempt() {
+    let other = behind_router(true);
+    let mut rig = Rig::new(core::slice::from_ref(&other));
+    rig.until_turn(&other);
+    rig.is_dialled_by(&other);
+    rig.ticks(4);
+    assert_eq!(rig.device.0[&other.key()].endpoint, None);
+    rig.hear(&other, Message::Direct(Direct::Pong(None)));
+    assert!(!rig.is_direct(&other));
+    let began = rig.now;
+    rig.until_turn(&other);
+    assert_eq!(rig.now.since(began), TICK);
 }
