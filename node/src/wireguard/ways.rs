@@ -13,7 +13,7 @@ use netnode_plan::wireguard::{
 use tokio::{
     sync::watch,
     task::spawn_blocking,
-    time::{Instant, MissedTickBehavior, interval},
+    time::{Instant, interval},
 };
 
 use super::{
@@ -111,7 +111,6 @@ pub(super) async fn start(
 impl Ways {
     async fn run(mut self, tell: watch::Sender<Arc<Shown>>) -> Option<()> {
         let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut notices = None;
         loop {
             let is_wanted = *self.inputs.wanted.borrow() > Stage::Off;
@@ -123,7 +122,12 @@ impl Ways {
                     changed.ok()?;
                     self.follow_stage().await;
                 }
-                _ = ticks.tick(), if is_wanted => self.tick().await,
+                _ = ticks.tick(), if is_wanted => {
+                    self.tick().await;
+                    self.carry_out().await;
+                    // The kernel may be slow, as while it removes namespaces: messages are read before the next tick.
+                    ticks.reset();
+                }
                 changed = self.inputs.known.changed() => changed.map(|()| self.follow_members()).ok()?,
                 Ok(()) = self.inputs.named.changed() => self.follow_members(),
                 Ok(()) = self.inputs.outside.changed() => self.set_up_at = Instant::now(),

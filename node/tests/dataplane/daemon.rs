@@ -274,7 +274,7 @@ pub(crate) fn until(what: &str, reached: impl FnMut() -> bool) {
 
 /// The same for what takes its time by design.
 pub(crate) fn until_slowly(what: &str, reached: impl FnMut() -> bool) {
-    within(PATIENCE * 4, Duration::from_millis(300), what, reached);
+    within(PATIENCE * 6, Duration::from_millis(300), what, reached);
 }
 
 fn within(patience: Duration, pause: Duration, what: &str, mut reached: impl FnMut() -> bool) {

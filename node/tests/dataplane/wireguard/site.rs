@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use netdb_tests::{ping::gap_during, skips};
@@ -134,9 +134,14 @@ pub(super) fn way(from: &Daemon, to: &str) -> String {
 /// Waits until the way between two hosts begins like this, at both ends.
 pub(super) fn until_way(one: &Daemon, other: &Daemon, wanted: &str) {
     let what = format!("{} and {} talk {wanted}", one.name, other.name);
-    // The second attempt of two hosts behind NAT comes after 40 s.
+    // Two hosts behind NAT make an attempt every 40 s, and are first in turn: there is time for four.
+    let (began, mut seen) = (Instant::now(), None);
     crate::daemon::until_slowly(&what, || {
-        way(one, &other.name).starts_with(wanted) && way(other, &one.name).starts_with(wanted)
+        let ways = [way(one, &other.name), way(other, &one.name)];
+        if seen.replace(ways.clone()).as_ref() != Some(&ways) {
+            println!("{} and {} after {:.0?}: {ways:?}", one.name, other.name, began.elapsed());
+        }
+        ways.iter().all(|way| way.starts_with(wanted))
     });
 }
 
