@@ -10,6 +10,7 @@ use netdb_gossip_core::{
     packet::SIGNED_SINCE,
     time::{Now, Wall},
 };
+use rand::RngExt;
 
 use super::{
     Node, NodeStats, Phase, Setup, StartError, decisions,
@@ -45,7 +46,7 @@ impl Node {
         if loaded.cluster.node != id {
             return Err(StartError::Damaged { what: "cluster identity (it names another node)" });
         }
-        let generation = next_generation(loaded.generation, now);
+        let generation = next_generation(loaded.generation, now, setup.seed);
         let mut disk = Disk::default();
         disk.put_generation(generation);
         let of_gossip = GossipSetup {
@@ -230,10 +231,21 @@ fn cluster_name() -> Result<Arc<Name>, StartError> {
 }
 
 /// The generation of a start after one with this generation.
-fn next_generation(last: Generation, now: Now) -> Generation {
+///
+/// The clock keeps two starts from one backup apart. If it is behind, a random step does: under one generation, the writes of
+/// the one would replace those of the other.
+fn next_generation(last: Generation, now: Now, seed: u64) -> Generation {
+    /// Quick restarts may take the generation so many seconds ahead of a clock that is right.
+    const AHEAD_S: u64 = 60;
+    /// The largest step. A clock that is set right passes it in about an hour.
+    const MAX_STEP: u64 = 4_096;
     // A clock beyond all believable generations would keep the node out.
     let clock = Some(now.wall.unix_secs()).filter(|secs| *secs < Generation::MAX_AHEAD);
-    Generation(last.0.saturating_add(1).max(clock.unwrap_or_default()))
+    let clock = clock.unwrap_or_default();
+    // After a generation that was forged near the bound, a step could lead beyond it.
+    let is_behind = last.0.saturating_sub(clock) > AHEAD_S && last.0 < Generation::MAX_AHEAD / 2;
+    let step = if is_behind { decisions(seed).random_range(1..=MAX_STEP) } else { 1 };
+    Generation(last.0.saturating_add(step).max(clock))
 }
 
 /// Sorted by id, without repetitions.

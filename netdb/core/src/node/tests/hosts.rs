@@ -1,5 +1,7 @@
 //! Hosts that change: new addresses, copied disks, reinstalled machines.
 
+use netdb_gossip_core::packet::{FIRST_VERSION, LAST_VERSION};
+
 use super::{net::*, *};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -189,4 +191,33 @@ fn a_host_that_was_installed_anew_takes_the_place_of_its_old_node() {
     let welcome = net.call(0, |node, now| node.admit(now, &public, &request)).unwrap();
     assert_eq!(Node::adopt(&welcome, now.wall).unwrap().predecessor("n2"), Ok(old));
     assert_eq!(ask(&mut net, "n2"), Ok(old));
+}
+
+/// Either life may draw the higher generation.
+#[test]
+fn two_lives_from_one_backup_keep_their_rows_though_the_clock_is_behind() {
+    let cases = [FIRST_VERSION, LAST_VERSION].map(|version| [(version, [1, 2]), (version, [2, 1])]);
+    for (version, seeds) in cases.concat() {
+        let mut net = Net::founded_at(version, 3, |_| {});
+        net.attach_all();
+        net.run(2 * SECOND);
+        let backup = net.hosts[1].disk.clone();
+        net.hosts[1].skew = -3_600_000_000;
+        for seed in seeds {
+            net.seed = seed * 100;
+            net.hosts[1].disk = backup.clone();
+            net.cut.extend([(1, 0), (0, 1), (1, 2), (2, 1)]);
+            net.start(1);
+            net.run(3 * SECOND);
+            for row in 0..4 {
+                let key = alloc::format!("{seed}-{row}");
+                net.write(1, Lifetime::Cluster, &key, Operation::Create, b"v").unwrap();
+            }
+            net.cut.clear();
+            net.run(40 * SECOND);
+        }
+        let rows = [0, 1, 2].map(|index| net.values(index).len());
+        assert_eq!(rows, [8; 3], "version {version}, seeds {seeds:?}");
+        assert!(net.agree());
+    }
 }

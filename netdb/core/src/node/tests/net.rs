@@ -80,6 +80,8 @@ pub(super) struct Net {
     /// Every address that anything was sent to.
     pub(super) contacted: BTreeSet<SocketAddr>,
     pub(super) config: Config,
+    /// Decides what the nodes draw that start next.
+    pub(super) seed: u64,
     /// The version of the protocol at the founding.
     version: u8,
 }
@@ -129,6 +131,7 @@ impl Net {
             no_streams: BTreeSet::new(),
             contacted: BTreeSet::new(),
             config: Config::lan(),
+            seed: 0,
         };
         settings(&mut net.config);
         for index in 0..count {
@@ -192,7 +195,7 @@ impl Net {
             identity: host.identity.clone(),
             name: host.name.clone(),
             addr: host.addr,
-            seed: index as u64,
+            seed: self.seed + index as u64,
             entropy: Box::new(entropy(99 + index as u64)),
             disk: host.disk.clone().into_iter().collect(),
         };
