@@ -549,7 +549,8 @@ function hostDetails(host) {
   return [facts({ State: said(why, tone), Address: host.address, Id: host.id.slice(0, 12) }),
     ways.length > 0 && [make('h3', {}, ways.length > MOST.ways ? `The worst ${MOST.ways} of its ${ways.length} ways` : 'Ways to other hosts'),
       make('table', {}, ways.slice(0, MOST.ways).map((it) => make('tr', {},
-        make('td', {}, link({ host: hostOf(it.to).name }, {}, hostOf(it.to).name)), make('td', {}, way(it)), make('td', {}, millis(it.rtt_us)))))]];
+        make('td', {}, link({ host: hostOf(it.to).name }, {}, hostOf(it.to).name)), make('td', {}, way(it)), make('td', {}, millis(it.rtt_us)))))],
+    faint('On that host, netdbctl doctor also tells what its kernel lacks, and why a way is not direct.')];
 }
 
 function containerDetails({ host, endpoints }) {
