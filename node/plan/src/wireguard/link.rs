@@ -78,8 +78,6 @@ pub(super) struct Link {
     kept_until: Time,
     /// The peer is reset at the next tick, when its last message has left.
     is_closing: bool,
-    /// The peer was reset, and has had no session since.
-    has_ended: bool,
     pub(super) reset: Option<Reset>,
     pub(super) says: Vec<Say>,
 }
@@ -102,7 +100,6 @@ impl Link {
             tell: (!is_used).then_some((now, 0)),
             kept_until: now + IDLE,
             is_closing: false,
-            has_ended: false,
             reset: None,
             says: Vec::new(),
         }
@@ -163,7 +160,9 @@ impl Link {
             check.ticks = check.ticks.saturating_add(1);
         }
         let unanswered = self.unanswered.map(|since| now.since(since));
-        if self.state == State::Up && unanswered.is_some_and(|span| span >= SILENCE) {
+        // A pong may be read after its session has ended. The kernel then has no endpoint, and counts nothing as sent.
+        let is_lost = self.endpoint.is_none() || unanswered.is_some_and(|span| span >= SILENCE);
+        if self.state == State::Up && is_lost {
             (self.state, self.tell) = (State::Silent, Some((now, 0)));
         }
         // A ping tells the other end where it is seen, and its pong tells this one.
@@ -206,8 +205,6 @@ impl Link {
                     self.ping();
                 }
             }
-            // Its session is gone, but the way has worked a moment ago.
-            Direct::Pong(_) if self.has_ended => self.dial.restart(now),
             Direct::Pong(observed) => {
                 (self.observed, self.check) = (observed.or(self.observed), None);
                 self.told = self.pinged;
@@ -253,7 +250,6 @@ impl Link {
     }
 
     fn begin_check(&mut self, is_disputed: bool) {
-        self.has_ended = false;
         self.check.get_or_insert_default().is_disputed |= is_disputed;
     }
 
@@ -275,7 +271,6 @@ impl Link {
     pub(super) fn take_reset(&mut self) -> Option<Reset> {
         let reset = self.reset.take()?;
         (self.counted, self.endpoint, self.unanswered) = ((0, 0), None, None);
-        self.has_ended = reset == Reset::Listen;
         Some(reset)
     }
 }

@@ -70,7 +70,15 @@ impl Rig {
         self.carry_out();
     }
 
+    /// A message arrives, which gives its sender's peer an endpoint.
     fn hear(&mut self, from: &Announcement, message: Message) {
+        let at = from.observed.first().copied().unwrap_or((from.local[0], from.port).into());
+        self.device.0.get_mut(&from.key()).unwrap().endpoint = Some(at);
+        self.read(from, message);
+    }
+
+    /// A message is read that has waited in the socket.
+    fn read(&mut self, from: &Announcement, message: Message) {
         self.peers.handle_message(self.now, from.addresses().link(), &message.encode());
         self.carry_out();
     }
@@ -95,12 +103,6 @@ impl Rig {
             self.sent.drain(..).find_map(turn)
         });
         turns.next().unwrap()
-    }
-
-    /// The handshake and the first ping of another host arrive.
-    fn is_dialled_by(&mut self, other: &Announcement) {
-        self.device.0.get_mut(&other.key()).unwrap().endpoint = other.observed.first().copied();
-        self.hear(other, Message::Direct(Direct::Ping(None)));
     }
 
     fn carry_out(&mut self) {
@@ -194,7 +196,6 @@ fn a_large_cluster_has_direct_ways_only_for_hosts_that_talk() {
     }
     rig.ticks(10);
     assert!(has_tried(&rig));
-    rig.is_dialled_by(busy);
     rig.hear(busy, Message::Direct(Direct::Pong(None)));
     rig.now += Duration::from_mins(10);
     rig.ticks(1);
@@ -308,24 +309,28 @@ fn a_pong_that_waits_while_this_host_stalls_is_in_time() {
     let other = behind_router(true);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.until_turn(&other);
-    rig.is_dialled_by(&other);
+    rig.hear(&other, Message::Direct(Direct::Ping(None)));
     rig.now += Duration::from_secs(3);
     rig.ticks(1);
     rig.hear(&other, Message::Direct(Direct::Pong(None)));
     assert_eq!(rig.ways()[&other.node()], Way::Direct(Some(other.observed[0])));
 }
 
+/// The kernel counts nothing for a peer without an endpoint, so no silence would show it.
 #[test]
-fn a_pong_of_a_session_that_has_ended_moves_no_address_and_begins_a_new_attempt() {
-    let other = behind_router(true);
+fn messages_of_a_session_that_has_ended_keep_no_way_up() {
+    let mut other = host(2);
+    other.is_public = true;
     let mut rig = Rig::new(core::slice::from_ref(&other));
-    rig.until_turn(&other);
-    rig.is_dialled_by(&other);
+    rig.ticks(1);
+    rig.hear(&other, Message::Direct(Direct::Ping(None)));
     rig.ticks(4);
     assert_eq!(rig.device.0[&other.key()].endpoint, None);
-    rig.hear(&other, Message::Direct(Direct::Pong(None)));
-    assert!(!rig.is_direct(&other));
-    let began = rig.now;
-    rig.until_turn(&other);
-    assert_eq!(rig.now.since(began), TICK);
+    rig.read(&other, Message::Direct(Direct::Ping(None)));
+    rig.read(&other, Message::Direct(Direct::Pong(None)));
+    rig.dialled.clear();
+    rig.ticks(1);
+    assert_eq!(rig.ways()[&other.node()], Way::None);
+    assert!(rig.sent.contains(&Message::To(other.node(), Relayed::Lost)));
+    assert_eq!(rig.dialled, [(other.local[0], other.port).into()]);
 }
