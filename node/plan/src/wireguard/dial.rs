@@ -53,6 +53,11 @@ impl Pair<'_> {
         self.other.is_public || !self.named.is_empty()
     }
 
+    /// Whether the other host may be behind a router that it has not announced yet, so that this one can't dial it.
+    fn lacks_router(&self) -> bool {
+        self.own.is_behind_nat() && self.other.observed.is_empty() && !self.is_dialable()
+    }
+
     /// Whether this host dials first in a round.
     fn is_first(&self, round: u8) -> bool {
         if self.is_dialable() == self.own.is_public {
@@ -234,7 +239,10 @@ impl Dial {
             self.walk = None;
             return Step { reset: Some(Reset::Listen), say: None };
         }
-        let say = walk.passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
+        // The other's handshakes would come before this host's router is open for them. Its announcement restarts the attempt.
+        let is_early = self.round == 0 && pair.lacks_router();
+        let passes_turn = walk.passes_turn && !is_early;
+        let say = passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
         self.end(now, pair);
         Step { reset: Some(Reset::Listen), say }
     }

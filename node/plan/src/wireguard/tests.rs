@@ -268,13 +268,17 @@ fn unobserved(mut host: Announcement) -> Announcement {
 
 #[test]
 fn the_turn_is_not_passed_before_the_router_of_the_other_host_is_dialled() {
-    let other = behind_router(false);
-    let mut rig = Rig::new(&[unobserved(other.clone())]);
-    rig.ticks(1);
-    assert_eq!(rig.dialled.len(), 1, "its LAN is being dialled");
-    rig.members(core::slice::from_ref(&other));
-    rig.until_turn(&other);
-    assert!(rig.dialled.contains(&other.observed[0]), "{:?}", rig.dialled);
+    // The router is announced while its LAN is being dialled, or after that.
+    for ticks in [1, 10] {
+        let other = behind_router(false);
+        let mut rig = Rig::new(&[unobserved(other.clone())]);
+        rig.ticks(ticks);
+        assert_eq!(rig.dialled.len(), 1);
+        assert!(!rig.sent.iter().any(|sent| matches!(sent, Message::To(_, Relayed::Turn { .. }))));
+        rig.members(core::slice::from_ref(&other));
+        rig.until_turn(&other);
+        assert!(rig.dialled.contains(&other.observed[0]), "{:?}", rig.dialled);
+    }
 }
 
 #[test]
