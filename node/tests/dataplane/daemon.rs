@@ -274,10 +274,15 @@ pub(crate) fn until(what: &str, reached: impl FnMut() -> bool) {
 
 /// The same for what takes its time by design.
 pub(crate) fn until_slowly(what: &str, reached: impl FnMut() -> bool) {
-    within(PATIENCE * 6, Duration::from_millis(300), what, reached);
+    within(PATIENCE * 4, Duration::from_millis(300), what, reached);
 }
 
-fn within(patience: Duration, pause: Duration, what: &str, mut reached: impl FnMut() -> bool) {
+pub(crate) fn within(
+    patience: Duration,
+    pause: Duration,
+    what: &str,
+    mut reached: impl FnMut() -> bool,
+) {
     let deadline = Instant::now() + patience;
     while !reached() {
         assert!(Instant::now() < deadline, "waited in vain: {what}");

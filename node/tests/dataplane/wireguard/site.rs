@@ -13,7 +13,7 @@ use netdb_tests::{ping::gap_during, skips};
 use netnode_api::{doctor::Finding, wireguard::Way};
 
 use crate::{
-    daemon::{Daemon, until},
+    daemon::{Daemon, until, within},
     lab::{Lab, by_hand, inside},
     ping::answers,
 };
@@ -136,7 +136,7 @@ pub(super) fn until_way(one: &Daemon, other: &Daemon, wanted: &str) {
     let what = format!("{} and {} talk {wanted}", one.name, other.name);
     // Two hosts behind NAT make an attempt every 40 s, and are first in turn: there is time for four.
     let (began, mut seen) = (Instant::now(), None);
-    crate::daemon::until_slowly(&what, || {
+    within(Duration::from_mins(3), Duration::from_millis(300), &what, || {
         let ways = [way(one, &other.name), way(other, &one.name)];
         if seen.replace(ways.clone()).as_ref() != Some(&ways) {
             println!("{} and {} after {:.0?}: {ways:?}", one.name, other.name, began.elapsed());
