@@ -16,6 +16,7 @@
 //! | [`dns`] | DNS queries from a sandbox |
 //! | [`web`] | web servers in sandboxes, and clients that count the answers |
 //! | [`beside`] | work in the background of a test |
+//! | [`progress`] | waiting for an amount of background work |
 //! | [`wait`] | waiting for a state, with a deadline |
 //! | [`rows`] | writing, reading and watching rows |
 //! | [`agreement`] | whether nodes hold the same rows |
@@ -39,6 +40,7 @@ pub mod hosts;
 pub mod namespaces;
 pub mod node;
 pub mod ping;
+pub mod progress;
 pub mod rows;
 pub mod skips;
 pub mod wait;

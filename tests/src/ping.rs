@@ -1,10 +1,11 @@
 //! A minimal ping: sends echo requests and waits for the replies (RFC 792, RFC 4443).
 
 use std::{
+    collections::BTreeMap,
     io::{self, Read},
     net::{IpAddr, SocketAddr},
     path::Path,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicU16, Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -12,13 +13,17 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::{beside::beside, namespaces::inside};
+use crate::{beside::beside, namespaces::inside, progress::Progress};
 
 /// How long to wait for a reply before the next request: the first one may be lost on a link that is
 /// coming up.
 const AGAIN: Duration = Duration::from_millis(200);
+/// The number of requests after which an address counts as unreachable.
+const ATTEMPTS: u16 = 10;
 /// How long to wait in total.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a continuous ping waits for outstanding replies at its end. It only waits that long if a request was lost.
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two requests of a continuous ping.
 const PERIOD: Duration = Duration::from_millis(20);
 /// The same while measuring a gap.
@@ -27,8 +32,6 @@ const QUICK: Duration = Duration::from_millis(1);
 const PAYLOAD: usize = 56;
 /// The size of type, code, checksum, identifier and sequence number.
 const ECHO_HEADER: usize = 8;
-/// The identifier of every request, to recognise its replies.
-const IDENTIFIER: [u8; 2] = *b"NN";
 
 /// The size of the IPv4 and ICMP headers.
 pub const HEADERS_V4: usize = 28;
@@ -38,15 +41,17 @@ pub const HEADERS_V6: usize = 48;
 /// Whether an address replies to requests with this payload, sent from a network namespace.
 pub fn answers(from: &Path, to: IpAddr, payload: usize) -> Result<bool> {
     inside(from, || {
-        let deadline = Instant::now() + PATIENCE;
-        let mut sequences = 1..;
-        while Instant::now() < deadline {
-            if matches!(once(to, payload, sequences.next().unwrap_or_default()), Ok(true)) {
-                return true;
+        let pinger = Pinger::new(to, payload)?;
+        // Attempts are counted instead of timed, so that a stall doesn't use them up.
+        for sequence in 0..ATTEMPTS {
+            // There may be no route yet. The reply to any earlier request counts as well.
+            let _ = pinger.send(sequence);
+            if pinger.next_reply()?.is_some() {
+                return Ok(true);
             }
         }
-        false
-    })
+        Ok(false)
+    })?
 }
 
 /// Whether an address does not reply to a few requests.
@@ -82,30 +87,72 @@ pub fn first_answer(from: &Path, to: IpAddr, pause: Duration) -> Result<Instant>
 }
 
 /// The result of a continuous ping.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Loss {
     /// The number of requests, one every 20 ms.
     pub sent: usize,
-    /// The number of requests without a reply.
+    /// The number of requests without a reply. A late reply counts as a reply.
     pub lost: usize,
+    /// When each lost request was sent, measured from the first request.
+    pub lost_at: Vec<Duration>,
+    /// The longest round-trip time.
+    pub slowest: Duration,
 }
 
-/// Pings continuously during `work`.
+/// Pings continuously during `work`, and then waits for the outstanding replies.
 pub fn lost_during<T>(from: &Path, to: IpAddr, work: impl FnOnce() -> T) -> Result<(Loss, T)> {
-    let ping = |over: &AtomicBool| {
-        inside(from, || {
-            let mut loss = Loss { sent: 0, lost: 0 };
-            while !over.load(Ordering::Relaxed) {
-                loss.sent += 1;
-                let sequence = u16::try_from(loss.sent % 60_000).unwrap_or_default();
-                loss.lost += usize::from(!matches!(once(to, PAYLOAD, sequence), Ok(true)));
-                thread::sleep(PERIOD);
-            }
-            loss
-        })
+    lost_during_paced(from, to, |_| work())
+}
+
+/// Like [`lost_during`], but `work` can wait for a number of requests. At least one request is sent before `work` starts,
+/// and one after it ends.
+pub fn lost_during_paced<T>(
+    from: &Path,
+    to: IpAddr,
+    work: impl FnOnce(&Progress) -> T,
+) -> Result<(Loss, T)> {
+    let pinger = inside(from, || Pinger::new(to, PAYLOAD))??;
+    pinger.socket.set_read_timeout(Some(PERIOD))?;
+    let requests = Progress::default();
+    let paced = || {
+        requests.wait_for(1)?;
+        let done = work(&requests);
+        // The first of these two requests may have been sent already.
+        requests.wait_for(2).map(|()| done)
     };
-    let (loss, came) = beside(ping, work);
-    Ok((loss?, came))
+    let (loss, done) = beside(|over| count_losses(&pinger, &requests, over), paced);
+    Ok((loss?, done?))
+}
+
+fn count_losses(pinger: &Pinger, requests: &Progress, over: &AtomicBool) -> Result<Loss> {
+    let (began, mut loss) = (Instant::now(), Loss::default());
+    let mut outstanding = BTreeMap::<u16, Instant>::new();
+    let mut last_sent = began;
+    loop {
+        let is_over = over.load(Ordering::Relaxed);
+        // The clock is read before the socket, so a stall of this thread can't make it miss a reply that came in time.
+        let is_expired = is_over && last_sent.elapsed() > LATE_REPLY_TIMEOUT;
+        if !is_over {
+            let sequence = u16::try_from(loss.sent).context("too many pings to number")?;
+            last_sent = Instant::now();
+            outstanding.insert(sequence, last_sent);
+            // A request that can't be sent stays outstanding, so it counts as lost.
+            let _ = pinger.send(sequence);
+            loss.sent += 1;
+            requests.advance();
+        }
+        while !outstanding.is_empty() {
+            let Some(sequence) = pinger.next_reply()? else { break };
+            if let Some(sent) = outstanding.remove(&sequence) {
+                loss.slowest = loss.slowest.max(sent.elapsed());
+            }
+        }
+        if is_expired || (is_over && outstanding.is_empty()) {
+            let lost_at = outstanding.values().map(|sent| sent.duration_since(began)).collect();
+            return Ok(Loss { lost: outstanding.len(), lost_at, ..loss });
+        }
+        thread::sleep(PERIOD.saturating_sub(last_sent.elapsed()));
+    }
 }
 
 /// The longest time without a reply during `work`, with a request every few milliseconds.
@@ -146,17 +193,21 @@ struct Pinger {
     socket: Socket,
     to: SocketAddr,
     payload: usize,
+    /// A raw socket receives all replies in its namespace, so each socket has its own identifier.
+    identifier: [u8; 2],
 }
 
 impl Pinger {
     fn new(to: IpAddr, payload: usize) -> Result<Self> {
+        static NEXT_IDENTIFIER: AtomicU16 = AtomicU16::new(1);
         let (domain, protocol) = match to {
             IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
             IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
         };
         let socket = Socket::new(domain, Type::RAW, Some(protocol)).context("a raw socket")?;
         socket.set_read_timeout(Some(AGAIN))?;
-        Ok(Self { socket, to: SocketAddr::new(to, 0), payload })
+        let identifier = NEXT_IDENTIFIER.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+        Ok(Self { socket, to: SocketAddr::new(to, 0), payload, identifier })
     }
 
     fn round_trip(&self, sequence: u16) -> io::Result<Option<Duration>> {
@@ -169,7 +220,7 @@ impl Pinger {
     fn send(&self, sequence: u16) -> io::Result<()> {
         let kind = if self.to.is_ipv4() { 8 } else { 128 };
         let mut packet = vec![kind, 0, 0, 0];
-        packet.extend(IDENTIFIER);
+        packet.extend(self.identifier);
         packet.extend(sequence.to_be_bytes());
         packet.resize(ECHO_HEADER + self.payload, 0x5a);
         // The kernel replaces the checksum for IPv6.
@@ -180,7 +231,6 @@ impl Pinger {
 
     /// Whether a reply came, to this request or, with `None`, to any.
     fn receive(&self, sequence: Option<u16>, until: Instant) -> Result<bool> {
-        let reply = if self.to.is_ipv4() { 0 } else { 129 };
         let mut buffer = vec![0; 70_000];
         while Instant::now() < until {
             let length = match (&self.socket).read(&mut buffer) {
@@ -188,17 +238,43 @@ impl Pinger {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error.into()),
             };
-            let packet = buffer.get(..length).unwrap_or_default();
-            let header = packet.first().map_or(0, |byte| usize::from(byte & 15) * 4);
-            let echo = packet.get(if self.to.is_ipv4() { header } else { 0 }..).unwrap_or_default();
-            let whole = echo.len() == ECHO_HEADER + self.payload && echo.first() == Some(&reply);
-            let ours = echo.get(4..6) == Some(&IDENTIFIER);
-            let this = sequence.is_none_or(|s| echo.get(6..8) == Some(&s.to_be_bytes()));
-            if whole && ours && this {
+            let replied = self.sequence_of_reply(buffer.get(..length).unwrap_or_default());
+            if replied.is_some() && (sequence.is_none() || sequence == replied) {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// The sequence number of the next reply, or `None` when the socket's read timeout expires.
+    fn next_reply(&self) -> io::Result<Option<u16>> {
+        let mut buffer = vec![0; HEADERS_V6 + self.payload];
+        // Replies to other sockets would otherwise restart the timeout again and again.
+        let deadline = Instant::now() + self.socket.read_timeout()?.unwrap_or(AGAIN);
+        loop {
+            match (&self.socket).read(&mut buffer) {
+                Ok(length) => {
+                    let replied = self.sequence_of_reply(buffer.get(..length).unwrap_or_default());
+                    if replied.is_some() || Instant::now() > deadline {
+                        return Ok(replied);
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// The sequence number of a packet, if the packet is a complete reply to this socket's requests.
+    fn sequence_of_reply(&self, packet: &[u8]) -> Option<u16> {
+        // Only IPv4 raw sockets return the IP header.
+        let (header, reply) =
+            if self.to.is_ipv4() { (usize::from(packet.first()? & 15) * 4, 0) } else { (0, 129) };
+        let ([kind, _, _, _, identifier @ .., high, low], payload) =
+            packet.get(header..)?.split_first_chunk::<ECHO_HEADER>()?;
+        (*kind == reply && *identifier == self.identifier && payload.len() == self.payload)
+            .then(|| u16::from_be_bytes([*high, *low]))
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 
 use crate::{
     lab::{Lab, by_hand, inside, links},
-    ping::{HEADERS_V4, answers, is_silent, lost_during},
+    ping::{HEADERS_V4, answers, assert_no_loss_during, is_silent},
 };
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -423,16 +423,14 @@ fn killing_and_restarting_netnode_never_interrupts_traffic() {
     let other = daemons[1].attach("web", "there", &there);
     let to = addresses(&other)[0];
     assert!(answers(&here, to, 56));
-    let (lost, sent) = lost_during(&here, to, || {
+    assert_no_loss_during(&here, to, |pings| {
         for _ in 0..2 {
             daemons[0].kill();
-            thread::sleep(Duration::from_millis(500));
+            pings.wait_for(25).unwrap();
             daemons[0].start();
             daemons[0].until_ready(&endpoint);
         }
     });
-    assert_eq!(lost, 0, "of {sent}");
-    assert!(sent > 40, "{sent}");
     // Its address is not reused, nor is one that was released just before another crash.
     let third = lab.namespace("third");
     let third = daemons[0].attach("web", "third", &third);
@@ -454,15 +452,14 @@ fn a_node_that_starts_alone_keeps_the_ways_to_the_others() {
     let other = daemons[1].attach("web", "there", &there);
     let to = addresses(&other)[0];
     assert!(answers(&here, to, 56));
-    let (lost, sent) = lost_during(&here, to, || {
+    assert_no_loss_during(&here, to, |pings| {
         daemons[0].kill();
         daemons[1].kill();
         daemons[0].start();
         daemons[0].until_ready(&endpoint);
-        // Time for several comparisons with the kernel.
-        thread::sleep(Duration::from_secs(1));
+        // These take at least a second, which is time for several comparisons with the kernel.
+        pings.wait_for(50).unwrap();
     });
-    assert_eq!(lost, 0, "of {sent}");
     // This node may never see the other endpoint's row, so no deletion tells it that the entry is stale.
     daemons[1].start();
     daemons[1].ask(daemons[1].client.detach_endpoint("web", "there")).unwrap();

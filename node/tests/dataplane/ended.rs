@@ -13,7 +13,7 @@ use crate::{
     gone_clients::in_use,
     lab::{Lab, by_hand, inside, links},
     names::{short, site},
-    ping::{answers, lost_during},
+    ping::{answers, assert_no_loss_during},
 };
 
 /// A process that runs until the test ends.
@@ -200,12 +200,11 @@ fn a_netnode_with_mounts_of_its_own_cuts_nobody_off_when_it_ends() {
     let endpoint = daemons[0].attach("web", "there", &there);
     let to = addresses(&endpoint)[0];
     assert!(answers(&here, to, 56));
-    let (lost, sent) = lost_during(&here, to, || {
+    assert_no_loss_during(&here, to, |_| {
         daemons[0].kill();
         daemons[0].start();
         daemons[0].until_ready(&endpoint);
     });
-    assert_eq!(lost, 0, "of {sent}");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::{
     daemon::{Daemon, addresses, members, members_over, until, until_known},
     frames::{Forgery, HIGH, LOW},
     lab::{Lab, by_hand},
-    ping::{HEADERS_V4, answers, is_silent, lost_during},
+    ping::{HEADERS_V4, answers, assert_no_loss_during, is_silent},
 };
 
 /// The MTU of an encrypted overlay over an underlay with 1,500 bytes, by IPv4 and by IPv6.
@@ -103,12 +103,11 @@ fn encrypted_overlays_send_and_accept_no_clear_text() {
     assert_eq!(intrude(&daemons[0], &lab, "secret", 4790, (&there, &other)), 0);
     let plain = daemons[1].attach_slowly("plain", "open", &open);
     assert_eq!(intrude(&daemons[0], &lab, "plain", 4789, (&open, &plain)), 0);
-    let (lost, sent) = lost_during(&here, to, || {
+    assert_no_loss_during(&here, to, |_| {
         daemons[0].kill();
         daemons[0].start();
         daemons[0].until_ready(&endpoint);
     });
-    assert_eq!(lost, 0, "of {sent}");
     // As after a reboot: the other host's keys are useless now.
     by_hand(&lab.hosts[0].namespace, "ip xfrm policy flush");
     by_hand(&lab.hosts[0].namespace, "ip xfrm state flush");

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, path::Path};
 
-use netdb_tests::ping;
+use netdb_tests::{ping, progress::Progress};
 
 pub(crate) use ping::{HEADERS_V4, HEADERS_V6};
 
@@ -16,8 +16,9 @@ pub(crate) fn is_silent(from: &Path, to: IpAddr) -> bool {
     ping::is_silent(from, to).unwrap()
 }
 
-/// The number of unanswered pings while work was done, and of all.
-pub(crate) fn lost_during(from: &Path, to: IpAddr, work: impl FnOnce()) -> (usize, usize) {
-    let (loss, ()) = ping::lost_during(from, to, work).unwrap();
-    (loss.lost, loss.sent)
+/// Pings continuously during `work`, and fails if a ping is lost. `work` can wait for a number of pings.
+#[track_caller]
+pub(crate) fn assert_no_loss_during(from: &Path, to: IpAddr, work: impl FnOnce(&Progress)) {
+    let (loss, ()) = ping::lost_during_paced(from, to, work).unwrap();
+    assert_eq!(loss.lost, 0, "{loss:?}");
 }

@@ -4,8 +4,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    thread,
-    time::Duration,
 };
 
 use netdb_tests::skips;
@@ -17,7 +15,7 @@ use netnode_api::{
 use crate::{
     daemon::{Daemon, addresses, cluster, until},
     lab::{Lab, by_hand, inside, links},
-    ping::{answers, is_silent, lost_during},
+    ping::{answers, assert_no_loss_during, is_silent},
     talk::{ask, ask_udp, is_shut, serve},
 };
 
@@ -150,16 +148,15 @@ fn a_bridge_works_on_while_netnode_is_killed_and_restarted() {
     let (one, endpoint) = site.plug("one", "one", &["8080:80"]);
     let outside = site.outside().to_owned();
     assert!(ask(&one, "192.0.2.2:80").is_some());
-    let (lost, sent) = lost_during(&one, "192.0.2.2".parse().unwrap(), || {
+    assert_no_loss_during(&one, "192.0.2.2".parse().unwrap(), |pings| {
         for _ in 0..2 {
             site.daemons[0].kill();
-            thread::sleep(Duration::from_millis(300));
+            pings.wait_for(15).unwrap();
             assert!(ask(&outside, "192.0.2.1:8080").is_some());
             site.daemons[0].start();
             site.daemons[0].until_ready(&endpoint);
         }
     });
-    assert_eq!(lost, 0, "of {sent}");
     // Neither its address nor its port is given to another.
     let (_, other) = site.plug("one", "other", &[]);
     assert!(addresses(&other).iter().all(|address| !addresses(&endpoint).contains(address)));

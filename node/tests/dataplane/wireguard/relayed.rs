@@ -8,14 +8,14 @@ use std::{
 use netnode_api::{doctor::Cause, evict::Evict, networks::CreateNetwork, services::CreateService};
 
 use super::site::{
-    Router, batch, behind, findings, found, join, lab, outage, renumber, router, unanswered_during,
-    until_way, until_well,
+    Router, batch, behind, findings, found, join, lab, outage, renumber, router, until_way,
+    until_well,
 };
 use crate::{
     daemon::{Daemon, addresses, serving, until, until_known},
     lab::{Lab, by_hand, links},
     names::short,
-    ping::{answers, is_silent},
+    ping::{answers, assert_no_loss_during, is_silent},
     talk::{Call, Flow, ask, serve, serve_as},
 };
 
@@ -43,12 +43,11 @@ fn containers_behind_two_routers_talk_through_a_relay_whatever_changes() {
         assert_eq!(daemon.ask(daemon.client.token()).unwrap().address, "192.0.2.1:7117");
     }
 
-    let (lost, sent) = unanswered_during(&client, (server, 80).into(), || {
+    assert_no_loss_during(&client, server, |_| {
         home.stop();
         home.start();
         until_way(&home, &work, "by cloud");
     });
-    assert_eq!(lost, 0, "of {sent} packets while netnode restarts");
     outage("the router has a new address", &client, server, || renumber(&lab, 2, 103));
     call.goes_on().unwrap();
     until_way(&home, &spare, "direct");

@@ -1,11 +1,9 @@
 //! Routers, the hosts behind them, and clusters of those. The lab's switch is the internet.
 
 use std::{
-    fs, iter,
-    net::{IpAddr, SocketAddr, UdpSocket},
+    fs,
+    net::IpAddr,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, Ordering},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -14,7 +12,7 @@ use netnode_api::{doctor::Finding, wireguard::Way};
 
 use crate::{
     daemon::{Daemon, until, within},
-    lab::{Lab, by_hand, inside},
+    lab::{Lab, by_hand},
     ping::answers,
 };
 
@@ -165,29 +163,4 @@ pub(super) fn outage(what: &str, from: &Path, to: IpAddr, change: impl FnOnce())
         until(what, || answers(from, to, 56));
     });
     println!("{what}: no answer for {:.1?}", passed.unwrap().0);
-}
-
-/// Sends UDP packets during some work. Returns how many got no answer, however late, and how many were sent.
-pub(super) fn unanswered_during(
-    from: &Path,
-    to: SocketAddr,
-    work: impl FnOnce(),
-) -> (usize, usize) {
-    let socket = inside(from, || UdpSocket::bind("0.0.0.0:0").unwrap());
-    socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-    let is_over = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let sent = scope.spawn(|| {
-            let goes_on = |_: &usize| !is_over.load(Ordering::Relaxed);
-            let send = |_: &usize| {
-                socket.send_to(b"?", to).map(|_| thread::sleep(Duration::from_millis(50))).unwrap();
-            };
-            (0..2_000).take_while(goes_on).inspect(send).count()
-        });
-        let answered = scope.spawn(|| iter::from_fn(|| socket.recv(&mut [0; 64]).ok()).count());
-        work();
-        is_over.store(true, Ordering::Relaxed);
-        let sent = sent.join().unwrap();
-        (sent - answered.join().unwrap(), sent)
-    })
 }
