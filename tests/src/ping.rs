@@ -54,11 +54,6 @@ pub fn answers(from: &Path, to: IpAddr, payload: usize) -> Result<bool> {
     })?
 }
 
-/// Whether an address does not reply to a few requests.
-pub fn is_silent(from: &Path, to: IpAddr) -> Result<bool> {
-    inside(from, || (1..4).all(|sequence| !matches!(once(to, PAYLOAD, sequence), Ok(true))))
-}
-
 /// The round-trip times of `count` requests, one after the other.
 pub fn round_trips(from: &Path, to: IpAddr, count: u16) -> Result<Vec<Duration>> {
     inside(from, || {
@@ -180,13 +175,14 @@ pub fn gap_during<T>(from: &Path, to: IpAddr, work: impl FnOnce() -> T) -> Resul
     Ok((gap?, came))
 }
 
-fn once(to: IpAddr, payload: usize, sequence: u16) -> Result<bool> {
-    let pinger = Pinger::new(to, payload)?;
-    if pinger.send(sequence).is_err() {
-        thread::sleep(PERIOD / 2);
-        return Ok(false);
-    }
-    pinger.receive(Some(sequence), Instant::now() + AGAIN)
+/// Builds an echo request for a raw socket.
+pub fn echo_request(to: IpAddr, identifier: [u8; 2], sequence: u16, payload: &[u8]) -> Vec<u8> {
+    let kind = if to.is_ipv4() { 8 } else { 128 };
+    let mut packet = [&[kind, 0, 0, 0][..], &identifier, &sequence.to_be_bytes(), payload].concat();
+    // The kernel replaces the checksum for IPv6.
+    let sum = checksum(&packet).to_be_bytes();
+    packet.splice(2..4, sum);
+    packet
 }
 
 struct Pinger {
@@ -218,14 +214,8 @@ impl Pinger {
     }
 
     fn send(&self, sequence: u16) -> io::Result<()> {
-        let kind = if self.to.is_ipv4() { 8 } else { 128 };
-        let mut packet = vec![kind, 0, 0, 0];
-        packet.extend(self.identifier);
-        packet.extend(sequence.to_be_bytes());
-        packet.resize(ECHO_HEADER + self.payload, 0x5a);
-        // The kernel replaces the checksum for IPv6.
-        let sum = checksum(&packet).to_be_bytes();
-        packet.splice(2..4, sum);
+        let packet =
+            echo_request(self.to.ip(), self.identifier, sequence, &vec![0x5a; self.payload]);
         self.socket.send_to(&packet, &self.to.into()).map(drop)
     }
 

@@ -36,6 +36,7 @@ use crate::{
     daemon::{Daemon, addresses, cluster, serving, until},
     lab::{Lab, by_hand},
     ping::answers,
+    silence::{Fate, Probe, is_silent},
     talk::{Call, Flow, serve_as},
 };
 
@@ -194,7 +195,7 @@ fn services_without_backends_refuse_at_once() {
             // A packet that is refused on its own host fails in the system call.
             let refused = [io::ErrorKind::ConnectionRefused, io::ErrorKind::PermissionDenied];
             assert!(flow.is_err_and(|kind| refused.contains(&kind)), "{vip} {when}");
-            assert!(!answers(&site.client, vip.ip(), 56), "{vip} {when}");
+            assert!(is_silent(&site.client, vip.ip()), "{vip} {when}");
         }
     };
     refused("before somebody serves");
@@ -486,7 +487,7 @@ fn a_client_from_before_a_service_exists_is_answered_later() {
     site.serve(0, "one", 1);
     site.until_served_by(&["one"]);
     let flow = Flow::to(&site.client, SocketAddr::new(vip.into(), PORT));
-    assert!(flow.ask().is_err());
+    assert_eq!(Probe::datagram(&site.client, &flow).fate(), Fate::Blocked);
     let (name, network) = ("late".to_owned(), "web".to_owned());
     let vips = vec![vip.to_string()];
     let wanted = CreateService { name, network, vips, ..CreateService::default() };

@@ -17,7 +17,8 @@ use netnode_plan::{
 
 use crate::{
     lab::{Lab, UNDERLAY_MTU, by_hand, link, links, settle_one},
-    ping::{answers, is_silent},
+    ping::answers,
+    silence::is_silent,
 };
 
 /// A bridge network and its endpoints.

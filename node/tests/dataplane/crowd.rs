@@ -11,8 +11,9 @@ use netnode_api::endpoints::AttachEndpoint;
 use crate::{
     daemon::{Daemon, addresses, cluster, until},
     lab::{Lab, by_hand, links},
-    ping::{answers, is_silent},
+    ping::answers,
     restarts::unanswered,
+    silence::is_silent,
 };
 
 /// The number of endpoints on one host.

@@ -23,7 +23,8 @@ use tokio::runtime::Runtime;
 
 use crate::{
     lab::{Lab, by_hand, inside, links},
-    ping::{HEADERS_V4, answers, assert_no_loss_during, is_silent},
+    ping::{HEADERS_V4, answers, assert_no_loss_during},
+    silence::is_silent,
 };
 
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -31,6 +31,7 @@ use crate::{
     lab::{Lab, by_hand, inside},
     names::site,
     ping::{HEADERS_V4, answers},
+    silence::{Fate, Probe, is_silent},
 };
 
 /// How long healthy hosts are watched: each path has its turn.
@@ -136,7 +137,7 @@ fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
     assert!(mine.is_safe && !other.is_safe && mine.command == other.command, "{mine:?} {other:?}");
     let shown = daemons[1].ask(daemons[1].client.endpoints()).unwrap().remove(0);
     assert!(shown.degraded[0].contains("inet fw/input"), "{shown:?}");
-    assert!(!reaches(56));
+    assert!(is_silent(&here, addresses(&b)[0]));
     by_hand(host, mine.command.as_deref().unwrap());
     assert!(reaches(56));
     assert_eq!(faults(&daemons[1]), []);
@@ -164,7 +165,9 @@ fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
 
     // A link in the middle takes smaller packets than the hosts believe.
     on_switch("ip link set dev host2 mtu 1400");
-    assert!(reaches(56) && !reaches(1450 - HEADERS_V4));
+    assert!(reaches(56));
+    // The switch may fragment the request, but the link drops the reply.
+    assert_ne!(Probe::ping(&here, addresses(&b)[0], 1450 - HEADERS_V4).fate(), Fate::Answered);
     let found = first(&daemons[0], Cause::Mtu);
     assert_eq!(found.command.as_deref(), Some("ip link set dev eth0 mtu 1400"));
     for host in &lab.hosts {

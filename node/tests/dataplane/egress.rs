@@ -10,7 +10,8 @@ use netnode_api::{
 use crate::{
     daemon::{Daemon, until},
     lab::by_hand,
-    talk::{Call, ask, is_shut},
+    silence::is_refused,
+    talk::{Call, ask},
     ways::Site,
 };
 
@@ -131,7 +132,7 @@ fn ports_stay_open_whichever_network_has_the_default_route() {
     for port in [8080, 8081] {
         until("they still are", || ask(outside, &format!("192.0.2.1:{port}")).is_some());
     }
-    until("what it published is not", || is_shut(outside, "192.0.2.1:8082"));
+    until("what it published is not", || is_refused(outside, "192.0.2.1:8082"));
 }
 
 #[test]

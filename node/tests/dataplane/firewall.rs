@@ -5,12 +5,10 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    sync::{Arc, mpsc::sync_channel},
-    time::{Duration, Instant},
 };
 
 use netdb_tests::skips;
-use netnode::{drivers::reconciler, kernel::Kernel};
+use netnode::kernel::Kernel;
 use netnode_plan::{
     cow_map::CowMap,
     host::{
@@ -21,16 +19,13 @@ use netnode_plan::{
     records::{EndpointId, NetworkId},
 };
 
-use tokio::sync::watch;
-
 use crate::{
     lab::{Host, Lab, UNDERLAY_MTU, by_hand, inside, link, settle_one},
-    ping::{answers, is_silent},
-    talk::{ask, ask_udp, is_shut, serve},
+    ping::answers,
+    reconciler::SteppedReconciler,
+    silence::{is_blocked, is_refused, is_silent},
+    talk::{ask, ask_udp, serve},
 };
-
-/// How long the reconciler may take for a repair.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Two bridges on the first host, an endpoint behind each, and a second host outside.
 struct Site {
@@ -155,12 +150,15 @@ fn endpoints_get_out_and_nobody_gets_in() {
     for from in [&site.boxes[1], &outside] {
         assert!(is_silent(from, "10.1.0.2".parse().unwrap()));
         assert!(is_silent(from, "fd01::2".parse().unwrap()));
-        assert!(is_shut(from, "10.1.0.2:80"));
+        assert!(is_blocked(from, "10.1.0.2:80"));
     }
     // An internal network has no egress, but still reaches the host.
     site.firewall().bridges.get_mut(&link("br1")).unwrap().egress = Egress::Closed;
     site.settle();
-    assert!(is_shut(&site.boxes[0], "192.0.2.2:80") && is_shut(&site.boxes[0], "[2001:db8::2]:80"));
+    assert!(
+        is_blocked(&site.boxes[0], "192.0.2.2:80")
+            && is_blocked(&site.boxes[0], "[2001:db8::2]:80")
+    );
     assert!(answers(&site.boxes[0], "10.1.0.1".parse().unwrap(), 8));
     assert!(ask(&site.boxes[1], "192.0.2.2:80").is_some());
 }
@@ -185,9 +183,9 @@ fn published_ports_lead_to_endpoints() {
         assert_eq!(ask(outside, to).as_deref(), Some(from), "{to}");
         assert_eq!(ask_udp(outside, to).as_deref(), Some(from), "{to}");
     }
-    assert!(is_shut(outside, "[2001:db8::1]:8081"), "bound to another address");
-    assert!(is_shut(outside, "192.0.2.1:8082"), "bound to another address");
-    assert!(is_shut(&site.boxes[0], "192.0.2.1:8083"), "bound to a link");
+    assert!(is_refused(outside, "[2001:db8::1]:8081"), "bound to another address");
+    assert!(is_refused(outside, "192.0.2.1:8082"), "bound to another address");
+    assert!(is_refused(&site.boxes[0], "192.0.2.1:8083"), "bound to a link");
     // Clients: the host itself, an endpoint of another bridge, one of the same, and the endpoint itself.
     for to in ["192.0.2.1:8080", "127.0.0.1:8080", "127.0.0.1:8082", "[2001:db8::1]:8080"] {
         assert!(ask(site.host(), to).is_some(), "{to}");
@@ -204,12 +202,12 @@ fn published_ports_lead_to_endpoints() {
     inside(&outside, || {
         fs::write("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1").unwrap();
     });
-    assert!(is_shut(&outside, "127.0.0.1:8082"));
+    assert!(is_blocked(&outside, "127.0.0.1:8082"));
     site.nft("flush chain inet netnode guard");
     assert!(ask(&outside, "127.0.0.1:8082").is_some(), "but for the guard, it would be open");
     site.firewall().published.clear();
     site.settle();
-    assert!(is_shut(site.outside(), "192.0.2.1:8080"));
+    assert!(is_refused(site.outside(), "192.0.2.1:8080"));
 }
 
 #[test]
@@ -251,10 +249,10 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
     // An administrator's own rules come first, and stay whatever else changes.
     site.nft("add rule inet netnode user meta l4proto tcp ct original proto-dst 8080 drop");
     assert_eq!(site.settle(), 0);
-    assert!(is_shut(site.outside(), "192.0.2.1:8080"));
+    assert!(is_blocked(site.outside(), "192.0.2.1:8080"));
     site.nft("add chain inet netnode more");
     assert!(site.settle() > 0);
-    assert!(is_shut(site.outside(), "192.0.2.1:8080"));
+    assert!(is_blocked(site.outside(), "192.0.2.1:8080"));
     site.nft("flush chain inet netnode user");
     assert!(ask(site.outside(), "192.0.2.1:8080").is_some());
     site.nft("add table inet theirs");
@@ -286,27 +284,17 @@ fn a_flush_is_mended_at_once() {
     site.settle();
     let before = site.rules();
     let Host { kernel, namespace: host, .. } = site.lab.hosts.remove(0);
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let (wants, receiver) = watch::channel(Arc::new(site.wanted.clone()));
-    let (tell, told) = sync_channel(64);
-    // The periodic comparison would come too late for this test.
-    let kept = reconciler::run(kernel, receiver, Duration::from_hours(1), move |told| {
-        tell.send(told.report.unwrap().steps).unwrap();
-    });
-    let kept = runtime.spawn(kept);
-    assert_eq!(told.recv_timeout(PATIENCE), Ok(0));
+    let reconciler = SteppedReconciler::start(kernel, site.wanted.clone());
+    assert_eq!(reconciler.next_comparison(), Some(0));
     for harm in ["flush ruleset", "delete table inet netnode", "flush chain inet netnode forward"] {
-        let started = Instant::now();
         by_hand(&host, &format!("nft {harm}"));
-        assert!(told.recv_timeout(PATIENCE).unwrap() > 0, "{harm}");
-        eprintln!("{harm}: mended after {:?}", started.elapsed());
+        assert!(reconciler.next_comparison().is_some_and(|steps| steps > 0), "{harm}");
         assert_eq!(shown(&host, "ruleset"), before);
     }
     // Neither our own changes nor unrelated ones of others trigger another comparison.
     by_hand(&host, "nft add table inet theirs");
-    assert!(told.recv_timeout(Duration::from_millis(300)).is_err());
-    drop(wants);
-    runtime.block_on(kept).unwrap();
+    assert_eq!(reconciler.next_comparison(), None);
+    reconciler.stop();
 }
 
 #[test]
@@ -343,7 +331,9 @@ fn rules_that_block_endpoints_are_reported() {
     site.nft("add rule inet theirs guard ct state vmap { established : accept, related : accept }");
     site.nft("add rule inet theirs guard iifname { lan0, lan1 } accept");
     site.nft("add rule inet theirs guard iifname lan2 ct state { new, established } accept");
-    assert!(is_shut(&site.boxes[0], "192.0.2.2:80") && is_shut(site.outside(), "192.0.2.1:8080"));
+    assert!(
+        is_blocked(&site.boxes[0], "192.0.2.2:80") && is_blocked(site.outside(), "192.0.2.1:8080")
+    );
     let blocked = told(&mut site);
     let first = "blocked by inet theirs/guard; to let it pass: nft insert rule inet theirs guard \
                  iifname \"br1\" accept";

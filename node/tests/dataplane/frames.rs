@@ -1,8 +1,10 @@
 //! Frames that don't come from a tunnel of a host on the network: from users, containers, neighbours on the underlay.
 
 use std::{
+    io::ErrorKind,
+    iter,
     net::{IpAddr, Ipv4Addr, UdpSocket},
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -13,18 +15,23 @@ use crate::{
     daemon::{Daemon, addresses, members, until, until_known},
     lab::{Lab, by_hand, inside},
     ping::answers,
+    silence::drain_all,
 };
 
 const PORT: u16 = 7777;
+const FORGED: &[u8] = b"forged";
+const MARKER: &[u8] = b"marker";
+/// The marker must arrive, so this only keeps a broken test from hanging.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(30);
 /// A source port that users can have, and one that only tunnels and root have.
 pub(crate) const HIGH: u16 = 40_000;
 pub(crate) const LOW: u16 = 800;
 
 /// A datagram of VXLAN (RFC 7348) with one of UDP for an endpoint.
-fn frame(vni: u32, to: &Endpoint) -> Vec<u8> {
+fn frame(vni: u32, to: &Endpoint, text: &[u8]) -> Vec<u8> {
     let IpAddr::V4(address) = addresses(to)[0] else { panic!("IPv4 comes first") };
     let [a, b, c, _] = address.octets();
-    let (text, from) = (b"forged", Ipv4Addr::new(a, b, c, 250));
+    let from = Ipv4Addr::new(a, b, c, 250);
     let length = u16::try_from(28 + text.len()).unwrap().to_be_bytes();
     let mut ip = [&[0x45, 0][..], &length, &[0, 0, 0, 0, 64, 17, 0, 0]].concat();
     ip.extend([from.octets(), address.octets()].concat());
@@ -41,6 +48,10 @@ fn frame(vni: u32, to: &Endpoint) -> Vec<u8> {
 /// A frame for an endpoint on the second host, and the socket that would get what is in it.
 pub(crate) struct Forgery {
     frame: Vec<u8>,
+    /// The same frame with another payload.
+    marker: Vec<u8>,
+    /// A host whose root user is allowed to send frames.
+    host: PathBuf,
     /// The UDP port of the network's tunnels.
     port: u16,
     inbox: UdpSocket,
@@ -48,26 +59,38 @@ pub(crate) struct Forgery {
 
 impl Forgery {
     pub(crate) fn new(
-        daemon: &Daemon,
+        (daemon, host): (&Daemon, &Path),
         network: &str,
         port: u16,
         (sandbox, victim): (&Path, &Endpoint),
     ) -> Self {
         let network = daemon.ask(daemon.client.network(network)).unwrap().network;
-        let frame = frame(network.options["vni"].parse().unwrap(), victim);
+        let vni = network.options["vni"].parse().unwrap();
+        let [frame, marker] = [FORGED, MARKER].map(|text| frame(vni, victim, text));
         let inbox = inside(sandbox, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap());
-        inbox.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-        Self { frame, port, inbox }
+        inbox.set_read_timeout(Some(MARKER_TIMEOUT)).unwrap();
+        Self { frame, marker, host: host.to_owned(), port, inbox }
     }
 
-    /// Whether the frame gets there from a socket in this namespace, bound to this port.
+    /// Whether the frame gets there from a socket in this namespace, bound to this port. A marker that must arrive follows
+    /// the frame, through IPsec as well if the network is encrypted.
     pub(crate) fn arrives(&self, from: &Path, port: u16) -> bool {
-        inside(from, || {
-            let socket = UdpSocket::bind(("0.0.0.0", port)).unwrap();
-            // What the packet filter drops here is an error.
-            let _ = socket.send_to(&self.frame, ("192.0.2.2", self.port));
+        let send = |from, port, frame: &[u8]| {
+            let socket = inside(from, || UdpSocket::bind(("0.0.0.0", port)).unwrap());
+            socket.send_to(frame, ("192.0.2.2", self.port))
+        };
+        if let Err(error) = send(from, port, &self.frame) {
+            // The sender's own packet filter or IPsec policy may reject the frame.
+            assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+        }
+        drain_all();
+        send(&self.host, LOW, &self.marker).unwrap();
+        let received = iter::repeat_with(|| {
+            let mut text = [0; MARKER.len()];
+            self.inbox.recv(&mut text).expect("the marker arrives");
+            text
         });
-        self.inbox.recv(&mut [0; 64]).is_ok()
+        received.take_while(|text| text != MARKER).count() > 0
     }
 }
 
@@ -81,8 +104,8 @@ fn frames_come_from_tunnels_of_hosts_alone() {
     daemons[0].attach("shop", "here", &here);
     let victim = daemons[1].attach("shop", "there", &there);
     until("they reach each other", || answers(&here, addresses(&victim)[0], 56));
-    let forgery = Forgery::new(&daemons[0], "shop", 4789, (&there, &victim));
     let [host, outside] = [0, 2].map(|host| &lab.hosts[host].namespace);
+    let forgery = Forgery::new((&daemons[0], host), "shop", 4789, (&there, &victim));
     assert!(forgery.arrives(host, LOW), "the frame is well made: root of a host can send it");
     for (who, from, port) in [
         ("a user of a host", &**host, HIGH),

@@ -9,7 +9,7 @@ use crate::{
     daemon::{serving, until},
     ingress::create,
     lab::{by_hand, inside},
-    ping::is_silent,
+    silence::is_silent,
     talk::{ask, ask_udp},
     ways::Site,
 };

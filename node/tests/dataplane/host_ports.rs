@@ -15,7 +15,8 @@ use netnode_api::{
 use crate::{
     daemon::{serving, until},
     lab::inside,
-    talk::{Call, Flow, ask, ask_udp, is_shut, serve_as},
+    silence::is_refused,
+    talk::{Call, Flow, ask, ask_udp, serve_as},
     ways::Site,
 };
 
@@ -62,7 +63,7 @@ fn a_service_is_at_a_port_of_the_hosts_that_it_is_on() {
     assert_eq!(ask(site.outside(), "192.0.2.1:8080"), Some("::ffff:192.0.2.3".into()));
     assert_eq!(ask(site.outside(), "[2001:db8::1]:8080"), Some("2001:db8::3".into()));
     assert_eq!(ask_udp(site.outside(), "192.0.2.1:8080"), Some("::ffff:192.0.2.3".into()));
-    assert!(is_shut(site.outside(), "192.0.2.2:8080"));
+    assert!(is_refused(site.outside(), "192.0.2.2:8080"));
     // Only one backend of a host has the port. Another gets it when that one accepts no new connections.
     let second = plug(&site, 0, "api-2");
     assert!(conflict(&second).contains("leads to endpoint api-1 of this host"), "{second:?}");
@@ -103,7 +104,7 @@ fn a_service_is_at_a_port_of_the_hosts_that_it_is_on() {
             .into_iter()
             .all(|(host, name)| shown(&site, host, name).published == ["8080:80/udp"])
     });
-    until("nobody answers there", || is_shut(site.outside(), "192.0.2.2:8080"));
+    until("nobody answers there", || is_refused(site.outside(), "192.0.2.2:8080"));
     assert!(ask_udp(site.outside(), "192.0.2.2:8080").is_some());
 }
 
@@ -123,8 +124,7 @@ fn a_busy_udp_client_reaches_the_ports_present_backend() {
     let fronts = ["192.0.2.1:8080", "[2001:db8::1]:8080"].map(|front| front.parse().unwrap());
     let flows = fronts.map(|front| Flow::to(site.outside(), front));
     for name in ["one", "two"] {
-        let refused = |flow: &Flow| flow.ask().is_err();
-        until("nobody answers", || flows.iter().all(refused));
+        until("nobody answers", || flows.iter().all(Flow::is_refused));
         plug(name, &["8080:80/udp"]);
         let is_there = |flow: &Flow| flow.ask().is_ok_and(|said| said.starts_with(name));
         until("it answers", || flows.iter().all(is_there));
@@ -152,9 +152,7 @@ fn clients_of_a_detached_endpoint_reach_the_next_at_once() {
     assert!(call.hello.starts_with("one ") && call.goes_on().is_ok());
     site.daemons[0].ask(site.daemons[0].client.detach_endpoint("web", "one")).unwrap();
     // Without a backend, clients are refused and don't wait.
-    let refused =
-        |flow: &Flow| flow.ask().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
-    until("its clients hear of it", || flows.iter().all(refused));
+    until("its clients hear of it", || flows.iter().all(Flow::is_refused));
     assert_eq!(call.goes_on().unwrap_err().kind(), ErrorKind::ConnectionReset);
     plug(0, "two");
     for flow in &flows {
@@ -170,7 +168,7 @@ fn clients_of_a_detached_endpoint_reach_the_next_at_once() {
         ..AttachEndpoint::default()
     };
     site.daemons[1].ask(site.daemons[1].client.attach_endpoint(&wanted)).unwrap();
-    until("its clients hear of that, too", || flows.iter().all(refused));
+    until("its clients hear of that, too", || flows.iter().all(Flow::is_refused));
 }
 
 #[test]

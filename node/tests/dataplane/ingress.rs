@@ -17,7 +17,8 @@ use netnode_api::{
 use crate::{
     daemon::{serving, until, until_known},
     lab::{by_hand, inside, links},
-    talk::{Call, Flow, ask_udp, is_shut, serve_as},
+    silence::{Fate, Probe},
+    talk::{Call, Flow, ask, ask_udp, serve_as},
     ways::Site,
 };
 
@@ -328,8 +329,11 @@ fn a_firewall_that_was_there_before_is_told_and_with_its_rules_all_is_well() {
                 }
             }
         }
-        let all = (0..usize::from(HOSTS)).flat_map(at);
-        all.filter(|at| is_shut(site.outside(), at)).count() == 0
+        // The probe comes first because it doesn't wait for a timeout while the port is blocked.
+        (0..usize::from(HOSTS)).flat_map(at).all(|at| {
+            Probe::connect(site.outside(), &at).fate() == Fate::Answered
+                && ask(site.outside(), &at).is_some()
+        })
     });
     assert!(told.len() > 3, "{told:?}");
 }

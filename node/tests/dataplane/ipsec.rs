@@ -12,7 +12,8 @@ use crate::{
     daemon::{Daemon, addresses, members, members_over, until, until_known},
     frames::{Forgery, HIGH, LOW},
     lab::{Lab, by_hand},
-    ping::{HEADERS_V4, answers, assert_no_loss_during, is_silent},
+    ping::{HEADERS_V4, answers, assert_no_loss_during},
+    silence::is_silent,
 };
 
 /// The MTU of an encrypted overlay over an underlay with 1,500 bytes, by IPv4 and by IPv6.
@@ -150,8 +151,8 @@ fn no_user_has_frames_encrypted_by_a_host() {
     daemons[0].attach_slowly("secret", "here", &here);
     let victim = daemons[1].attach_slowly("secret", "there", &there);
     assert!(answers(&here, addresses(&victim)[0], 56));
-    let forgery = Forgery::new(&daemons[0], "secret", 4790, (&there, &victim));
     let host = &lab.hosts[0].namespace;
+    let forgery = Forgery::new((&daemons[0], host), "secret", 4790, (&there, &victim));
     assert!(forgery.arrives(host, LOW), "root of a host can send it");
     assert!(!forgery.arrives(host, HIGH), "a user");
     assert!(![LOW, HIGH].iter().any(|port| forgery.arrives(&here, *port)), "a container");

@@ -22,7 +22,8 @@ use netnode_plan::{
 use crate::{
     daemon::{addresses, members, until_known},
     lab::{Lab, UNDERLAY_MTU, by_hand, inside, link, links, settle_one},
-    ping::{answers, is_silent},
+    ping::answers,
+    silence::is_silent,
 };
 
 const ID: NetworkId = NetworkId([41; 16]);

@@ -3,13 +3,11 @@
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
-    sync::{Arc, mpsc::sync_channel},
-    time::Duration,
 };
 
 use netdb_tests::skips;
 use netnode::{
-    drivers::{reconcile::reconcile, reconciler},
+    drivers::reconcile::reconcile,
     kernel::{EGRESS, has_v6, missing_features},
 };
 use netnode_plan::{
@@ -22,13 +20,13 @@ use netnode_plan::{
     },
     records::{Family, Mac, NetworkId},
 };
-use tokio::sync::watch;
 
-use crate::lab::{Lab, by_hand, link, settle_one};
+use crate::{
+    lab::{Lab, by_hand, link, settle_one},
+    reconciler::SteppedReconciler,
+};
 
 const NETWORK: NetworkId = NetworkId([9; 16]);
-/// How long the reconciler may take for a repair.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A host with a link of the mesh, whose other end is in a namespace.
 struct Site {
@@ -215,28 +213,15 @@ fn a_rule_that_is_deleted_is_back_at_once() {
     site.settle();
     let host = site.host();
     let before = routing(&host);
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let (wants, receiver) = watch::channel(Arc::new(site.wanted.clone()));
-    let (tell, told) = sync_channel(64);
-    // The periodic comparison would come too late for this test.
-    let kept = reconciler::run(
-        site.lab.hosts.remove(0).kernel,
-        receiver,
-        Duration::from_hours(1),
-        move |told| {
-            tell.send(told.report.unwrap().steps).unwrap();
-        },
-    );
-    let kept = runtime.spawn(kept);
-    assert_eq!(told.recv_timeout(PATIENCE), Ok(0));
+    let reconciler = SteppedReconciler::start(site.lab.hosts.remove(0).kernel, site.wanted.clone());
+    assert_eq!(reconciler.next_comparison(), Some(0));
     for family in ["-4", "-6"].into_iter().take(if has_v6() { 2 } else { 1 }) {
         by_hand(&host, &format!("ip {family} rule del fwmark 0x4d000000/0xff000000"));
-        assert_eq!(told.recv_timeout(PATIENCE), Ok(1));
+        assert_eq!(reconciler.next_comparison(), Some(1));
         assert_eq!(routing(&host), before);
     }
     // Neither our own changes nor unrelated ones of others trigger another comparison.
     by_hand(&host, "ip rule add fwmark 7 lookup main");
-    assert!(told.recv_timeout(Duration::from_millis(300)).is_err());
-    drop(wants);
-    runtime.block_on(kept).unwrap();
+    assert_eq!(reconciler.next_comparison(), None);
+    reconciler.stop();
 }

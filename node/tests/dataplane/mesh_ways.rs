@@ -26,7 +26,8 @@ use crate::{
     firewall::plug,
     lab::{Lab, Net, by_hand, inside, link, settle_one},
     mesh::{lab, policy},
-    talk::{ask, ask_udp, is_shut, serve},
+    silence::{Fate, Probe, is_blocked},
+    talk::{ask, ask_udp, serve},
 };
 
 /// The hosts that clients connect to, and the one with the backend; one more has the clients.
@@ -256,12 +257,13 @@ fn backends_see_their_clients_and_answers_go_back_the_way_they_came() {
     assert!(connected(site.client(), second, port).is_err());
     // Without the routing rule, answers would follow the host's own routes.
     by_hand(site.host(BACKEND), "ip rule del fwmark 0x4d000000/0xff000000");
-    assert!(is_shut(site.client(), &site.fronts(false, PORT)[0].to_string()));
+    let fate = Probe::connect(site.client(), &first.to_string()).fate();
+    assert_eq!(fate, Fate::Delivered(vec![site.sandbox.clone()]));
     site.settle();
     assert!(ask(site.client(), &site.fronts(false, PORT)[0].to_string()).is_some());
     // Without the other rule, packets from the mesh would be refused.
     by_hand(site.host(BACKEND), "ip rule del pref 30079");
-    assert!(is_shut(site.client(), &site.fronts(false, PORT)[0].to_string()));
+    assert!(is_blocked(site.client(), &site.fronts(false, PORT)[0].to_string()));
 }
 
 #[test]
@@ -284,10 +286,10 @@ fn nothing_gets_by_the_mesh_that_was_not_published() {
     let test = "nothing_gets_by_the_mesh_that_was_not_published";
     let Some(site) = Site::new(test) else { return };
     by_hand(site.client(), "ip route add 10.9.0.0/24 via 192.0.2.1");
-    assert!(is_shut(site.client(), &format!("10.9.0.3:{OWN}")));
+    assert!(is_blocked(site.client(), &format!("10.9.0.3:{OWN}")));
     let to = format!("10.9.0.3:{OWN}");
     by_hand(site.host(0), "nft flush chain inet netnode forward");
-    assert!(is_shut(site.client(), &to));
+    assert!(is_blocked(site.client(), &to));
     by_hand(site.host(BACKEND), "nft flush chain inet netnode mesh-own");
     assert!(ask(site.client(), &to).is_some(), "but for two filters, it would be open");
 }

@@ -17,7 +17,8 @@ use nix::mount::{MntFlags, umount2};
 
 use crate::{
     lab::{Lab, Net, by_hand, link, links, settle, settle_one, wanted},
-    ping::{HEADERS_V4, HEADERS_V6, answers, is_silent},
+    ping::{HEADERS_V4, HEADERS_V6, answers},
+    silence::is_silent,
 };
 
 const DUAL: &[&str] = &["10.1.0.0/24", "fd01::/64"];

@@ -11,11 +11,6 @@ pub(crate) fn answers(from: &Path, to: IpAddr, payload: usize) -> bool {
     ping::answers(from, to, payload).unwrap()
 }
 
-/// Whether an address answers none of a few pings.
-pub(crate) fn is_silent(from: &Path, to: IpAddr) -> bool {
-    ping::is_silent(from, to).unwrap()
-}
-
 /// Pings continuously during `work`, and fails if a ping is lost. `work` can wait for a number of pings.
 #[track_caller]
 pub(crate) fn assert_no_loss_during(from: &Path, to: IpAddr, work: impl FnOnce(&Progress)) {

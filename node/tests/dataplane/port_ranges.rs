@@ -11,7 +11,8 @@ use netnode_api::{
 use crate::{
     daemon::{serving, until},
     lab::{by_hand, inside},
-    talk::{Call, Flow, is_shut, serve_as},
+    silence::is_refused,
+    talk::{Call, Flow, serve_as},
     ways::Site,
 };
 
@@ -60,7 +61,7 @@ fn check(site: &Site, host: usize, backend: &str) {
             }
         }
         for port in [8010, 29_999, 40_000] {
-            assert!(is_shut(site.outside(), &format!("{at}:{port}")), "{at}:{port}");
+            assert!(is_refused(site.outside(), &format!("{at}:{port}")), "{at}:{port}");
         }
     }
 }

@@ -10,7 +10,8 @@ use netnode_api::endpoints::{AttachEndpoint, Endpoint, EndpointState};
 use crate::{
     daemon::{Daemon, addresses, cluster, until_known},
     lab::{Lab, by_hand, inside, links},
-    ping::{answers, is_silent},
+    ping::answers,
+    silence::is_silent,
     ways::Site,
 };
 

@@ -102,6 +102,15 @@ impl Flow {
         Self(socket)
     }
 
+    pub(crate) fn socket(&self) -> &UdpSocket {
+        &self.0
+    }
+
+    /// Whether the destination rejects a packet with an ICMP error.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.ask().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    }
+
     /// Sends a packet, and returns the answer if there is one.
     pub(crate) fn ask(&self) -> io::Result<String> {
         self.0.send(b"?")?;
@@ -121,12 +130,6 @@ pub(crate) fn ask(from: &Path, to: &str) -> Option<String> {
 pub(crate) fn ask_udp(from: &Path, to: &str) -> Option<String> {
     let to = to.parse().unwrap();
     inside(from, || udp(to, PATIENCE).ok())
-}
-
-/// Whether nothing answers there.
-pub(crate) fn is_shut(from: &Path, to: &str) -> bool {
-    let to = to.parse().unwrap();
-    inside(from, || tcp(to, IMPATIENCE).is_err())
 }
 
 fn tcp(to: SocketAddr, patience: Duration) -> io::Result<String> {

@@ -15,8 +15,9 @@ use netnode_api::{
 use crate::{
     daemon::{Daemon, addresses, cluster, until},
     lab::{Lab, by_hand, inside, links},
-    ping::{answers, assert_no_loss_during, is_silent},
-    talk::{ask, ask_udp, is_shut, serve},
+    ping::{answers, assert_no_loss_during},
+    silence::{is_blocked, is_refused, is_silent},
+    talk::{ask, ask_udp, serve},
 };
 
 /// The first hosts run a netnode. The last one is outside of the cluster, without routes into its networks.
@@ -83,7 +84,7 @@ fn a_bridge_leads_out_and_nobody_gets_in() {
         assert!(answers(&mate, to, 56) && answers(site.host(0), to, 56), "{to}");
         assert!(is_silent(&two, to) && is_silent(&shut, to), "{to}");
     }
-    assert!(is_shut(&shut, "192.0.2.2:80") && is_shut(&shut, "[2001:db8::2]:80"));
+    assert!(is_blocked(&shut, "192.0.2.2:80") && is_blocked(&shut, "[2001:db8::2]:80"));
     assert!(answers(site.host(0), addresses(&inner)[0], 56));
     // The host's own link forwards now that it has to; the others are unchanged.
     assert_eq!(setting(site.host(0), "ipv4/conf/eth0/forwarding"), "1\n");
@@ -114,12 +115,12 @@ fn published_ports_lead_in_and_each_is_one_endpoints() {
     // Endpoints see the client's address.
     assert_eq!(ask(outside, "192.0.2.1:8080"), Some("::ffff:192.0.2.2".into()));
     assert_eq!(ask_udp(outside, "[2001:db8::1]:8080"), Some("2001:db8::2".into()));
-    assert!(ask(outside, "192.0.2.1:82").is_some() && is_shut(outside, "192.0.2.1:81"));
+    assert!(ask(outside, "192.0.2.1:82").is_some() && is_refused(outside, "192.0.2.1:81"));
     let all = ["192.0.2.1:8080", "127.0.0.1:8080", "[2001:db8::1]:8080", "[::1]:8080"];
     for to in all {
         assert!(ask(host, to).is_some() && ask_udp(host, to).is_some(), "{to}");
     }
-    assert!(ask(host, "127.0.0.1:81").is_some() && is_shut(host, "[::1]:81"));
+    assert!(ask(host, "127.0.0.1:81").is_some() && is_refused(host, "[::1]:81"));
     // From the endpoint itself, by the host's address.
     assert!(ask(&one, "192.0.2.1:8080").is_some());
     let refused = |ports: &[&str]| {
@@ -135,7 +136,7 @@ fn published_ports_lead_in_and_each_is_one_endpoints() {
     let told = refused(&["80"]);
     assert!(told.contains("HOSTPORT:PORT"), "{told}");
     site.daemons[0].ask(site.daemons[0].client.detach_endpoint("one", "one")).unwrap();
-    assert!(is_shut(outside, "192.0.2.1:8080"));
+    assert!(is_refused(outside, "192.0.2.1:8080"));
     site.plug("one", "again", &["8080:80"]);
     assert!(ask(outside, "192.0.2.1:8080").is_some());
 }
@@ -212,7 +213,7 @@ fn an_overlay_leads_out_by_the_host_of_each_endpoint() {
     assert!(is_silent(&mate, second.parse().unwrap()));
     let (shut, _) = site.plug("shut", "shut", &[]);
     assert_eq!(links(&shut), ["lo", "eth0"]);
-    assert!(is_shut(&shut, "192.0.2.3:80"));
+    assert!(is_blocked(&shut, "192.0.2.3:80"));
     // The next endpoint of the sandbox takes over its default route.
     site.daemons[0].create("overlay", "more", false);
     site.daemons[0].attach("more", "here", &here);

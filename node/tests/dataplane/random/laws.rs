@@ -5,11 +5,9 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    thread,
-    time::Duration,
 };
 
 use netnode_api::endpoints::EndpointState;
@@ -20,35 +18,35 @@ use super::{
 };
 use crate::{
     lab::{by_hand, inside},
+    silence::queues::drain_backlogs,
     talk::{Call, ask},
 };
 
 /// The port at which each place listens for datagrams.
 const PORT: u16 = 7000;
-/// How long a datagram may be on its way.
-const ON_ITS_WAY: Duration = Duration::from_millis(300);
 /// Requests to each service: enough to meet a backend that is not one.
 const REQUESTS: usize = 4;
 
 /// The datagrams that get to a place, each known by its number.
-pub(super) struct Received(Arc<Mutex<BTreeSet<u64>>>);
+pub(super) struct Received {
+    socket: UdpSocket,
+    numbers: Mutex<BTreeSet<u64>>,
+}
 
 impl Received {
     pub(super) fn at(namespace: &Path) -> Self {
         let socket = inside(namespace, || UdpSocket::bind(("::", PORT)).unwrap());
-        let numbers = Arc::new(Mutex::new(BTreeSet::new()));
-        let received = Self(Arc::clone(&numbers));
-        thread::spawn(move || {
-            let mut buffer = [0; 8];
-            while socket.recv_from(&mut buffer).is_ok() {
-                numbers.lock().unwrap().insert(u64::from_be_bytes(buffer));
-            }
-        });
-        received
+        socket.set_nonblocking(true).unwrap();
+        Self { socket, numbers: Mutex::default() }
     }
 
+    /// The socket is read here, because a thread that reads it in the background could lag behind.
     fn has(&self, number: u64) -> bool {
-        self.0.lock().unwrap().contains(&number)
+        let (mut numbers, mut buffer) = (self.numbers.lock().unwrap(), [0; 8]);
+        while self.socket.recv(&mut buffer).is_ok() {
+            numbers.insert(u64::from_be_bytes(buffer));
+        }
+        numbers.contains(&number)
     }
 }
 
@@ -98,8 +96,8 @@ type Way = (Option<Member>, IpAddr);
 fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     lead_outsiders_in(site, attached);
     let numbered = send_all(site, attached);
-    // That something does not come can only be seen by waiting for it.
-    thread::sleep(ON_ITS_WAY);
+    // Many of the addresses are unreachable by design, so this doesn't wait for neighbour resolution to fail.
+    drain_backlogs();
     // All members of its sender's networks at that address are to get it, and nobody else.
     let is_for = |there: &Attached, (from, to): Way| {
         let Some(from) = from.filter(|_| there.addresses().any(|at| at == to)) else {

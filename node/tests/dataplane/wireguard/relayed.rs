@@ -15,7 +15,8 @@ use crate::{
     daemon::{Daemon, addresses, serving, until, until_known},
     lab::{Lab, by_hand, links},
     names::short,
-    ping::{answers, assert_no_loss_during, is_silent},
+    ping::{answers, assert_no_loss_during},
+    silence::{Fate, PACKETS, Probe, is_silent},
     talk::{Call, Flow, ask, serve, serve_as},
 };
 
@@ -68,7 +69,11 @@ fn containers_behind_two_routers_talk_through_a_relay_whatever_changes() {
     for at in [&at_home, &lab.hosts[0].namespace, &lab.hosts[1].namespace] {
         until("its peer is gone", || by_hand(at, "wg show nn-wg peers").lines().count() == 2);
     }
-    assert!(is_silent(&at_work, inside(&cloud)));
+    let relay = inside(&cloud);
+    let probe = Probe::ping(&at_work, relay, 56);
+    // No marker can follow the evicted host's probe. This one passes through the same WireGuard link of the relay.
+    until("a member still reaches the relay", || answers(&at_home, relay, 56));
+    assert_eq!(probe.fate(), Fate::Blocked);
     home.ask(home.client.leave()).unwrap();
     assert!(!links(&at_home).contains(&"nn-wg".to_owned()));
 }
@@ -153,10 +158,15 @@ fn guarded(lab: &Lab, cloud: &Daemon, home: &mut Daemon, at_home: &Path) {
     home.kill();
     by_hand(at_home, &format!("wg set nn-wg peer {} allowed-ips 0.0.0.0/0", key.trim()));
     by_hand(at_home, "ip route add 192.0.2.4 dev nn-wg");
-    assert!(Flow::to(at_home, "192.0.2.4:9".parse().unwrap()).ask().is_err());
+    let probe = Probe::datagram(at_home, &Flow::to(at_home, "192.0.2.4:9".parse().unwrap()));
+    // WireGuard keeps the packets of a peer in order, so the relay has handled the probe when it answers this marker.
+    until("the marker is answered", || answers(at_home, inside(cloud), 56));
+    assert_eq!(probe.fate(), Fate::Blocked);
     by_hand(at_home, "ip route del 192.0.2.4 dev nn-wg");
     home.start();
-    assert!(by_hand(relay, "nft list chain ip spy in").contains("counter packets 1 "));
+    assert!(
+        by_hand(relay, "nft list chain ip spy in").contains(&format!("counter packets {PACKETS} "))
+    );
     assert!(by_hand(stranger, "nft list chain ip spy in").contains("counter packets 0 "));
 
     let neighbour = &lab.hosts[2].namespace;

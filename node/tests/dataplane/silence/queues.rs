@@ -1,0 +1,180 @@
+//! Waits until the kernel has delivered or dropped the packets that were sent before.
+//!
+//! Between namespaces, a packet can wait in two kinds of queues:
+//!
+//! - Each veth, loopback or VXLAN hop appends the packet to a FIFO receive queue of the CPU that sent it. The kernel usually
+//!   empties these queues before `send` returns, but under load it leaves them to `ksoftirqd`. A marker that passes
+//!   through the loopback on the same CPU arrives after the packets before it have advanced by one hop.
+//! - A packet waits in a neighbour entry while that entry is `INCOMPLETE`. The kernel sends the packet when the neighbour
+//!   answers, and drops the packet when the entry becomes `FAILED`.
+//!
+//! The links of the lab have no queueing discipline. A test that adds one must not rely on this module.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::Read,
+    net::UdpSocket,
+    path::{Path, PathBuf},
+    sync::LazyLock,
+    thread,
+    time::Duration,
+};
+
+use nix::{
+    libc,
+    sched::{CloneFlags, CpuSet, sched_getaffinity, sched_setaffinity, setns, unshare},
+    unistd::Pid,
+};
+use socket2::{Domain, Socket, Type};
+
+use crate::{
+    daemon::until,
+    lab::{by_hand, inside},
+};
+
+/// The number of markers for each CPU. It exceeds the hops of a request, its reply and the neighbour resolution for both.
+const MAX_HOPS: usize = 64;
+/// A marker is never lost, so this only keeps a broken test from hanging.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval of the sender's three ARP requests. Together they outlast the 800 ms by which proxy ARP delays a reply.
+const ARP_INTERVAL_MS: &str = "300";
+
+/// Waits until no earlier packet is in a receive queue or in one of these neighbour tables.
+pub(super) fn drain(tables: &[&Neighbours]) {
+    // An entry is only awaited once, because other traffic can make it incomplete again and again.
+    let mut awaited = BTreeSet::new();
+    loop {
+        // The tables are read on both sides of the markers, so a packet can't move unseen from one queue to the other.
+        let mut pending = incomplete(tables);
+        drain_backlogs();
+        pending.extend(incomplete(tables));
+        pending.retain(|entry| awaited.insert(entry.clone()));
+        if pending.is_empty() {
+            return;
+        }
+        until("neighbour resolution succeeds or fails", || {
+            pending = &pending & &incomplete(tables);
+            pending.is_empty()
+        });
+        drain_backlogs();
+    }
+}
+
+/// Waits until every CPU has processed the packets in its receive queues.
+pub(crate) fn drain_backlogs() {
+    let send_markers = || {
+        let socket = marker_socket();
+        let this_thread = Pid::from_raw(0);
+        let allowed = sched_getaffinity(this_thread).unwrap();
+        for cpu in (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu).unwrap()) {
+            let mut only = CpuSet::new();
+            only.set(cpu).unwrap();
+            sched_setaffinity(this_thread, &only).unwrap();
+            for _ in 0..MAX_HOPS {
+                socket.send(&[0]).unwrap();
+                socket.recv(&mut [0]).unwrap();
+            }
+        }
+    };
+    // A separate thread leaves the namespace and the CPU affinity of the test unchanged.
+    thread::scope(|scope| scope.spawn(send_markers).join().unwrap());
+}
+
+/// A socket that is connected to itself, in an empty namespace where no test can filter the markers. The calling thread
+/// moves into that namespace.
+fn marker_socket() -> UdpSocket {
+    static NAMESPACE: LazyLock<File> = LazyLock::new(|| {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        let own = Path::new("/proc/thread-self/ns/net");
+        by_hand(own, "ip link set lo up");
+        File::open(own).unwrap()
+    });
+    setns(&*NAMESPACE, CloneFlags::CLONE_NEWNET).unwrap();
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.connect(socket.local_addr().unwrap()).unwrap();
+    socket.set_read_timeout(Some(MARKER_TIMEOUT)).unwrap();
+    socket
+}
+
+/// The incomplete entries, each with the index of its table.
+fn incomplete(tables: &[&Neighbours]) -> BTreeSet<(usize, Vec<u8>)> {
+    let of_table = |(index, table): (usize, &&Neighbours)| {
+        table.incomplete().into_iter().map(move |entry| (index, entry))
+    };
+    tables.iter().enumerate().flat_map(of_table).collect()
+}
+
+/// The neighbour table of a namespace. It is read by netlink, because starting `ip` is slow in the virtual machine.
+pub(super) struct Neighbours(Socket);
+
+impl Neighbours {
+    /// Opens the table of the calling thread's namespace.
+    pub(super) fn open() -> Self {
+        Self(Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, None).unwrap())
+    }
+
+    /// The link index and the address of each incomplete entry. See `nlmsghdr` and `ndmsg` in rtnetlink(7).
+    fn incomplete(&self) -> Vec<Vec<u8>> {
+        let flags = u16::try_from(libc::NLM_F_REQUEST | libc::NLM_F_DUMP).unwrap().to_ne_bytes();
+        let kind = libc::RTM_GETNEIGH.to_ne_bytes();
+        self.0.send(&[&28_u32.to_ne_bytes()[..], &kind, &flags, &[0; 20]].concat()).unwrap();
+        let (mut entries, mut buffer) = (Vec::new(), vec![0; 32 * 1024]);
+        loop {
+            let length = (&self.0).read(&mut buffer).unwrap();
+            let mut rest = &buffer[..length];
+            while let Some(length) = rest.first_chunk().copied().map(u32::from_ne_bytes) {
+                let (message, next) = rest.split_at(length.try_into().unwrap());
+                let field = |at: usize| u16::from_ne_bytes([message[at], message[at + 1]]);
+                if field(4) != libc::RTM_NEWNEIGH {
+                    assert_eq!(i32::from(field(4)), libc::NLMSG_DONE, "{message:?}");
+                    return entries;
+                }
+                if field(24) == libc::NUD_INCOMPLETE {
+                    // The first attribute is the address.
+                    let address = &message[32..28 + usize::from(field(28))];
+                    entries.push([&message[20..24], address].concat());
+                }
+                rest = next;
+            }
+        }
+    }
+}
+
+/// Makes ARP in a namespace fail after 0.9 s instead of 3 s, until this value is dropped.
+///
+/// An ARP request and its reply only pass through receive queues, so they don't need the time. The exception is a macvlan,
+/// which leaves broadcasts to a worker thread; a namespace with a macvlan keeps its settings.
+pub(super) struct FastArp {
+    namespace: PathBuf,
+    original: Vec<(PathBuf, String)>,
+}
+
+impl FastArp {
+    pub(super) fn enable(namespace: &Path) -> Self {
+        let shorten = |link: std::io::Result<fs::DirEntry>| {
+            let setting = link.unwrap().path().join("retrans_time_ms");
+            // A daemon may remove the link at any time.
+            let original = fs::read_to_string(&setting).ok()?;
+            fs::write(&setting, ARP_INTERVAL_MS).ok().map(|()| (setting, original))
+        };
+        let original = if by_hand(namespace, "ip -oneline link show type macvlan").is_empty() {
+            inside(namespace, || {
+                fs::read_dir("/proc/sys/net/ipv4/neigh").unwrap().filter_map(shorten).collect()
+            })
+        } else {
+            Vec::new()
+        };
+        Self { namespace: namespace.to_owned(), original }
+    }
+}
+
+impl Drop for FastArp {
+    fn drop(&mut self) {
+        inside(&self.namespace, || {
+            for (setting, original) in &self.original {
+                drop(fs::write(setting, original));
+            }
+        });
+    }
+}

@@ -1,0 +1,110 @@
+//! Tests of the probes and of the continuous ping: they must notice every packet that gets through, and every loss.
+
+use std::{net::IpAddr, path::Path};
+
+use netdb_tests::{ping::lost_during_paced, progress::Progress};
+
+use super::{Fate, PAYLOAD, Probe, is_blocked, is_refused, is_silent};
+use crate::{
+    lab::{Lab, by_hand},
+    ping::answers,
+    talk::{Flow, serve},
+};
+
+/// The addresses of the second host, and its TCP port 80.
+const TARGETS: [(&str, &str); 2] =
+    [("192.0.2.2", "192.0.2.2:80"), ("2001:db8::2", "[2001:db8::2]:80")];
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+/// Adds a table `test` with one rule.
+fn filter(namespace: &Path, family: &str, hook: &str, rule: &str) {
+    let chain = format!("chain test {{ type filter hook {hook} priority 0; {rule}; }}");
+    by_hand(namespace, &format!("nft table {family} test {{ {chain}; }}"));
+}
+
+/// The fates of a ping, a connection and a datagram.
+fn fates(from: &Path, (address, port): (&str, &str)) -> [Fate; 3] {
+    [
+        Probe::ping(from, ip(address), PAYLOAD).fate(),
+        Probe::connect(from, port).fate(),
+        Probe::datagram(from, &Flow::to(from, port.parse().unwrap())).fate(),
+    ]
+}
+
+#[test]
+fn a_probe_tells_blocked_from_one_way_and_answered() {
+    let Some(lab) = Lab::new("a_probe_tells_blocked_from_one_way_and_answered", 2) else { return };
+    let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
+    let delivered = || Fate::Delivered(vec![to.to_owned()]);
+    for (_, port) in TARGETS {
+        assert!(is_refused(from, port), "nothing listens at {port}");
+    }
+    serve(to, "[::]:80");
+    for target in TARGETS {
+        assert_eq!(fates(from, target), [Fate::Answered, Fate::Answered, delivered()]);
+    }
+    // Neighbour discovery is not tracked, so it passes all of these rules.
+    for (at, hook, rule, expected) in [
+        (from, "input", "ct direction reply drop", delivered()),
+        (to, "input", "ct state new drop", Fate::Blocked),
+        (to, "input", "ct state new reject", Fate::Blocked),
+        (from, "output", "ct state new drop", Fate::Blocked),
+    ] {
+        filter(at, "inet", hook, rule);
+        for target in TARGETS {
+            assert_eq!(
+                fates(from, target),
+                [(); 3].map(|()| expected.clone()),
+                "{rule} {target:?}"
+            );
+        }
+        by_hand(at, "nft delete table inet test");
+    }
+    assert!(is_silent(from, ip("192.0.2.77")), "no host has the address");
+    assert!(is_blocked(from, "198.51.100.1:80"), "there is no route");
+    assert!(is_silent(from, ip("198.51.100.1")), "there is no route");
+}
+
+#[test]
+fn a_port_that_leads_to_a_closed_port_elsewhere_is_not_refused() {
+    let test = "a_port_that_leads_to_a_closed_port_elsewhere_is_not_refused";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
+    let chain = "chain out { type nat hook output priority 0; tcp dport 80 dnat to 192.0.2.2:81; }";
+    by_hand(from, &format!("nft table ip test {{ {chain}; }}"));
+    assert_eq!(Probe::connect(from, "192.0.2.1:80").fate(), Fate::Delivered(vec![to.to_owned()]));
+}
+
+#[test]
+fn a_probe_that_waits_for_a_neighbour_is_noticed() {
+    let Some(lab) = Lab::new("a_probe_that_waits_for_a_neighbour_is_noticed", 2) else { return };
+    let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
+    // The first two solicitations are dropped, so the probe arrives two retransmission intervals late.
+    filter(to, "arp", "input", "arp operation request numgen inc mod 1000 < 2 drop");
+    let solicitation = "ip6 saddr 2001:db8::1 icmpv6 type nd-neighbor-solicit";
+    filter(to, "ip6", "input", &format!("{solicitation} numgen inc mod 1000 < 2 drop"));
+    for (address, _) in TARGETS {
+        assert_eq!(Probe::ping(from, ip(address), PAYLOAD).fate(), Fate::Answered, "{address}");
+    }
+}
+
+#[test]
+fn a_continuous_ping_counts_lost_replies_but_not_late_ones() {
+    let test = "a_continuous_ping_counts_lost_replies_but_not_late_ones";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
+    // All requests wait a second for the second ARP request, which is after the work has ended.
+    filter(to, "arp", "input", "arp operation request numgen inc mod 1000 < 1 drop");
+    let (loss, ()) = lost_during_paced(from, ip("192.0.2.2"), |_| ()).unwrap();
+    assert_eq!(loss.lost, 0, "{loss:?}");
+    // The replies to the continuous ping neither satisfy another ping nor keep it waiting.
+    let other = |_: &Progress| answers(from, ip("192.0.2.77"), PAYLOAD);
+    assert!(!lost_during_paced(from, ip("192.0.2.2"), other).unwrap().1);
+    filter(to, "ip", "input", "icmp sequence { 2, 5 } drop");
+    let ten_pings = |pings: &Progress| pings.wait_for(10).unwrap();
+    let (loss, ()) = lost_during_paced(from, ip("192.0.2.2"), ten_pings).unwrap();
+    assert_eq!(loss.lost, 2, "{loss:?}");
+}
