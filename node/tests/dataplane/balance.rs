@@ -237,7 +237,7 @@ fn ended(calls: &mut [Call], flows: &[Flow], by: &str) {
         assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "{error}");
     }
     for flow in flows {
-        until("it is with another", || flow.ask().is_ok_and(|said| name(&said) == by));
+        until("it is with another", || flow.poll().is_ok_and(|said| name(&said) == by));
     }
 }
 
@@ -287,7 +287,7 @@ fn a_failed_nodes_backends_get_nothing_and_keep_what_they_have() {
     site.daemons[0].kill();
     site.until_served_by(&["api-2"]);
     for flow in &flows {
-        until("it is with another", || flow.ask().is_ok_and(|said| name(&said) == "api-2"));
+        until("it is with another", || flow.poll().is_ok_and(|said| name(&said) == "api-2"));
     }
     assert!(calls.iter_mut().all(|call| call.goes_on().is_ok()));
     site.daemons[0].start();
@@ -497,5 +497,5 @@ fn a_client_from_before_a_service_exists_is_answered_later() {
     let wanted = serving("web", "late", &sandbox);
     let wanted = AttachEndpoint { service: Some("late".into()), ..wanted };
     site.daemons[0].ask(site.daemons[0].client.attach_endpoint(&wanted)).unwrap();
-    until("it is served", || flow.ask().is_ok_and(|said| said.starts_with("late ")));
+    until("it is served", || flow.poll().is_ok_and(|said| said.starts_with("late ")));
 }

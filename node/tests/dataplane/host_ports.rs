@@ -126,7 +126,7 @@ fn a_busy_udp_client_reaches_the_ports_present_backend() {
     for name in ["one", "two"] {
         until("nobody answers", || flows.iter().all(Flow::is_refused));
         plug(name, &["8080:80/udp"]);
-        let is_there = |flow: &Flow| flow.ask().is_ok_and(|said| said.starts_with(name));
+        let is_there = |flow: &Flow| flow.poll().is_ok_and(|said| said.starts_with(name));
         until("it answers", || flows.iter().all(is_there));
         site.daemons[0].ask(site.daemons[0].client.detach_endpoint("web", name)).unwrap();
     }
@@ -147,7 +147,7 @@ fn clients_of_a_detached_endpoint_reach_the_next_at_once() {
     let flows = fronts.map(|front| Flow::to(site.outside(), front));
     let mut call = Call::to(site.outside(), fronts[0]).unwrap();
     for flow in &flows {
-        until("it answers", || flow.ask().is_ok_and(|said| said.starts_with("one ")));
+        until("it answers", || flow.poll().is_ok_and(|said| said.starts_with("one ")));
     }
     assert!(call.hello.starts_with("one ") && call.goes_on().is_ok());
     site.daemons[0].ask(site.daemons[0].client.detach_endpoint("web", "one")).unwrap();
@@ -156,7 +156,7 @@ fn clients_of_a_detached_endpoint_reach_the_next_at_once() {
     assert_eq!(call.goes_on().unwrap_err().kind(), ErrorKind::ConnectionReset);
     plug(0, "two");
     for flow in &flows {
-        until("the next answers", || flow.ask().is_ok_and(|said| said.starts_with("two ")));
+        until("the next answers", || flow.poll().is_ok_and(|said| said.starts_with("two ")));
     }
     // An endpoint that moves has the port on its new host.
     let sandbox = site.lab.namespace("two-there");

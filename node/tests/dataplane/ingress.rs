@@ -170,12 +170,12 @@ fn a_client_that_never_stops_talking_turns_to_somebody_else() {
     publish(&site, &[1, 2]);
     let talking_to = |site: &Site, who: &str| loop {
         let flow = Flow::to(site.outside(), "192.0.2.1:8080".parse().unwrap());
-        if flow.ask().is_ok_and(|by| by.starts_with(who)) {
+        if flow.poll().is_ok_and(|by| by.starts_with(who)) {
             break flow;
         }
     };
     let turns = |flow: &Flow, to: &str| {
-        until("it turns", || flow.ask().is_ok_and(|by| by.starts_with(to)));
+        until("it turns", || flow.poll().is_ok_and(|by| by.starts_with(to)));
     };
     // The backend is detached.
     let flow = talking_to(&site, "api-2 ");

@@ -57,7 +57,7 @@ fn check(site: &Site, host: usize, backend: &str) {
             until(&format!("{to} leads to {expected}"), || hello(site, &to) == expected);
             if port == target {
                 let flow = Flow::to(site.outside(), to.parse().unwrap());
-                until("UDP is led alike", || flow.ask().is_ok_and(|said| said == expected));
+                until("UDP is led alike", || flow.poll().is_ok_and(|said| said == expected));
             }
         }
         for port in [8010, 29_999, 40_000] {
@@ -122,7 +122,7 @@ fn a_range_is_open_on_every_host_until_it_is_unpublished() {
     check(&site, 1, "api-2");
     assert!(call.goes_on().is_ok() && flow.ask().unwrap().starts_with("api-1 "));
     daemon.ask(daemon.client.detach_endpoint("web", "api-1")).unwrap();
-    until("UDP moves", || flow.ask().is_ok_and(|said| said.starts_with("api-2 39999 ")));
+    until("UDP moves", || flow.poll().is_ok_and(|said| said.starts_with("api-2 39999 ")));
     let unpublish = vec!["30000".parse().unwrap()];
     let change = UpdateService { unpublish, ..UpdateService::default() };
     let left = daemon.ask(daemon.client.update_service("api", &change)).unwrap();

@@ -12,8 +12,8 @@ use crate::lab::inside;
 
 /// How long a client tries; enough for a first packet over a link that is just coming up.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long a client waits that should get no answer.
-const IMPATIENCE: Duration = Duration::from_millis(400);
+/// How long one attempt waits if the caller repeats it until a state is reached.
+const POLL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Answers clients of this TCP and UDP port in a namespace with their own address, until the test ends.
 pub(crate) fn serve(namespace: &Path, at: &str) {
@@ -98,7 +98,6 @@ impl Flow {
         let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = inside(from, || UdpSocket::bind(any).unwrap());
         socket.connect(to).unwrap();
-        socket.set_read_timeout(Some(IMPATIENCE)).unwrap();
         Self(socket)
     }
 
@@ -108,11 +107,21 @@ impl Flow {
 
     /// Whether the destination rejects a packet with an ICMP error.
     pub(crate) fn is_refused(&self) -> bool {
-        self.ask().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        self.poll().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
     /// Sends a packet, and returns the answer if there is one.
     pub(crate) fn ask(&self) -> io::Result<String> {
+        self.ask_within(PATIENCE)
+    }
+
+    /// Like [`Self::ask`], but gives up early. Only for loops that repeat it until it succeeds.
+    pub(crate) fn poll(&self) -> io::Result<String> {
+        self.ask_within(POLL_TIMEOUT)
+    }
+
+    fn ask_within(&self, timeout: Duration) -> io::Result<String> {
+        self.0.set_read_timeout(Some(timeout))?;
         self.0.send(b"?")?;
         let mut buffer = [0; 64];
         let length = self.0.recv(&mut buffer)?;

@@ -43,7 +43,7 @@ fn site(test: &str) -> Option<(Site, PathBuf)> {
 fn until_answered(from: &Path, hosts: &[&str]) {
     for to in hosts.iter().flat_map(|host| [8080, 8081].map(|port| format!("{host}:{port}"))) {
         let (what, at) = (format!("{to} from {}", from.display()), to.parse().unwrap());
-        until(&what, || Flow::to(from, at).ask().is_ok() && Call::to(from, at).is_ok());
+        until(&what, || Flow::to(from, at).poll().is_ok() && Call::to(from, at).is_ok());
     }
 }
 
