@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io,
+    fs, io,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netdb_tests::beside::beside;
+use netdb_tests::{beside::beside, progress::Progress};
 use netnode::{
     drivers::reconcile::{Comparer, reconcile},
     kernel::Kernel,
@@ -34,7 +34,7 @@ use netnode_plan::{
 
 use crate::{
     daemon::{Daemon, addresses, cluster, serving, until},
-    lab::{Lab, by_hand},
+    lab::{Lab, by_hand, inside},
     ping::answers,
     silence::{Fate, Probe, is_silent},
     talk::{Call, Flow, serve_as},
@@ -42,8 +42,6 @@ use crate::{
 
 /// The port of all backends.
 const PORT: u16 = 80;
-/// A refused client learns it within this time.
-const AT_ONCE: Duration = Duration::from_millis(500);
 
 /// A cluster with an overlay `web`, a client on its last host and a service `api`.
 struct Site {
@@ -108,6 +106,16 @@ fn meet(from: &Path, to: SocketAddr, times: usize) -> BTreeMap<String, usize> {
         *met.entry(who).or_default() += 1;
     }
     met
+}
+
+/// How often a TCP connection in this namespace had to wait for its retransmission timer. A lost packet makes a
+/// connection late, but unlike the elapsed time, this counter does not grow when the test itself is stalled.
+fn tcp_timeouts(namespace: &Path) -> u64 {
+    let text = inside(namespace, || fs::read_to_string("/proc/thread-self/net/netstat").unwrap());
+    let mut lines = text.lines().filter(|line| line.starts_with("TcpExt:"));
+    let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
+    let mut counters = names.split(' ').zip(values.split(' '));
+    counters.find(|(name, _)| *name == "TCPTimeouts").unwrap().1.parse().unwrap()
 }
 
 fn name(said: &str) -> String {
@@ -187,9 +195,11 @@ fn services_without_backends_refuse_at_once() {
     let refused = |when: &str| {
         for vip in &site.vips {
             until("it is refused", || {
-                let began = Instant::now();
+                let timeouts = tcp_timeouts(&site.client);
                 let call = Call::to(&site.client, *vip).map(drop).map_err(|error| error.kind());
-                call == Err(io::ErrorKind::ConnectionRefused) && began.elapsed() < AT_ONCE
+                // The first SYN must be refused, not a retransmission.
+                call == Err(io::ErrorKind::ConnectionRefused)
+                    && tcp_timeouts(&site.client) == timeouts
             });
             let flow = Flow::to(&site.client, *vip).ask().map_err(|error| error.kind());
             // A packet that is refused on its own host fails in the system call.
@@ -249,12 +259,16 @@ fn a_draining_backend_keeps_its_connections_for_the_grace_time() {
     site.serve(1, "api-2", 1);
     site.until_served_by(&["api-1", "api-2"]);
     let (mut calls, flows) = begin(&site, "api-1");
-    let state = Some("draining".to_owned());
-    site.change(0, "api-1", &ChangeBackend { state, health: None, grace_s: Some(6) });
+    let drain = |grace_s| {
+        let state = Some("draining".to_owned());
+        site.change(0, "api-1", &ChangeBackend { state, health: None, grace_s: Some(grace_s) });
+    };
+    // This grace time can't end during the checks, however slow the machine is.
+    drain(3_600);
     site.until_served_by(&["api-2"]);
     assert!(calls.iter_mut().all(|call| call.goes_on().is_ok()));
     assert!(flows.iter().all(|flow| flow.ask().is_ok_and(|said| name(&said) == "api-1")));
-    thread::sleep(Duration::from_secs(5));
+    drain(1);
     ended(&mut calls, &flows, "api-2");
     site.change(0, "api-1", &ChangeBackend { state: Some("ready".into()), ..Default::default() });
     site.until_served_by(&["api-1", "api-2"]);
@@ -340,30 +354,34 @@ fn a_client_gets_its_own_hosts_backends_where_the_service_wants_that() {
     site.until_served_by(&["api-1", "api-2"]);
 }
 
-/// Opens connections while work is done; returns the failures, and the number of attempts.
-fn under_load(from: &Path, vips: &[SocketAddr], work: impl FnOnce()) -> (Vec<String>, usize) {
+/// Opens connections while work is done; returns the failures, and the number of attempts. A connection that needs a
+/// retransmission counts as a failure. The work can wait for a number of connections.
+fn under_load(
+    from: &Path,
+    vips: &[SocketAddr],
+    work: impl FnOnce(&Progress),
+) -> (Vec<String>, usize) {
+    let connections = Progress::default();
     let load = |over: &AtomicBool| {
         let (mut failed, mut all) = (Vec::new(), 0);
-        let start = Instant::now();
+        let mut timeouts = tcp_timeouts(from);
         while !over.load(Ordering::Relaxed) {
             for vip in vips {
                 all += 1;
-                let began = Instant::now();
                 let call = Call::to(from, *vip).and_then(|mut call| call.goes_on());
                 failed.extend(call.err().map(|error| format!("{vip}: {error}")));
-                failed.extend((began.elapsed() > AT_ONCE).then(|| {
-                    format!(
-                        "{vip}: late, {:?} from {:?}",
-                        began.elapsed(),
-                        began.duration_since(start)
-                    )
-                }));
+                let before = std::mem::replace(&mut timeouts, tcp_timeouts(from));
+                failed.extend(
+                    (timeouts > before)
+                        .then(|| format!("{vip}: retransmission at connection {all}")),
+                );
+                connections.advance();
             }
             thread::sleep(Duration::from_millis(5));
         }
         (failed, all)
     };
-    beside(load, work).0
+    beside(load, || work(&connections)).0
 }
 
 #[test]
@@ -374,12 +392,18 @@ fn no_connection_fails_while_backends_are_replaced_and_netnode_restarts() {
     site.serve(1, "old-2", 1);
     site.until_served_by(&["old-1", "old-2"]);
     let (client, vips) = (site.client.clone(), site.vips.clone());
-    let (failed, all) = under_load(&client, &vips, || {
-        for (host, old, new) in [(0, "old-1", "new-1"), (1, "old-2", "new-2")] {
+    let (failed, all) = under_load(&client, &vips, |connections| {
+        for (host, old, new, other) in
+            [(0, "old-1", "new-1", "old-2"), (1, "old-2", "new-2", "new-1")]
+        {
             site.serve(host, new, 1);
             let state = Some("draining".to_owned());
             site.change(host, old, &ChangeBackend { state, ..ChangeBackend::default() });
-            thread::sleep(Duration::from_millis(500));
+            let mut serving = [new, other];
+            serving.sort_unstable();
+            site.until_served_by(&serving);
+            // The connection that is open now may still lead to the old backend.
+            connections.wait_for(1).unwrap();
             let daemon = &site.daemons[host];
             daemon.ask(daemon.client.detach_endpoint("web", old)).unwrap();
         }
@@ -387,14 +411,14 @@ fn no_connection_fails_while_backends_are_replaced_and_netnode_restarts() {
         // First the netnode of the client's host, then one with a backend.
         for host in [2, 1] {
             site.daemons[host].kill();
-            thread::sleep(Duration::from_millis(200));
+            connections.wait_for(80).unwrap();
             site.daemons[host].start();
-            thread::sleep(Duration::from_secs(1));
+            // These take at least a second, which is time for several comparisons with the kernel.
+            connections.wait_for(400).unwrap();
         }
         site.until_served_by(&["new-1", "new-2"]);
     });
     assert_eq!(failed, Vec::<String>::new(), "of {all}");
-    assert!(all > 200, "{all}");
     println!("{all} connections");
 }
 
