@@ -1,7 +1,7 @@
 //! Upstream resolvers that are slow, silent, forge or truncate their answers, queried through the daemon by `dig`.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{Read, Write},
     net::{TcpListener, UdpSocket},
     path::{Path, PathBuf},
@@ -22,8 +22,7 @@ use crate::{
 /// The address in honest answers, and that in forged ones.
 const TRUTH: [u8; 4] = [198, 51, 100, 1];
 const LIE: [u8; 4] = [203, 0, 113, 66];
-/// Delays above and below the 1 s that the daemon waits before it asks again.
-const LATE: Duration = Duration::from_millis(1_500);
+/// The delay of a slow answer. The tests also pass if load stretches it until the daemon asks again.
 const SLOW: Duration = Duration::from_millis(600);
 /// The length of a header, after which the question's name begins; a pointer to that name (RFC 1035, 4.1.4).
 const HEADER: usize = 12;
@@ -42,7 +41,6 @@ fn replies(query: &[u8], over_tcp: bool) -> (Duration, Vec<Vec<u8>>) {
         "silent" => (now, vec![]),
         "far" => (SLOW / 3, vec![truth]),
         "slow" => (SLOW, vec![truth]),
-        "late" => (LATE, vec![truth]),
         "wrongid" => (now, vec![wrong_id(query)]),
         "wrongquestion" => (now, vec![wrong_question(query)]),
         "garbage" => (now, vec![garbage(query)]),
@@ -121,9 +119,16 @@ pub(crate) fn serve_at(host: &Path, at: &str) {
     setsockopt(&udp, sockopt::RcvBufForce, &(8 << 20)).unwrap();
     thread::spawn(move || {
         let mut query = [0; 2_048];
+        let mut withheld = BTreeMap::new();
         loop {
-            let (length, from) = udp.recv_from(&mut query).unwrap();
-            let (delay, messages) = replies(&query[..length], false);
+            let (length, mut from) = udp.recv_from(&mut query).unwrap();
+            let (delay, mut messages) = replies(&query[..length], false);
+            // A query for `late` is only answered when the daemon has timed out and repeats the question.
+            if label(&query) == "late" {
+                let question = question(&query).to_ascii_lowercase();
+                let Some(earlier) = withheld.insert(question, (from, messages)) else { continue };
+                (from, messages) = earlier;
+            }
             let udp = udp.try_clone().unwrap();
             let send = move || {
                 thread::sleep(delay);
