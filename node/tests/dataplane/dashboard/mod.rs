@@ -26,6 +26,7 @@ const ESCAPE: &str = "\u{e00c}";
 const LIGHT: (&str, &str) = ("prefers-color-scheme", "light");
 const DARK: (&str, &str) = ("prefers-color-scheme", "dark");
 const DESK: (u32, u32) = (1280, 480);
+const OVERVIEWS_FETCHED: &str = "return performance.getEntriesByType('resource').filter((it) => it.name.includes('/overview')).length";
 /// Containers: name, host, network, service.
 const SHOP: [(&str, usize, &str, Option<&str>); 7] = [
     ("proxy", 0, "front", None),
@@ -102,12 +103,16 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
         &browser,
         &["The firewall of host n1 blocks other hosts", "Run on n1:", "1 of 2 blocked"],
     );
-    thread::sleep(Duration::from_secs(6));
+    // A host examines itself again in every second round of the survey, and reports the result in the next round.
+    browser.run("performance.clearResourceTimings()");
+    on_all_screens(&browser, "blocked");
+    until("the page has fetched three more rounds", || {
+        browser.run(OVERVIEWS_FETCHED).as_u64().unwrap() >= 3
+    });
     assert_eq!(
         browser.run("return document.querySelectorAll('.problem.bad, .host.bad').length"),
         2
     );
-    on_all_screens(&browser, "blocked");
     let command = browser.run("return document.querySelector('[data-copy]').dataset.copy");
     let mended =
         inside(blocked, || Command::new("sh").args(["-c", command.as_str().unwrap()]).status());
@@ -199,13 +204,17 @@ fn a_browser_shows_300_hosts_and_rests_while_it_is_hidden() {
         "{}({{ HOSTS: 300, EACH: 34, TROUBLE: 'down' }})",
         include_str!("crowd.js")
     ));
+    browser.prepare(include_str!("timers.js"));
     browser.open(&opened.url);
     shows(&browser, &["Host node-2 is down", "node-300"]);
     assert!(browser.run("return document.querySelectorAll('*').length").as_u64().unwrap() < 5_000);
     on_all_screens(&browser, "crowd");
+    let has_timers = || browser.run("return window.pendingTimers.size") != 0;
+    until("the visible page has a timer for its next request", has_timers);
     browser.run("Object.defineProperty(document, 'hidden', { value: true }); document.dispatchEvent(new Event('visibilitychange'))");
     let asked = browser.run("return window.asked");
-    thread::sleep(Duration::from_secs(5));
+    // Without a timer, the page can't send another request until an event wakes it.
+    until("the hidden page has no timer", || !has_timers());
     assert_eq!(browser.run("return window.asked"), asked);
 }
 
