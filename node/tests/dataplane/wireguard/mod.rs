@@ -2,6 +2,7 @@
 //! printed here, and bounded by the simulator's scenario `routers`.
 
 mod direct;
+mod hole_punching;
 mod relayed;
 mod site;
 mod switch;
