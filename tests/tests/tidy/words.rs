@@ -217,17 +217,37 @@ fn only_definitions_are_vague() {
 fn no_assertion_on_elapsed_time() {
     let mut offences = Vec::new();
     for file in files(&["rs"]) {
-        for (number, line) in code(&file.text).lines().enumerate() {
-            if line.contains("assert") && line.contains(".elapsed()") {
-                offences.push(format!(
-                    "{}:{}: assert what happened; wait for a state, with a deadline",
-                    file.path,
-                    number + 1
-                ));
-            }
+        for line in timed_checks(&code(&file.text), file.path.starts_with("node/tests/")) {
+            let instead = "assert what happened; wait for a state, with a deadline";
+            offences.push(format!("{}:{line}: {instead}", file.path));
         }
     }
     tree::none(&offences);
+}
+
+/// The numbers of the lines that read the elapsed time in an assertion, which may span several lines. With
+/// `bans_comparisons`, a comparison of the elapsed time counts anywhere, because its result can be asserted later.
+fn timed_checks(code: &str, bans_comparisons: bool) -> Vec<usize> {
+    let reads = code.match_indices(".elapsed()").filter(|(at, call)| {
+        let (before, after) = (&code[..*at], code[at + call.len()..].trim_start());
+        let operand = before.trim_end_matches(|c: char| c.is_alphanumeric() || "_.".contains(c));
+        let is_compared = after.starts_with(['<', '>'])
+            || [" < ", " > ", " <= ", " >= "].iter().any(|sign| operand.ends_with(sign));
+        let statement = before.rsplit(';').next().unwrap_or_default();
+        let is_asserted =
+            ["assert!(", "assert_eq!(", "assert_ne!("].iter().any(|name| statement.contains(name));
+        is_asserted || (bans_comparisons && is_compared)
+    });
+    reads.map(|(at, _)| code[..at].matches('\n').count() + 1).collect()
+}
+
+#[test]
+fn timed_checks_are_found_across_lines() {
+    assert_eq!(timed_checks("assert!(\n    began.elapsed() < LIMIT\n);", false), [2]);
+    assert_eq!(timed_checks("assert!(done);\nshow(began.elapsed());", true), [0; 0]);
+    let compared = "let late = began.elapsed() > LIMIT;\nlet early = LIMIT > began.elapsed();";
+    assert_eq!(timed_checks(compared, true), [1, 2]);
+    assert_eq!(timed_checks(compared, false), [0; 0]);
 }
 
 #[test]
