@@ -102,16 +102,24 @@ pub(super) fn renumber(lab: &Lab, host: usize, last: u8) {
 
 /// Founds a cluster; returns its first host and the token.
 pub(super) fn found(namespace: &Path, name: &str) -> (Daemon, String) {
-    let mut daemon = Daemon::anywhere(namespace, name);
+    let mut daemon = emulated_daemon(namespace, name);
     let token = daemon.once(&["init", "--wireguard"]);
     daemon.start();
     (daemon, token)
 }
 
 pub(super) fn join(namespace: &Path, name: &str, token: &str, member: &str) -> Daemon {
-    let mut daemon = Daemon::anywhere(namespace, name);
+    let mut daemon = emulated_daemon(namespace, name);
     daemon.once(&["join", token, &format!("{member}:7117")]);
     daemon.start();
+    daemon
+}
+
+/// A daemon for the virtual machine, where a start can take longer than the default `replace_after` of 10 s. The other
+/// hosts would then remove its endpoints before it publishes them again, and packets would be lost.
+fn emulated_daemon(namespace: &Path, name: &str) -> Daemon {
+    let mut daemon = Daemon::anywhere(namespace, name);
+    daemon.set("NETNODE_REPLACE_AFTER", "1m");
     daemon
 }
 
