@@ -243,6 +243,11 @@ impl Networks {
         let steps = (0..MAX_TRIES).map(|tried| (1_usize << tried) - 1);
         for step in steps.take_while(|step| *step < choices.len()) {
             let choice = choices.iter().cycle().nth(next + step).copied()?;
+            // Another choice is as good, so the request need not wait for a host that is restarting.
+            let waits = self.ipam.of_rings(vec![space], move |ring| ring.awaits_holder_of(choice));
+            if waits.await.ok()? == [Some(true)] {
+                continue;
+            }
             if let Ok(given) = self.ipam.take(space, Wish::Exact(choice)).await {
                 return Some(given);
             }

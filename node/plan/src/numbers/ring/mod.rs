@@ -98,7 +98,9 @@ pub struct Ring {
     members: BTreeMap<NodeId, Option<Time>>,
     /// Nodes that left the cluster.
     left: BTreeSet<NodeId>,
-    /// Nodes that are about to leave it: they take no ranges any more.
+    /// Nodes that are restarting or suspected. They don't count as alive, but requests wait for them.
+    returning: BTreeSet<NodeId>,
+    /// Nodes that are about to leave the cluster: they take no ranges any more.
     departing: BTreeSet<NodeId>,
     roster: Arc<Roster>,
     /// How many members are not here.
@@ -165,6 +167,7 @@ impl Ring {
             leaving: false,
             members: BTreeMap::new(),
             left: BTreeSet::new(),
+            returning: BTreeSet::new(),
             departing: BTreeSet::new(),
             roster: Arc::default(),
             absent: 0,

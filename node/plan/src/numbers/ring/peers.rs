@@ -18,6 +18,8 @@ pub struct Peers {
     others: BTreeMap<NodeId, bool>,
     /// All others that have left.
     left: BTreeSet<NodeId>,
+    /// The other nodes that are restarting or suspected.
+    returning: BTreeSet<NodeId>,
     roster: Arc<Roster>,
     agrees: bool,
     trusted: bool,
@@ -36,7 +38,11 @@ impl Peers {
         roster: Arc<Roster>,
     ) -> Self {
         let (mut others, mut left) = (BTreeMap::new(), BTreeSet::new());
+        let mut returning = BTreeSet::new();
         for (id, state) in members.into_iter().filter(|(id, _)| *id != me) {
+            if matches!(state, MemberState::Restarting | MemberState::Suspect) {
+                returning.insert(id);
+            }
             if state == MemberState::Left {
                 left.insert(id);
             } else {
@@ -48,7 +54,7 @@ impl Peers {
         let trusted = cluster.is_some_and(|info| info.synced && (are_most || !info.alone));
         let (trusted, agrees) =
             (trusted && !roster.is_fenced, cluster.is_some_and(|info| info.synced));
-        Self { others, left, roster, agrees, trusted }
+        Self { others, left, returning, roster, agrees, trusted }
     }
 
     /// How many other nodes belong to the cluster.
@@ -67,6 +73,7 @@ impl Ring {
     pub fn handle_peers(&mut self, now: Time, peers: &Peers) {
         self.handle_members(now, peers.others.iter().map(|(node, alive)| (*node, *alive)));
         self.left.clone_from(&peers.left);
+        self.returning.clone_from(&peers.returning);
         (self.roster, self.agrees) = (Arc::clone(&peers.roster), peers.agrees);
         if peers.trusted {
             self.handle_synced(now);
@@ -78,6 +85,17 @@ impl Ring {
     /// These nodes are about to leave the cluster.
     pub fn handle_departing(&mut self, nodes: &BTreeSet<NodeId>) {
         self.departing.clone_from(nodes);
+    }
+
+    /// Whether a request for this number would wait for a holder that is restarting or suspected.
+    pub fn awaits_holder_of(&self, number: u128) -> bool {
+        self.holder_of(number).is_some_and(|holder| self.returning.contains(&holder))
+    }
+
+    /// Whether a node that does not answer now may answer before a request times out. Requests never wait for a failed
+    /// node, which may be switched off for days.
+    pub(super) fn may_answer_soon(&self, node: NodeId) -> bool {
+        self.is_alive(node) || self.returning.contains(&node)
     }
 }
 

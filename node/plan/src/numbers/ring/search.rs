@@ -38,6 +38,8 @@ pub(super) struct RangeSearch {
     /// How many holders may be asked at once.
     width: usize,
     asked: BTreeMap<NodeId, Outcome>,
+    /// Holders that did not answer their last request, even if they are being asked again.
+    silent: BTreeSet<NodeId>,
     /// Holders that were asked for a resting number a moment ago.
     pressed: BTreeSet<NodeId>,
     /// When holders whose promise did not arrive are asked again.
@@ -92,9 +94,18 @@ impl Ring {
         let place = rendezvous::bid(&self.next_id.to_be_bytes(), &self.me);
         let place = window.start + u128::from(place) % (window.end - window.start);
         let (until, again) = (now + self.config.patience, now + OVERDUE);
-        let (asked, pressed) = (BTreeMap::new(), BTreeSet::new());
-        self.search =
-            Some(RangeSearch { until, least, place, width: 1, asked, pressed, again, ahead });
+        let (asked, silent, pressed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        self.search = Some(RangeSearch {
+            until,
+            least,
+            place,
+            width: 1,
+            asked,
+            silent,
+            pressed,
+            again,
+            ahead,
+        });
     }
 
     /// The answer to a question, or none.
@@ -115,6 +126,9 @@ impl Ring {
         {
             self.handle_confirmation(start, Confirmation { from, version, rests: false });
         }
+        if let Some(search) = self.search.as_mut().filter(|_| reply.is_some()) {
+            search.silent.remove(&from);
+        }
         match purpose {
             Purpose::Share(least) => self.handle_share(now, from, least, reply),
             Purpose::Resting => match (reply, &mut self.search) {
@@ -124,9 +138,11 @@ impl Ring {
                 (_, None) => {}
             },
             Purpose::Exact(request) => match reply {
-                None => self.refuse_waiting(request, Refusal::HolderSilent(from)),
+                None if !self.may_answer_soon(from) => {
+                    self.refuse_waiting(request, Refusal::HolderSilent(from));
+                }
                 Some(Reply::Taken(by)) => self.refuse_waiting(request, Refusal::Taken(by)),
-                Some(_) => {
+                _ => {
                     if let Some(request) = self.requests.get_mut(&request) {
                         request.ask_at = Some(now + TICK);
                     }
@@ -156,6 +172,9 @@ impl Ring {
         if let Some(left) = search.ahead.as_mut().filter(|_| nothing.is_none_or(|(_, soon)| !soon))
         {
             *left = left.saturating_sub(1);
+        }
+        if outcome == Some(Outcome::Silent) {
+            search.silent.insert(from);
         }
         if let Some(outcome) = outcome {
             search.asked.insert(from, outcome);
@@ -209,7 +228,7 @@ impl Ring {
                     request.ask_at = None;
                 }
                 self.ask(holder, &Ask::Exact(n), Purpose::Exact(id));
-            } else {
+            } else if !self.may_answer_soon(holder) {
                 self.refuse(id, Refusal::HolderSilent(holder));
             }
         }
@@ -353,7 +372,8 @@ impl Ring {
 
     /// Every holder was asked: the waiting requests are refused, unless numbers may become free soon.
     fn conclude(&mut self) {
-        if self.is_unsettled() {
+        let is_awaited = |holder| self.may_answer_soon(holder) && self.unused_at(holder).is_some();
+        if self.is_unsettled() || self.silent_holders().any(is_awaited) {
             return;
         }
         let why = self.why_none_free();
@@ -372,11 +392,7 @@ impl Ring {
     /// The reason why there is no number to give.
     pub(super) fn why_none_free(&self) -> Refusal {
         let figures = self.figures();
-        let silent = |node: &NodeId| {
-            let asked = self.search.as_ref().and_then(|search| search.asked.get(node));
-            *node != self.me && (!self.is_alive(*node) || asked == Some(&Outcome::Silent))
-        };
-        let silent: Vec<NodeId> = self.ranges.holders().filter(silent).collect();
+        let silent: Vec<NodeId> = self.silent_holders().collect();
         if !silent.is_empty() {
             Refusal::Silent { silent, figures }
         } else if self.is_unsettled() {
@@ -384,6 +400,15 @@ impl Ring {
         } else {
             Refusal::Full(figures)
         }
+    }
+
+    /// The other holders that are not alive, or did not answer in this search.
+    fn silent_holders(&self) -> impl Iterator<Item = NodeId> {
+        self.ranges.holders().filter(|node| {
+            let unanswered =
+                self.search.as_ref().is_some_and(|search| search.silent.contains(node));
+            *node != self.me && (!self.is_alive(*node) || unanswered)
+        })
     }
 
     /// Whether numbers may become free soon.
@@ -412,7 +437,8 @@ impl Ring {
         }
     }
 
-    /// Asks holders again whose promise did not arrive, and makes room for more questions while answers are missing.
+    /// Asks holders again that were silent or whose promise did not arrive, and makes room for more questions while
+    /// answers are missing.
     pub(super) fn renew_search(&mut self, now: Time) {
         self.exhausted.retain(|_, known| known.until > now);
         self.search = self.search.take().filter(|search| search.until > now);
@@ -420,6 +446,9 @@ impl Ring {
         search.pressed.clear();
         if search.count(Outcome::Open) > 0 {
             search.widen();
+        } else if search.ahead.is_none() {
+            // A holder that is still starting refuses requests. It is asked again only now, after all other holders.
+            search.asked.retain(|_, outcome| *outcome != Outcome::Silent);
         }
         if search.again <= now {
             search.again = now + OVERDUE;

@@ -3,6 +3,7 @@
 mod laws;
 mod net;
 mod recycling;
+mod restarts;
 
 use alloc::{vec, vec::Vec};
 use core::time::Duration;

@@ -409,6 +409,11 @@ impl Net {
         panic!("no answer: {:?}", self.ring(host));
     }
 
+    /// The result of a request, unless the request still waits.
+    pub(super) fn answer(&self, host: usize, request: u64) -> Option<&Result<u128, Refusal>> {
+        self.answers.get(&(host, request))
+    }
+
     pub(super) fn given(&self, host: usize) -> Vec<u128> {
         self.hosts[host].given.iter().copied().collect()
     }

@@ -1,0 +1,91 @@
+//! Requests for numbers whose holder restarts, stalls or is switched off.
+
+use core::time::Duration;
+
+use netdb_core::node::MemberState;
+
+use super::{
+    net::{Net, node},
+    *,
+};
+
+const WISHES: [Wish; 2] = [Wish::Any, Wish::Exact(5)];
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Two nodes, of which node 0 holds all numbers.
+fn two_nodes() -> Net {
+    Net::new(2, &space(8))
+}
+
+/// Makes a request on node 1.
+fn request(net: &mut Net, wish: Wish) -> u64 {
+    net.with(1, |ring, now| ring.take(now, wish))
+}
+
+/// Tells node 1 the state of node 0.
+fn report(net: &mut Net, state: MemberState) {
+    let peers = Peers::new(node(1), None, [(node(0), state)], Arc::default());
+    net.with(1, |ring, now| {
+        ring.handle_peers(now, &peers);
+        ring.handle_synced(now);
+    });
+}
+
+fn is_silent(answer: Option<&Result<u128, Refusal>>) -> bool {
+    matches!(answer, Some(Err(Refusal::Silent { .. } | Refusal::HolderSilent(_))))
+}
+
+#[test]
+fn a_live_holder_that_refuses_requests_at_first_is_asked_again() {
+    for wish in WISHES {
+        let mut net = two_nodes();
+        net.apart = Some((0, 1));
+        let request = request(&mut net, wish);
+        net.run(SECOND);
+        assert_eq!(net.answer(1, request), None, "{wish:?}");
+        net.apart = None;
+        net.run(SECOND);
+        assert!(matches!(net.answer(1, request), Some(Ok(_))), "{wish:?}");
+    }
+}
+
+#[test]
+fn a_request_waits_for_a_holder_that_is_restarting_or_suspected() {
+    for state in [MemberState::Restarting, MemberState::Suspect] {
+        for wish in WISHES {
+            let mut net = two_nodes();
+            net.kill(0);
+            report(&mut net, state);
+            assert!(net.ring(1).awaits_holder_of(5));
+            let request = request(&mut net, wish);
+            net.run(SECOND);
+            assert_eq!(net.answer(1, request), None, "{state:?} {wish:?}");
+            net.restart(0);
+            report(&mut net, MemberState::Alive);
+            net.run(SECOND * 2);
+            assert!(matches!(net.answer(1, request), Some(Ok(_))), "{state:?} {wish:?}");
+        }
+    }
+}
+
+#[test]
+fn a_holder_that_stays_silent_is_named_at_the_timeout() {
+    for wish in WISHES {
+        let mut net = two_nodes();
+        net.apart = Some((0, 1));
+        let request = request(&mut net, wish);
+        net.run(Config::default().patience + TICK);
+        assert!(is_silent(net.answer(1, request)), "{wish:?}");
+    }
+}
+
+#[test]
+fn a_request_never_waits_for_a_failed_holder() {
+    for wish in WISHES {
+        let mut net = two_nodes();
+        net.kill(0);
+        report(&mut net, MemberState::Failed);
+        let request = request(&mut net, wish);
+        assert!(is_silent(net.answer(1, request)), "{wish:?}");
+    }
+}
