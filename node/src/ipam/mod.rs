@@ -155,6 +155,12 @@ impl Ipam {
         answer.await.map_err(gone)?
     }
 
+    /// Whether [`Self::take`] may have to wait for a host that is restarting or suspected.
+    pub(crate) async fn awaits_holder(&self, id: SpaceId, wish: Wish) -> Result<bool, Stopped> {
+        self.ask(move |task| task.allocator.ring(id).is_some_and(|ring| ring.awaits_holder(wish)))
+            .await
+    }
+
     /// Says that these numbers are in use on this node: since before it started, or by an endpoint that moved here.
     pub(crate) async fn keep(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
         self.tell(move |task| task.allocator.keep(task.now(), id, numbers)).await

@@ -21,7 +21,7 @@ use netnode_plan::{
     },
 };
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{Networks, What, holder, own::Own, pools::LocalPools, routes};
 use crate::{ipam::TakeError, own_writes::until_shown, state_file::StateFileError};
@@ -74,6 +74,8 @@ pub(crate) enum CreateError {
 
 /// Subnets that are tried for one without a route of any host, before one with a route is taken.
 const MAX_TRIES: u32 = 16;
+/// No further subnet is tried after this time. Each try can wait five seconds for a host that does not answer.
+const CHOICE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a node that has just joined waits for the cluster's pools.
 const HEARING: Duration = Duration::from_secs(5);
@@ -241,11 +243,11 @@ impl Networks {
     async fn better(&self, space: SpaceId, number: u128, choices: &[u128]) -> Option<u128> {
         let next = choices.partition_point(|choice| *choice < number);
         let steps = (0..MAX_TRIES).map(|tried| (1_usize << tried) - 1);
-        for step in steps.take_while(|step| *step < choices.len()) {
+        let deadline = Instant::now() + CHOICE_TIMEOUT;
+        for step in steps.take_while(|step| *step < choices.len() && Instant::now() < deadline) {
             let choice = choices.iter().cycle().nth(next + step).copied()?;
             // Another choice is as good, so the request need not wait for a host that is restarting.
-            let waits = self.ipam.of_rings(vec![space], move |ring| ring.awaits_holder_of(choice));
-            if waits.await.ok()? == [Some(true)] {
+            if self.ipam.awaits_holder(space, Wish::Exact(choice)).await.ok()? {
                 continue;
             }
             if let Ok(given) = self.ipam.take(space, Wish::Exact(choice)).await {

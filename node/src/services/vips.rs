@@ -97,15 +97,23 @@ impl Services {
         wish: Option<IpAddr>,
         taken: &mut Taken,
     ) -> Result<Option<IpAddr>, VipError> {
-        let mut refused = None;
+        // A subnet whose free addresses are on a restarting host is tried last.
+        let (mut ready, mut waiting) = (Vec::new(), Vec::new());
         for (place, subnet) in (0..).zip(&record.subnets) {
             let prefix = subnet.prefix;
             if prefix.addr().is_ipv6() != v6 || wish.is_some_and(|wish| !prefix.contains(&wish)) {
                 continue;
             }
-            let (space, name) = (SpaceId::Subnet(network, place), record.name.clone());
-            let number = wish.and_then(|wish| number_in(&prefix, wish));
-            let given = self.networks.ipam().take(space, number.map_or(Wish::Any, Wish::Exact));
+            let space = SpaceId::Subnet(network, place);
+            let wish =
+                wish.and_then(|wish| number_in(&prefix, wish)).map_or(Wish::Any, Wish::Exact);
+            let waits = self.networks.ipam().awaits_holder(space, wish).await?;
+            if waits { &mut waiting } else { &mut ready }.push((space, prefix, wish));
+        }
+        let mut refused = None;
+        for (space, prefix, wish) in ready.into_iter().chain(waiting) {
+            let name = record.name.clone();
+            let given = self.networks.ipam().take(space, wish);
             match given.await {
                 Ok(number) => {
                     taken.0.push((space, number));

@@ -9,7 +9,7 @@ use alloc::{
 use netdb_core::node::{MemberState, NetworkInfo, Roster};
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
-use super::Ring;
+use super::{Ring, Wish};
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,9 +87,18 @@ impl Ring {
         self.departing.clone_from(nodes);
     }
 
-    /// Whether a request for this number would wait for a holder that is restarting or suspected.
-    pub fn awaits_holder_of(&self, number: u128) -> bool {
-        self.holder_of(number).is_some_and(|holder| self.returning.contains(&holder))
+    /// Whether a request may have to wait for a holder that is restarting or suspected. A caller that has a choice can try
+    /// another number or space first.
+    pub fn awaits_holder(&self, wish: Wish) -> bool {
+        match wish {
+            Wish::Exact(n) => {
+                self.holder_of(n).is_some_and(|holder| self.returning.contains(&holder))
+            }
+            Wish::Any => {
+                self.returning.iter().any(|holder| self.unused_at(*holder).is_some())
+                    && self.free() == 0
+            }
+        }
     }
 
     /// Whether a node that does not answer now may answer before a request times out. Requests never wait for a failed

@@ -56,7 +56,7 @@ fn a_request_waits_for_a_holder_that_is_restarting_or_suspected() {
             let mut net = two_nodes();
             net.kill(0);
             report(&mut net, state);
-            assert!(net.ring(1).awaits_holder_of(5));
+            assert!(net.ring(1).awaits_holder(wish));
             let request = request(&mut net, wish);
             net.run(SECOND);
             assert_eq!(net.answer(1, request), None, "{state:?} {wish:?}");
@@ -85,6 +85,7 @@ fn a_request_never_waits_for_a_failed_holder() {
         let mut net = two_nodes();
         net.kill(0);
         report(&mut net, MemberState::Failed);
+        assert!(!net.ring(1).awaits_holder(wish));
         let request = request(&mut net, wish);
         assert!(is_silent(net.answer(1, request)), "{wish:?}");
     }
