@@ -12,6 +12,7 @@
 
 extern crate alloc;
 
+mod collect;
 pub mod cow_map;
 pub mod host;
 pub mod numbers;

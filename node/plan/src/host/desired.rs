@@ -3,6 +3,7 @@
 use alloc::collections::BTreeSet;
 
 use crate::{
+    collect::CollectSmall,
     host::{
         firewall::{self, Egress, Firewall},
         links::{self, Link, Netns},
@@ -57,7 +58,7 @@ impl Desired {
         let Some(host) = self.firewalls.get(&Netns::Host) else { return BTreeSet::new() };
         let open = host.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
         let out = open.flat_map(|bridge| &bridge.subnets).map(|net| Family::of(net.addr()));
-        out.chain(host.backend_families()).collect()
+        out.chain(host.backend_families()).collect_small()
     }
 }
 

@@ -26,6 +26,7 @@ pub use foreign::{Fit, ForeignRule, Routing};
 pub use setup::HostSetup;
 
 use crate::{
+    collect::CollectSmall,
     host::{
         firewall::mark,
         links::{Route, SeenLink},
@@ -123,7 +124,7 @@ pub enum PolicyChange {
 impl Policy {
     /// Neighbour entries that the link needs: the hardware address of the gateways.
     pub fn neighbours(&self) -> BTreeMap<IpAddr, Mac> {
-        self.families.iter().map(|family| (gateway(*family), GATEWAY)).collect()
+        self.families.iter().map(|family| (gateway(*family), GATEWAY)).collect_small()
     }
 
     fn rules(&self, routing: &Routing) -> Vec<Rule> {
@@ -144,7 +145,9 @@ impl Policy {
 
     fn routes(&self) -> BTreeSet<TableRoute> {
         let routes = self.families.iter().filter_map(|of| Route::default_over(gateway(*of)));
-        routes.map(|route| TableRoute { table: TABLE, link: self.link.clone(), route }).collect()
+        routes
+            .map(|route| TableRoute { table: TABLE, link: self.link.clone(), route })
+            .collect_small()
     }
 }
 

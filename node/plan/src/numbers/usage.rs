@@ -11,9 +11,12 @@ use alloc::{
 use netdb_core::records;
 use netdb_gossip_core::{codec::Malformed, identity::NodeId};
 
-use crate::numbers::{
-    ring::{Report, Usage},
-    spaces::SpaceId,
+use crate::{
+    collect::CollectSmall,
+    numbers::{
+        ring::{Report, Usage},
+        spaces::SpaceId,
+    },
 };
 
 /// The most spaces in one question: the answer fits a message between nodes.
@@ -58,8 +61,13 @@ impl Totals {
     /// Puts together what the tables here say and what nodes reported.
     pub fn new(known: &Usage, reports: &BTreeMap<NodeId, Report>) -> Self {
         let mut all = Self { size: known.total.size, ..Self::default() };
-        let nodes: BTreeSet<NodeId> =
-            known.holders.keys().chain(known.users.keys()).chain(reports.keys()).copied().collect();
+        let nodes: BTreeSet<NodeId> = known
+            .holders
+            .keys()
+            .chain(known.users.keys())
+            .chain(reports.keys())
+            .copied()
+            .collect_small();
         for node in nodes {
             let share = known.holders.get(&node).copied().unwrap_or_default();
             let report = reports.get(&node);

@@ -7,6 +7,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 use super::Record;
+use crate::collect::CollectSmall;
 
 /// The most subnets of a pool, as a power of two.
 const MAX_POOL_BITS: u8 = 16;
@@ -158,7 +159,7 @@ impl Pool {
         };
         // Narrow routes come last and override wide ones.
         let routes = routes.into_iter().map(|route| (route.prefix_len(), route));
-        for (len, route) in routes.collect::<BTreeSet<_>>() {
+        for (len, route) in routes.collect_small::<BTreeSet<_>>() {
             mark(&route, len);
         }
         for net in taken {

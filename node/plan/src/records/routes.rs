@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Pool, Record};
+use crate::collect::CollectSmall;
 
 /// The most routes that a node publishes: if there are more, those to the largest networks.
 pub const MAX_ROUTES: usize = 256;
@@ -35,7 +36,7 @@ impl RoutesRecord {
     /// pool. A wide one, as VPNs set it, tells other nodes nothing.
     pub fn new(routes: impl IntoIterator<Item = IpNet>, pools: &[Pool]) -> Self {
         let routes = routes.into_iter().map(|route| (Reverse(route.prefix_len()), route));
-        let routes: BTreeSet<(Reverse<u8>, IpNet)> = routes.collect();
+        let routes: BTreeSet<(Reverse<u8>, IpNet)> = routes.collect_small();
         let mut told = Vec::new();
         for pool in pools {
             let mut room = pool.count() >> TOLD_OF_POOL;

@@ -14,6 +14,7 @@ use netdb_gossip_core::identity::Name;
 
 pub use crate::tables::claims::FindError;
 use crate::{
+    collect::CollectSmall,
     cow_map::CowMap,
     numbers::spaces::SpaceId,
     records::{Driver, GATEWAY, INGRESS, NetworkId, NetworkRecord, number_in},
@@ -123,7 +124,7 @@ impl Listed {
             });
             all.flatten()
         };
-        addresses.into_iter().flat_map(number_of).collect()
+        addresses.into_iter().flat_map(number_of).collect_small()
     }
 }
 
@@ -295,7 +296,7 @@ fn claims(record: &NetworkRecord) -> Vec<Claim> {
 pub fn claimed_numbers(record: &NetworkRecord) -> BTreeSet<Claim> {
     let on_wire = record.subnets.iter().filter(|_| record.driver.is_on_wire());
     let subnets = on_wire.map(|subnet| Claim::Subnet(subnet.prefix));
-    subnets.chain(record.options.vni.map(Claim::Vni)).collect()
+    subnets.chain(record.options.vni.map(Claim::Vni)).collect_small()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 
 use crate::{
+    collect::CollectSmall,
     records::{
         Driver, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, Parent, Record, Subnet,
         SubnetError,
@@ -298,7 +299,7 @@ pub fn options_of(options: &NetworkOptions) -> BTreeMap<String, String> {
         ("encrypted", options.encrypted.then(|| "true".into())),
         ("masquerade", options.masquerade.then(|| "true".into())),
     ];
-    set.into_iter().filter_map(|(name, value)| Some((name.into(), value?))).collect()
+    set.into_iter().filter_map(|(name, value)| Some((name.into(), value?))).collect_small()
 }
 
 #[cfg(test)]

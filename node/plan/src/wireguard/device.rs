@@ -6,6 +6,8 @@ use alloc::{
 };
 use core::net::{Ipv4Addr, SocketAddr};
 
+use crate::collect::CollectSmall;
+
 /// A public key of WireGuard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key(pub [u8; 32]);
@@ -79,7 +81,7 @@ impl Device {
             DeviceChange::Set(change) => change,
         };
         if !change.allowed.is_empty() {
-            let taken: BTreeSet<&Ipv4Addr> = change.allowed.iter().collect();
+            let taken: BTreeSet<&Ipv4Addr> = change.allowed.iter().collect_small();
             self.0.values_mut().for_each(|peer| peer.allowed.retain(|at| !taken.contains(at)));
         }
         let peer = self.0.entry(change.key).or_default();

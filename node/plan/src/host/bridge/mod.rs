@@ -13,6 +13,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::{
+    collect::CollectSmall,
     host::{
         desired::Desired,
         firewall::{self, Egress, Firewall},
@@ -134,7 +135,7 @@ fn bridge(network: &Network<'_>, publishes: bool) -> Link {
         .subnets
         .iter()
         .filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok());
-    link.addresses = gateways.collect();
+    link.addresses = gateways.collect_small();
     link
 }
 
@@ -146,7 +147,7 @@ fn firewall(
 ) -> Firewall {
     let record = network.record;
     let egress = if record.options.internal { Egress::Closed } else { Egress::Masqueraded };
-    let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect();
+    let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect_small();
     let mut firewall = Firewall::default();
     if publishes {
         firewall.localhost_via = record.subnets.iter().find_map(|subnet| match subnet.gateway? {

@@ -14,6 +14,7 @@ use netdb_gossip_core::identity::{Name, NodeId};
 
 use super::Family;
 use crate::{
+    collect::CollectSmall,
     records::{
         Alias, AliasesRecord, EndpointId, EndpointRecord, ServiceId, ServiceMode, ServiceRecord,
         latest,
@@ -459,7 +460,7 @@ impl EndpointNames {
         let own = [&self.name].into_iter().chain(&self.aliases).map(lower);
         let own = own.chain(aliases.map(|alias| alias.as_str().to_ascii_lowercase()));
         let own = own.filter(|name| !is_services(name));
-        let mut names: BTreeSet<_> = own.map(|name| (name, Role::Itself)).collect();
+        let mut names: BTreeSet<_> = own.map(|name| (name, Role::Itself)).collect_small();
         if let Some((service, task, _)) = &self.serves {
             names.extend(service_names(service).map(|name| (name, Role::Serves)));
             names.insert((format!("{}.{}", lower(task), lower(service)), Role::Itself));

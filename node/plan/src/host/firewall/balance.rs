@@ -32,6 +32,7 @@ use super::{
     },
 };
 use crate::{
+    collect::CollectSmall,
     host::lb::{Balance, Spread},
     records::Protocol,
 };
@@ -169,11 +170,11 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     }
     // The kernel refuses an empty list.
     edits.retain(|edit| edit.elements() > 0 || matches!(edit, Edit::AddSet(..)));
-    let anew: BTreeSet<Family> = old.symmetric_difference(&new).map(|(of, _)| *of).collect();
+    let anew: BTreeSet<Family> = old.symmetric_difference(&new).map(|(of, _)| *of).collect_small();
     edits.extend(anew.into_iter().map(|of| Edit::SetRules(chain_name(of), rules(&new, of))));
     let stale = old.difference(&new).copied();
     edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(Sets::Services(slots).name(of))));
-    Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect())
+    Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect_small())
 }
 
 /// The slots in a table that was read back: a virtual address, and the backend that a slot of it leads to.
@@ -207,7 +208,7 @@ pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
 
 /// All numbers of slots in use.
 fn tiers(firewall: &Firewall) -> BTreeSet<(Family, usize)> {
-    firewall.balances.values().flat_map(Balance::tiers).collect()
+    firewall.balances.values().flat_map(Balance::tiers).collect_small()
 }
 
 /// The set elements of a virtual address.

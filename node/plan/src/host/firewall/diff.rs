@@ -15,7 +15,7 @@ use super::{
     Base, Chain, Elements, Firewall, Layer, Other, Rule, Scope, SeenFirewall, Set, Table, Tables,
     USER, engine,
 };
-use crate::{host::links::SeenLink, records::LinkName};
+use crate::{collect::CollectSmall, host::links::SeenLink, records::LinkName};
 
 /// A transaction: the edits of each of our tables, in this order.
 pub type Edits = BTreeMap<Layer, Vec<Edit>>;
@@ -65,10 +65,10 @@ pub fn edits(
 ) -> Edits {
     let pass = engine::edits(wanted, &there.others);
     let mut wanted = tables(wanted, &there.others, links);
-    let layers: BTreeSet<Layer> = wanted.keys().chain(there.ours.keys()).copied().collect();
+    let layers: BTreeSet<Layer> = wanted.keys().chain(there.ours.keys()).copied().collect_small();
     let edits = |layer| (layer, of_table(wanted.remove(&layer), there.ours.get(&layer)));
     let edits: Edits =
-        layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect();
+        layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect_small();
     // In a transaction of its own: a kernel that refuses it has our table all the same.
     if edits.is_empty() && !pass.is_empty() {
         return [(Layer::Packets, pass)].into();
@@ -120,7 +120,7 @@ fn changed(wanted: Table, there: &Table) -> Vec<Edit> {
         let bases = [&chains, &there.chains].map(|of| of.get(*name).map(|chain| &chain.base));
         matches!(bases, [Some(one), Some(other)] if one != other) && *name != USER
     };
-    let moved: BTreeSet<&String> = there.chains.keys().filter(moved).collect();
+    let moved: BTreeSet<&String> = there.chains.keys().filter(moved).collect_small();
     for name in &moved {
         edits.push(Edit::SetRules((*name).clone(), Vec::new()));
         edits.push(Edit::RemoveChain((*name).clone()));

@@ -19,7 +19,7 @@ use super::{
     Verdict,
     render::{FILTER, FIRST, chain, known, link},
 };
-use crate::{records::LinkName, wireguard};
+use crate::{collect::CollectSmall, records::LinkName, wireguard};
 
 /// The table that the engine has for each IP version.
 pub const ENGINE_TABLE: &str = "filter";
@@ -70,7 +70,7 @@ pub(super) fn links(others: &[Other]) -> BTreeSet<LinkName> {
     let chains = of_engine.flat_map(|other| &other.table.chains);
     let chains = chains.filter(|(name, _)| name.starts_with(CHAINS) && *name != ENGINE_USER);
     let rules = chains.flat_map(|(_, chain)| &chain.rules);
-    rules.filter_map(outgoing).collect()
+    rules.filter_map(outgoing).collect_small()
 }
 
 /// The link that a rule names as outgoing.
@@ -107,7 +107,7 @@ pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
         return;
     }
     let set = |names: &BTreeSet<LinkName>| {
-        let elements = names.iter().map(|name| (link(name), Vec::new())).collect();
+        let elements = names.iter().map(|name| (link(name), Vec::new())).collect_small();
         Set { elements, ..Set::new(&[Field::Link], &[]) }
     };
     table.sets.insert(OURS.into(), set(&ours));
@@ -135,5 +135,5 @@ fn passing(wanted: &Firewall) -> BTreeSet<LinkName> {
     let open = wanted.bridges.iter().filter(|(_, bridge)| bridge.egress == Egress::Masqueraded);
     let mesh = wanted.mesh.iter().map(|mesh| &mesh.link);
     let wireguard = LinkName::new(wireguard::LINK).ok().filter(|_| wanted.wireguard);
-    open.map(|(name, _)| name).chain(mesh).cloned().chain(wireguard).collect()
+    open.map(|(name, _)| name).chain(mesh).cloned().chain(wireguard).collect_small()
 }

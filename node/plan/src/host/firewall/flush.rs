@@ -8,7 +8,7 @@ use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ipnet::IpNet;
 
 use super::{Bind, Egress, Firewall, Flow, Front, Protocol};
-use crate::host::lb::Kept;
+use crate::{collect::CollectSmall, host::lb::Kept};
 
 /// A protocol number, a published port, the host address that it is bound to if it is, a backend of it, and the
 /// number of ports: 1 unless both begin a range.
@@ -56,12 +56,12 @@ impl ConntrackFlush {
             leads.extend(backs.iter().map(lead));
         }
         let out = wanted.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
-        let masqueraded = out.flat_map(|bridge| bridge.subnets.iter().copied()).collect();
+        let masqueraded = out.flat_map(|bridge| bridge.subnets.iter().copied()).collect_small();
         let endpoints = wanted.endpoints.clone();
         Self {
-            subnets: subnets.collect(),
+            subnets: subnets.collect_small(),
             endpoints,
-            ranges: leads.iter().filter(|lead| lead.4 > 1).copied().collect(),
+            ranges: leads.iter().filter(|lead| lead.4 > 1).copied().collect_small(),
             leads,
             masqueraded,
             yielded: wanted.yielded.clone(),
@@ -87,7 +87,7 @@ impl ConntrackFlush {
             || before.leads != self.leads
             || !self.yielded.is_subset(&before.yielded);
         ends.then(|| {
-            let subnets = self.subnets.union(&before.subnets).copied().collect();
+            let subnets = self.subnets.union(&before.subnets).copied().collect_small();
             Self { subnets, gone, ..self.clone() }
         })
     }

@@ -64,6 +64,7 @@ pub use uplinks::Uplinks;
 
 pub use crate::records::Protocol;
 use crate::{
+    collect::CollectSmall,
     cow_map::CowMap,
     host::{
         lb::{Balance, Kept},
@@ -263,7 +264,7 @@ impl Firewall {
     /// IP versions for which published ports have backends.
     pub fn backend_families(&self) -> BTreeSet<Family> {
         let to = self.published.values().flat_map(Backs::iter);
-        to.map(|to| Family::of(to.ip())).collect()
+        to.map(|to| Family::of(to.ip())).collect_small()
     }
 
     /// Whether there is anything that not everybody may reach.
@@ -286,7 +287,7 @@ impl Firewall {
             .into_iter()
             .chain(frames.map(|table| (Layer::Frames, table)))
             .chain(bridges)
-            .collect()
+            .collect_small()
     }
 
     /// Merges what another driver or network wants of the same namespace. If both define a bridge or port, the first

@@ -26,7 +26,10 @@ use super::{
         load, port, protocol_number, source, translated,
     },
 };
-use crate::records::{NetworkRecord, Protocol};
+use crate::{
+    collect::CollectSmall,
+    records::{NetworkRecord, Protocol},
+};
 
 /// Port of DNS (RFC 1035, section 4.2).
 const PORT: u16 = 53;
@@ -46,7 +49,10 @@ pub fn routers(record: &NetworkRecord, at: SocketAddr) -> BTreeMap<IpAddr, Socke
         return BTreeMap::new();
     }
     let routers = record.subnets.iter().filter_map(|subnet| subnet.gateway);
-    routers.filter(|router| Family::of(*router) == Family::of(at.ip())).map(|r| (r, at)).collect()
+    routers
+        .filter(|router| Family::of(*router) == Family::of(at.ip()))
+        .map(|r| (r, at))
+        .collect_small()
 }
 
 fn map_name(family: Family) -> String {

@@ -15,6 +15,7 @@ use super::{
     state, status,
 };
 use crate::{
+    collect::CollectSmall,
     host::links::{self, LOOPBACK, Netns, SeenLink},
     records::LinkName,
     wireguard,
@@ -75,7 +76,7 @@ impl Other {
 
     /// The sets that have to be read to evaluate the chains at a hook.
     pub fn sets(&self, hook: &Hook) -> BTreeSet<String> {
-        self.at(hook).flat_map(|chain| reached(&self.table, chain)).collect()
+        self.at(hook).flat_map(|chain| reached(&self.table, chain)).collect_small()
     }
 }
 
@@ -246,7 +247,8 @@ fn needs<'a>(
     if bridge.egress == Egress::Closed {
         return Vec::new();
     }
-    let families: BTreeSet<Family> = bridge.subnets.iter().map(|s| Family::of(s.addr())).collect();
+    let families: BTreeSet<Family> =
+        bridge.subnets.iter().map(|s| Family::of(s.addr())).collect_small();
     let behind = |address: IpAddr| bridge.subnets.iter().any(|subnet| subnet.contains(&address));
     let is_published = |family| {
         let mut to = firewall.published.values().flat_map(Backs::iter).map(|to| to.ip());

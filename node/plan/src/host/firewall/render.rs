@@ -32,6 +32,7 @@ use super::{
     invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
 };
 use crate::{
+    collect::CollectSmall,
     host::{lb::Balance, links::LOOPBACK as LOOPBACK_LINK},
     records::LinkName,
 };
@@ -396,5 +397,5 @@ pub(super) fn chain(kind: Kind, hook: Hook, priority: i32, rules: Vec<Rule>) -> 
 }
 
 fn named<T, const N: usize>(things: [(&str, T); N]) -> alloc::collections::BTreeMap<String, T> {
-    things.into_iter().map(|(name, thing)| (name.into(), thing)).collect()
+    things.into_iter().map(|(name, thing)| (name.into(), thing)).collect_small()
 }

@@ -9,6 +9,7 @@ use core::net::IpAddr;
 use netdb_gossip_core::identity::NodeId;
 
 use super::{Association, Members, Seen};
+use crate::collect::CollectSmall;
 
 /// How long others may say that a node has moved until it loses its address, in seconds. It corrects them in half of that.
 pub const HEARSAY_S: u64 = 60;
@@ -44,13 +45,13 @@ impl History {
 
     /// Notes that a copy of this host may have sent with the present keys: both would use the same nonces.
     pub fn note_copy(&mut self, seen: &Seen) {
-        self.copied = seen.associations.keys().copied().collect();
+        self.copied = seen.associations.keys().copied().collect_small();
     }
 
     /// Follows gossip, and forgets what no keys are left of.
     pub fn review(&mut self, members: &Members, up: &BTreeSet<NodeId>, seen: &Seen, now_s: u64) {
         let ends: BTreeSet<IpAddr> =
-            seen.associations.keys().flat_map(|of| [of.from, of.to]).collect();
+            seen.associations.keys().flat_map(|of| [of.from, of.to]).collect_small();
         self.owners.retain(|at, _| ends.contains(at));
         self.copied.retain(|association| seen.associations.contains_key(association));
         for (at, owner) in &mut self.owners {

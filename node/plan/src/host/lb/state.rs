@@ -15,6 +15,7 @@ use super::{
     chosen::{Choice, Idle, kept},
 };
 use crate::{
+    collect::CollectSmall,
     records::{
         Backend, EndpointId, EndpointRecord, Family, NetworkId, ServiceId, ServiceMode, latest,
     },
@@ -147,7 +148,7 @@ impl Balances {
             on.serving.entry(name.clone()).or_default().insert(id);
         }
         let concerned = [before, after].into_iter().flatten().chain(beside);
-        for name in concerned.collect::<BTreeSet<Name>>() {
+        for name in concerned.collect_small::<BTreeSet<Name>>() {
             self.settle(network, &name);
         }
         self.drop_if_empty(network);

@@ -6,7 +6,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{Attached, Route};
-use crate::records::NetworkRecord;
+use crate::{collect::CollectSmall, records::NetworkRecord};
 
 /// The metric of our default routes for IPv4 in Docker's containers. Docker sets its own without a metric whenever the
 /// container joins one of its networks, and fails where such a route is. So the container gets out by Docker's network if
@@ -50,5 +50,5 @@ pub fn default_routes(
             routes.entry(gateway.is_ipv4()).or_insert(route);
         }
     }
-    routes.into_values().collect()
+    routes.into_values().collect_small()
 }

@@ -5,7 +5,10 @@ use alloc::{format, vec::Vec};
 use ipnet::IpNet;
 
 use super::{Attached, Kind, Link, Mark, Netns, Port, Setting};
-use crate::records::{EndpointId, LinkName, Mac, NetworkId};
+use crate::{
+    collect::CollectSmall,
+    records::{EndpointId, LinkName, Mac, NetworkId},
+};
 
 /// The interface of an endpoint in its sandbox, for any driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +67,7 @@ impl Plug<'_> {
         end.mac = Some(*mac);
         end.handed_over = attached.handed_over;
         if !attached.is_waiting() {
-            end.addresses = addresses.iter().copied().collect();
+            end.addresses = addresses.iter().copied().collect_small();
         }
         (port, end)
     }

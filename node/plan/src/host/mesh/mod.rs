@@ -26,6 +26,7 @@ use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::{Name, NodeId};
 
 use crate::{
+    collect::CollectSmall,
     host::{
         firewall::{Backs, Bind, Front, PortBackend},
         host_ports::NoWay,
@@ -189,7 +190,7 @@ pub fn rows(services: &Services, own: &[Own<'_>], ports: &IngressPorts) -> Rows 
         let ports = numbers::of_service(ports, *id);
         (!ports.is_empty()).then_some((*id, IngressRecord { share: *share, ports }))
     };
-    let mut announced: BTreeMap<_, _> = shares.iter().filter_map(announce).collect();
+    let mut announced: BTreeMap<_, _> = shares.iter().filter_map(announce).collect_small();
     announced.insert(ANNOUNCES, IngressRecord::default());
     for service in ByNumber::new(services).misled(services) {
         shares.remove(&service);
@@ -321,7 +322,7 @@ fn going_on<'a>(
     let bound = port.bind.filter(|bind| !bind.is_unspecified());
     others.flat_map(move |(_, peer)| {
         let now = peer.entrance((service, record), &port, numbers).map(|(_, entrance)| entrance);
-        let entrances: BTreeSet<u16> = before.into_iter().chain(now).collect();
+        let entrances: BTreeSet<u16> = before.into_iter().chain(now).collect_small();
         let addresses = peer.endpoint.addresses.iter().map(IpNet::addr);
         addresses.flat_map(move |at| {
             let to = entrances.clone().into_iter().map(move |entrance| (at, entrance).into());

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Own, open, serving};
 use crate::{
+    collect::CollectSmall,
     records::{
         IngressPort, PortRange, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord,
     },
@@ -204,6 +205,6 @@ impl ByNumber {
     pub(super) fn misled(&self, services: &Services) -> BTreeSet<ServiceId> {
         let elsewhere = open(services)
             .filter(|(id, _, port)| self.target(port).is_some_and(|target| target.service != *id));
-        elsewhere.map(|(id, ..)| id).collect()
+        elsewhere.map(|(id, ..)| id).collect_small()
     }
 }

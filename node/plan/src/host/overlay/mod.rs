@@ -23,6 +23,7 @@ pub use clash::{Claim, Clash, Lost, Settled, moved_away, settle, without_lost};
 pub use rivals::{Rival, namesakes, unnamed_host, winners};
 
 use crate::{
+    collect::CollectSmall,
     host::{
         desired::Desired,
         firewall::{Egress, Firewall},
@@ -163,7 +164,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     outcome.clashes = settled.clashes;
     outcome.wanted.links.insert(place, links);
     let tunnels = [port].into();
-    let sealed = encrypted.then_some(port).into_iter().collect();
+    let sealed = encrypted.then_some(port).into_iter().collect_small();
     let frames = [(vni, network.heard.then(|| hosts(network)))].into();
     let own_links = own_links(network);
     let firewall = Firewall { own_links, tunnels, frames, sealed, ..Firewall::default() };
@@ -222,7 +223,7 @@ fn own_links(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
     let internal = network.record.options.internal;
     let egress = if internal { Egress::Closed } else { Egress::Masqueraded };
     let of_host = network.attached.values().filter(|at| at.netns == HOST && !at.is_waiting());
-    of_host.map(|attached| (attached.interface.clone(), egress)).collect()
+    of_host.map(|attached| (attached.interface.clone(), egress)).collect_small()
 }
 
 impl Network<'_> {

@@ -12,6 +12,7 @@ use netdb_gossip_core::identity::{Name, NodeId};
 
 use super::clash::{Claim, Clash, rank};
 use crate::{
+    collect::CollectSmall,
     records::{EndpointId, EndpointRecord},
     tables::{Holder, Row},
 };
@@ -75,7 +76,7 @@ pub fn winners(
         let name = rows.get(winner)?.record.name.clone();
         Some((loser.1, Rival { claim: *claim, node: winner.0, name, wins: true }))
     });
-    rivals.collect()
+    rivals.collect_small()
 }
 
 /// Endpoints of `node` that share their name with another live endpoint of the network, each with the oldest of
@@ -103,7 +104,7 @@ pub fn namesakes(
             }
         }
     }
-    found.into_iter().map(|(id, (_, rival))| (id, rival)).collect()
+    found.into_iter().map(|(id, (_, rival))| (id, rival)).collect_small()
 }
 
 fn is_replica(one: &EndpointRecord, other: &EndpointRecord) -> bool {

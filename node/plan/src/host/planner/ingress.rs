@@ -16,6 +16,7 @@ use super::{
     seen_as,
 };
 use crate::{
+    collect::CollectSmall,
     host::{
         firewall::{self, Firewall, RemoteBackends},
         links::{Netns, Setting},
@@ -77,7 +78,7 @@ impl Planner {
         }
         plan.mesh.entrances = mesh::choose(&self.services, &own, &self.plan.mesh.entrances);
         let closed = plan.mesh.closed.keys().chain(&plan.mesh.elsewhere);
-        let closed: BTreeSet<PublishedPort> = closed.copied().collect();
+        let closed: BTreeSet<PublishedPort> = closed.copied().collect_small();
         let entrances = &plan.mesh.entrances;
         let mesh = mesh::settle(self.host.node, &self.services, &own, &peers, &closed, entrances);
         let addresses = here.map(|local| &*local.addresses).unwrap_or_default();
@@ -92,7 +93,7 @@ impl Planner {
         };
         // What comes with the address of the node that led it here needs no other way back.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
-        let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect();
+        let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect_small();
         let policy = Policy { link: local.interface.clone(), families };
         if let Some(link) = wanted.link_mut(&Netns::Host, &local.interface) {
             link.settings.extend(settings(local));
@@ -103,9 +104,9 @@ impl Planner {
         wanted.policy = (!masquerades).then_some(policy);
         let nodes = if masquerades { BTreeMap::new() } else { mesh.peers };
         let link = local.interface.clone();
-        let addresses = local.addresses.iter().map(IpNet::addr).collect();
+        let addresses = local.addresses.iter().map(IpNet::addr).collect_small();
         let link = Some(firewall::Mesh { link, addresses, nodes, hosts: mesh.hosts, masquerades });
-        let subnets = local.addresses.iter().map(IpNet::trunc).collect();
+        let subnets = local.addresses.iter().map(IpNet::trunc).collect_small();
         // The mesh has rules of its own for its link.
         wanted.firewalls.update(Netns::Host, |host| host.own_links.remove(&local.interface));
         let firewall = Firewall {
@@ -121,7 +122,7 @@ impl Planner {
     /// Notes ports that nodes of earlier releases lead to other services.
     fn note_misled(&self, peers: &BTreeMap<NodeId, Peer<'_>>, plan: &mut Plan) {
         let earlier = peers.iter().filter(|(_, peer)| peer.is_earlier());
-        plan.mesh.earlier = earlier.map(|(node, _)| *node).collect();
+        plan.mesh.earlier = earlier.map(|(node, _)| *node).collect_small();
         if plan.mesh.earlier.is_empty() {
             return;
         }

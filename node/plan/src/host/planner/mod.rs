@@ -54,6 +54,7 @@ pub use own_rows::OwnRow;
 pub use ports::{Busy, Hindrance, MeshPorts};
 
 use crate::{
+    collect::CollectSmall,
     host::{
         desired::Desired,
         firewall::Firewall,
@@ -252,7 +253,7 @@ impl Planner {
     pub fn handle_cut_off(&mut self, nodes: BTreeSet<NodeId>) {
         let before = core::mem::replace(&mut self.cut_off, nodes);
         let changed: BTreeSet<NodeId> =
-            before.symmetric_difference(&self.cut_off).copied().collect();
+            before.symmetric_difference(&self.cut_off).copied().collect_small();
         if changed.is_empty() {
             return;
         }
@@ -396,7 +397,7 @@ impl Planner {
             }
         }
         let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
-        let yielded = in_use.map(|(port, _)| port.front.clone()).collect();
+        let yielded = in_use.map(|(port, _)| port.front.clone()).collect_small();
         // Always listed, so that stale rules go.
         wanted.add_firewall(Netns::Host, Firewall { yielded, ..Firewall::default() });
         plan.desired = Arc::new(wanted);
@@ -451,7 +452,7 @@ impl Planner {
     pub fn namesakes(&self) -> BTreeMap<EndpointId, String> {
         let named =
             |of: &Vec<Rival>| of.iter().find(|r| r.claim == Claim::Name).map(|r| self.describe(r));
-        self.plan.rivals.iter().filter_map(|(id, of)| Some((*id, named(of)?))).collect()
+        self.plan.rivals.iter().filter_map(|(id, of)| Some((*id, named(of)?))).collect_small()
     }
 }
 

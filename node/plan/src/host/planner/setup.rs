@@ -6,6 +6,7 @@ use ipnet::IpNet;
 
 use super::{Plan, Planner};
 use crate::{
+    collect::CollectSmall,
     host::{
         links::{Links, Netns},
         policy::{Fit, HostSetup},
@@ -32,7 +33,7 @@ impl Planner {
         let links = wanted.links.get(&Netns::Host).into_iter().flat_map(Links::values);
         let has_wireguard = self.setup.has_wireguard();
         let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc);
-        let ours = ours.chain(has_wireguard.then_some(wireguard::RANGE.into())).collect();
+        let ours = ours.chain(has_wireguard.then_some(wireguard::RANGE.into())).collect_small();
         let fit = Fit::new(&self.setup, &ours);
         wanted.routing = fit.routing.clone();
         wanted.firewalls.update(Netns::Host, |host| {

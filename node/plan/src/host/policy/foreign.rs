@@ -17,6 +17,7 @@ use ipnet::IpNet;
 
 use super::{MAIN, PRIORITY, Rule};
 use crate::{
+    collect::CollectSmall,
     host::{
         firewall::{Uplinks, mark},
         policy::HostSetup,
@@ -110,7 +111,8 @@ impl Fit {
     /// For a host on which our links have these subnets.
     pub fn new(setup: &HostSetup, ours: &BTreeSet<IpNet>) -> Self {
         let mut fit = Self::default();
-        let families: BTreeSet<Family> = ours.iter().map(|net| Family::of(net.addr())).collect();
+        let families: BTreeSet<Family> =
+            ours.iter().map(|net| Family::of(net.addr())).collect_small();
         for family in families {
             fit.add(setup, ours, family);
         }

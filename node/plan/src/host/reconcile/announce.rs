@@ -15,6 +15,7 @@ use ipnet::IpNet;
 
 use super::{Action, LinkChange};
 use crate::{
+    collect::CollectSmall,
     host::links::{Kind, Link, Netns, SeenLink},
     records::{LinkName, Mac},
 };
@@ -52,7 +53,7 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
     // On a new bridge nobody has a stale entry: the sandboxes are plugged in with it or later.
     let bridges =
         kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
-    let bridges: BTreeSet<_> = bridges.map(|(at, name, ..)| (*at, *name)).collect();
+    let bridges: BTreeSet<_> = bridges.map(|(at, name, ..)| (*at, *name)).collect_small();
     let ports = kept.iter().filter_map(|(at, _, link, _)| match (&link.kind, &link.port_of) {
         (Kind::Veth { peer_at, peer }, Some((bridge, port))) => {
             bridges.contains(&(*at, bridge)).then_some(((peer_at, peer), (*at, bridge, port)))

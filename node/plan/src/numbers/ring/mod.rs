@@ -70,6 +70,7 @@ pub use self::{
     space::{Config, DEFAULT_REST, MAX_RESERVED, Space, SpaceError},
     takeover::{Heir, Inherited},
 };
+use crate::collect::CollectSmall;
 
 /// Time between timeouts while something is under way.
 const TICK: Duration = Duration::from_millis(200);
@@ -202,7 +203,8 @@ impl Ring {
         }
         // A range that another node claims as well may have been doubtful before the restart.
         let claimed = |start: &u128| ring.ranges.covered_by(*start).is_some_and(|by| by != me);
-        ring.doubtful = ring.ranges.held_by(me).map(|(start, _)| start).filter(claimed).collect();
+        ring.doubtful =
+            ring.ranges.held_by(me).map(|(start, _)| start).filter(claimed).collect_small();
         ring
     }
 
