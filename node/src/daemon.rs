@@ -93,7 +93,7 @@ pub(crate) async fn run(
     let parts = start_parts(&db, settings, docker).await?;
     let (ipam, endpoints, dns) =
         (parts.networks.ipam().clone(), parts.endpoints.clone(), parts.dns.clone());
-    start_monitors(&db, &parts);
+    start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(db.clone(), parts, &settings.state_dir, orders, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
     let log = tokio::spawn(events::log(db.clone()));
@@ -149,12 +149,12 @@ fn tell_ready(db: &NetDb, settings: &Settings) -> String {
 }
 
 /// Starts the tasks that log and publish problems by themselves, until the node ends.
-fn start_monitors(db: &NetDb, parts: &Parts) {
+fn start_monitors(db: &NetDb, parts: &Parts, period: Duration) {
     tokio::spawn(control::health::keep(parts.services.clone(), parts.endpoints.clone()));
-    tokio::spawn(duplicates::watch(db.clone()));
+    tokio::spawn(duplicates::watch(db.clone(), period));
     tokio::spawn(back::serve(db.clone()));
     tokio::spawn(remote::serve(db.clone(), parts.endpoints.clone()));
-    tokio::spawn(refused::watch(db.clone()));
+    tokio::spawn(refused::watch(db.clone(), period));
     tokio::spawn(examine_once(
         db.clone(),
         parts.networks.clone(),

@@ -11,11 +11,9 @@ use tokio::time::timeout;
 
 /// A table of the cluster network: the id of a node, and the address of its copy.
 const TABLE: &str = "duplicates";
-/// The longest time between two checks.
-const PERIOD: Duration = Duration::from_secs(5);
 
 /// Logs when a copy of this node runs, and publishes it to the other nodes as long as it does.
-pub(crate) async fn watch(db: NetDb) {
+pub(crate) async fn watch(db: NetDb, period: Duration) {
     let Ok(mut events) = db.events().await else { return };
     let mut logged = None;
     while let Ok(found) = db.duplicate().await {
@@ -41,7 +39,7 @@ pub(crate) async fn watch(db: NetDb) {
             return;
         }
         // The event only ends the pause: the next check finds out what happened.
-        let _ = timeout(PERIOD, wait_for_copy(&mut events)).await;
+        let _ = timeout(period, wait_for_copy(&mut events)).await;
     }
 }
 

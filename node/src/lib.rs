@@ -236,6 +236,7 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
         engine: settings.docker_engine.clone(),
         node: settings.socket.clone(),
         state: settings.state_dir.join("docker.json"),
+        cleanup_period: settings.timings().docker_cleanup_period,
         notes: netnode_docker::Notes::default(),
     })
 }

@@ -29,10 +29,8 @@ use crate::{
 const RECONNECT: Duration = Duration::from_secs(1);
 /// Period of looks at all containers.
 const LIST_PERIOD: Duration = Duration::from_mins(5);
-/// Period of looks for endpoints and services that no container has any more.
-const CLEAN_PERIOD: Duration = Duration::from_mins(1);
 /// An endpoint that the engine doesn't know for this long is forgotten: a new one is known a moment later.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
+pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 /// Pause after a review: events come in bursts.
 const REVIEW_PAUSE: Duration = Duration::from_secs(1);
 
@@ -76,7 +74,7 @@ impl Plugin {
             loop {
                 let full = full_at <= Instant::now();
                 match self.review(&mut review, full).await {
-                    Ok(()) if full => full_at = Instant::now() + CLEAN_PERIOD,
+                    Ok(()) if full => full_at = Instant::now() + self.cleanup_period,
                     Ok(()) => {}
                     Err(error) => {
                         tracing::debug!(%error, "services can't be compared with containers");
@@ -96,7 +94,7 @@ impl Plugin {
     async fn follow_events(self: Arc<Self>, mut events: Events) {
         let (mut looks, mut work) = (Looks::default(), JoinSet::new());
         work.spawn(self.clone().missed_signals());
-        let [mut to_list, mut to_clean] = [LIST_PERIOD, CLEAN_PERIOD].map(interval);
+        let [mut to_list, mut to_clean] = [LIST_PERIOD, self.cleanup_period].map(interval);
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

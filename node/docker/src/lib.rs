@@ -78,6 +78,7 @@ use tokio::{
 
 pub use differences::{Difference, differences};
 use engine::{Engine, EngineError};
+pub use events::FORGOTTEN_AFTER;
 pub use notes::{Note, Notes};
 use protocol::{failed, read};
 use socket::PluginSocket;
@@ -100,6 +101,8 @@ pub struct Config {
     pub node: PathBuf,
     /// The file for what has to outlive netnode.
     pub state: PathBuf,
+    /// The interval between two searches for endpoints and services that no container uses.
+    pub cleanup_period: Duration,
     /// Where the plugin notes what containers don't get.
     pub notes: Notes,
 }
@@ -228,6 +231,7 @@ struct Plugin {
     changed: Notify,
     /// Containers with services may have changed.
     containers_changed: Notify,
+    cleanup_period: Duration,
     notes: Notes,
 }
 
@@ -246,6 +250,7 @@ impl Plugin {
             is_following: AtomicBool::new(false),
             changed: Notify::new(),
             containers_changed: Notify::new(),
+            cleanup_period: config.cleanup_period,
             notes: config.notes.clone(),
         }
     }

@@ -9,9 +9,6 @@ use tokio::time::sleep;
 use super::reach::NO_TOPIC;
 use crate::members::{called, in_short};
 
-/// Time between two checks.
-const PERIOD: Duration = Duration::from_secs(5);
-
 /// The members that refuse this host, if no other one answers, as far as [`watch`] has found out.
 pub(crate) async fn refused_by(
     db: &NetDb,
@@ -44,7 +41,7 @@ pub(super) fn describe(hosts: &str) -> String {
 }
 
 /// Has a host that is cut off try one member after the other, and logs when they begin to refuse it.
-pub(crate) async fn watch(db: NetDb) {
+pub(crate) async fn watch(db: NetDb, period: Duration) {
     let (mut was_refused, mut tried) = (false, 0);
     while let (Ok(info), Ok(members)) = (db.info().await, db.members().await) {
         let others = members.iter().filter(|other| other.member.id != db.id());
@@ -60,6 +57,6 @@ pub(crate) async fn watch(db: NetDb) {
             tracing::warn!(cause = Cause::CutOff.name(), "{}", describe(hosts));
         }
         was_refused = refusing.is_some();
-        sleep(PERIOD).await;
+        sleep(period).await;
     }
 }

@@ -72,13 +72,14 @@ pub(crate) async fn start(
     db: &NetDb,
     sockets: Option<PathSockets>,
     wants: watch::Receiver<Wants>,
+    period: Duration,
 ) -> Result<watch::Receiver<Arc<Faults>>, ServeError> {
     let requests = db.serve(TOPIC).await?;
     let (faults, told) = watch::channel(Arc::default());
     let (packets, received) = mpsc::channel(MAX_PACKETS);
     let tests = Tests {
         db: db.clone(),
-        paths: Paths::new(db.id()),
+        paths: Paths::new(db.id()).with_period(period),
         wants,
         faults,
         sockets: sockets.map(Arc::new),

@@ -12,8 +12,6 @@ use tokio::{
 use super::reconcile::{Comparer, Report};
 use crate::kernel::{Kernel, KernelError};
 
-/// Period in which everything is compared once, which repairs what other programs broke.
-pub const PERIOD: Duration = Duration::from_secs(10);
 /// The pause until the next look is so many times as long as a look takes, if that is more than its share of the period.
 const PAUSE_PER_LOOK: u32 = 100;
 /// The longest such pause.
@@ -123,9 +121,10 @@ mod tests {
     async fn it_acts_on_changes_and_on_the_timer() {
         let (wants, receiver) = watch::channel(Arc::default());
         let (tell, mut told) = mpsc::channel(8);
-        let running = tokio::spawn(run(Fake::default(), receiver, PERIOD, move |told| {
-            let _ = tell.try_send(told.report.unwrap());
-        }));
+        let running =
+            tokio::spawn(run(Fake::default(), receiver, Duration::from_secs(10), move |told| {
+                let _ = tell.try_send(told.report.unwrap());
+            }));
         assert_eq!(told.recv().await.unwrap().steps, 0);
         let network = NetworkId([1; 16]);
         let bridge = Link::new(Mark::network(network), Kind::Bridge, 1450);

@@ -3,7 +3,7 @@
 //! An endpoint is on this host's disk before other nodes hear of it; an error gives back everything that was taken.
 //! The answer comes when the kernel is ready, or with the reason why it is not.
 
-use std::{io, iter, mem, net::IpAddr, sync::Arc, time::Duration};
+use std::{io, iter, mem, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
 use netdb::{AttachError as ScopeError, Lifetime, Name, NameError, Stopped, WriteError};
@@ -44,9 +44,6 @@ use crate::{
     scopes::{self, VisitError},
     state_file::StateFileError,
 };
-
-/// How long an attach waits for the kernel. After that it continues in the background.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The most times that another name is chosen for an interface.
 const MAX_CHOICES: usize = 64;
@@ -510,7 +507,7 @@ impl Endpoints {
             )
         });
         // After the timeout it continues in the background.
-        let _ = timeout(PATIENCE, done).await;
+        let _ = timeout(self.timings.attach_timeout, done).await;
         self.get(id)
     }
 

@@ -17,10 +17,7 @@ use netnode_plan::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{
-    AttachError, Endpoints,
-    attach::{PATIENCE, random_mac},
-};
+use super::{AttachError, Endpoints, attach::random_mac};
 use crate::{
     networks::CreateError,
     planning::{Command, ports::PortError},
@@ -128,7 +125,11 @@ impl Endpoints {
 
     /// Waits until the kernel is as the endpoints are. After the timeout it continues in the background.
     pub(super) async fn followed(&self) {
-        let _ = timeout(PATIENCE, self.shown.clone().wait_for(|shown| shown.settled)).await;
+        let _ = timeout(
+            self.timings.attach_timeout,
+            self.shown.clone().wait_for(|shown| shown.settled),
+        )
+        .await;
     }
 
     /// Gives containers their links on the gateway that lack them, until the node stops: after an error, after an end

@@ -82,16 +82,12 @@ use crate::{
     },
     scopes::{self, Scopes, VisitError},
     services::Services,
-    settings::Settings,
+    settings::{Settings, Timings},
     state_file::StateFileError,
 };
 
 /// Period in which an isolated node looks for others.
 const ISOLATED_PERIOD: Duration = Duration::from_secs(1);
-/// After so many periods without an answer the others count as failed. A running node needs no longer to tell that.
-const ISOLATED_LOOKS: u32 = 10;
-/// After this time with other nodes, their rows are all here: it covers several comparisons.
-const HEARD: Duration = Duration::from_secs(20);
 /// How long it takes until a fault of a path is certain, with each further path, and the longest wait for that.
 const TEST: Duration = Duration::from_secs(4);
 const TEST_OF_ONE: Duration = Duration::from_millis(50);
@@ -133,6 +129,7 @@ pub(crate) struct Endpoints {
     given_away: given_away::Reports,
     /// Further addresses of this host.
     further: watch::Receiver<Vec<IpAddr>>,
+    timings: Timings,
 }
 
 /// An endpoint as this host sees it.
@@ -187,6 +184,7 @@ impl Endpoints {
             ports,
             given_away: Arc::default(),
             further,
+            timings: settings.timings(),
         };
         endpoints.clone().begin(locals, resting, get_ready);
         Ok(endpoints)
@@ -391,7 +389,7 @@ impl Endpoints {
         let _ = self.commands.send(Command::Begin).await;
         if self.met_others().await.is_ok() {
             let _ = self.commands.send(Command::Met).await;
-            sleep(HEARD).await;
+            sleep(self.timings.rows_complete_after).await;
             let _ = self.commands.send(Command::Heard).await;
         }
     }
@@ -408,10 +406,10 @@ impl Endpoints {
 
     /// Waits until another node is up, if there are others.
     async fn met_others(&self) -> Result<(), Stopped> {
-        let mut looks = 0;
+        let mut waiting = Some(self.timings.alone_after);
         while self.db.info().await?.node.isolated {
-            looks += 1;
-            if looks == ISOLATED_LOOKS {
+            waiting = waiting.map(|left| left.saturating_sub(ISOLATED_PERIOD));
+            if waiting.take_if(|left| left.is_zero()).is_some() {
                 self.commands.send(Command::Alone).await.map_err(|_| Stopped)?;
             }
             sleep(ISOLATED_PERIOD).await;

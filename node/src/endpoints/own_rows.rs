@@ -7,7 +7,6 @@ use std::{
     iter,
     net::IpAddr,
     sync::Arc,
-    time::Duration,
 };
 
 use netdb::{Filter, Lifetime, Network, Stopped, WriteError, WriteRefused};
@@ -27,10 +26,6 @@ use tokio::{
 
 use super::{AttachError, Endpoints};
 use crate::{planning::Command, scopes::VisitError};
-
-/// Period of looks. What differs in two of them is not on its way any more: an attach waits no longer for the kernel
-/// before it publishes.
-const PERIOD: Duration = Duration::from_secs(6);
 
 /// Endpoints whose rows differ from them and can't be published, and why. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +51,7 @@ impl Endpoints {
         }
         let mut before = BTreeSet::new();
         loop {
-            sleep(PERIOD).await;
+            sleep(self.timings.own_rows_period).await;
             let Ok(differing) = self.differing_rows().await else { return };
             let lasting: BTreeSet<OwnRow> = differing.intersection(&before).copied().collect();
             before = differing;

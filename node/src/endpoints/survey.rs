@@ -23,8 +23,6 @@ use crate::{
     planning::{Command, Survey},
 };
 
-/// Period of looks without a notice.
-const PERIOD: Duration = Duration::from_secs(10);
 /// Members that join together cause one look, and so do changes of links and addresses.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// The shortest time between two looks because of links and addresses: containers of others bring some.
@@ -58,7 +56,7 @@ impl Endpoints {
                     sleep_until(looked + SPACING).await;
                 }
                 Ok(()) = further.changed() => {}
-                () = sleep_until(looked + PERIOD) => {}
+                () = sleep_until(looked + self.timings.survey_period) => {}
             }
             if self.commands.is_closed() {
                 return;

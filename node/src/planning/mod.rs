@@ -144,10 +144,10 @@ pub(crate) async fn start(
         commands: queue,
         shown: show,
         stored,
-        reconciler: Reconciler::new(linux),
+        reconciler: Reconciler::new(linux, settings.timings().reconcile_period),
         protection: Protection::start(db).await?,
         programs: programs.subscribe(),
-        paths: PathTests::start(db, state_dir, sandboxes).await?,
+        paths: PathTests::start(db, settings, sandboxes).await?,
         ports: Ports { held: ports.clone(), busy: Busy::new(), of_programs, entrances },
         logged: Logged::default(),
     };

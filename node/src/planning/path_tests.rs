@@ -24,6 +24,7 @@ use crate::{
     drivers::paths::{self, Fault, Faults, Wants},
     kernel::{PathSockets, Sandboxes},
     members::{in_short, unnamed},
+    settings::Settings,
 };
 
 /// The faults of paths, for the rest of the daemon.
@@ -52,13 +53,15 @@ pub(super) struct PathTests {
 impl PathTests {
     pub(super) async fn start(
         db: &NetDb,
-        state_dir: &std::path::Path,
+        settings: &Settings,
         sandboxes: &Sandboxes,
     ) -> Result<Self, ServeError> {
         // Where the kernel can't be reached, endpoints say so.
-        let sockets = PathSockets::new(&state_dir.join(NAMESPACES), sandboxes.clone()).ok();
+        let sockets =
+            PathSockets::new(&settings.state_dir.join(NAMESPACES), sandboxes.clone()).ok();
         let (wants, wanted) = watch::channel(Wants::default());
-        Ok(Self { wants, faults: paths::start(db, sockets, wanted).await? })
+        let period = settings.timings().path_test_period;
+        Ok(Self { wants, faults: paths::start(db, sockets, wanted, period).await? })
     }
 
     /// Has the paths of the planned overlays tested. New ones wait until the kernel is `settled`, and encrypted ones for

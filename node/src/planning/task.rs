@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     sync::Arc,
+    time::Duration,
 };
 
 use netdb::{NetDb, NodeId, Stopped};
@@ -28,7 +29,7 @@ use super::{
     protection::Protection,
 };
 use crate::{
-    drivers::reconciler::{self, Comparison, DesiredSender, PERIOD},
+    drivers::reconciler::{self, Comparison, DesiredSender},
     kernel::Linux,
     members::{called, unnamed},
     tables::Tables,
@@ -56,6 +57,8 @@ pub(super) struct Reconciler {
     unstarted: Option<(Linux, mpsc::Sender<Comparison>)>,
     /// The rows from before the start are here: plans may reach the kernel.
     begun: bool,
+    /// The interval between two full comparisons.
+    period: Duration,
     pub(super) wants: DesiredSender,
     reports: mpsc::Receiver<Comparison>,
     /// Its last report.
@@ -71,16 +74,23 @@ pub(super) struct Logged {
 
 impl Reconciler {
     /// Without a kernel it never starts.
-    pub(super) fn new(kernel: Option<Linux>) -> Self {
+    pub(super) fn new(kernel: Option<Linux>, period: Duration) -> Self {
         let (report, reports) = mpsc::channel(MAX_COMMANDS);
         let unstarted = kernel.map(|kernel| (kernel, report));
-        Self { unstarted, begun: false, wants: DesiredSender::default(), reports, last: None }
+        Self {
+            unstarted,
+            begun: false,
+            period,
+            wants: DesiredSender::default(),
+            reports,
+            last: None,
+        }
     }
 
     fn start_if_due(&mut self) {
         let begun = self.begun;
         let Some((kernel, reports)) = self.unstarted.take_if(|_| begun) else { return };
-        tokio::spawn(reconciler::run(kernel, self.wants.subscribe(), PERIOD, move |report| {
+        tokio::spawn(reconciler::run(kernel, self.wants.subscribe(), self.period, move |report| {
             // Queue full: the next report supersedes this one.
             let _ = reports.try_send(report);
         }));

@@ -15,6 +15,7 @@ pub mod table;
 #[cfg(test)]
 mod tests;
 mod text;
+mod timings;
 mod unseen;
 
 use std::{
@@ -41,6 +42,7 @@ pub use names::{DnsAddress, Domain, Resolvers};
 pub(crate) use show::{file_line, list, unknown_to_service};
 use table::{SETTINGS, Setting};
 pub use text::{LogFormat, LogLevel, MetricsAddress, Pool4, Pool6, Profile, Switch};
+pub(crate) use timings::Timings;
 pub(crate) use unseen::harmless;
 
 /// Prefix of environment variables.
@@ -175,6 +177,11 @@ impl Settings {
     pub(crate) fn to_ipsec_port(&self) -> u16 {
         let next = || self.vxlan_port.checked_add(1).unwrap_or(NonZeroU16::MIN);
         self.vxlan_ipsec_port.unwrap_or_else(next).get()
+    }
+
+    /// The timers that follow the profile.
+    pub(crate) fn timings(&self) -> Timings {
+        Timings::of(self.profile)
     }
 
     /// Timings of the allocator.

@@ -86,7 +86,7 @@ async fn a_service_keeps_its_address_while_any_engine_has_its_containers(mut eng
         machine.docker(&["stop", "-t", "0", name]).await.unwrap();
     }
     machine.docker(&["rm", "gone"]).await.unwrap();
-    // The other host looks for unused services at its start, and removes them a minute later.
+    // The other host looks for unused services at its start, and removes them at its next cleanup.
     node.terminate().await.unwrap();
     node.start().await.unwrap();
     until_in(Duration::from_mins(3), "the service without containers is removed", async || {

@@ -144,6 +144,8 @@ pub struct Paths {
     idle: [BTreeSet<(Time, Path)>; 2],
     /// When it is the turn of the next ones.
     turn: Time,
+    /// The interval between two turns.
+    period: Duration,
     /// When the next test may start that is due at once.
     slot: Time,
     /// Packets that arrived in tests of other hosts.
@@ -166,6 +168,7 @@ impl Paths {
             due: BTreeSet::new(),
             idle: Default::default(),
             turn: Time::default(),
+            period: PERIOD,
             slot: Time::default(),
             heard: BTreeMap::new(),
             latest: VecDeque::new(),
@@ -173,6 +176,12 @@ impl Paths {
             outputs: VecDeque::new(),
             changed: false,
         }
+    }
+
+    /// The same with another interval between routine tests than [`PERIOD`].
+    #[must_use]
+    pub fn with_period(self, period: Duration) -> Self {
+        Self { period, ..self }
     }
 
     /// The next thing to do; `None` if there is nothing more.
@@ -254,7 +263,7 @@ impl Paths {
     /// Does what is due. `random`: nobody can guess it, so no container can return packets in place of a host.
     pub fn handle_timeout(&mut self, now: Time, random: u64) {
         if self.turn <= now {
-            self.turn = now + PERIOD;
+            self.turn = now + self.period;
             let next = self.idle.iter().filter_map(|idle| idle.first()).map(|(_, path)| *path);
             next.collect::<Vec<_>>().into_iter().for_each(|path| self.set_due(path, now));
         }
