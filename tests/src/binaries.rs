@@ -32,14 +32,19 @@ impl Binaries {
         Self::within(profile)
     }
 
+    /// The programs beside this netnode, for tests of its own package. Cargo builds only netnode for them.
+    pub fn beside(netnode: &str) -> Self {
+        let netnode = PathBuf::from(netnode);
+        Self { netdbctl: netnode.with_file_name("netdbctl"), netnode }
+    }
+
     /// The programs in a directory.
     pub fn within(directory: &Path) -> Result<Self> {
         let program = |name: &str| {
             let path = directory.join(name);
             ensure!(
                 path.is_file(),
-                "{} is missing: `cargo build --package netnode --package netnode-cli`, or run \
-                 `cargo xtask test --lane e2e`, which does that first",
+                "{} is missing: run `cargo build`, or `cargo xtask test`, which does that first",
                 path.display()
             );
             Ok(path)

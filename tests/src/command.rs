@@ -1,9 +1,13 @@
 //! Runs a program to its end and captures its output.
 
-use std::process::Stdio;
+use std::process::{Child, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use tokio::process::Command;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::{process::Command, task::spawn_blocking};
 
 use crate::wait::in_time;
 
@@ -21,6 +25,16 @@ pub struct Ended {
 }
 
 impl Ended {
+    fn new(line: String, output: &Output) -> Self {
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        Self {
+            line,
+            code: output.status.code(),
+            stdout: text(&output.stdout),
+            stderr: text(&output.stderr),
+        }
+    }
+
     /// Returns itself if the program succeeded, else an error with all its output.
     pub fn succeeded(self) -> Result<Self> {
         ensure!(self.code == Some(0), "{}", self.describe());
@@ -46,15 +60,19 @@ pub async fn run(command: &mut Command) -> Result<Ended> {
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = in_time(&format!("`{line}` ended"), command.output()).await?;
     let output = output.with_context(|| format!("starting `{line}`"))?;
-    Ok(Ended {
-        line,
-        code: output.status.code(),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
+    Ok(Ended::new(line, &output))
 }
 
-fn shown(command: &std::process::Command) -> String {
+/// Waits for the end of a program that was started with pipes for its output. The program is killed if it takes too long.
+pub(crate) async fn wait(line: String, child: Child) -> Result<Ended> {
+    let process = Pid::from_raw(i32::try_from(child.id())?);
+    let output = spawn_blocking(move || child.wait_with_output());
+    let output = in_time(&format!("`{line}` ended"), output).await;
+    let output = output.inspect_err(|_| _ = kill(process, Signal::SIGKILL))???;
+    Ok(Ended::new(line, &output))
+}
+
+pub(crate) fn shown(command: &std::process::Command) -> String {
     let program = std::path::Path::new(command.get_program()).file_name().unwrap_or_default();
     let words = std::iter::once(program).chain(command.get_args());
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")

@@ -27,9 +27,8 @@ pub const IMAGE: &str = "bb";
 /// The programs that engines and their hosts need.
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];
-/// On a busy machine a node may be late with its answers. And each is Docker's network driver.
-const FLAGS: &[&str] =
-    &["--suspicion", "20s", "--docker-plugin", "/run/docker/plugins/netnode.sock"];
+/// Each node is Docker's network driver.
+const FLAGS: &[&str] = &["--docker-plugin", "/run/docker/plugins/netnode.sock"];
 
 /// A Debian with newer engines than this machine's. The lane `engines` makes their files.
 #[derive(Clone, Copy, Debug)]
@@ -108,7 +107,7 @@ impl Engines {
         let root = |debian: Debian| env::var_os(debian.variable()).map(PathBuf::from);
         if let Some(debian) = systems.iter().flatten().find(|debian| root(**debian).is_none()) {
             let why = format!(
-                "no files of Debian {}: `cargo xtask test --lane engines` has them",
+                "no files of Debian {}: `cargo xtask test --long --lane engines` has them",
                 debian.number()
             );
             skips::left_out(test, &why);

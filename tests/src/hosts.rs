@@ -2,14 +2,16 @@
 
 use std::{
     ffi::{OsStr, OsString},
+    fmt::Write,
+    fs,
     net::Ipv4Addr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command},
 };
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
-use crate::namespaces::{Namespaces, by_hand, inside, spawn_beside};
+use crate::namespaces::{Namespaces, OWN, by_hand, inside, spawn_beside};
 
 /// The hosts, and the network namespaces of their sandboxes.
 #[derive(Debug)]
@@ -19,6 +21,7 @@ pub struct Hosts {
     /// The hosts.
     pub hosts: Vec<Host>,
     switch: PathBuf,
+    has_v6: bool,
 }
 
 /// One host.
@@ -37,34 +40,66 @@ impl Hosts {
     pub fn new(count: u8) -> Result<Self> {
         let namespaces = Namespaces::new()?;
         let switch = namespaces.make("switch")?;
-        by_hand(&switch, "ip link add switch type bridge")?;
-        by_hand(&switch, "ip link set switch up")?;
-        let mut hosts = Self { namespaces, hosts: Vec::new(), switch };
-        for _ in 0..count {
-            hosts.add()?;
-        }
+        Self::create(namespaces, switch, false, count)
+    }
+
+    /// The same with an address from `2001:db8::/64` as well, if the kernel has IPv6. The switch is in the network
+    /// namespace of this thread, where a test can disturb its ports `host1`, `host2` and so on.
+    pub fn dual_stack(count: u8) -> Result<Self> {
+        let has_v6 = Path::new("/proc/sys/net/ipv6").exists();
+        Self::create(Namespaces::new()?, OWN.into(), has_v6, count)
+    }
+
+    fn create(namespaces: Namespaces, switch: PathBuf, has_v6: bool, count: u8) -> Result<Self> {
+        let mut hosts = Self { namespaces, hosts: Vec::new(), switch, has_v6 };
+        hosts.connect(count, "link add switch up type bridge\n".to_owned())?;
         Ok(hosts)
     }
 
     /// Adds a host.
     pub fn add(&mut self) -> Result<Host> {
-        let number = u8::try_from(self.hosts.len() + 1)?;
-        let namespace = self.namespaces.make(&format!("host{number}"))?;
-        let address = Ipv4Addr::new(192, 0, 2, number);
-        let (switch, own) = (&self.switch, namespace.display());
-        by_hand(switch, &format!("ip link add host{number} type veth peer name there{number}"))?;
-        by_hand(switch, &format!("ip link set host{number} master switch up"))?;
-        by_hand(switch, &format!("ip link set there{number} netns {own} name eth0"))?;
-        by_hand(&namespace, &format!("ip address add {address}/24 dev eth0"))?;
-        by_hand(&namespace, "ip link set eth0 up")?;
-        by_hand(&namespace, "ip link set lo up")?;
-        let host = Host { namespace, address, init: None };
-        self.hosts.push(host.clone());
-        Ok(host)
+        self.connect(1, String::new())?;
+        self.hosts.last().cloned().context("no host was added")
+    }
+
+    /// Adds hosts, after these commands of `ip` on the switch. Commands are batched, because each process takes half a
+    /// second in the virtual machine.
+    fn connect(&mut self, count: u8, mut on_switch: String) -> Result<()> {
+        let present = u8::try_from(self.hosts.len())?;
+        let numbers = present + 1..=present + count;
+        for number in numbers.clone() {
+            let namespace = self.namespaces.make(&format!("host{number}"))?;
+            let peer = format!("peer name eth0 netns {}", namespace.display());
+            writeln!(on_switch, "link add host{number} master switch up type veth {peer}")?;
+            self.hosts.push(Host::within(namespace, Ipv4Addr::new(192, 0, 2, number)));
+        }
+        ip_batch(&self.switch, &on_switch)?;
+        for (number, host) in numbers.zip(self.hosts.iter().skip(present.into())) {
+            let mut commands = format!("address add {}/24 dev eth0\n", host.address);
+            if self.has_v6 {
+                writeln!(commands, "address add 2001:db8::{number}/64 dev eth0 nodad")?;
+            }
+            ip_batch(&host.namespace, &(commands + "link set eth0 up\nlink set lo up\n"))?;
+        }
+        Ok(())
     }
 }
 
+/// Runs commands of `ip`, one on each line, in a network namespace.
+fn ip_batch(namespace: &Path, commands: &str) -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(file.path(), commands)?;
+    by_hand(namespace, &format!("ip -batch {}", file.path().display()))
+        .context(commands.to_owned())?;
+    Ok(())
+}
+
 impl Host {
+    /// The host that consists of a network namespace.
+    pub fn within(namespace: PathBuf, address: Ipv4Addr) -> Self {
+        Self { namespace, address, init: None }
+    }
+
     /// A command that runs on this host to its end.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");

@@ -7,6 +7,7 @@
 //! | [`address`] | free loopback addresses |
 //! | [`command`] | programs that run to their end, and their output |
 //! | [`node`] | one node: its files and its process |
+//! | [`blocking`] | the same for tests that are not async |
 //! | [`cluster`] | several nodes that know each other |
 //! | [`namespaces`] | network namespaces, and work inside of them |
 //! | [`hosts`] | hosts simulated by network namespaces, connected by a switch |
@@ -30,6 +31,7 @@ pub mod address;
 pub mod agreement;
 pub mod beside;
 pub mod binaries;
+pub mod blocking;
 pub mod cluster;
 pub mod command;
 pub mod dns;

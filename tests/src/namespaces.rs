@@ -20,7 +20,7 @@ use nix::{
 use tempfile::TempDir;
 
 /// The network namespace of the present thread.
-const OWN: &str = "/proc/thread-self/ns/net";
+pub(crate) const OWN: &str = "/proc/thread-self/ns/net";
 
 /// A folder of network namespaces.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! One node: its files and its process.
+//! One node: its files and its process. Every test starts netnode through this module.
 //!
 //! A dropped node is killed by its process ID and awaited, so that its files can be removed.
 
@@ -22,9 +22,9 @@ use nix::{
 
 use crate::{
     binaries::Binaries,
-    command::{Ended, run},
+    command::{Ended, run, shown, wait},
     hosts::Host,
-    wait::until,
+    wait::{LOOK, PATIENCE, poll, until},
 };
 
 /// The prefix of netnode's settings in the environment; those of the tester must not reach the nodes.
@@ -34,6 +34,15 @@ const SETTINGS: &str = "NETNODE_";
 const SERVICE: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 /// The number of log lines that are shown after a failure.
 const TAIL: usize = 40;
+
+/// The default failure detector of tests. On a busy machine a node can stall for seconds, and must not be suspected or
+/// declared failed for that.
+const TOLERANT_DETECTION: &[&str] = &["--probe-timeout", "600ms", "--suspicion", "20s"];
+/// The failure detector of the profile `local`: for tests that wait until a node is declared failed, and for the demo.
+pub const FAST_DETECTION: &[&str] = &["--probe-timeout", "80ms", "--suspicion", "800ms"];
+/// The flags of a real host: the profile `lan` with its own failure detector.
+pub const LAN_PROFILE: &[&str] =
+    &["--profile", "lan", "--probe-timeout", "150ms", "--suspicion", "1800ms"];
 
 /// One node, running or not.
 #[derive(Debug)]
@@ -45,6 +54,9 @@ pub struct Node {
     socket: PathBuf,
     log: PathBuf,
     flags: Vec<String>,
+    variables: Vec<(String, String)>,
+    /// The command that starts netnode, such as `prlimit`; empty if netnode is started directly.
+    launcher: Vec<String>,
     /// Its host, if another one than that of the tests.
     host: Option<Host>,
     client: Client,
@@ -70,6 +82,8 @@ impl Node {
             socket,
             log: directory.join(format!("{name}.log")),
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
+            variables: Vec::new(),
+            launcher: Vec::new(),
             host: None,
             process: None,
         }
@@ -97,6 +111,11 @@ impl Node {
         &self.state_dir
     }
 
+    /// Its control socket.
+    pub fn socket(&self) -> PathBuf {
+        self.socket.clone()
+    }
+
     /// Changes the state directory, from the next start on.
     pub fn set_state_dir(&mut self, state_dir: PathBuf) {
         self.state_dir = state_dir;
@@ -115,6 +134,16 @@ impl Node {
     /// Adds flags, from the next start on.
     pub fn add_flags(&mut self, flags: &[&str]) {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+    }
+
+    /// Sets an environment variable, from the next start on. A setting of netnode replaces the default of tests.
+    pub fn set(&mut self, variable: &str, value: &str) {
+        self.variables.push((variable.to_owned(), value.to_owned()));
+    }
+
+    /// Has this command start netnode, from the next start on.
+    pub fn set_launcher(&mut self, words: &[&str]) {
+        self.launcher = words.iter().map(|word| (*word).to_owned()).collect();
     }
 
     /// Founds a cluster; returns its join token.
@@ -143,11 +172,38 @@ impl Node {
 
     /// Runs a command of netnode that ends by itself.
     pub async fn netnode(&self, words: &[&str]) -> Result<Ended> {
-        let program = &self.binaries.netnode;
-        let mut command =
-            self.host.as_ref().map_or_else(|| Command::new(program), |host| host.command(program));
-        self.settings(command.args(words));
-        run(&mut command.into()).await
+        let mut command = self.command(words);
+        let line = shown(&command);
+        let child = self.spawn_on_host(command.stdout(Stdio::piped()).stderr(Stdio::piped()));
+        wait(line.clone(), child.with_context(|| format!("starting `{line}`"))?).await
+    }
+
+    /// A command of netnode with this node's settings, for the caller to run. Flags in `words` override the settings.
+    pub fn command(&self, words: &[&str]) -> Command {
+        let mut command = match self.launcher.split_first() {
+            Some((launcher, arguments)) => {
+                let mut command = Command::new(launcher);
+                command.args(arguments).arg(&self.binaries.netnode);
+                command
+            }
+            None => Command::new(&self.binaries.netnode),
+        };
+        undisturbed(&mut command);
+        let listen = self.address.to_string();
+        let defaults = [
+            &["--profile", "local", "--name", &self.name, "--listen", &listen],
+            TOLERANT_DETECTION,
+        ];
+        // A flag would override the variable.
+        let is_set = |flag: &str| {
+            let variable = flag.replacen("--", SETTINGS, 1).replace('-', "_").to_uppercase();
+            self.variables.iter().any(|(name, _)| *name == variable)
+        };
+        let defaults = defaults.concat();
+        command.args(defaults.as_chunks().0.iter().filter(|[flag, _]| !is_set(flag)).flatten());
+        command.arg("--state-dir").arg(&self.state_dir).arg("--socket").arg(&self.socket);
+        command.args(&self.flags).args(words).envs(self.variables.clone()).stdin(Stdio::null());
+        command
     }
 
     /// Runs netdbctl against this node.
@@ -166,6 +222,11 @@ impl Node {
     /// Starts the process and waits until it answers.
     pub async fn start(&mut self) -> Result<Status> {
         self.spawn()?;
+        self.wait_started().await
+    }
+
+    /// Waits until the process answers.
+    pub async fn wait_started(&mut self) -> Result<Status> {
         let what = format!("{} answers", self.name);
         let started = until(&what, async || {
             if let Some(status) = self.ended()? {
@@ -183,14 +244,20 @@ impl Node {
 
     /// Starts the process without waiting.
     pub fn spawn(&mut self) -> Result<()> {
-        ensure!(self.process.is_none(), "{} runs already", self.name);
+        self.spawn_logged(self.command(&[]))
+    }
+
+    /// Starts the process by a command that [`Node::command`] returned, with its output in the log.
+    pub fn spawn_logged(&mut self, mut command: Command) -> Result<()> {
         let log = OpenOptions::new().append(true).create(true).open(&self.log)?;
-        let mut command = Command::new(&self.binaries.netnode);
-        self.settings(&mut command).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = match &self.host {
-            Some(host) => host.spawn(&mut command),
-            None => command.spawn().map_err(Into::into),
-        };
+        command.stdout(log.try_clone()?).stderr(log);
+        self.spawn_command(command)
+    }
+
+    /// Starts the process by a command with standard streams of its own.
+    pub fn spawn_command(&mut self, mut command: Command) -> Result<()> {
+        ensure!(self.process.is_none(), "{} runs already", self.name);
+        let child = self.spawn_on_host(&mut command);
         self.process = Some(child.with_context(|| format!("starting {}", self.name))?);
         Ok(())
     }
@@ -215,9 +282,15 @@ impl Node {
     /// Kills the process with `kill -9`. It has ended when this returns.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.process.take() else { bail!("{} does not run", self.name) };
+        // A launcher may wait for netnode as its child. Waiting for the launcher then says nothing about netnode.
+        let launched = if self.launcher.is_empty() { Vec::new() } else { children(child.id()) };
+        for process in &launched {
+            // An error only means that the process has already ended.
+            let _ = kill(*process, Signal::SIGKILL);
+        }
         child.kill()?;
         child.wait()?;
-        Ok(())
+        poll(PATIENCE, LOOK, "netnode has ended", || launched.iter().copied().all(has_ended))
     }
 
     /// Sends a signal.
@@ -272,6 +345,11 @@ impl Node {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
+    /// Empties its log.
+    pub fn clear_log(&self) -> Result<()> {
+        Ok(fs::write(&self.log, "")?)
+    }
+
     /// The end of its log, for messages.
     pub fn tail(&self) -> String {
         let log = self.log();
@@ -280,24 +358,33 @@ impl Node {
         format!("--- the end of {}'s log ---\n{}", self.name, tail.join("\n"))
     }
 
-    /// Adds its settings to a command of netnode.
-    fn settings<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command.args(["--profile", "local", "--name", &self.name, "--listen"]);
-        command.arg(self.address.to_string()).arg("--state-dir").arg(&self.state_dir);
-        command.arg("--socket").arg(&self.socket).args(&self.flags);
-        undisturbed(command);
-        command
+    fn spawn_on_host(&self, command: &mut Command) -> Result<Child> {
+        match &self.host {
+            Some(host) => host.spawn(command),
+            None => Ok(command.spawn()?),
+        }
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(mut child) = self.process.take() {
-            // An error only means that it has already ended.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        // An error only means that the process has already ended.
+        let _ = self.kill();
     }
+}
+
+fn children(process: u32) -> Vec<Pid> {
+    let list = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
+    let list = list.unwrap_or_default();
+    list.split_whitespace().filter_map(|id| id.parse().ok()).map(Pid::from_raw).collect()
+}
+
+/// Whether a process has closed its files: it is gone, or a zombie without other threads. The first thread becomes a
+/// zombie while others still run.
+fn has_ended(process: Pid) -> bool {
+    let state = fs::read_to_string(format!("/proc/{process}/stat"));
+    let threads = fs::read_dir(format!("/proc/{process}/task")).map_or(0, Iterator::count);
+    state.map_or(true, |state| state.contains(") Z")) && threads <= 1
 }
 
 /// Removes the tester's own settings from the environment of a program under test.

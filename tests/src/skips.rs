@@ -24,7 +24,8 @@ pub fn left_out(what: &str, why: &str) {
     assert!(env::var_os(NOTHING).is_none(), "nothing may be left out here, but {what}: {why}");
     let told = env::var_os(FILE).is_some_and(|path| {
         let file = OpenOptions::new().append(true).create(true).open(path);
-        file.and_then(|mut file| writeln!(file, "{what}: {why}")).is_ok()
+        // One write, so that the lines of tests that run in parallel are not mixed.
+        file.and_then(|mut file| file.write_all(format!("{what}: {why}\n").as_bytes())).is_ok()
     });
     if !told {
         eprintln!("LEFT OUT: {what}: {why}");

@@ -1,8 +1,8 @@
 //! Waits for a state, with a deadline. Tests never wait for a fixed time.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The longest time for anything that takes a moment on a quiet machine. Generous, because a loaded
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How often a state is checked.
-const LOOK: Duration = Duration::from_millis(5);
+pub(crate) const LOOK: Duration = Duration::from_millis(5);
 
 /// Waits until `probe` succeeds; its last error explains a timeout.
 pub async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
@@ -37,6 +37,21 @@ pub async fn until_in<T>(
         }
         sleep(LOOK).await;
     }
+}
+
+/// Blocks until a state is reached, checking it after each `pause`.
+pub fn poll(
+    limit: Duration,
+    pause: Duration,
+    what: &str,
+    mut reached: impl FnMut() -> bool,
+) -> Result<()> {
+    let deadline = Instant::now() + limit;
+    while !reached() {
+        ensure!(Instant::now() < deadline, "waited {limit:?} in vain until {what}");
+        thread::sleep(pause);
+    }
+    Ok(())
 }
 
 /// Waits for a future, no longer than [`PATIENCE`].

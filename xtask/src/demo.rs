@@ -28,7 +28,9 @@ use std::{
 
 use anyhow::{Result, bail};
 use clap::Args;
-use netdb_tests::{address::Addresses, agreement::wait_agreed, binaries::Binaries};
+use netdb_tests::{
+    address::Addresses, agreement::wait_agreed, binaries::Binaries, node::FAST_DETECTION,
+};
 
 use tokio::task::block_in_place;
 
@@ -92,7 +94,8 @@ async fn show(
 ) -> Result<ExitCode> {
     let started = Instant::now();
     let mut report = Report::default();
-    let cluster = members::join(binaries, Addresses::plain(), FLAGS, &mut report).await?;
+    let flags = [FLAGS, FAST_DETECTION].concat();
+    let cluster = members::join(binaries, Addresses::plain(), &flags, &mut report).await?;
     let mut stage = Stage::new(cluster, services, report);
     let result = stages(&mut stage).await;
     if result.is_err() {

@@ -1,17 +1,17 @@
 //! Two hosts: joining, seeing each other's rows, leaving.
 
-use std::process::Output;
-
 use serde_json::Value;
 
-use crate::harness::{Host, json_lines, text, until};
+use netdb_tests::command::Ended;
+
+use crate::harness::{Host, json_lines, until};
 
 fn address(host: &Host) -> String {
     let status: Value = serde_json::from_str(&host.ok("status --json")).unwrap();
     status["address"].as_str().unwrap().to_owned()
 }
 
-fn join(host: &Host, token: &str, peer: &str) -> Output {
+fn join(host: &Host, token: &str, peer: &str) -> Ended {
     host.netnode(&["join", token, peer])
 }
 
@@ -21,8 +21,8 @@ fn a_second_node_joins_sees_rows_and_leaves() {
     one.ok("table create blue t k 1 --lifetime owner");
     let mut two = Host::bare("two");
     let joined = join(&two, one.ok("token show").trim(), &address(&one));
-    assert!(joined.status.success(), "{}", text(&joined.stderr));
-    assert!(text(&joined.stdout).starts_with("joined cluster "));
+    assert_eq!(joined.code, Some(0), "{}", joined.stderr);
+    assert!(joined.stdout.starts_with("joined cluster "));
     two.start(&[]);
     two.ok("scope attach blue --wait");
     until("the row arrives", || two.ctl("table get blue t k").code == 0);
@@ -39,8 +39,8 @@ fn a_second_node_joins_sees_rows_and_leaves() {
     assert!(two.ended().success(), "{}", two.log());
     until("the other sees it gone", || !one.ok("members").contains("two\talive"));
     let again = two.netnode(&[]);
-    assert_eq!(again.status.code(), Some(1));
-    assert!(text(&again.stderr).contains("belongs to no cluster"), "{}", text(&again.stderr));
+    assert_eq!(again.code, Some(1));
+    assert!(again.stderr.contains("belongs to no cluster"), "{}", again.stderr);
 }
 
 #[test]
@@ -51,8 +51,8 @@ fn a_wrong_token_is_refused_plainly_and_nothing_is_written() {
     let two = Host::bare("two");
     for token in ["nonsense", old.as_str()] {
         let refused = join(&two, token, &address(&one));
-        assert_eq!(refused.status.code(), Some(1), "{token}");
-        let told = text(&refused.stderr);
+        assert_eq!(refused.code, Some(1), "{token}");
+        let told = refused.stderr;
         assert!(told.starts_with("netnode: error: ") && told.contains("token"), "{told}");
     }
     assert!(!two.path("state").join("netdb.redb").exists());

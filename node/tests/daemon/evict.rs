@@ -6,9 +6,10 @@ use std::{
     time::Duration,
 };
 
+use netdb_tests::blocking::use_fast_detection;
 use serde_json::Value;
 
-use crate::harness::{Host, text, until};
+use crate::harness::{Host, until};
 
 fn state(host: &Host, of: &str) -> String {
     let members: Value = serde_json::from_str(&host.ok("members --json")).unwrap();
@@ -24,6 +25,7 @@ fn follows_the_last_protocol(host: &Host) -> bool {
 
 #[test]
 fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
+    use_fast_detection();
     let one = Host::running("one");
     let (two, mut three) = (Host::joined("two", &one), Host::joined("three", &one));
     two.ok("scope attach blue --wait");
@@ -77,8 +79,8 @@ fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
 #[test]
 fn a_cluster_for_older_hosts_evicts_once_it_has_moved_on() {
     let mut one = Host::bare("one");
-    assert_eq!(one.netnode(&["init", "--protocol", "99"]).status.code(), Some(2));
-    assert!(one.netnode(&["init", "--protocol", "1"]).status.success());
+    assert_eq!(one.netnode(&["init", "--protocol", "99"]).code, Some(2));
+    assert_eq!(one.netnode(&["init", "--protocol", "1"]).code, Some(0));
     one.start(&[]);
     let two = Host::joined("two", &one);
     let early = one.ctl("node evict --yes two");
@@ -101,8 +103,8 @@ fn a_leave_changes_token_and_key_and_says_so() {
     assert_ne!(one.ok("token show"), old);
     let address = one.ok("join").split_whitespace().last().unwrap().to_owned();
     let refused = Host::bare("friend").netnode(&["join", old.trim(), &address]);
-    assert!(text(&refused.stderr).contains("token"), "{refused:?}");
-    assert!(!refused.status.success());
+    assert!(refused.stderr.contains("token"), "{refused:?}");
+    assert_ne!(refused.code, Some(0));
     let _three = Host::joined("three", &one);
     until("the key changes", || one.ok("status").contains("epoch 2"));
     one.stop();

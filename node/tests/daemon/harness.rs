@@ -2,22 +2,19 @@
 
 use std::{
     ffi::OsString,
-    fs,
     io::{self, BufRead, Write},
-    path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Output, Stdio},
-    thread,
-    time::{Duration, Instant},
+    ops::{Deref, DerefMut},
+    path::Path,
+    process::Command,
+    time::Duration,
 };
 
+use netdb_tests::{
+    binaries::Binaries,
+    blocking::{BlockingNode, within},
+};
 use netnode_cli::{Io, terminal::Terminal};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-
-/// How long any state may take before the test gives up.
-const PATIENCE: Duration = Duration::from_mins(1);
+use nix::sys::signal::Signal;
 
 /// The outcome of a command line.
 #[derive(Debug)]
@@ -28,16 +25,27 @@ pub(crate) struct Done {
 }
 
 /// One host. Its netnode is killed with it.
-pub(crate) struct Host {
-    dir: tempfile::TempDir,
-    name: String,
-    child: Option<Child>,
+pub(crate) struct Host(BlockingNode);
+
+impl Deref for Host {
+    type Target = BlockingNode;
+
+    fn deref(&self) -> &BlockingNode {
+        &self.0
+    }
+}
+
+impl DerefMut for Host {
+    fn deref_mut(&mut self) -> &mut BlockingNode {
+        &mut self.0
+    }
 }
 
 impl Host {
-    /// A host without a cluster.
+    /// A host without a cluster. It listens on another port after each start.
     pub(crate) fn bare(name: &str) -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), name: name.to_owned(), child: None }
+        let binaries = Binaries::beside(env!("CARGO_BIN_EXE_netnode"));
+        Self(BlockingNode::new(binaries, name, ([127, 0, 0, 1], 0).into(), None))
     }
 
     /// A host that runs the only node of a new cluster.
@@ -53,8 +61,7 @@ impl Host {
         let mut host = Self::bare(name);
         let line = member.ok("join");
         let words: Vec<&str> = line.split_whitespace().skip(1).collect();
-        let joined = host.netnode(&words);
-        assert!(joined.status.success(), "{joined:?}");
+        host.once(&words);
         host.start(&[]);
         host
     }
@@ -66,95 +73,25 @@ impl Host {
         host
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    pub(crate) fn socket(&self) -> PathBuf {
-        self.path("s")
-    }
-
     /// Makes a cluster; returns its token.
     pub(crate) fn init(&self) -> String {
-        let done = self.netnode(&["init"]);
-        assert!(done.status.success(), "{done:?}");
-        text(&done.stdout).trim().to_owned()
+        self.once(&["init"])
     }
 
-    /// A netnode command line with this host's directories, and none of this process's settings.
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_netnode"));
-        let ours = |name: &OsString| name.to_string_lossy().starts_with("NETNODE_");
-        for (name, _) in std::env::vars_os().filter(|(name, _)| ours(name)) {
-            command.env_remove(name);
-        }
-        command
-            .args(["--profile", "local", "--listen", "127.0.0.1:0", "--name", &self.name])
-            .arg("--state-dir")
-            .arg(self.path("state"))
-            .arg("--socket")
-            .arg(self.socket())
-            .args(words)
-            .stdin(Stdio::null());
-        command
+    /// Starts netnode with these flags and waits until it answers.
+    pub(crate) fn start(&mut self, flags: &[&str]) {
+        self.spawn(self.command(flags));
+        self.wait_started();
     }
 
-    /// Runs a netnode command line to its end.
-    pub(crate) fn netnode(&self, words: &[&str]) -> Output {
-        self.command(words).output().unwrap()
-    }
-
-    /// Starts netnode and waits until it answers.
-    pub(crate) fn start(&mut self, words: &[&str]) {
-        self.start_by(self.command(words));
-    }
-
-    /// Starts netnode by this command.
-    pub(crate) fn start_by(&mut self, command: Command) {
-        self.spawn(command);
-        until("netnode answers", || {
-            if let Some(status) = self.child.as_mut().unwrap().try_wait().unwrap() {
-                panic!("netnode ended with {status}: {}", self.log());
-            }
-            self.ctl("status").code == 0
-        });
-    }
-
-    /// The same without waiting for netnode.
-    pub(crate) fn spawn(&mut self, mut command: Command) {
-        let log = fs::File::create(self.path("log")).unwrap();
-        self.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
-    }
-
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
+    /// Starts netnode by this command, with an empty log and without waiting.
+    pub(crate) fn spawn(&mut self, command: Command) {
+        self.clear_log().unwrap();
+        self.spawn_logged(command).unwrap();
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let pid = i32::try_from(self.pid()).unwrap();
-        kill(Pid::from_raw(pid), signal).unwrap();
-    }
-
-    /// Waits for the process to end by itself.
-    pub(crate) fn ended(&mut self) -> ExitStatus {
-        let mut child = self.child.take().unwrap();
-        let mut status = None;
-        until("netnode ends", || {
-            status = child.try_wait().unwrap();
-            status.is_some()
-        });
-        status.unwrap()
-    }
-
-    /// Stops netnode as a service manager does.
-    pub(crate) fn stop(&mut self) {
-        self.signal(Signal::SIGTERM);
-        let status = self.ended();
-        assert!(status.success(), "{status}: {}", self.log());
-    }
-
-    pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.path("log")).unwrap_or_default()
+        self.0.signal(signal).unwrap();
     }
 
     /// Runs a netdbctl command line, words separated by blanks.
@@ -184,15 +121,6 @@ impl Host {
         let done = self.ctl(line);
         assert_eq!(done.code, 0, "{line}: {done:?}");
         done.out
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }
 
@@ -229,13 +157,10 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Waits for a state; panics if it does not come in time.
-pub(crate) fn until(what: &str, mut reached: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !reached() {
-        assert!(Instant::now() < deadline, "waited in vain: {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
+/// Waits for a state. Takeovers and key rotations, which these tests wait for, take a good part of the usual limit.
+#[track_caller]
+pub(crate) fn until(what: &str, reached: impl FnMut() -> bool) {
+    within(Duration::from_mins(1), Duration::from_millis(20), what, reached);
 }
 
 /// The lines of a JSON-lines output.

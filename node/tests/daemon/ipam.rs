@@ -1,6 +1,7 @@
 //! Allocation of addresses, subnets and VNIs: its usage, and what happens to ranges when nodes leave, are lost or are
 //! installed anew.
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_cli::{Io, terminal::Terminal};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -147,6 +148,7 @@ fn the_last_node_leaves_without_waiting_for_anybody() {
 
 #[test]
 fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three"]);
     hosts[0].ok("network create web");
     let refused = hosts[1].ctl("ipam reclaim --yes one");
@@ -211,6 +213,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
 
 #[test]
 fn a_node_without_ranges_can_be_declared_lost_as_well() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     hosts[1].signal(Signal::SIGKILL);
     hosts[1].ended();
@@ -229,6 +232,7 @@ fn a_node_without_ranges_can_be_declared_lost_as_well() {
 
 #[test]
 fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three", "four", "five"]);
     until("all speak the last version", || hosts[0].ctl("upgrade finish").code == 0);
     hosts[0].stop();
@@ -251,6 +255,7 @@ fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
 
 #[test]
 fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     let status: Value = serde_json::from_str(&hosts[1].ok("status --json")).unwrap();
     let mut three = Host::joined("three", &hosts[0]);
@@ -267,6 +272,7 @@ fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
 
 #[test]
 fn a_host_installed_anew_takes_over_its_own() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     hosts[0].signal(Signal::SIGKILL);
     hosts[0].ended();
@@ -276,7 +282,7 @@ fn a_host_installed_anew_takes_over_its_own() {
     let mut words: Vec<&str> = line.split_whitespace().skip(1).collect();
     words.extend(["--replace", "one"]);
     let joined = anew.netnode(&words);
-    assert!(joined.status.success(), "{joined:?}");
+    assert_eq!(joined.code, Some(0), "{joined:?}");
     anew.start(&[]);
     let status: Value = serde_json::from_str(&anew.ok("status --json")).unwrap();
     until("it holds what its old node held", || {
@@ -299,11 +305,11 @@ fn a_host_installed_anew_takes_over_its_own() {
 fn the_founder_chooses_the_subnet_pool() {
     let mut one = Host::bare("one");
     let wrong = one.netnode(&["init", "--subnet-pool", "10.0.0.0/8"]);
-    let told = text(&wrong.stderr);
-    assert_eq!(wrong.status.code(), Some(2), "{told}");
+    let told = wrong.stderr;
+    assert_eq!(wrong.code, Some(2), "{told}");
     assert!(told.contains("--subnet-pool") && told.contains("as in 10.0.0.0/8/20"), "{told}");
     let made = one.netnode(&["init", "--subnet-pool", "172.20.0.0/14/24"]);
-    assert!(made.status.success(), "{made:?}");
+    assert_eq!(made.code, Some(0), "{made:?}");
     // A later setting has no effect, and a warning says so.
     one.start(&["--subnet-pool", "10.0.0.0/8/20"]);
     let told = "subnet_pool = 10.0.0.0/8/20 has no effect: it was 172.20.0.0/14/24";

@@ -6,6 +6,7 @@ use std::{
     path::PathBuf,
 };
 
+use netdb_tests::blocking::use_fast_detection;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -20,8 +21,8 @@ fn init_makes_one_cluster_and_shows_its_token() {
     let token = host.init();
     assert!(token.starts_with("ndb1-"), "{token}");
     let again = host.netnode(&["init"]);
-    assert_eq!(again.status.code(), Some(1));
-    let told = crate::harness::text(&again.stderr);
+    assert_eq!(again.code, Some(1));
+    let told = again.stderr;
     assert!(told.contains("belongs to a cluster already"), "{told}");
     host.start(&[]);
     assert_eq!(host.ok("token show").trim(), token);
@@ -42,8 +43,9 @@ fn without_file(name: &str, file: &str) -> (Host, PathBuf) {
 
 #[test]
 fn init_and_join_that_end_halfway_can_be_repeated() {
+    use_fast_detection();
     let (mut one, founder) = without_file("one", "founder");
-    assert_eq!(one.netnode(&["init"]).status.code(), Some(1));
+    assert_eq!(one.netnode(&["init"]).code, Some(1));
     fs::remove_dir(founder).unwrap();
     one.init();
     one.start(&[]);
@@ -54,10 +56,10 @@ fn init_and_join_that_end_halfway_can_be_repeated() {
     until("two is down", || state(&one, "two") == "failed");
     let join = one.ok("join").replace("netnode join", "join --replace two");
     let join: Vec<&str> = join.split_whitespace().collect();
-    assert_eq!(three.netnode(&join).status.code(), Some(1));
+    assert_eq!(three.netnode(&join).code, Some(1));
     fs::remove_dir(&replaces).unwrap();
     let again = three.netnode(&join);
-    assert!(again.status.success(), "{}", crate::harness::text(&again.stderr));
+    assert_eq!(again.code, Some(0), "{}", again.stderr);
     assert!(replaces.is_file());
 }
 

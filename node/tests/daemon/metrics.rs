@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::harness::{Host, text, until};
+use crate::harness::{Host, until};
 
 /// A port that was free a moment ago.
 fn free() -> String {
@@ -52,8 +52,8 @@ fn an_address_that_others_reach_is_refused() {
     let host = Host::bare("a");
     host.init();
     let done = host.netnode(&["--metrics-listen", "0.0.0.0:9740"]);
-    let told = text(&done.stderr);
-    assert_eq!(done.status.code(), Some(2), "{told}");
+    let told = done.stderr;
+    assert_eq!(done.code, Some(2), "{told}");
     let expected =
         "metrics_listen = 0.0.0.0:9740 (flag --metrics-listen): expected a loopback address";
     assert!(told.contains(expected), "{told}");
@@ -66,8 +66,8 @@ fn an_address_in_use_is_named() {
     let host = Host::bare("a");
     host.init();
     let done = host.netnode(&["--metrics-listen", &address]);
-    let told = text(&done.stderr);
-    assert_eq!(done.status.code(), Some(1), "{told}");
+    let told = done.stderr;
+    assert_eq!(done.code, Some(1), "{told}");
     assert!(told.contains(&address) && told.contains("--metrics-listen"), "{told}");
     assert!(!host.socket().exists());
 }

@@ -1,5 +1,6 @@
 //! Networks: what `docker network` users know, on every node of the cluster.
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_plan::numbers::spaces::FIRST_VNI;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -208,6 +209,7 @@ fn a_network_of_the_name_is_the_answer_unless_it_differs_from_what_is_written() 
 
 #[test]
 fn a_network_stays_as_long_as_a_host_may_use_it_that_is_down() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     for name in ["web", "db"] {
         let id = hosts[0].ok(&format!("network create {name}"));
@@ -240,6 +242,7 @@ fn a_network_stays_as_long_as_a_host_may_use_it_that_is_down() {
 
 #[test]
 fn a_network_stays_while_the_only_host_that_uses_it_restarts() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     let id = hosts[0].ok("network create web");
     until("the other has it", || hosts[1].ctl("network inspect web").code == 0);

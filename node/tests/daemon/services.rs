@@ -2,6 +2,7 @@
 
 use std::thread;
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_plan::records::{
     self, Backend, BackendState, EndpointRecord, Mac, Record, ServiceMode, ServiceRecord,
 };
@@ -149,7 +150,23 @@ fn virtual_addresses_are_in_use_until_the_service_is_gone() {
 }
 
 #[test]
+fn a_service_waits_for_the_addresses_of_a_host_that_restarts() {
+    let (mut one, two) = two_hosts();
+    one.ok("network create --subnet 10.9.0.0/29 shop");
+    until("the other has it", || two.ctl("network inspect shop").code == 0);
+    one.stop();
+    until("it is restarting", || state(&two, "one") == "restarting");
+    // The host that created the network holds its first address.
+    thread::scope(|scope| {
+        scope.spawn(|| two.ok("service create --network shop --vip 10.9.0.2 web"));
+        one.start(&[]);
+    });
+    assert_eq!(vip(&two, "web"), "10.9.0.2");
+}
+
+#[test]
 fn virtual_addresses_outlive_the_hosts_that_gave_them() {
+    use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three"]);
     // Addresses that a node takes over rest first, by default for a minute.
     hosts[0].stop();
@@ -273,6 +290,7 @@ fn the_younger_of_two_shows_the_conflict_everywhere() {
 
 #[test]
 fn backends_are_counted_by_every_node() {
+    use_fast_detection();
     let (one, two) = two_hosts();
     one.ok("network create --subnet 10.9.0.0/24 shop");
     one.ok("service create --network shop web");

@@ -7,8 +7,8 @@ use crate::harness::{Host, text};
 /// Starts netnode, which must fail with this exit code; returns its error.
 fn refused(host: &Host, words: &[&str], code: i32) -> String {
     let done = host.netnode(words);
-    let told = text(&done.stderr);
-    assert_eq!(done.status.code(), Some(code), "{told}");
+    let told = done.stderr;
+    assert_eq!(done.code, Some(code), "{told}");
     told
 }
 
@@ -66,7 +66,7 @@ fn wrong_settings_are_told_with_their_place() {
     assert!(told.contains("c.toml:2") && told.contains("did you mean fanout?"), "{told}");
     fs::write(&file, "mtu = 1000\n").unwrap();
     let good = host.netnode(&["config", "check", "--config", config]);
-    assert!(good.status.success());
+    assert_eq!(good.code, Some(0));
     fs::write(&file, "socket_group = \"no-such-group\"\n").unwrap();
     let told = refused(&host, &["config", "check", "--config", config], 2);
     assert!(

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netdb_tests::{beside::beside, progress::Progress};
+use netdb_tests::{beside::beside, blocking::use_fast_detection, progress::Progress};
 use netnode::{
     drivers::reconcile::{Comparer, reconcile},
     kernel::Kernel,
@@ -292,6 +292,7 @@ fn clients_of_a_detached_backend_are_reset() {
 
 #[test]
 fn a_failed_nodes_backends_get_nothing_and_keep_what_they_have() {
+    use_fast_detection();
     let test = "a_failed_nodes_backends_get_nothing_and_keep_what_they_have";
     let Some(mut site) = Site::new(test, 3) else { return };
     site.serve(0, "api-1", 1);
@@ -311,6 +312,7 @@ fn a_failed_nodes_backends_get_nothing_and_keep_what_they_have() {
 
 #[test]
 fn a_host_that_starts_alone_knows_which_of_its_backends_have_ended() {
+    use_fast_detection();
     let test = "a_host_that_starts_alone_knows_which_of_its_backends_have_ended";
     let Some(mut site) = Site::new(test, 2) else { return };
     let (ended, _) = site.serve(1, "api-1", 1);

@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path};
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::services::PublishedPort;
 use netnode_api::{networks::CreateNetwork, services::CreateService};
 
@@ -59,6 +60,7 @@ fn a_host_with_a_new_address_is_reached_without_a_restart() {
 
 #[test]
 fn hosts_find_each_other_when_all_have_new_addresses() {
+    use_fast_detection();
     let test = "hosts_find_each_other_when_all_have_new_addresses";
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = roaming(&lab);

@@ -5,7 +5,7 @@ use std::{
     thread,
 };
 
-use netdb_tests::effort::few_or_many;
+use netdb_tests::{blocking::use_fast_detection, effort::few_or_many};
 use netnode_api::endpoints::AttachEndpoint;
 
 use crate::{
@@ -102,6 +102,7 @@ fn endpoints_that_come_and_go_leave_nothing() {
 
 #[test]
 fn a_host_that_is_cut_off_still_plugs_sandboxes_in() {
+    use_fast_detection();
     let Some(lab) = Lab::new("a_host_that_is_cut_off_still_plugs_sandboxes_in", 3) else { return };
     let daemons = cluster(&lab, 3);
     let boxes: Vec<PathBuf> = (0..3).map(|nth| lab.namespace(&format!("box{nth}"))).collect();

@@ -1,189 +1,106 @@
 //! The daemon itself: what an attach promises holds on the wire, through crashes and changes.
 
 use std::{
-    fs::OpenOptions,
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    ops::{Deref, DerefMut},
     os::fd::OwnedFd,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+pub(crate) use netdb_tests::blocking::{until, within};
+use netdb_tests::{
+    binaries::Binaries, blocking::BlockingNode, blocking::use_fast_detection, hosts::Host,
+    node::LAN_PROFILE, wait::PATIENCE,
+};
 use netnode_api::{
     client::{Client, ClientError},
     endpoints::{AttachEndpoint, Endpoint, EndpointState},
+    error::Code,
     networks::CreateNetwork,
 };
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-use tokio::runtime::Runtime;
 
 use crate::{
-    lab::{Lab, by_hand, inside, links},
+    lab::{Lab, by_hand, links},
     ping::{HEADERS_V4, answers, assert_no_loss_during},
     silence::is_silent,
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The log of a daemon, in its folder.
-const LOG: &str = "log";
+/// The default port of netnode.
+const PORT: u16 = 7117;
 
 /// A netnode in the namespace of one of the lab's hosts.
 pub(crate) struct Daemon {
-    namespace: PathBuf,
-    address: String,
-    folder: tempfile::TempDir,
+    node: BlockingNode,
     pub(crate) name: String,
-    settings: Vec<(&'static str, &'static str)>,
-    /// The command that starts it.
-    by: Vec<String>,
-    child: Option<Child>,
     pub(crate) client: Client,
-    runtime: Runtime,
 }
 
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        self.kill();
-        if thread::panicking() {
-            let log = std::fs::read_to_string(self.folder.path().join(LOG));
-            println!("{} said:\n{}", self.name, log.unwrap_or_default());
-        }
+impl Deref for Daemon {
+    type Target = BlockingNode;
+
+    fn deref(&self) -> &BlockingNode {
+        &self.node
+    }
+}
+
+impl DerefMut for Daemon {
+    fn deref_mut(&mut self) -> &mut BlockingNode {
+        &mut self.node
     }
 }
 
 impl Daemon {
     fn new(lab: &Lab, host: usize, v6: bool) -> Self {
         let at = &lab.hosts[host];
-        let address = if v6 { format!("[{}]", at.v6) } else { at.v4.clone() };
-        Self::at(&at.namespace, &format!("n{host}"), address)
+        let address = if v6 { &at.v6 } else { &at.v4 };
+        Self::at(&at.namespace, &format!("n{host}"), address.parse().unwrap())
     }
 
     /// One in any namespace, which listens at all addresses and has the timings of a real host.
     pub(crate) fn anywhere(namespace: &Path, name: &str) -> Self {
-        let mut daemon = Self::at(namespace, name, "0.0.0.0".to_owned());
-        daemon.set("NETNODE_PROFILE", "lan");
+        let mut daemon = Self::at(namespace, name, Ipv4Addr::UNSPECIFIED.into());
+        daemon.add_flags(LAN_PROFILE);
         daemon
     }
 
-    fn at(namespace: &Path, name: &str, address: String) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let client = Client::new(folder.path().join("s"));
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(1).enable_all().build().unwrap();
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
-        let (settings, by) = (Vec::new(), Vec::new());
-        Self { namespace, address, folder, name, settings, by, child: None, client, runtime }
-    }
-
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
-        let own = env!("CARGO_BIN_EXE_netnode");
-        let mut command = Command::new(self.by.first().map_or(own, |by| by));
-        command.args(self.by.iter().skip(1)).args((!self.by.is_empty()).then_some(own));
-        command.env("NETNODE_PROFILE", "local").args(["--name", &self.name]);
-        if !self.settings.iter().any(|(name, _)| *name == "NETNODE_LISTEN") {
-            command.args(["--listen", &format!("{}:7117", self.address)]);
-        }
-        command.arg("--state-dir").arg(self.folder.path().join("state"));
-        command.arg("--socket").arg(self.folder.path().join("s"));
-        let log = OpenOptions::new().create(true).append(true).open(self.folder.path().join(LOG));
-        command.envs(self.settings.iter().copied());
-        command.args(words).stdin(Stdio::null()).stderr(log.unwrap());
-        command
-    }
-
-    /// Runs a command to its end; returns its output.
-    pub(crate) fn once(&self, words: &[&str]) -> String {
-        let done = inside(&self.namespace, || self.command(words).output().unwrap());
-        assert!(done.status.success(), "{words:?}: {done:?}");
-        String::from_utf8(done.stdout).unwrap().trim().to_owned()
+    fn at(namespace: &Path, name: &str, address: IpAddr) -> Self {
+        let binaries = Binaries::beside(env!("CARGO_BIN_EXE_netnode"));
+        let host = Host::within(namespace.to_owned(), Ipv4Addr::UNSPECIFIED);
+        let node = BlockingNode::new(binaries, name, (address, PORT).into(), Some(host));
+        Self { name: name.to_owned(), client: node.client().clone(), node }
     }
 
     pub(crate) fn start(&mut self) {
-        let child =
-            inside(&self.namespace, || self.command(&[]).stdout(Stdio::null()).spawn().unwrap());
-        self.child = Some(child);
-        until("it answers", || self.ask(self.client.status()).is_ok());
+        let command = self.command(&[]);
+        self.start_by(command);
     }
 
     /// Starts it as a service manager does that has kept these sockets under one name.
     pub(crate) fn start_with(&mut self, name: &str, [one, two, three]: [OwnedFd; 3]) {
         const START: &str = r#"exec 3<&0 4>&1 5>&2 </dev/null >/dev/null 2>&1
             LISTEN_PID=$$ LISTEN_FDS=3 LISTEN_FDNAMES="$0:$0:$0" exec "$@""#;
-        let plain = self.command(&[]);
-        let mut shell = Command::new("sh");
-        shell.args(["-c", START, name]).arg(plain.get_program()).args(plain.get_args());
-        shell
-            .env("NETNODE_PROFILE", "local")
-            .envs(self.settings.iter().copied())
-            .stdin(one)
-            .stdout(two)
-            .stderr(three);
-        self.child = Some(inside(&self.namespace, || shell.spawn().unwrap()));
-        until("it answers", || self.ask(self.client.status()).is_ok());
-    }
-
-    /// Sets an environment variable for its next starts.
-    pub(crate) fn set(&mut self, name: &'static str, value: &'static str) {
-        self.settings.push((name, value));
-    }
-
-    /// Sets another command for its next starts.
-    pub(crate) fn begin_by(&mut self, words: &[&str]) {
-        self.by = words.iter().map(|word| (*word).to_owned()).collect();
+        self.set_launcher(&["sh", "-c", START, name]);
+        let mut shell = self.command(&[]);
+        self.set_launcher(&[]);
+        shell.stdin(one).stdout(two).stderr(three);
+        self.spawn_command(shell).unwrap();
+        self.wait_started();
     }
 
     /// A file in its state directory.
     pub(crate) fn state(&self, name: &str) -> PathBuf {
-        self.folder.path().join("state").join(name)
-    }
-
-    /// The control socket.
-    pub(crate) fn socket(&self) -> PathBuf {
-        self.folder.path().join("s")
-    }
-
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
-    }
-
-    /// Stops it as a service manager does.
-    pub(crate) fn stop(&mut self) {
-        let pid = self.pid();
-        kill(Pid::from_raw(pid.try_into().unwrap()), Signal::SIGTERM).unwrap();
-        until("it has stopped", || has_ended(&pid.to_string()));
-        self.kill();
-    }
-
-    pub(crate) fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let children = format!("/proc/{0}/task/{0}/children", child.id());
-            let children = std::fs::read_to_string(children).unwrap_or_default();
-            // A command that starts netnode may wait for it: `wait` then only tells that the command has ended.
-            let own: Vec<&str> =
-                children.split_whitespace().filter(|_| !self.by.is_empty()).collect();
-            for process in &own {
-                let _ = kill(Pid::from_raw(process.parse().unwrap()), Signal::SIGKILL);
-            }
-            let _ = child.kill();
-            let _ = child.wait();
-            for process in own {
-                until("it has ended", || has_ended(process));
-            }
-        }
+        self.state_dir().join(name)
     }
 
     /// The file with its endpoints.
     pub(crate) fn endpoints_file(&self) -> PathBuf {
-        self.folder.path().join("state/endpoints.json")
+        self.state("endpoints.json")
     }
 
     /// The namespaces of its networks.
     pub(crate) fn namespaces(&self) -> Vec<PathBuf> {
-        let all = std::fs::read_dir(self.folder.path().join("state/namespaces"));
+        let all = std::fs::read_dir(self.state("namespaces"));
         all.into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
     }
 
@@ -196,19 +113,16 @@ impl Daemon {
         lines.filter(|line| line.contains(" dst ")).map(str::to_owned).collect()
     }
 
-    pub(crate) fn ask<T>(
-        &self,
-        question: impl Future<Output = Result<T, ClientError>>,
-    ) -> Result<T, ClientError> {
-        self.runtime.block_on(question)
-    }
-
     /// Creates a network with a subnet of each family.
     pub(crate) fn create(&self, driver: &str, name: &str, internal: bool) {
         let (name, driver) = (name.to_owned(), driver.to_owned());
         let wanted =
             CreateNetwork { name, driver, internal, ipv6: true, ..CreateNetwork::default() };
-        self.ask(self.client.create_network(&wanted)).unwrap();
+        // The code `Starting` asks clients to try again.
+        until("the host has started", || match self.ask(self.client.create_network(&wanted)) {
+            Err(ClientError::Refused(problem)) if problem.code == Code::Starting => false,
+            created => created.map(|_| true).unwrap(),
+        });
     }
 
     pub(crate) fn attach(&self, network: &str, name: &str, sandbox: &Path) -> Endpoint {
@@ -240,11 +154,6 @@ impl Daemon {
         self.ask(self.client.attach_endpoint(&wanted))
     }
 
-    /// Its whole log.
-    pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join(LOG)).unwrap()
-    }
-
     /// The number of DNS events of this kind, from its metrics.
     pub(crate) fn events(&self, event: &str) -> u64 {
         let metrics = self.ask(self.client.metrics()).unwrap();
@@ -261,34 +170,10 @@ impl Daemon {
     }
 }
 
-/// Whether a process has closed its files: it is gone, or a zombie without other threads. The first thread becomes a
-/// zombie while others still run.
-fn has_ended(process: &str) -> bool {
-    let state = std::fs::read_to_string(format!("/proc/{process}/stat"));
-    let threads = std::fs::read_dir(format!("/proc/{process}/task")).map_or(0, Iterator::count);
-    state.map_or(true, |state| state.contains(") Z")) && threads <= 1
-}
-
-pub(crate) fn until(what: &str, reached: impl FnMut() -> bool) {
-    within(PATIENCE, Duration::from_millis(20), what, reached);
-}
-
-/// The same for what takes its time by design.
+/// Waits for a state that takes its time by design.
+#[track_caller]
 pub(crate) fn until_slowly(what: &str, reached: impl FnMut() -> bool) {
     within(PATIENCE * 4, Duration::from_millis(300), what, reached);
-}
-
-pub(crate) fn within(
-    patience: Duration,
-    pause: Duration,
-    what: &str,
-    mut reached: impl FnMut() -> bool,
-) {
-    let deadline = Instant::now() + patience;
-    while !reached() {
-        assert!(Instant::now() < deadline, "waited in vain: {what}");
-        thread::sleep(pause);
-    }
 }
 
 /// A cluster with an overlay `web`, one daemon on each of the first hosts.
@@ -316,7 +201,9 @@ pub(crate) fn members_with<const N: usize>(
 ) -> Vec<Daemon> {
     let daemons = variables.iter().enumerate().map(|(host, variables)| {
         let mut daemon = Daemon::new(lab, host, false);
-        daemon.settings.extend(variables);
+        for (name, value) in variables {
+            daemon.set(name, value);
+        }
         daemon
     });
     first_members(daemons.collect())
@@ -326,20 +213,23 @@ pub(crate) fn members_with<const N: usize>(
 pub(crate) fn members_advertising(lab: &Lab, addresses: &[&'static str]) -> Vec<Daemon> {
     let daemons = addresses.iter().enumerate().map(|(host, address)| {
         let mut daemon = Daemon::new(lab, host, false);
-        daemon
-            .settings
-            .extend([("NETNODE_LISTEN", "0.0.0.0:7117"), ("NETNODE_ADVERTISE", address)]);
-        address.trim_end_matches(":7117").clone_into(&mut daemon.address);
+        daemon.set("NETNODE_LISTEN", "0.0.0.0:7117");
+        daemon.set("NETNODE_ADVERTISE", address);
         daemon
     });
-    first_members(daemons.collect())
+    form_cluster(daemons.collect(), addresses[0].parse().unwrap())
 }
 
 /// Makes a cluster of these.
-fn first_members(mut daemons: Vec<Daemon>) -> Vec<Daemon> {
+fn first_members(daemons: Vec<Daemon>) -> Vec<Daemon> {
+    let first = daemons[0].address();
+    form_cluster(daemons, first)
+}
+
+/// Makes a cluster of these, which join the first one at this address.
+fn form_cluster(mut daemons: Vec<Daemon>, first: SocketAddr) -> Vec<Daemon> {
     let hosts = daemons.len();
-    let token = daemons[0].once(&["init"]);
-    let first = format!("{}:7117", daemons[0].address);
+    let (token, first) = (daemons[0].once(&["init"]), first.to_string());
     for (nth, daemon) in daemons.iter_mut().enumerate() {
         if nth > 0 {
             daemon.once(&["join", &token, &first]);
@@ -445,6 +335,7 @@ fn killing_and_restarting_netnode_never_interrupts_traffic() {
 
 #[test]
 fn a_node_that_starts_alone_keeps_the_ways_to_the_others() {
+    use_fast_detection();
     let test = "a_node_that_starts_alone_keeps_the_ways_to_the_others";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());

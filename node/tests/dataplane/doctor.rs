@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
     doctor::{Cause, Diagnosis, Finding, Place},
     endpoints::AttachEndpoint,
@@ -76,6 +77,7 @@ pub(crate) fn typed(lab: &Lab, host: usize, daemon: &Daemon, options: &[&str]) -
 
 #[test]
 fn a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair() {
+    use_fast_detection();
     let test = "a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair";
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = members(&lab, 3);
@@ -315,6 +317,7 @@ fn names_lead_to_hosts_within_reach() {
 
 #[test]
 fn nothing_is_reported_between_healthy_hosts_under_load() {
+    use_fast_detection();
     let test = "nothing_is_reported_between_healthy_hosts_under_load";
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = cluster(&lab, 3);

@@ -2,6 +2,7 @@
 
 use std::{fmt::Write as _, fs};
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
     doctor::{Cause, Place},
     endpoints::AttachEndpoint,
@@ -83,6 +84,7 @@ fn all_missing_rules_of_a_new_host_are_named_at_once() {
 
 #[test]
 fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
+    use_fast_detection();
     let Some(lab) = Lab::new("a_host_that_was_installed_anew_is_no_fault_of_udp", 3) else {
         return;
     };
@@ -109,7 +111,7 @@ fn of_two_hosts_with_one_name_the_later_is_to_be_renamed() {
     };
     let mut daemons = members(&lab, 2);
     daemons[1].stop();
-    daemons[1].name = "n0".into();
+    daemons[1].add_flags(&["--name", "n0"]);
     daemons[1].start();
     until("both hosts know", || {
         daemons.iter().all(|daemon| !texts(daemon, Cause::Copy).is_empty())

@@ -1,5 +1,6 @@
 //! What one host says of all: endpoints, who has an address, and what happens.
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::hosts::{HostEvent, Kind};
 
 use crate::{
@@ -25,6 +26,7 @@ fn follow(daemon: &Daemon, is_last: impl Fn(&HostEvent) -> bool) -> Vec<HostEven
 
 #[test]
 fn every_host_tells_what_is_on_all_and_who_changed_it() {
+    use_fast_detection();
     let test = "every_host_tells_what_is_on_all_and_who_changed_it";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = cluster(&lab, 3);

@@ -187,7 +187,7 @@ fn a_netnode_with_mounts_of_its_own_cuts_nobody_off_when_it_ends() {
     let of = |what: &str| format!("/proc/{}/ns/{what}", machine.0.id());
     only_child(&machine);
     let (processes, mounts) = (of("pid_for_children"), of("mnt"));
-    daemons[0].begin_by(&[
+    daemons[0].set_launcher(&[
         "nsenter",
         &format!("--pid={processes}"),
         &format!("--mount={mounts}"),
@@ -213,7 +213,7 @@ fn a_netnode_may_hold_as_many_sandboxes_as_its_hard_limit_lets_it() {
     let Some(lab) = Lab::new(test, 1) else { return };
     let mut daemons = cluster(&lab, 1);
     daemons[0].kill();
-    daemons[0].begin_by(&["prlimit", "--nofile=1024:4096"]);
+    daemons[0].set_launcher(&["prlimit", "--nofile=1024:4096"]);
     daemons[0].start();
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", daemons[0].pid())).unwrap();
     let files = limits.lines().find(|line| line.starts_with("Max open files")).unwrap();

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
     endpoints::{ChangeBackend, EndpointState},
     networks::CreateNetwork,
@@ -162,6 +163,7 @@ fn drained_backends_get_no_new_connections() {
 
 #[test]
 fn a_client_that_never_stops_talking_turns_to_somebody_else() {
+    use_fast_detection();
     let Some(mut site) =
         Site::new("a_client_that_never_stops_talking_turns_to_somebody_else", HOSTS)
     else {

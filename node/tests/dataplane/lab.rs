@@ -1,8 +1,7 @@
 //! Hosts and sandboxes as network namespaces, connected by a switch, for the thread of one test.
 //!
 //! The thread has a mount and a network namespace of its own. Everything that it creates is in them, so nothing is
-//! left when the test ends, even if it fails, and the machine itself can't be touched. Here the product itself
-//! connects the hosts; those in `netdb_tests::hosts` are connected by hand.
+//! left when the test ends, even if it fails, and the machine itself can't be touched.
 
 use std::{
     collections::BTreeMap,
@@ -14,6 +13,7 @@ use std::{
 
 use netdb_gossip_core::identity::{Name, NodeId};
 use netdb_tests::{
+    hosts::Hosts,
     namespaces::{self, Namespaces, set_apart},
     skips,
 };
@@ -22,13 +22,13 @@ use netnode::{
         reconcile::{Report, reconcile},
         reconciler::RETRY,
     },
-    kernel::{Kernel, Linux, has_v6},
+    kernel::{Kernel, Linux},
 };
 use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        links::{Attached, Kind, Link, Mark, Netns, Port, Wanted},
+        links::{Attached, Netns, Wanted},
         overlay::{self, Outcome},
         tunnels::Tunnels,
     },
@@ -52,9 +52,6 @@ pub(crate) fn link(text: &str) -> LinkName {
 /// The hosts and namespaces of a test.
 pub(crate) struct Lab {
     namespaces: Namespaces,
-    /// The kernel that keeps the switch as it should be.
-    switch: Linux,
-    wires: Wanted,
     pub(crate) hosts: Vec<Host>,
 }
 
@@ -74,43 +71,18 @@ impl Lab {
             skips::left_out(test, &why);
             return None;
         }
-        let namespaces = Namespaces::new().unwrap();
-        let own = File::open("/proc/thread-self/ns/net").unwrap();
-        let switch = Linux::within(own, namespaces.folder().join("switch")).unwrap();
-        let mut lab = Self { namespaces, switch, wires: Wanted::new(), hosts: Vec::new() };
-        let nobody = Mark::network(NetworkId([0xee; 16]));
-        let bridge = Link::new(nobody, Kind::Bridge, UNDERLAY_MTU);
-        lab.wires.insert(Netns::Host, [(link("switch"), bridge)].into());
-        for number in 1..=hosts {
-            lab.plug(nobody, number);
-        }
-        let report = reconcile(&mut lab.switch, &lab.wires.clone().into()).unwrap();
-        assert!(report.is_settled(), "{report:?}");
-        for host in &lab.hosts {
-            // The link belongs to the host: a netnode would remove one with its own mark that it does not want.
-            by_hand(&host.namespace, "ip link set dev eth0 group default alias lab");
-        }
-        Some(lab)
-    }
-
-    fn plug(&mut self, mark: Mark, number: u8) {
-        let namespace = self.namespace(&format!("host{number}"));
-        let place = Netns::Sandbox(namespace.to_str().unwrap().into());
-        let kind = Kind::Veth { peer_at: place.clone(), peer: link("eth0") };
-        let mut wire = Link::new(mark, kind, UNDERLAY_MTU);
-        wire.port_of = Some((link("switch"), Port::LEARNING));
-        let mut end = Link::new(mark, Kind::VethEnd, UNDERLAY_MTU);
-        let (v4, v6) = (format!("192.0.2.{number}"), format!("2001:db8::{number}"));
-        end.addresses.insert(format!("{v4}/24").parse().unwrap());
-        if has_v6() {
-            end.addresses.insert(format!("{v6}/64").parse().unwrap());
-        }
-        self.wires.get_mut(&Netns::Host).unwrap().insert(link(&format!("host{number}")), wire);
-        self.wires.insert(place, [(link("eth0"), end)].into());
-        let folder = self.namespaces.folder().join(format!("nets{number}"));
-        let kernel = Linux::within(File::open(&namespace).unwrap(), folder).unwrap();
-        let node = NodeId([number; 16]);
-        self.hosts.push(Host { node, kernel, namespace, v4, v6 });
+        let Hosts { namespaces, hosts, .. } = Hosts::dual_stack(hosts).unwrap();
+        let hosts = (1..).zip(hosts).map(|(number, host)| {
+            let folder = namespaces.folder().join(format!("nets{number}"));
+            Host {
+                node: NodeId([number; 16]),
+                kernel: Linux::within(File::open(&host.namespace).unwrap(), folder).unwrap(),
+                namespace: host.namespace,
+                v4: host.address.to_string(),
+                v6: format!("2001:db8::{number}"),
+            }
+        });
+        Some(Self { hosts: hosts.collect(), namespaces })
     }
 
     /// A namespace as a container runtime makes one.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
     client::ClientError,
     endpoints::{AttachEndpoint, EndpointState},
@@ -99,6 +100,7 @@ fn an_endpoint_that_two_hosts_took_over_shows_the_conflict_where_it_lost() {
 
 #[test]
 fn an_endpoint_that_moves_back_stays_while_others_are_still_given_up() {
+    use_fast_detection();
     let test = "an_endpoint_that_moves_back_stays_while_others_are_still_given_up";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());

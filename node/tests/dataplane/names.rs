@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use netdb_tests::skips;
+use netdb_tests::{blocking::use_fast_detection, skips};
 use netnode_api::{
     endpoints::{AttachEndpoint, ChangeBackend, Endpoint, EndpointState},
     services::CreateService,
@@ -174,6 +174,7 @@ fn a_router_of_ours_is_asked_for_names_as_well() {
 
 #[test]
 fn names_outlive_a_killed_netnode_and_vanish_with_a_dead_host() {
+    use_fast_detection();
     let test = "names_outlive_a_killed_netnode_and_vanish_with_a_dead_host";
     let Some((lab, mut daemons)) = site(test, 3) else { return };
     let boxes: Vec<PathBuf> = ["a", "b"].map(|name| lab.namespace(name)).into();
@@ -394,6 +395,7 @@ fn serve(daemon: &Daemon, sandbox: &Path, name: &str) -> Endpoint {
 
 #[test]
 fn a_service_is_found_by_its_address_and_by_its_live_backends() {
+    use_fast_detection();
     let test = "a_service_is_found_by_its_address_and_by_its_live_backends";
     let Some((lab, mut daemons)) = site(test, 3) else { return };
     let client = lab.namespace("client");

@@ -1,5 +1,6 @@
 //! A network that is removed while a host which uses it is cut off.
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{client::ClientError, doctor::Cause, endpoints::EndpointState, error::Code};
 
 use crate::{
@@ -10,6 +11,7 @@ use crate::{
 
 #[test]
 fn a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force() {
+    use_fast_detection();
     let test = "a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use netdb_tests::skips;
+use netdb_tests::{blocking::use_fast_detection, skips};
 use netnode_api::{
     endpoints::{Endpoint, EndpointState},
     networks::CreateNetwork,
@@ -287,6 +287,7 @@ fn names_are_the_same_on_a_macvlan_and_inside_an_internal_network() {
 
 #[test]
 fn a_name_on_a_failed_host_does_not_lead_to_a_wildcard_of_the_search_list() {
+    use_fast_detection();
     let test = "a_name_on_a_failed_host_does_not_lead_to_a_wildcard_of_the_search_list";
     let Some((lab, mut daemons)) = site(test, 2) else { return };
     let folder = tempfile::tempdir().unwrap();

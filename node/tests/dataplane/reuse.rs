@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
     endpoints::{AttachEndpoint, EndpointState},
     ipam::Reclaim,
@@ -50,7 +51,7 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
     // All that reached the host before is on its disk with this.
     daemons[0].create("overlay", "other", false);
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
-    daemons.iter_mut().step_by(2).for_each(Daemon::kill);
+    daemons.iter_mut().step_by(2).for_each(|daemon| daemon.kill());
     daemons.iter_mut().step_by(2).for_each(Daemon::start);
     let (any, exact) = (wanted(&lab, "any", "any"), wanted(&lab, "exact", "exact"));
     let attach = |wanted| daemons[0].ask(daemons[0].client.attach_endpoint(wanted));
@@ -63,13 +64,16 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
 
 #[test]
 fn a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away() {
+    use_fast_detection();
     let test = "a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let kept = lab.namespace("kept");
     daemons[1].attach("web", "kept", &kept);
     let address = addresses(&daemons[1].attach("web", "old", &lab.namespace("old")))[0];
-    daemons.iter_mut().for_each(Daemon::kill);
+    for daemon in &mut daemons {
+        daemon.kill();
+    }
     daemons[0].set("NETNODE_ADDRESS_REST", "0s");
     daemons[0].set("NETNODE_TAKEOVER_AFTER", "1s");
     daemons[0].start();

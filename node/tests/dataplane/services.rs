@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, path::Path};
 
+use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
     endpoints::{AttachEndpoint, ChangeBackend},
     rows::RowState,
@@ -47,6 +48,7 @@ fn change(daemon: &Daemon, endpoint: &str, health: Option<&str>, state: Option<&
 
 #[test]
 fn a_backends_state_reaches_every_node_and_survives_a_restart() {
+    use_fast_detection();
     let test = "a_backends_state_reaches_every_node_and_survives_a_restart";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());

@@ -11,7 +11,7 @@ use std::{
 use netdb_tests::{cluster::Cluster, effort::few_or_many, rows::Table, wait::until};
 use netnode_api::client::Client;
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 const WRITERS: usize = 4;
 /// How many writes are acknowledged before each kill.
@@ -22,7 +22,7 @@ const LONG_LIVES: usize = 100;
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_acknowledged_is_lost() {
     // Alone: nobody else could give back what was lost.
-    let mut cluster = Cluster::start(1, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0]).await.unwrap();
     let table = Table::cluster("web", "ours");
     let mut acknowledged: BTreeMap<String, String> = BTreeMap::new();

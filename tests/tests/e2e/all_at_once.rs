@@ -8,7 +8,7 @@ use netdb_tests::{
 };
 use nix::sys::signal::Signal;
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 const ROWS: usize = 50;
 /// How often a long run restarts them.
@@ -16,7 +16,7 @@ const LONG_ROUNDS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_survives_the_restart_of_all_its_nodes() {
-    let mut cluster = Cluster::start(3, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let table = Table::cluster("web", "ours");
     let mut expected = BTreeMap::new();

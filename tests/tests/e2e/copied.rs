@@ -5,11 +5,11 @@ use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 use anyhow::ensure;
 use netdb_tests::{cluster::Cluster, node::Node, wait::until};
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copied_state_directory_is_named_on_every_node() {
-    let mut cluster = Cluster::start(2, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     cluster.nodes[1].terminate().await.unwrap();
     let mut copy = cluster.prepare_as("copy").unwrap();
     copy_all(cluster.nodes[1].state_dir(), copy.state_dir());

@@ -13,7 +13,7 @@ use std::{
 use netdb_tests::{cluster::Cluster, node::Node, rows::Table, skips::left_out, wait::until};
 use netnode_api::{client::ClientError, error::Code};
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 /// Names the disk to the child process.
 const DISK: &str = "NETDB_TEST_DISK";
@@ -85,7 +85,7 @@ async fn child_on_a_read_only_disk() {
         cluster.directory(),
         "stranger",
         second.address(),
-        PATIENT,
+        SHORT_KEY_LIFE,
     );
     stranger.set_state_dir(disk.join("stranger"));
     let peers = [cluster.nodes[0].address()];
@@ -126,7 +126,7 @@ fn disk() -> Option<PathBuf> {
 
 /// A cluster of two, of which the second has its state on the disk.
 async fn two_nodes(disk: &Path) -> (Cluster, Node) {
-    let mut cluster = Cluster::start(1, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let mut second = cluster.prepare().unwrap();
     second.set_state_dir(disk.join("state"));
     second.join(cluster.token(), &[cluster.nodes[0].address()]).await.unwrap();

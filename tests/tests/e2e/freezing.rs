@@ -2,7 +2,11 @@
 //! system and nothing answers. The others go on; it catches up when it wakes.
 
 use netdb_tests::{
-    agreement::wait_agreed_on, cluster::Cluster, node::Node, rows::Table, wait::until,
+    agreement::wait_agreed_on,
+    cluster::Cluster,
+    node::{FAST_DETECTION, Node},
+    rows::Table,
+    wait::until,
 };
 use netnode_api::node::MemberState;
 use nix::sys::signal::Signal;
@@ -13,7 +17,7 @@ const VALUE_BYTES: usize = 32 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_others_go_on_and_it_catches_up() {
-    let cluster = Cluster::start(3, &[]).await.unwrap();
+    let cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let [first, second, frozen] = &cluster.nodes[..] else { panic!("three nodes were started") };
     let table = Table::cluster("web", "t");

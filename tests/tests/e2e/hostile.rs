@@ -11,7 +11,7 @@ use netdb_tests::{
     rows::Table, wait::until,
 };
 
-use crate::{PATIENT, recorder::Recorder};
+use crate::{SHORT_KEY_LIFE, recorder::Recorder};
 
 /// Packets of the flood: about a second, or a minute, of one sender without a pause.
 const FLOOD: [usize; 2] = [40_000, 4_000_000];
@@ -46,7 +46,7 @@ const FORGERIES: &[(&str, Forge)] = &[
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flooded_node_goes_on_with_its_work() {
-    let mut cluster = Cluster::start(1, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     // Everything for the second node passes somebody who listens in.
     let way = Addresses::apart().free().unwrap();
     let mut second = cluster.prepare().unwrap();

@@ -3,7 +3,12 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use netdb_tests::{cluster::Cluster, node::Node, rows::Table, wait::until};
+use netdb_tests::{
+    cluster::Cluster,
+    node::{FAST_DETECTION, Node},
+    rows::Table,
+    wait::until,
+};
 use netnode_api::diff::{Diff, Verdict};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -43,7 +48,7 @@ async fn two_nodes_are_compared_by_a_third() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_can_not_be_asked_is_named() {
-    let cluster = Cluster::start(3, &[]).await.unwrap();
+    let cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes were started") };
     let refused = async |words: &[&str], told: &str| {

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use netdb_tests::{agreement::wait_agreed_on, cluster::Cluster, node::Node, rows::Table};
 use netnode_api::rows::RowQuery;
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 const NODES: usize = 5;
 const ROWS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_nodes_hold_what_each_of_them_wrote() {
-    let cluster = Cluster::start(NODES, PATIENT).await.unwrap();
+    let cluster = Cluster::start(NODES, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2, 3, 4]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));
     for node in &cluster.nodes {
@@ -39,7 +39,7 @@ async fn five_nodes_hold_what_each_of_them_wrote() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_takes_the_place_of_a_node_that_is_up_or_never_was() {
-    let mut cluster = Cluster::start(2, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     let node = cluster.prepare().unwrap();
     let (token, peer) = (cluster.token(), cluster.nodes[0].address().to_string());
     for old in ["nosuch", "n2"] {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use netdb_tests::{
     agreement::wait_agreed,
     cluster::Cluster,
-    node::Node,
+    node::{FAST_DETECTION, Node},
     rows::{self, EventLog, Table},
 };
 use netnode_api::{
@@ -17,7 +17,7 @@ const ROWS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_leave_with_their_owner_and_return_with_it() {
-    let mut cluster = Cluster::start(3, &[]).await.unwrap();
+    let mut cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));
     let expected: BTreeMap<String, String> =

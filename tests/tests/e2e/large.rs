@@ -7,14 +7,14 @@ use netnode_api::{
     rows::{Operation, RowQuery},
 };
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 const LIMIT: usize = 64 * 1024;
 const ROWS: usize = 24;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_values_arrive_whole_and_larger_ones_are_refused() {
-    let mut cluster = Cluster::start(2, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));
     for table in [mine, ours] {

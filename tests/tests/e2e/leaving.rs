@@ -8,11 +8,11 @@ use netnode_api::{
     rows::{DeleteReason, WatchEvent},
 };
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_leaves_and_may_join_again() {
-    let mut cluster = Cluster::start(3, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));
     mine.put(cluster.nodes[2].client(), "k", "v").await.unwrap();

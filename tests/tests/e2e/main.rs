@@ -38,5 +38,5 @@ mod tokens;
 mod updating;
 mod watching;
 
-/// For tests in which nobody may fail: on a busy machine a node may be late with its answers.
-const PATIENT: &[&str] = &["--suspicion", "20s", "--key-retire-after", "1s"];
+/// By default a retired key is kept for a minute, which tests would have to wait for.
+const SHORT_KEY_LIFE: &[&str] = &["--key-retire-after", "1s"];

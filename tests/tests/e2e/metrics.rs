@@ -7,7 +7,13 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use netdb_tests::{agreement::wait_agreed, cluster::Cluster, node::Node, rows::Table, wait::until};
+use netdb_tests::{
+    agreement::wait_agreed,
+    cluster::Cluster,
+    node::{FAST_DETECTION, Node},
+    rows::Table,
+    wait::until,
+};
 use netnode_api::{
     keys::RotateToken,
     metrics::{Kind, Metric, parse},
@@ -134,7 +140,7 @@ impl Watched {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_metric_is_told_and_set() {
     let mut watched = Watched::new();
-    let mut cluster = Cluster::start(NODES, FLAGS).await.unwrap();
+    let mut cluster = Cluster::start(NODES, &[FLAGS, FAST_DETECTION].concat()).await.unwrap();
     cluster.attach("web", &[0, 1, 2, 3, 4]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "t"), Table::cluster("web", "t"));
     let first = cluster.nodes[0].client().clone();

@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
-use netdb_tests::{cluster::Cluster, node::Node, wait::until};
+use netdb_tests::{
+    cluster::Cluster,
+    node::{FAST_DETECTION, Node},
+    wait::until,
+};
 use netnode_api::{
     ipam::Reclaim,
     networks::{CreateNetwork, Network},
@@ -53,7 +57,7 @@ async fn has_some_of_each(node: &Node) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_starts_cut_off_gives_nothing_that_others_were_given_meanwhile() {
-    let mut cluster = Cluster::start(3, SMALL).await.unwrap();
+    let mut cluster = Cluster::start(3, &[SMALL, FAST_DETECTION].concat()).await.unwrap();
     cluster.nodes[0].kill().unwrap();
     let second = &cluster.nodes[1];
     until("it is down", async || {

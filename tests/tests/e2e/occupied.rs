@@ -4,11 +4,11 @@ use std::net::{TcpListener, UdpSocket};
 
 use netdb_tests::cluster::Cluster;
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_in_somebody_elses_place_says_whose() {
-    let mut cluster = Cluster::start(1, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let mut node = cluster.prepare().unwrap();
     node.join(cluster.token(), &[cluster.nodes[0].address()]).await.unwrap();
     let address = node.address();

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use netdb_tests::{agreement::wait_agreed, cluster::Cluster, node::Node, rows::Table};
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_of_the_state_loses_and_revives_nothing() {
-    let mut cluster = Cluster::start(3, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let table = Table::cluster("web", "ours");
     let write = async |cluster: &Cluster, place: usize, key: &str, value: &str| {

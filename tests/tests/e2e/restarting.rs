@@ -7,11 +7,11 @@ use netdb_tests::{
 };
 use netnode_api::rows::{DeleteReason, WatchEvent};
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_did_not_change_causes_no_event() {
-    let mut cluster = Cluster::start(3, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let table = Table::owner("web", "mine");
     let mut rows: BTreeMap<String, String> =

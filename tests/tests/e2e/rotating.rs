@@ -9,19 +9,23 @@ use std::{
 };
 
 use netdb_tests::{
-    agreement::wait_agreed, cluster::Cluster, effort::few_or_many, node::Node, rows::Table,
+    agreement::wait_agreed,
+    cluster::Cluster,
+    effort::few_or_many,
+    node::{FAST_DETECTION, Node},
+    rows::Table,
     wait::until,
 };
 use netnode_api::{client::Client, keys::Rotation};
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 /// Rotations in a short and in a long run.
 const ROTATIONS: [usize; 2] = [3, 30];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_entry_is_lost_under_load() {
-    let cluster = Cluster::start(3, PATIENT).await.unwrap();
+    let cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let tables = [Table::owner("web", "mine"), Table::cluster("web", "ours")];
     let done = Arc::new(AtomicBool::new(false));
@@ -61,7 +65,7 @@ async fn no_entry_is_lost_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_missed_rotations_is_heard_again() {
     // The others must not wait for it: so it has to fail soon.
-    let mut cluster = Cluster::start(3, &["--key-retire-after", "1s"]).await.unwrap();
+    let mut cluster = Cluster::start(3, &[SHORT_KEY_LIFE, FAST_DETECTION].concat()).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     cluster.nodes[2].kill().unwrap();
     until("it has failed", async || {

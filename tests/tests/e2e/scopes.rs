@@ -3,14 +3,14 @@
 use netdb_tests::{agreement::wait_agreed_on, cluster::Cluster, rows::Table};
 use netnode_api::{client::ClientError, error::Code, rows::Operation};
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 /// netdbctl's exit code for what is not there.
 const NOT_FOUND: i32 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_network_is_only_where_it_is_attached() {
-    let cluster = Cluster::start(3, PATIENT).await.unwrap();
+    let cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     let [left, both, right] = &cluster.nodes[..] else { panic!("three nodes were started") };
     cluster.attach("blue", &[0, 1]).await.unwrap();
     cluster.attach("green", &[1, 2]).await.unwrap();

@@ -8,14 +8,14 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
 };
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 /// More than a node lets wait at one time.
 const SILENT: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joiner_gives_up_on_a_silent_address_and_asks_the_next() {
-    let mut cluster = Cluster::start(1, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let silent = Addresses::apart().free().unwrap();
     let listener = TcpListener::bind(silent).await.unwrap();
     let holder = tokio::spawn(hold(listener));
@@ -27,7 +27,7 @@ async fn a_joiner_gives_up_on_a_silent_address_and_asks_the_next() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_are_cut_and_keep_nobody_out() {
-    let mut cluster = Cluster::start(1, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let address = cluster.nodes[0].address();
     let mut streams = Vec::new();
     for _ in 0..SILENT {

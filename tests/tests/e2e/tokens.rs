@@ -6,11 +6,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use netdb_tests::{cluster::Cluster, node::Node, wait::until};
 use netnode_api::keys::RotateToken;
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_that_does_not_admit_is_told_and_leaves_nothing() {
-    let mut cluster = Cluster::start(1, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let stranger = cluster.prepare_as("stranger").unwrap();
     let address = cluster.nodes[0].address();
     let refused = async |token: &str, expected: &str| {
@@ -24,7 +24,7 @@ async fn a_token_that_does_not_admit_is_told_and_leaves_nothing() {
     refused("hello", "ndb1-").await;
     refused(&token[..token.len() - 1], "").await;
     refused(&mistyped(&token), "mistyped").await;
-    let other = Cluster::start(1, PATIENT).await.unwrap();
+    let other = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     refused(other.token(), "another cluster").await;
 
     let client = cluster.nodes[0].client();

@@ -6,13 +6,13 @@ use netdb_tests::{
 };
 use netnode_api::rows::{DeleteReason, Operation, WatchEvent};
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 const UPDATES: usize = 25;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watcher_sees_every_update_and_the_delete() {
-    let cluster = Cluster::start(4, PATIENT).await.unwrap();
+    let cluster = Cluster::start(4, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2, 3]).await.unwrap();
     for table in [Table::owner("web", "mine"), Table::cluster("web", "ours")] {
         let writer = cluster.nodes[0].client();

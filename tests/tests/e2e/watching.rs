@@ -9,7 +9,7 @@ use netdb_tests::{cluster::Cluster, rows::Table, wait::in_time};
 use netnode_api::rows::{Operation, WatchEvent};
 use tokio::sync::mpsc;
 
-use crate::PATIENT;
+use crate::SHORT_KEY_LIFE;
 
 /// Ends netdbctl when the test does, however that is.
 struct Follower(Child);
@@ -24,7 +24,7 @@ impl Drop for Follower {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_come_one_by_one_in_order_and_end_with_the_node() {
-    let mut cluster = Cluster::start(2, PATIENT).await.unwrap();
+    let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let table = Table::owner("web", "t");
     table.put(cluster.nodes[0].client(), "before", "1").await.unwrap();

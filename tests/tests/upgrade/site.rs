@@ -44,10 +44,9 @@ const NEW_TABLES: [&str; 2] = ["ingress-ports", "ingress-hosts"];
 /// Rows that never change.
 const STILL: &str = "still";
 const STILL_ROWS: usize = 10;
-/// On a busy machine a node may be late with its answers. Version 2d38d57 publishes the endpoints of its host again 5 s
+/// Version 2d38d57 publishes the endpoints of its host again 5 s
 /// later for each network that was removed while an address of it rests.
-pub(crate) const FLAGS: &[&str] =
-    &["--suspicion", "20s", "--key-retire-after", "1s", "--address-rest", "0s"];
+pub(crate) const FLAGS: &[&str] = &["--key-retire-after", "1s", "--address-rest", "0s"];
 
 /// The programs that hosts have.
 pub(crate) struct Releases {

@@ -21,7 +21,7 @@ use netdb_tests::{
     cluster::Cluster,
     endpoints::{addresses, create_overlay, plug},
     hosts::Hosts,
-    node::Node,
+    node::{FAST_DETECTION, Node},
 };
 use netnode_api::endpoints::Endpoint;
 use tokio::runtime::Runtime;
@@ -126,7 +126,7 @@ impl Testbed {
     async fn with_programs(directory: &Path) -> Result<Self> {
         let hosts = Hosts::new(HOSTS)?;
         let binaries = Binaries::within(directory)?;
-        let cluster = Cluster::on_hosts(binaries, &hosts.hosts, &[]).await?;
+        let cluster = Cluster::on_hosts(binaries, &hosts.hosts, FAST_DETECTION).await?;
         let mut testbed = Self { hosts, cluster, sandboxes: Vec::new() };
         create_overlay(&testbed.cluster.nodes, NETWORK).await?;
         for place in 0..testbed.cluster.nodes.len() {

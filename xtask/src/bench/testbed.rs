@@ -7,7 +7,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use netdb_tests::{
-    address::Addresses, agreement, binaries::Binaries, cluster::Cluster, node::Node, wait::until_in,
+    address::Addresses,
+    agreement,
+    binaries::Binaries,
+    cluster::Cluster,
+    node::{LAN_PROFILE, Node},
+    wait::until_in,
 };
 use netnode_api::client::Client;
 use serde::{Deserialize, Serialize};
@@ -18,7 +23,7 @@ use crate::process::{Scheduled, scheduled};
 /// The network that all nodes are attached to.
 pub(crate) const NETWORK: &str = "net";
 /// The profile that the simulator uses as well; the default of the test harness has shorter intervals.
-const FLAGS: &[&str] = &["--profile", "lan"];
+const FLAGS: &[&str] = LAN_PROFILE;
 /// The size of the IP and UDP headers, which the simulator counts too.
 const HEADERS: u64 = 28;
 /// How often all nodes are compared while waiting for agreement. Each comparison costs the nodes CPU

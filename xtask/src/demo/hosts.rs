@@ -19,6 +19,7 @@ use netdb_tests::{
     cluster::Cluster,
     endpoints::{addresses, create_overlay, move_here, plug},
     hosts::Hosts,
+    node::FAST_DETECTION,
     ping::{answers, gap_during, lost_during},
 };
 
@@ -89,7 +90,7 @@ async fn stage(report: &mut Report) -> Result<()> {
     let binaries = Binaries::find()?;
     let members = hosts.hosts.get(..usize::from(HOSTS)).context("there are hosts")?;
     let began = Instant::now();
-    let mut cluster = Cluster::on_hosts(binaries, members, &[]).await?;
+    let mut cluster = Cluster::on_hosts(binaries, members, FAST_DETECTION).await?;
     report.took("three hosts, each a network namespace, are a cluster", began.elapsed());
     let shown = containers(&hosts, &mut cluster, report).await;
     if shown.is_err() {

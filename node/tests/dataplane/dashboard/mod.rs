@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netdb_tests::skips::left_out;
+use netdb_tests::{blocking::use_fast_detection, skips::left_out};
 use netnode_api::{endpoints::AttachEndpoint, services::CreateService};
 use serde_json::json;
 
@@ -58,6 +58,7 @@ fn start(test: &str, hosts: u8) -> Option<(Lab, Browser)> {
 
 #[test]
 fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
+    use_fast_detection();
     let test = "a_browser_shows_what_runs_where_who_talks_and_what_is_wrong";
     let Some((lab, browser)) = start(test, 3) else { return };
     let mut daemons = members(&lab, 3);

@@ -16,7 +16,7 @@ mod steps;
 
 use std::{env, time::SystemTime};
 
-use netdb_tests::effort::few_or_many;
+use netdb_tests::{blocking::use_fast_detection, effort::few_or_many};
 
 use self::{
     site::Site,
@@ -30,6 +30,7 @@ const SEED: u64 = 1;
 
 /// Takes the steps, and looks at the laws after each few and after the last.
 fn run(test: &str, told: &str, steps: &[Step], at_once: usize) {
+    use_fast_detection();
     let Some(mut site) = Site::new(test) else { return };
     site.log(told);
     for (nth, step) in (1..).zip(steps) {

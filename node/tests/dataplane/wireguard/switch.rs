@@ -2,7 +2,7 @@
 
 use std::{net::UdpSocket, path::Path};
 
-use netdb_tests::ping::gap_during;
+use netdb_tests::{blocking::use_fast_detection, ping::gap_during};
 use netnode_api::{
     networks::CreateNetwork,
     node::MemberState,
@@ -54,6 +54,7 @@ fn without_last(daemons: &mut [Daemon]) {
 
 #[test]
 fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
+    use_fast_detection();
     let test = "a_running_cluster_is_switched_on_and_off_and_keeps_its_connections";
     let Some(lab) = lab(test, 3) else { return };
     let mut daemons = members_with(&lab, &[ANYWHERE; 3]);
@@ -110,9 +111,8 @@ fn a_host_that_cannot_have_a_link_is_named_before_anything_changes() {
         if has_wireguard(&lab) { "UDP port 7941 is taken" } else { "the kernel has no WireGuard" };
     let _taken = inside(&lab.hosts[0].namespace, || UdpSocket::bind("0.0.0.0:7941").unwrap());
     let founder = Daemon::anywhere(&lab.hosts[0].namespace, "founder");
-    let done =
-        inside(&lab.hosts[0].namespace, || founder.command(&["init", "--wireguard"]).status());
-    assert!(!done.unwrap().success() && founder.log().contains(why), "{}", founder.log());
+    let done = founder.netnode(&["init", "--wireguard"]);
+    assert!(done.code != Some(0) && done.stderr.contains(why), "{done:?}");
     assert!(!founder.state("").exists() && !has_link(&lab.hosts[0].namespace));
 
     let daemons =

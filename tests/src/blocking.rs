@@ -1,0 +1,152 @@
+//! A [`Node`] for tests that are not async, with a temporary directory of its own.
+//!
+//! Every error fails the test, and a failed test prints the node's log.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "an error fails the test")]
+
+use std::{
+    cell::Cell,
+    net::SocketAddr,
+    ops::{Deref, DerefMut},
+    path::PathBuf,
+    process::{Command, ExitStatus},
+    thread,
+    time::Duration,
+};
+
+use netnode_api::client::ClientError;
+use tempfile::TempDir;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::{
+    binaries::Binaries,
+    command::Ended,
+    hosts::Host,
+    node::{FAST_DETECTION, Node},
+    wait::{PATIENCE, poll},
+};
+
+/// The pause between two checks of [`until`].
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+thread_local! {
+    /// The flags of the nodes that the test on this thread creates.
+    static FLAGS: Cell<&'static [&'static str]> = const { Cell::new(&[]) };
+}
+
+/// Has the nodes of this test detect failures within seconds. Call it first in a test that waits for a failure.
+pub fn use_fast_detection() {
+    FLAGS.set(FAST_DETECTION);
+}
+
+/// A node whose methods block.
+#[derive(Debug)]
+pub struct BlockingNode {
+    node: Node,
+    runtime: Runtime,
+    // Last, because the files are removed after the process has ended.
+    directory: TempDir,
+}
+
+impl BlockingNode {
+    /// A node on this host, or on the loopback; nothing is started yet.
+    pub fn new(binaries: Binaries, name: &str, address: SocketAddr, host: Option<Host>) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let mut node = Node::new(binaries, directory.path(), name, address, FLAGS.get());
+        node.set_state_dir(directory.path().join("state"));
+        if let Some(host) = host {
+            node = node.on(host);
+        }
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        Self { node, runtime, directory }
+    }
+
+    /// A path in its temporary directory. The state directory is `state`.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Waits for the response to a request of the control API.
+    pub fn ask<T>(
+        &self,
+        request: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        self.runtime.block_on(request)
+    }
+
+    /// Runs a command of netnode that ends by itself.
+    pub fn netnode(&self, words: &[&str]) -> Ended {
+        self.runtime.block_on(self.node.netnode(words)).unwrap()
+    }
+
+    /// Runs a command of netnode that must succeed; returns its output.
+    pub fn once(&self, words: &[&str]) -> String {
+        self.netnode(words).succeeded().unwrap().stdout.trim().to_owned()
+    }
+
+    /// Starts the process by a command that [`Node::command`] returned, and waits until it answers.
+    pub fn start_by(&mut self, command: Command) {
+        self.node.spawn_logged(command).unwrap();
+        self.wait_started();
+    }
+
+    /// Waits until the process answers.
+    pub fn wait_started(&mut self) {
+        self.runtime.block_on(self.node.wait_started()).unwrap();
+    }
+
+    /// The ID of the running process.
+    pub fn pid(&self) -> u32 {
+        self.node.pid().unwrap()
+    }
+
+    /// Stops the process as a service manager does.
+    pub fn stop(&mut self) {
+        self.runtime.block_on(self.node.terminate()).unwrap();
+    }
+
+    /// Kills the process, if it runs.
+    pub fn kill(&mut self) {
+        if self.node.pid().is_some() {
+            self.node.kill().unwrap();
+        }
+    }
+
+    /// Waits until the process has ended by itself.
+    pub fn ended(&mut self) -> ExitStatus {
+        self.runtime.block_on(self.node.wait_end()).unwrap()
+    }
+}
+
+impl Deref for BlockingNode {
+    type Target = Node;
+
+    fn deref(&self) -> &Node {
+        &self.node
+    }
+}
+
+impl DerefMut for BlockingNode {
+    fn deref_mut(&mut self) -> &mut Node {
+        &mut self.node
+    }
+}
+
+impl Drop for BlockingNode {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!("--- the log of {} ---\n{}", self.name(), self.log());
+        }
+    }
+}
+
+/// Waits for a state.
+#[track_caller]
+pub fn until(what: &str, reached: impl FnMut() -> bool) {
+    within(PATIENCE, POLL_INTERVAL, what, reached);
+}
+
+/// Waits for a state, with another limit and another pause between two checks.
+#[track_caller]
+pub fn within(limit: Duration, pause: Duration, what: &str, reached: impl FnMut() -> bool) {
+    poll(limit, pause, what, reached).unwrap();
+}
