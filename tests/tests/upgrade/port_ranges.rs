@@ -1,4 +1,4 @@
-//! Ranges of ports, which released programs don't know: a host that goes back starts, and ranges of services stay.
+//! Ranges of ports, which releases before 220cd37 don't know: a host that goes back starts, and ranges of services stay.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{
@@ -12,6 +12,8 @@ use crate::{
     site::{FLAGS, NETWORK, Releases},
 };
 
+/// The first version of the protocol whose hosts know ranges.
+const RANGES_SINCE: u8 = 4;
 const RANGE: &str = "30000-39999:30000-39999/udp";
 
 #[test]
@@ -36,10 +38,16 @@ async fn go_back(Releases { released, current }: Releases) -> Result<()> {
 
     replace(old, released).await?;
     shows(old, "endpoint ls --json", "5060:5060/tcp").await?;
-    let conflict = format!("only the first port of {RANGE} is open on host {}", old.name());
-    shows(new, "service ls --json", &conflict).await?;
-    let refused = say(new, "service update turn --publish-add 80-89:80-89").await.unwrap_err();
-    ensure!(refused.to_string().contains("upgrade netnode there"), "{refused}");
+    // The first release knows no versions.
+    if old.client().upgrade().await.is_ok_and(|told| told.speaks >= RANGES_SINCE) {
+        shows(old, "service inspect turn", RANGE).await?;
+        shows(old, "endpoint ls --json", "10000-20000:10000-20000/udp").await?;
+    } else {
+        let conflict = format!("only the first port of {RANGE} is open on host {}", old.name());
+        shows(new, "service ls --json", &conflict).await?;
+        let refused = say(new, "service update turn --publish-add 80-89:80-89").await.unwrap_err();
+        ensure!(refused.to_string().contains("upgrade netnode there"), "{refused}");
+    }
     say(old, "service update turn --label-add changed=there").await?;
     shows(new, "service inspect turn", "changed=there").await?;
 

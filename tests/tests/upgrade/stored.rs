@@ -42,6 +42,11 @@ fn the_state_of_ede4904_at_protocol_3_opens_whole() {
     opens_whole("the_state_of_ede4904_at_protocol_3_opens_whole", state);
 }
 
+#[test]
+fn the_state_of_220cd37_opens_whole() {
+    opens_whole("the_state_of_220cd37_opens_whole", include_bytes!("state-220cd37.tar.gz"));
+}
+
 fn opens_whole(test: &str, state: &[u8]) {
     if let Err(why) = set_apart() {
         return left_out(test, &why);

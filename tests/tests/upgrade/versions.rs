@@ -25,14 +25,16 @@ const HELD: Duration = Duration::from_secs(90);
 /// Hosts that have the current release say which ones have not.
 pub(crate) async fn check(site: &Site) {
     let hosts = || site.cluster.nodes.iter().zip(site.is_new);
-    let old: Vec<&str> = hosts().filter(|(_, new)| !new).map(|(node, _)| node.name()).collect();
+    let is_behind = |is_new: bool| !is_new && site.protocol.1 < NEXT;
+    let old = hosts().filter(|(_, new)| is_behind(*new));
+    let old: Vec<&str> = old.map(|(node, _)| node.name()).collect();
     for (node, _) in hosts().filter(|(_, new)| *new) {
         until(&format!("{} names the hosts that are behind", node.name()), async || {
             let told = node.client().upgrade().await?;
             let mut behind: Vec<_> = told.behind.iter().filter_map(|b| b.name.as_deref()).collect();
             behind.sort_unstable();
-            let waits = told.moves_in_ms.is_none();
-            ensure!(behind == old && waits != old.is_empty(), "{told:?}");
+            let will_move = old.is_empty() && site.protocol.0 < NEXT;
+            ensure!(behind == old && told.moves_in_ms.is_some() == will_move, "{told:?}");
             ensure!((told.protocol, told.speaks) == (site.protocol.0, NEXT), "{told:?}");
             Ok(())
         })
@@ -77,6 +79,10 @@ pub(crate) async fn finish(site: &mut Site) {
         follows(node, NEXT).await;
     }
     uses::all(site, 0, 1, HOSTS).await;
+    if site.protocol.1 == NEXT {
+        // The released programs speak this version too, so no host can be left out.
+        return site.check().await;
+    }
     let (old, new) = (site.binaries(false), site.binaries(true));
     let late = &mut site.cluster.nodes[LATE];
     late.terminate().await.unwrap();
