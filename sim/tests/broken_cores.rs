@@ -170,8 +170,11 @@ fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
         .args(["build", "--offline", "--quiet", "--package", COPY])
         .args(release.then_some("--release"))
         .env("CARGO_TARGET_DIR", profile.parent().expect("profiles are in a directory"))
-        // It runs for seconds, and an optimised build would take minutes.
-        .env("CARGO_PROFILE_DEV_OPT_LEVEL", "0")
+        // It runs for seconds, and optimised cores would take minutes to build. Dependencies keep their settings.
+        .args(
+            ["netdb-core", "netdb-gossip-core"]
+                .map(|core| format!("--config=profile.dev.package.{core}.opt-level=0")),
+        )
         .current_dir(&tree)
         .output()
         .expect("cargo starts");

@@ -91,7 +91,7 @@ fn package(value: &Value) -> Package {
     Package { name: text(&value["name"]), folder: folder.to_owned(), uses }
 }
 
-fn cargo(args: &[&str]) -> String {
+pub(crate) fn cargo(args: &[&str]) -> String {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo).args(args).current_dir(root()).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);

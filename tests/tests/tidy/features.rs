@@ -1,36 +1,35 @@
-//! What `cargo xtask` and the programs that it builds both depend on has the same features in both, and is compiled once.
+//! Every dependency has the same features for xtask, for the programs and for the tests, so it is compiled once.
 
-use std::{collections::BTreeMap, env, process::Command};
+use std::collections::BTreeSet;
 
-use crate::tree::{none, root};
+use crate::{directions::cargo, tree::none};
 
 #[test]
-fn xtask_and_netnode_share_what_is_compiled() {
-    let (xtask, netnode) = (features(&["xtask"]), features(&["netnode", "netnode-cli"]));
-    let shared = xtask.iter().filter_map(|(name, of)| Some((name, of, netnode.get(name)?)));
-    let differ = shared.filter(|(_, xtask, netnode)| xtask != netnode);
-    let offences: Vec<String> = differ
-        .map(|(name, xtask, netnode)| {
-            format!(
-                "{name} has the features [{xtask}] for xtask and [{netnode}] for netnode: name what is missing in \
-                 xtask/Cargo.toml or node/Cargo.toml"
-            )
-        })
-        .collect();
+fn xtask_the_programs_and_the_tests_share_one_build() {
+    let tests = features("--workspace", "normal,build,dev");
+    let mut offences = Vec::new();
+    for (build, packages) in [("xtask", "--package=xtask"), ("the programs", "--workspace")] {
+        for line in features(packages, "normal,build").difference(&tests) {
+            let name = line.split_inclusive('[').next().unwrap();
+            let of_tests: Vec<_> = tests.iter().filter(|other| other.starts_with(name)).collect();
+            offences.push(format!(
+                "{line} for {build}, but {of_tests:?} for the tests: add the missing features to xtask/Cargo.toml"
+            ));
+        }
+    }
     none(&offences);
 }
 
-/// The features of each dependency when just these packages are built.
-fn features(packages: &[&str]) -> BTreeMap<String, String> {
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap());
-    cargo.args(["tree", "--locked", "--edges", "normal,build", "--prefix", "none", "--no-dedupe"]);
-    cargo.args(["--format", "{p}|{f}"]).current_dir(root());
-    for package in packages {
-        cargo.args(["--package", package]);
-    }
-    let output = cargo.output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let text = String::from_utf8(output.stdout).unwrap();
-    let of_line = |line: &str| line.split_once('|').map(|(name, of)| (name.into(), of.into()));
-    text.lines().filter_map(of_line).collect()
+/// A line for each dependency of these packages, with its features.
+fn features(packages: &str, edges: &str) -> BTreeSet<String> {
+    let tree = cargo(&[
+        "tree",
+        "--locked",
+        packages,
+        "--edges",
+        edges,
+        "--prefix=none",
+        "--format={p} [{f}]",
+    ]);
+    tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
