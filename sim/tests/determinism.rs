@@ -69,7 +69,8 @@ fn every_scenario_has_one_trace_in_two_processes() {
             scope.spawn(|| {
                 while let Some(name) = next(&waiting) {
                     let arguments = ["--scenario", name, "--nodes", "5", "--seed", "5"];
-                    let (one, other) = (run(&arguments).1, run(&arguments).1);
+                    let ((passed, one), (_, other)) = (run(&arguments), run(&arguments));
+                    assert!(passed, "{name}: {one}");
                     assert!(one["events"].as_u64().is_some_and(|events| events > 1_000), "{name}");
                     assert_eq!(one, other, "{name}");
                 }
