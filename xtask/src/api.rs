@@ -3,6 +3,8 @@
 //! It reads rustdoc's JSON, whose format is not stable: a new compiler may need another version of
 //! `public-api`. Must never write a file: a person has to see the change and explain it.
 
+mod exhaustive;
+
 use std::{
     collections::BTreeSet,
     fmt::Write as _,
@@ -12,17 +14,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use clap::Args;
 
 use crate::{
-    lanes::{Lane, Verdict},
+    lanes::{Lane, Size, Verdict},
     shell::{Shell, cargo, root, target_dir},
 };
 
 /// The lane of CI.
 pub(crate) const LANE: Lane = Lane {
     name: "api",
-    about: "what is public in the libraries is what docs/api.txt lists",
+    size: Size::Ci,
+    about: "the documentation builds without a warning, and the public API is compatible with the last release",
     limit: LIMIT,
     run: |shell| check(shell).map(|()| Verdict::Passed),
 };
@@ -34,38 +38,74 @@ const HEAD: &str = "\
 Everything public in the libraries. Written by `cargo xtask api > docs/api.txt`, checked by CI: a line that
 goes or changes breaks somebody's program. Left out is what derives and blanket implementations add.
 ";
+const EXHAUSTIVE: &str = "xtask/released-types.txt";
+const EXHAUSTIVE_HEAD: &str = "\
+# The exhaustive public types of the latest release, with their fields and variants. CI fails if one of them changes.
+# Regenerate this file only for a release: `cargo xtask api --exhaustive > xtask/released-types.txt`.
+";
 const LIMIT: Duration = Duration::from_mins(20);
 
-/// Prints the list.
-pub(crate) fn run() -> Result<ExitCode> {
-    let shell = Shell::new(LANE.name, Instant::now() + LIMIT, false).aside();
-    print!("{}", list(&shell)?);
+#[derive(Args)]
+pub(crate) struct Options {
+    /// List the exhaustive types instead, as xtask/released-types.txt does
+    #[arg(long)]
+    exhaustive: bool,
+}
+
+/// The public API of the libraries.
+struct Api {
+    items: String,
+    exhaustive: BTreeSet<String>,
+}
+
+/// Prints a list.
+pub(crate) fn run(options: &Options) -> Result<ExitCode> {
+    let api = current(&Shell::new(LANE.name, Instant::now() + LIMIT, false).aside())?;
+    if options.exhaustive {
+        println!("{EXHAUSTIVE_HEAD}{}", Vec::from_iter(api.exhaustive).join("\n"));
+    } else {
+        print!("{}", api.items);
+    }
     Ok(ExitCode::SUCCESS)
 }
 
 fn check(shell: &Shell) -> Result<()> {
-    let kept = fs::read_to_string(root().join(LIST)).with_context(|| format!("reading {LIST}"))?;
-    let is = list(shell)?;
-    if kept == is {
-        return Ok(());
-    }
-    print!("{}", changes(&kept, &is));
-    bail!("{LIST} lists something else: if that is meant, `cargo xtask api > {LIST}`")
+    let file =
+        |path| fs::read_to_string(root().join(path)).with_context(|| format!("reading {path}"));
+    let (listed, api) = (file(LIST)?, current(shell)?);
+    let released = file(EXHAUSTIVE)?;
+    // A failed `cargo xtask api --exhaustive > FILE` leaves an empty file, with which every change would pass.
+    ensure!(released.contains('{'), "{EXHAUSTIVE} lists no type: restore it with `git checkout`");
+    let breaks = exhaustive::breaks(&released, &api.exhaustive);
+    ensure!(
+        breaks.is_empty(),
+        "a released exhaustive type has changed, so programs that construct or match it no longer compile. Put the new \
+         field or variant into a private or `#[non_exhaustive]` type.\n{}",
+        breaks.join("\n")
+    );
+    print!("{}", changes(&listed, &api.items));
+    ensure!(
+        listed == api.items,
+        "{LIST} lists something else: if that is meant, `cargo xtask api > {LIST}`"
+    );
+    Ok(())
 }
 
-fn list(shell: &Shell) -> Result<String> {
-    // The same packages and features as in the lane `docs`, so that nothing is built for this alone.
+fn current(shell: &Shell) -> Result<Api> {
+    // Rustdoc's lints don't depend on the output format, so this run checks the documentation of all packages too.
     let mut doc = cargo(["doc", "--no-deps", "--workspace"]);
     doc.env("RUSTDOC", root().join("xtask/rustdoc-json"));
-    shell.run(doc.env("RUSTDOCFLAGS", "-Z unstable-options --output-format json"))?;
-    let mut list = HEAD.to_owned();
+    shell.run(doc.env("RUSTDOCFLAGS", "-D warnings -Z unstable-options --output-format json"))?;
+    let mut api = Api { items: HEAD.to_owned(), exhaustive: BTreeSet::new() };
     for library in LIBRARIES {
         let json = target_dir().join("doc").join(library.replace('-', "_")).with_extension("json");
         let items =
             read(&json).with_context(|| format!("reading what rustdoc says of {library}"))?;
-        write!(list, "\n# {library}\n\n{items}")?;
+        write!(api.items, "\n# {library}\n\n{items}")?;
+        api.exhaustive
+            .extend(exhaustive::list(library, &serde_json::from_slice(&fs::read(json)?)?));
     }
-    Ok(list)
+    Ok(api)
 }
 
 fn read(json: &Path) -> Result<String> {

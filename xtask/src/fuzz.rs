@@ -20,16 +20,17 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use crate::{
-    lanes::{Lane, Verdict, refuse_unknown},
+    lanes::{Lane, Size, Verdict, refuse_unknown},
     shell::{Shell, cargo, root, target_dir},
     tools,
 };
 use report::Row;
 
-/// The lane of CI. Where fuzzing is impossible it fails, and is not skipped.
+/// The lane. Where fuzzing is impossible it fails, and is not skipped.
 pub(crate) const LANE: Lane = Lane {
     name: "fuzz",
-    about: "hostile bytes: every fuzz target is linted, built and run for a moment",
+    size: Size::Long,
+    about: "hostile bytes: every fuzz target is built and run",
     limit: Duration::from_mins(30),
     run: |shell| {
         // A short run uses a fixed seed, so that an unrelated change never fails by chance, and the
@@ -39,7 +40,6 @@ pub(crate) const LANE: Lane = Lane {
         } else {
             Search { time: SHORT, seed: Some(1), thorough: false }
         };
-        lint(shell)?;
         let rows = all(shell, &targets()?, &search)?;
         print!("{}", report::table(&rows));
         match rows.iter().filter(|row| !row.is_clean()).count() {
@@ -53,13 +53,13 @@ pub(crate) const LANE: Lane = Lane {
 const BUILD_LIMIT: Duration = Duration::from_mins(40);
 /// The additional time that a target may take to start and end.
 const GRACE: Duration = Duration::from_mins(2);
-/// The default time of each target, also in CI.
+/// The default time of each target.
 const SHORT: Duration = Duration::from_secs(5);
 /// The time in a long run, before a release.
 const LONG: Duration = Duration::from_mins(5);
 
 /// The feature that enables the targets: without it they are not built, and need no C++ compiler.
-const FEATURE: &str = "netdb-fuzz/libfuzzer";
+pub(crate) const FEATURE: &str = "netdb-fuzz/libfuzzer";
 
 /// The longest time for one input, in seconds; a longer one is a finding.
 const TIMEOUT_S: u32 = 20;
@@ -171,14 +171,6 @@ fn chosen(targets: Vec<Target>, only: &[String]) -> Result<Vec<Target>> {
     Ok(targets.into_iter().filter(wanted).collect())
 }
 
-/// Other lints skip the targets, because they are only built with libFuzzer.
-fn lint(shell: &Shell) -> Result<()> {
-    tools::cpp()?;
-    tools::component(shell, "clippy", "clippy")?;
-    let clippy = ["clippy", "--workspace", "--bins", "--features", FEATURE, "--", "-D", "warnings"];
-    shell.run(&mut cargo(clippy))
-}
-
 /// Builds the targets and runs them in parallel, one per core.
 fn all(shell: &Shell, targets: &[Target], search: &Search) -> Result<Vec<Row>> {
     let built = if search.thorough { build(shell, targets)? } else { build_soon(shell, targets)? };
@@ -215,7 +207,7 @@ fn build(shell: &Shell, targets: &[Target]) -> Result<PathBuf> {
 }
 
 /// Builds the targets for a short search: uses the compiler and the dependencies of all other lanes, so
-/// that only our own crates are built, without optimisation.
+/// that only our own crates are built.
 fn build_soon(shell: &Shell, targets: &[Target]) -> Result<PathBuf> {
     tools::cpp()?;
     let mut build = cargo(["build", "--workspace", "--features", FEATURE]);
@@ -223,7 +215,7 @@ fn build_soon(shell: &Shell, targets: &[Target]) -> Result<PathBuf> {
         build.args(["--bin", &target.name]);
     }
     build.env("RUSTC_WORKSPACE_WRAPPER", root().join("fuzz/covered"));
-    shell.run(build.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0"))?;
+    shell.run(&mut build)?;
     Ok(target_dir().join("debug"))
 }
 

@@ -1,14 +1,18 @@
 //! Lanes: named groups of commands that run one after another, with all results in one table.
 //!
-//! A failed lane must never stop those after it, and a skipped lane must never look like a passed one.
+//! A failed test must never stop the lanes after it, and a skipped lane must never look like a passed one.
 
-pub(crate) mod checks;
-pub(crate) mod newest;
+mod checks;
+mod newest;
+mod nextest;
 pub(crate) mod package;
-pub(crate) mod suites;
-pub(crate) mod upgrade;
+mod simulator;
+mod suites;
+mod upgrade;
+mod vm;
 
 use std::{
+    collections::BTreeMap,
     process::ExitCode,
     time::{Duration, Instant},
 };
@@ -17,7 +21,35 @@ use anyhow::{Result, bail};
 use clap::Args;
 use netdb_tests::skips::LEFT_TO_VM;
 
-use crate::shell::Shell;
+use crate::{api, fuzz, shell::Shell, soak};
+
+/// Every lane, in the order in which they run.
+const ALL: &[Lane] = &[
+    suites::BUILD,
+    suites::TIDY,
+    suites::UNIT,
+    suites::DOCTEST,
+    suites::DAEMON,
+    suites::SAMPLE,
+    checks::FORMAT,
+    checks::DENY,
+    checks::CLIPPY,
+    api::LANE,
+    suites::DATAPLANE,
+    suites::END_TO_END,
+    suites::ENGINES,
+    vm::LANE,
+    upgrade::LANE,
+    simulator::SWEEP,
+    simulator::MUTANTS,
+    package::LANE,
+    soak::LANE,
+    fuzz::LANE,
+    newest::LANE,
+];
+
+/// The most tests that a note names, of those that were skipped for one reason.
+const MAX_NAMED: usize = 5;
 
 /// The factor for a lane's time limit in a long run.
 const LONG_FACTOR: u32 = 8;
@@ -31,7 +63,7 @@ pub(crate) struct Options {
     /// Run only this lane (may be given several times)
     #[arg(long = "lane", value_name = "NAME")]
     only: Vec<String>,
-    /// More cases, seeds and nodes: the run before a release
+    /// Run every lane, with more cases, seeds and nodes: the run before a release
     #[arg(long)]
     long: bool,
     /// Name the lanes and what they do, and run nothing
@@ -39,17 +71,21 @@ pub(crate) struct Options {
     list: bool,
 }
 
-impl Options {
-    /// Whether to include lanes that only long runs have by default: in a long run, a list, or when
-    /// lanes are named.
-    pub(crate) fn with_long_lanes(&self) -> bool {
-        self.long || self.list || !self.only.is_empty()
-    }
+/// The smallest run that includes a lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Size {
+    /// `cargo xtask test`.
+    Quick,
+    /// `cargo xtask ci`, which CI runs after the quick lanes.
+    Ci,
+    /// `cargo xtask test --long`.
+    Long,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Lane {
     pub(crate) name: &'static str,
+    pub(crate) size: Size,
     pub(crate) about: &'static str,
     /// The time limit: a lane that still runs then hangs, and has failed.
     pub(crate) limit: Duration,
@@ -71,19 +107,28 @@ struct Row {
     notes: Vec<String>,
 }
 
-/// Runs the chosen lanes and prints the table.
+/// Runs the lanes of one size, or those that the options name, and prints the table.
 ///
-/// With `must`, a skipped lane counts as failed.
-pub(crate) fn run(lanes: &[Lane], options: &Options, must: bool) -> Result<ExitCode> {
+/// In CI a skipped lane counts as failed.
+pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
     if options.list {
-        for lane in lanes {
-            println!("{:<8} {}", lane.name, lane.about);
+        for lane in ALL {
+            let size = format!("{:?}", lane.size).to_lowercase();
+            println!("{:<10} {size:<6} {}", lane.name, lane.about);
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let chosen = chosen(lanes, &options.only)?;
-    let _ahead = suites::ahead(&chosen, options.long);
-    let rows: Vec<Row> = chosen.into_iter().map(|lane| one(lane, options.long)).collect();
+    let mut rows = Vec::new();
+    for lane in chosen(ALL, size, options)? {
+        let row = one(lane, options.long);
+        // Every other lane would only repeat the compiler's errors.
+        let is_hopeless = lane.name == suites::BUILD.name && row.result == FAILED;
+        rows.push(row);
+        if is_hopeless {
+            break;
+        }
+    }
+    let must = size == Size::Ci;
     table(&rows);
     let failed = rows.iter().any(|row| is_failure(row, must));
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -93,12 +138,14 @@ fn is_failure(row: &Row, must: bool) -> bool {
     row.result == FAILED || must && row.result == SKIPPED
 }
 
-fn chosen<'a>(lanes: &'a [Lane], only: &[String]) -> Result<Vec<&'a Lane>> {
+fn chosen<'a>(lanes: &'a [Lane], size: Size, options: &Options) -> Result<Vec<&'a Lane>> {
+    let Options { only, long, .. } = options;
     refuse_unknown("lane", lanes.iter().map(|lane| lane.name), only)?;
-    Ok(lanes
-        .iter()
-        .filter(|lane| only.is_empty() || only.iter().any(|name| name == lane.name))
-        .collect())
+    let is_chosen = |lane: &&Lane| match only.as_slice() {
+        [] => *long || lane.size == size,
+        names => names.iter().any(|name| name == lane.name),
+    };
+    Ok(lanes.iter().filter(is_chosen).collect())
 }
 
 /// Fails if a name is unknown, and lists the known ones.
@@ -121,7 +168,7 @@ fn one(lane: &Lane, long: bool) -> Row {
     let shell = Shell::new(lane.name, started + limit, long);
     let verdict = (lane.run)(&shell);
     let took = started.elapsed();
-    let mut notes: Vec<String> = shell.skips().into_iter().map(note).collect();
+    let mut notes = notes(&shell.skips());
     let result = match verdict {
         Ok(Verdict::Passed) => "passed",
         Ok(Verdict::Skipped(why)) => {
@@ -140,9 +187,20 @@ fn one(lane: &Lane, long: bool) -> Row {
     Row { lane: lane.name, result, took, notes }
 }
 
-/// The note for a test that was skipped.
-fn note(skip: String) -> String {
-    if skip.starts_with(LEFT_TO_VM) { skip } else { format!("SKIPPED in it: {skip}") }
+/// One note for each reason why tests were skipped, from lines of the form `test: reason`.
+fn notes(skips: &[String]) -> Vec<String> {
+    let mut by_reason: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
+    for line in skips {
+        let elsewhere = line.strip_prefix(LEFT_TO_VM).map(|skip| (LEFT_TO_VM, skip));
+        let (label, skip) = elsewhere.unwrap_or(("SKIPPED in it: ", line));
+        let (test, reason) = skip.split_once(": ").unwrap_or((skip, "no reason was given"));
+        by_reason.entry((label, reason)).or_default().push(test);
+    }
+    let note = |((label, reason), tests): ((&str, &str), Vec<&str>)| match tests.len() {
+        ..=MAX_NAMED => format!("{label}{}: {reason}", tests.join(", ")),
+        count => format!("{label}{count} tests: {reason}"),
+    };
+    by_reason.into_iter().map(note).collect()
 }
 
 fn table(rows: &[Row]) {
@@ -158,10 +216,11 @@ fn table(rows: &[Row]) {
     }
     let count = |result| rows.iter().filter(|row| row.result == result).count();
     println!(
-        "\nlanes: {} passed, {} failed, {} skipped",
+        "\nlanes: {} passed, {} failed, {} skipped, in {:.1} minutes",
         count("passed"),
         count(FAILED),
-        count(SKIPPED)
+        count(SKIPPED),
+        rows.iter().map(|row| row.took).sum::<Duration>().as_secs_f64() / 60.0
     );
 }
 
@@ -169,30 +228,34 @@ fn table(rows: &[Row]) {
 mod tests {
     use super::*;
 
-    const fn lane(name: &'static str, run: fn(&Shell) -> Result<Verdict>) -> Lane {
-        Lane { name, about: "", limit: Duration::from_mins(1), run }
+    const fn lane(name: &'static str, size: Size, run: fn(&Shell) -> Result<Verdict>) -> Lane {
+        Lane { name, size, about: "", limit: Duration::from_mins(1), run }
     }
 
     const LANES: &[Lane] = &[
-        lane("fails", |_| bail!("broken")),
-        lane("lacks", |_| Ok(Verdict::Skipped("no such machine".into()))),
-        lane("leaves", |shell| {
+        lane("fails", Size::Quick, |_| bail!("broken")),
+        lane("lacks", Size::Ci, |_| Ok(Verdict::Skipped("no such machine".into()))),
+        lane("leaves", Size::Long, |shell| {
             let mut leaves = std::process::Command::new("sh");
             shell.run(leaves.args(["-c", "echo 'disk: no room' >> $NETDB_SKIPS"]))?;
             Ok(Verdict::Passed)
         }),
     ];
 
-    fn names(only: &[&str]) -> Result<Vec<&'static str>> {
+    fn names(size: Size, long: bool, only: &[&str]) -> Result<Vec<&'static str>> {
         let only: Vec<String> = only.iter().map(|name| (*name).to_owned()).collect();
-        Ok(chosen(LANES, &only)?.into_iter().map(|lane| lane.name).collect())
+        let options = Options { only, long, list: false };
+        Ok(chosen(LANES, size, &options)?.into_iter().map(|lane| lane.name).collect())
     }
 
     #[test]
-    fn all_run_unless_some_are_named() {
-        assert_eq!(names(&[]).unwrap(), ["fails", "lacks", "leaves"]);
-        assert_eq!(names(&["leaves", "fails"]).unwrap(), ["fails", "leaves"]);
-        let error = names(&["leaves", "nope"]).unwrap_err().to_string();
+    fn the_lanes_of_one_size_run_unless_some_are_named() {
+        assert_eq!(names(Size::Quick, false, &[]).unwrap(), ["fails"]);
+        assert_eq!(names(Size::Ci, false, &[]).unwrap(), ["lacks"]);
+        assert_eq!(names(Size::Quick, true, &[]).unwrap(), ["fails", "lacks", "leaves"]);
+        assert_eq!(names(Size::Quick, false, &["leaves", "fails"]).unwrap(), ["fails", "leaves"]);
+        assert_eq!(names(Size::Quick, true, &["lacks"]).unwrap(), ["lacks"]);
+        let error = names(Size::Quick, false, &["leaves", "nope"]).unwrap_err().to_string();
         assert!(error.contains("`nope`") && error.contains("fails, lacks, leaves"), "{error}");
     }
 
@@ -214,7 +277,18 @@ mod tests {
 
     #[test]
     fn tests_of_another_lane_are_not_called_skipped() {
-        let told = note(format!("{LEFT_TO_VM}a test: no VLANs"));
-        assert_eq!(told, "left to the lane vm: a test: no VLANs");
+        let told = notes(&[format!("{LEFT_TO_VM}a test: no VLANs")]);
+        assert_eq!(told, ["left to the lane vm: a test: no VLANs"]);
+    }
+
+    #[test]
+    fn many_tests_with_one_reason_make_one_note() {
+        let mut skips: Vec<String> =
+            (0..=MAX_NAMED).map(|n| format!("test {n}: not root")).collect();
+        skips.extend(["a: no dig".to_owned(), "b: no dig".to_owned()]);
+        assert_eq!(
+            notes(&skips),
+            ["SKIPPED in it: a, b: no dig", "SKIPPED in it: 6 tests: not root"]
+        );
     }
 }

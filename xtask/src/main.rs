@@ -20,6 +20,7 @@ mod tools;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use lanes::Size;
 
 #[derive(Parser)]
 #[command(
@@ -42,13 +43,13 @@ enum Command {
     Bench(bench::Options),
     /// Run a cluster of real nodes under writes, kills, restarts, pauses and key rotations
     Soak(soak::Options),
-    /// Run every test lane
+    /// Run the quick test lanes, or all lanes with --long
     Test(lanes::Options),
     /// Try every way in with hostile bytes; needs the nightly compiler
     Fuzz(fuzz::Options),
     /// List everything public in the libraries, as docs/api.txt does
-    Api,
-    /// Run what CI runs: format, lints, dependencies, documentation, every test lane, the public API, hostile bytes
+    Api(api::Options),
+    /// Run the lanes that CI adds to `test`: checks, the data plane, engines, the virtual machine, an upgrade
     Ci(lanes::Options),
 }
 
@@ -57,18 +58,11 @@ fn main() -> ExitCode {
         Command::Demo(options) => demo::run(&options),
         Command::Dist(options) => dist::run(&options),
         Command::Bench(options) => bench::run(&options),
-        Command::Api => api::run(),
+        Command::Api(options) => api::run(&options),
         Command::Fuzz(options) => fuzz::run(&options),
         Command::Soak(options) => soak::run(&options),
-        Command::Test(options) => {
-            let long = [lanes::newest::LANE, lanes::upgrade::LANE];
-            let long: &[_] = if options.with_long_lanes() { &long } else { &[] };
-            lanes::run(&[lanes::suites::LANES, long].concat(), &options, false)
-        }
-        Command::Ci(options) => {
-            let lanes = [lanes::checks::LANES, lanes::suites::LANES, &[api::LANE, fuzz::LANE]];
-            lanes::run(&lanes.concat(), &options, true)
-        }
+        Command::Test(options) => lanes::run(Size::Quick, &options),
+        Command::Ci(options) => lanes::run(Size::Ci, &options),
     };
     match outcome {
         Ok(code) => code,

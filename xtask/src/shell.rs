@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     env, fs,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     sync::mpsc::{RecvTimeoutError, sync_channel},
     thread,
     time::Instant,
@@ -82,26 +82,18 @@ impl Shell {
 
     /// Builds the programs of a cluster, and nothing else.
     pub(crate) fn build_nodes(&self) -> Result<Binaries> {
-        self.build(&[
-            "--package",
-            "netnode",
-            "--package",
-            "netnode-cli",
-            "--package",
-            "netnode-cni",
-        ])
+        self.build(&["--bin=netnode", "--bin=netdbctl", "--bin=netnode-cni"])
     }
 
-    /// Builds all programs and examples, for several lanes.
-    ///
-    /// Cargo unifies the features of everything that is built together. A lane that built less would
-    /// get some dependencies with other features, and everything on top of them would be built again.
+    /// Builds all programs, examples and tests.
     pub(crate) fn build_all(&self) -> Result<Binaries> {
-        self.build(&["--workspace", "--bins", "--examples"])
+        self.build(&["--bins", "--examples", "--tests"])
     }
 
+    /// Cargo unifies the features of the selected packages. With fewer than all, some dependencies would get other
+    /// features, and everything on top of them would be built a second time.
     fn build(&self, what: &[&str]) -> Result<Binaries> {
-        self.run(cargo(["build"]).args(what))?;
+        self.run(cargo(["build", "--workspace"]).args(what))?;
         Binaries::within(&target_dir().join("debug"))
     }
 }
@@ -112,31 +104,6 @@ pub(crate) fn own_program() -> Result<PathBuf> {
     let path = env::current_exe().context("finding this program")?;
     let former = path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
     Ok(former.unwrap_or(path))
-}
-
-/// A command in the background of the lanes, silent and with the lowest priority. It ends when this is
-/// dropped.
-pub(crate) struct Background(Child);
-
-impl Background {
-    /// Starts it from the root of the tree.
-    pub(crate) fn start(command: &Command) -> Result<Self> {
-        let mut nice = Command::new("nice");
-        nice.args(["-n", "19"]).arg(command.get_program()).args(command.get_args());
-        nice.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        let silent = nice.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Self(silent.current_dir(root()).spawn()?))
-    }
-}
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        if matches!(self.0.try_wait(), Ok(None)) {
-            end_with_descendants(self.0.id());
-            // It was just killed; this only reaps the process.
-            let _ = self.0.wait();
-        }
-    }
 }
 
 /// The cargo that runs us, so that a toolchain chosen with `+name` is kept.
@@ -244,15 +211,6 @@ mod tests {
         let error = shell.run(&mut hangs).unwrap_err().to_string();
         assert!(error.contains("time was up"), "{error}");
         await_sleepers("7654.25", 0);
-    }
-
-    #[test]
-    fn a_background_command_ends_with_its_children() {
-        let mut hangs = Command::new("sh");
-        let background = Background::start(hangs.args(["-c", "sleep 7654.75 & wait"])).unwrap();
-        await_sleepers("7654.75", 1);
-        drop(background);
-        await_sleepers("7654.75", 0);
     }
 
     fn await_sleepers(span: &str, count: usize) {

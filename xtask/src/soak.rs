@@ -17,13 +17,17 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use netdb_tests::{
-    address::Addresses, agreement::wait_agreed, binaries::Binaries, cluster::Cluster, node::Node,
+    address::Addresses,
+    agreement::wait_agreed,
+    binaries::Binaries,
+    cluster::Cluster,
+    node::{FAST_DETECTION, Node},
 };
 use rand_chacha::{ChaCha8Rng, rand_core::SeedableRng};
 
 use crate::{
     interrupt::unless_interrupted,
-    lanes::{Lane, Verdict},
+    lanes::{Lane, Size, Verdict},
     shell::Shell,
 };
 use faults::Faults;
@@ -66,6 +70,7 @@ pub(crate) struct Options {
 
 pub(crate) const LANE: Lane = Lane {
     name: "soak",
+    size: Size::Long,
     about: "25 real processes under writes, kills, restarts, pauses and key rotations",
     limit: Duration::from_mins(5),
     run: |shell| {
@@ -101,7 +106,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 
 async fn soak(binaries: Binaries, plan: &Plan) -> Result<ExitCode> {
     println!("{} nodes join, seed {}.", plan.nodes, plan.seed);
-    let mut cluster = Cluster::found(binaries, Addresses::apart(), FLAGS).await?;
+    let mut cluster =
+        Cluster::found(binaries, Addresses::apart(), &[FLAGS, FAST_DETECTION].concat()).await?;
     let result = stages(plan, &mut cluster).await;
     if result.is_err() {
         println!("\n{}", cluster.tails());

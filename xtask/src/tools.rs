@@ -21,6 +21,8 @@ use crate::shell::{Shell, cargo, root, target_dir, works};
 
 /// The version that `deny.toml` is written for.
 const CARGO_DENY: &str = "0.20.2";
+/// The version that is installed if there is none. `tests/nextest.toml` names the oldest that works.
+const CARGO_NEXTEST: &str = "0.9.143";
 /// The version that the build of `fuzz` relies on.
 const CARGO_FUZZ: &str = "0.13.2";
 /// The version that supports the package settings in `node/Cargo.toml`.
@@ -109,6 +111,23 @@ pub(crate) fn component(shell: &Shell, name: &str, command: &str) -> Result<()> 
 /// Installs `cargo deny`, in the version that the configuration is written for.
 pub(crate) fn cargo_deny(shell: &Shell) -> Result<()> {
     subcommand(shell, "deny", CARGO_DENY, &[])
+}
+
+/// Installs `cargo nextest`, unless any version is there.
+pub(crate) fn cargo_nextest(shell: &Shell) -> Result<()> {
+    if works(&mut cargo(["nextest", "--version"])) {
+        return Ok(());
+    }
+    println!(
+        "Building cargo-nextest, once. https://nexte.st has ready-made binaries, which save these minutes."
+    );
+    // Its updater would build a TLS library.
+    subcommand(
+        shell,
+        "nextest",
+        CARGO_NEXTEST,
+        &["--no-default-features", "--features=default-no-update"],
+    )
 }
 
 /// Installs `cargo fuzz`.
@@ -224,6 +243,12 @@ pub(crate) fn demo(shell: &Shell) -> Result<()> {
     let missing = lacking(&DEMO, &env::var_os("PATH").unwrap_or_default());
     ensure!(missing.is_empty(), "{}", to_type(&missing, root));
     Ok(())
+}
+
+/// The same for tests in network namespaces, which need root as well.
+pub(crate) fn namespaces(shell: &Shell) -> Result<()> {
+    ensure!(geteuid().is_root(), "network namespaces need root");
+    demo(shell)
 }
 
 /// The message about missing tools, with the command that installs them.

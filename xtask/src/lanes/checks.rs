@@ -1,51 +1,45 @@
-//! The lanes that check the tree without running it: format, lints, dependencies, documentation.
+//! The lanes that check the tree without running it: format, lints and dependencies.
 
 use std::time::Duration;
 
-use super::{Lane, Verdict};
-use crate::{advisories, shell::cargo, tools};
+use super::{Lane, Size, Verdict};
+use crate::{advisories, fuzz, shell::cargo, tools};
 
-/// The fastest first.
-pub(crate) const LANES: &[Lane] = &[
-    Lane {
-        name: "format",
-        about: "rustfmt agrees with every file",
-        limit: Duration::from_mins(5),
-        run: |shell| {
-            tools::component(shell, "rustfmt", "fmt")?;
-            shell.run(&mut cargo(["fmt", "--all", "--check"]))?;
-            Ok(Verdict::Passed)
-        },
+pub(super) const FORMAT: Lane = Lane {
+    name: "format",
+    size: Size::Ci,
+    about: "rustfmt agrees with every file",
+    limit: Duration::from_mins(5),
+    run: |shell| {
+        tools::component(shell, "rustfmt", "fmt")?;
+        shell.run(&mut cargo(["fmt", "--all", "--check"]))?;
+        Ok(Verdict::Passed)
     },
-    Lane {
-        name: "deny",
-        about: "licences, advisories, duplicate versions and sources of dependencies",
-        limit: Duration::from_mins(20),
-        run: |shell| {
-            tools::cargo_deny(shell)?;
-            advisories::check(shell)?;
-            Ok(Verdict::Passed)
-        },
+};
+
+pub(super) const DENY: Lane = Lane {
+    name: "deny",
+    size: Size::Ci,
+    about: "licences, advisories, duplicate versions and sources of dependencies",
+    limit: Duration::from_mins(20),
+    run: |shell| {
+        tools::cargo_deny(shell)?;
+        advisories::check(shell)?;
+        Ok(Verdict::Passed)
     },
-    Lane {
-        name: "clippy",
-        about: "no lint speaks up, warnings included",
-        limit: Duration::from_mins(20),
-        run: |shell| {
-            tools::component(shell, "clippy", "clippy")?;
-            let clippy = ["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"];
-            shell.run(&mut cargo(clippy))?;
-            Ok(Verdict::Passed)
-        },
+};
+
+pub(super) const CLIPPY: Lane = Lane {
+    name: "clippy",
+    size: Size::Ci,
+    about: "clippy has no warning, also for tests, benchmarks and fuzz targets",
+    limit: Duration::from_mins(20),
+    run: |shell| {
+        tools::cpp()?;
+        tools::component(shell, "clippy", "clippy")?;
+        let mut clippy =
+            cargo(["clippy", "--workspace", "--all-targets", "--features", fuzz::FEATURE]);
+        shell.run(clippy.args(["--", "-D", "warnings"]))?;
+        Ok(Verdict::Passed)
     },
-    Lane {
-        name: "docs",
-        about: "the documentation builds without a warning",
-        limit: Duration::from_mins(15),
-        run: |shell| {
-            let mut doc = cargo(["doc", "--no-deps", "--workspace"]);
-            shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
-            Ok(Verdict::Passed)
-        },
-    },
-];
+};

@@ -13,12 +13,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Lane, Verdict};
+use super::{Lane, Size, Verdict};
 use crate::shell::{Shell, cargo, root, target_dir};
 
 pub(crate) const LANE: Lane = Lane {
     name: "newest",
-    about: "each package by itself, with the newest dependencies that the manifests allow (only in a long run)",
+    size: Size::Long,
+    about: "each package by itself, with the newest dependencies that the manifests allow",
     limit: Duration::from_mins(30),
     run: |shell| {
         let folder = target_dir().join("newest");

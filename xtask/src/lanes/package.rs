@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use netdb_tests::{wait::until, web};
 use nix::unistd::geteuid;
 
-use super::{Lane, Verdict};
+use super::{Lane, Size, Verdict};
 use crate::{
     dist,
     shell::{Shell, own_program},
@@ -26,6 +26,7 @@ use debian::Debian;
 
 pub(crate) const LANE: Lane = Lane {
     name: "package",
+    size: Size::Long,
     about: "the package on a Debian of its own: installed, used, upgraded under requests, removed, purged",
     limit: Duration::from_mins(10),
     run,

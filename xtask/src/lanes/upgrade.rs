@@ -1,7 +1,5 @@
-//! A lane of long runs: upgrades a cluster of each released version host by host, and downgrades it
-//! again.
-//!
-//! Must never be part of CI: building the released programs would take as long as everything else.
+//! The lane that upgrades a cluster of a released version host by host, and downgrades it again: the latest release in
+//! CI, and all releases in a long run.
 
 use std::{
     env, fs,
@@ -13,16 +11,18 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use netdb_tests::binaries::Binaries;
 
-use super::{Lane, Verdict};
+use super::{Lane, Size, Verdict, nextest};
 use crate::{
     shell::{Shell, cargo, root, target_dir},
     tools,
 };
 
-/// The test file that this lane runs.
-const TEST: &str = "upgrade";
-/// The commits that count as released versions, and whether the cluster first moves to their last version of the protocol.
-const RUNS: [(&str, bool); 3] = [("2d38d57", false), ("ede4904", false), ("ede4904", true)];
+/// The tests that need released programs.
+const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
+/// The commits that count as released versions, the latest first, and whether the cluster first moves to their last
+/// version of the protocol.
+const RUNS: [(&str, bool); 4] =
+    [("220cd37", false), ("ede4904", false), ("ede4904", true), ("2d38d57", false)];
 /// The environment variable with a directory of a netnode and netdbctl: for the test, and for this lane in place of all
 /// released ones.
 const NAMED: &str = "NETDB_RELEASED";
@@ -32,19 +32,28 @@ const FINISHED: &str = "NETDB_RELEASED_FINISHED";
 const PACKED_BESIDE: &str = "../shared/releases";
 
 pub(crate) const LANE: Lane = Lane {
-    name: TEST,
-    about: "clusters of each released version are upgraded host by host and taken back, in use (only in a long run)",
+    name: "upgrade",
+    size: Size::Ci,
+    about: "a cluster of the latest release is upgraded host by host and taken back, in use; in a long run, of each release",
     // The time limit includes the builds of the released versions.
     limit: Duration::from_mins(90),
     run: |shell| {
+        if let Err(why) = tools::namespaces(shell) {
+            return Ok(Verdict::Skipped(format!("{why:#}")));
+        }
         tools::clients(shell);
-        shell.build_all()?;
-        let test = || cargo(["test", "--workspace", "--test", TEST, "--", "--nocapture"]);
+        let test = || -> Result<Command> {
+            let mut test = nextest::command(shell, TESTS)?;
+            test.arg("--success-output=immediate");
+            Ok(test)
+        };
         if let Some(named) = env::var_os(NAMED) {
-            shell.run(test().env(NAMED, path::absolute(named)?))?;
+            shell.run(test()?.env(NAMED, path::absolute(named)?))?;
             return Ok(Verdict::Passed);
         }
-        for (commit, is_finished) in RUNS {
+        for (commit, is_finished) in
+            RUNS.into_iter().take(if shell.long() { RUNS.len() } else { 1 })
+        {
             let folder = match released(shell, commit) {
                 Ok(folder) => folder,
                 Err(why) => return Ok(Verdict::Skipped(lacking(commit, &why))),
@@ -53,7 +62,7 @@ pub(crate) const LANE: Lane = Lane {
                 "from version {commit}{}",
                 if is_finished { ", at its last protocol" } else { "" }
             );
-            shell.run(test().env(NAMED, folder).envs(is_finished.then_some((FINISHED, "1"))))?;
+            shell.run(test()?.env(NAMED, folder).envs(is_finished.then_some((FINISHED, "1"))))?;
         }
         Ok(Verdict::Passed)
     },

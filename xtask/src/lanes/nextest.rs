@@ -1,0 +1,61 @@
+//! Runs tests by cargo-nextest, each in a process of its own. `tests/nextest.toml` says which tests run together.
+
+use std::{env, num::NonZero, process::Command, thread};
+
+use anyhow::Result;
+use rustix::fs::{StatVfsMountFlags, statvfs};
+
+use super::Verdict;
+use crate::{
+    shell::{Shell, cargo},
+    tools,
+};
+
+/// The scheduler's slots for each core. A test that mostly waits takes one slot, and a test that computes takes three.
+const SLOTS_PER_CORE: usize = 3;
+/// The most cores that are used. All tests share the kernel's neighbour table and the memory for their files.
+const MAX_CORES: usize = 8;
+/// The number of cases of each property test in a long run; the default of proptest is 256.
+const LONG_PROPERTY_CASES: &str = "4096";
+/// A file system in memory for the temporary files of tests, and the room that it must have.
+const MEMORY_DIRECTORY: &str = "/dev/shm";
+const MIN_FREE_BYTES: u64 = 1 << 30;
+
+/// Runs the tests that a filterset of nextest selects.
+pub(super) fn run(shell: &Shell, filter: &str) -> Result<Verdict> {
+    shell.run(&mut command(shell, filter)?)?;
+    Ok(Verdict::Passed)
+}
+
+/// Builds everything, and returns the command that runs these tests.
+pub(super) fn command(shell: &Shell, filter: &str) -> Result<Command> {
+    tools::cargo_nextest(shell)?;
+    shell.build_all()?;
+    let slots =
+        thread::available_parallelism().map_or(2, NonZero::get).min(MAX_CORES) * SLOTS_PER_CORE;
+    let mut nextest =
+        cargo(["nextest", "run", "--workspace", "--config-file", "tests/nextest.toml"]);
+    nextest.arg(format!("--test-threads={slots}")).args(["--filterset", filter]);
+    if shell.long() {
+        // Other runs use the seed in `.cargo/config.toml`.
+        let seed = getrandom::u64()?.to_string();
+        println!(
+            "to replay a property test: PROPTEST_CASES={LONG_PROPERTY_CASES} PROPTEST_RNG_SEED={seed}"
+        );
+        nextest.arg("--profile=long").env("NETDB_LONG", "1");
+        nextest.env("PROPTEST_CASES", LONG_PROPERTY_CASES).env("PROPTEST_RNG_SEED", seed);
+    } else if env::var_os("TMPDIR").is_none() && is_usable(MEMORY_DIRECTORY) {
+        // A daemon waits for `fsync`, which a busy disk can stall for seconds. Long runs use the real disk.
+        nextest.env("TMPDIR", MEMORY_DIRECTORY);
+    }
+    Ok(nextest)
+}
+
+/// Whether a directory has room for the files of tests, and allows programs in it to run.
+fn is_usable(directory: &str) -> bool {
+    statvfs(directory).is_ok_and(|found| {
+        let free_bytes = found.f_bavail.saturating_mul(found.f_frsize);
+        free_bytes >= MIN_FREE_BYTES
+            && !found.f_flag.intersects(StatVfsMountFlags::NOEXEC | StatVfsMountFlags::RDONLY)
+    })
+}

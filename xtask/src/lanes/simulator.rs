@@ -1,0 +1,65 @@
+//! The simulator's lanes that need a build of their own.
+
+use std::{fs, process::Command, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Lane, Size, Verdict, nextest, suites};
+use crate::shell::{Shell, cargo, root, target_dir};
+
+/// The most nodes in a long run's suites, `standard` and `anchors`: larger clusters take hours. The
+/// first suite leaves out slow scenarios that the second one has anyway.
+const LONG_LARGEST: [&str; 2] = ["50", "100"];
+
+pub(super) const SWEEP: Lane = Lane {
+    name: "sim",
+    size: Size::Long,
+    about: "an optimised simulator: churn and every scenario with many seeds, then the figures to reach",
+    limit: Duration::from_mins(25),
+    run: sweep,
+};
+
+pub(super) const MUTANTS: Lane = Lane {
+    name: "mutants",
+    size: Size::Long,
+    about: "the simulator notices cores in which one rule is broken on purpose",
+    limit: Duration::from_mins(15),
+    run: |shell| nextest::run(shell, suites::MUTATION_TEST),
+};
+
+fn sweep(shell: &Shell) -> Result<Verdict> {
+    let sweep = |suite: &str, more: &[&str]| {
+        let bounds: &[&str] = if shell.long() { more } else { &["--quick"] };
+        shell.run(netdb_sim(shell).args(["sweep", "--suite", suite]).args(bounds))
+    };
+    let [scenarios, figures] = LONG_LARGEST;
+    sweep("standard", &["--largest", scenarios])?;
+    sweep("anchors", &["--largest", figures])?;
+    pictures(shell)?;
+    Ok(Verdict::Passed)
+}
+
+/// The simulator of a release build. A single codegen unit builds slowly, and pays off only in hours of runs.
+fn netdb_sim(shell: &Shell) -> Command {
+    let mut run = cargo(["run", "--quiet", "--release", "--package", "netdb-sim", "--"]);
+    run.envs((!shell.long()).then_some(("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "16")));
+    run
+}
+
+/// Checks that the pictures of docs/convergence.md are up to date.
+fn pictures(shell: &Shell) -> Result<()> {
+    let folder = target_dir().join("pictures");
+    fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
+    let mut draw = netdb_sim(shell);
+    draw.arg("report").arg("--out").arg(folder.join("report.html")).arg("--pictures").arg(&folder);
+    shell.run(&mut draw)?;
+    for entry in fs::read_dir(&folder)? {
+        let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
+        if path.extension().is_some_and(|extension| extension == "svg") {
+            let there = fs::read(root().join("docs").join(&name)).unwrap_or_default();
+            let again = "cargo run --release -p netdb-sim -- report --pictures docs";
+            ensure!(there == fs::read(&path)?, "docs/{} is old: `{again}`", name.display());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! The lane that runs tests of the data plane on Debian's stock kernel, in a virtual machine.
+//!
+//! It does not use nextest, which would boot a machine for each test.
+
+use std::{
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::Result;
+
+use super::{Lane, Size, Verdict};
+use crate::{
+    shell::{Shell, cargo, root},
+    tools,
+};
+
+pub(super) const LANE: Lane = Lane {
+    name: "vm",
+    size: Size::Ci,
+    about: "the data plane on Debian's stock kernel, in a virtual machine: VLANs, IPsec, WireGuard, and no IPv6",
+    limit: Duration::from_mins(30),
+    run,
+};
+
+/// One boot of the machine.
+struct Boot {
+    size: Size,
+    /// Options of `tests/vm/run`; `-t` is the time limit in seconds.
+    options: &'static str,
+    tests: &'static [&'static str],
+}
+
+/// The tests that other lanes skip in favour of this one, and the tests that depend on the kernel. Emulation is slow, so CI
+/// tries each feature of the kernel once, and long runs try the rest.
+const BOOTS: &[Boot] = &[
+    Boot {
+        size: Size::Ci,
+        options: "-t 540",
+        tests: &[
+            "macvlan::a_vlan",
+            "macvlan::dockers_example_works_on_a_vlan",
+            "legacy::",
+            "ipsec::encrypted_overlays_send",
+            "wireguard::direct",
+        ],
+    },
+    Boot {
+        size: Size::Ci,
+        options: "-t 540 -k ipv6.disable=1",
+        tests: &["without_v6::", "macvlan::missing_kernel_features"],
+    },
+    Boot {
+        size: Size::Long,
+        options: "-t 1200",
+        tests: &["macvlan::", "ipsec::", "sites::encrypted", "vpn::"],
+    },
+    Boot { size: Size::Long, options: "-t 540 -k ipv6.disable=1", tests: &["wireguard::switch"] },
+    Boot {
+        size: Size::Long,
+        options: "-t 1200",
+        tests: &["wireguard::relayed", "wireguard::hole_punching"],
+    },
+    Boot { size: Size::Long, options: "-t 3000", tests: &["bridge::", "overlay::", "firewall::"] },
+];
+
+fn run(shell: &Shell) -> Result<Verdict> {
+    tools::clients(shell);
+    tools::machine(shell);
+    let run = root().join("tests/vm/run");
+    if let Err(why) = said_by(Command::new(&run).arg("-p")) {
+        return Ok(Verdict::Skipped(why));
+    }
+    let mut result = Ok(());
+    for Boot { options, tests, .. } in
+        BOOTS.iter().filter(|boot| boot.size == Size::Ci || shell.long())
+    {
+        let runner = format!("target.'cfg(unix)'.runner = '{} {options} --'", run.display());
+        let mut test = cargo(["test", "--workspace", "--test", "dataplane", "--config"]);
+        // The processors are emulated: one test at a time, or time limits would be missed.
+        test.arg(runner).arg("--").args(*tests).arg("--test-threads=1");
+        // Other lanes skip these tests because they run here, so here none may be skipped.
+        result = result.and(shell.run(test.env("NETDB_SKIPS_NOTHING", "1")));
+    }
+    result.map(|()| Verdict::Passed)
+}
+
+/// The last line of standard error if a command fails.
+fn said_by(command: &mut Command) -> Result<(), String> {
+    let output = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
+    let told = String::from_utf8_lossy(&output.stderr);
+    if output.status.success() { Ok(()) } else { Err(told.lines().last().unwrap_or("?").into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lanes::suites::tests::assert_test_exists;
+
+    #[test]
+    fn tests_for_the_virtual_machine_exist() {
+        for test in BOOTS.iter().flat_map(|boot| boot.tests) {
+            assert_test_exists("node/tests/dataplane", test);
+        }
+    }
+}
