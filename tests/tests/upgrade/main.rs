@@ -1,5 +1,5 @@
-//! Hosts of two releases side by side: a cluster of a released version is upgraded host by host, and taken back, while
-//! containers use it.
+//! Hosts of two releases side by side: a cluster of a released version is upgraded host by host while containers use it.
+//! A long run also takes it back, and upgrades it again.
 //!
 //! `cargo xtask test --lane upgrade` finds or builds the released programs, and names them in `$NETDB_RELEASED`.
 #![allow(
@@ -21,7 +21,9 @@ mod versions;
 
 use std::{env, path::Path};
 
-use netdb_tests::{binaries::Binaries, namespaces::set_apart, skips::left_out};
+use netdb_tests::{
+    binaries::Binaries, effort::few_or_many, namespaces::set_apart, skips::left_out,
+};
 use tokio::runtime::Runtime;
 
 use crate::{
@@ -45,10 +47,10 @@ fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
             versions::finish_released(&mut site).await;
         }
         let same = replace_all(&mut site, 1, "restarted as they are", false).await;
-        let new = replace_all(&mut site, 2, "upgraded", true).await;
-        let back = replace_all(&mut site, 3, "taken back", false).await;
-        let again = replace_all(&mut site, 4, "upgraded again", true).await;
-        for outcome in [&new, &back, &again] {
+        let rounds = [("upgraded", true), ("taken back", false), ("upgraded again", true)];
+        // Each round takes more than a minute.
+        for (round, (what, is_new)) in (2..).zip(rounds).take(few_or_many(1, rounds.len())) {
+            let outcome = replace_all(&mut site, round, what, is_new).await;
             assert!(outcome.failed() <= same.failed(), "{outcome:?}\nbeside {same:?}");
         }
         versions::finish(&mut site).await;

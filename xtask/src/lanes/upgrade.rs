@@ -1,5 +1,5 @@
-//! The lane that upgrades a cluster of a released version host by host, and downgrades it again: the latest release in
-//! CI, and all releases in a long run.
+//! The lane that upgrades a cluster of a released version host by host: the latest release in CI, and all releases in a
+//! long run, which also downgrades them again.
 
 use std::{
     env, fs,
@@ -34,7 +34,7 @@ const PACKED_BESIDE: &str = "../shared/releases";
 pub(crate) const LANE: Lane = Lane {
     name: "upgrade",
     size: Size::Ci,
-    about: "a cluster of the latest release is upgraded host by host and taken back, in use; in a long run, of each release",
+    about: "a cluster of the latest release is upgraded host by host, in use; a long run tries each release, and downgrades too",
     // The time limit includes the builds of the released versions.
     limit: Duration::from_mins(90),
     run: |shell| {
