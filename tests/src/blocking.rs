@@ -135,6 +135,7 @@ impl Drop for BlockingNode {
     fn drop(&mut self) {
         if thread::panicking() {
             eprintln!("--- the log of {} ---\n{}", self.name(), self.log());
+            eprintln!("--- the threads of {} ---\n{}", self.name(), self.threads());
         }
     }
 }

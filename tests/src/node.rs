@@ -350,6 +350,19 @@ impl Node {
         Ok(fs::write(&self.log, "")?)
     }
 
+    /// The state of each thread of the process and where it waits in the kernel, to explain a node that does not answer.
+    pub fn threads(&self) -> String {
+        let Some(pid) = self.pid() else { return "not running".to_owned() };
+        let describe = |thread: fs::DirEntry| {
+            let read = |file| fs::read_to_string(thread.path().join(file)).unwrap_or_default();
+            let stat = read("stat");
+            let name_and_state = stat.rfind(')').and_then(|end| stat.get(..end + 3));
+            format!("{} {}", name_and_state.unwrap_or("?"), read("wchan"))
+        };
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        threads.map(describe).collect::<Vec<_>>().join("\n")
+    }
+
     /// The end of its log, for messages.
     pub fn tail(&self) -> String {
         let log = self.log();
