@@ -60,10 +60,14 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
         info.state == MemberState::Failed && in_use.contains(&info.member.addr)
     };
     let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
-    let connected = connected(db, &others).await;
+    let mut connected = connected(db, &others).await;
     let mut silent = silent(db).await;
     let closed = others.iter().filter(|info| !connected.contains(&info.member.id));
     silent.extend(unheard(db, closed.map(|info| info.member.id)).await);
+    // A member that answers now may have been restarting during the first attempt.
+    let mut again = others.clone();
+    again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
+    connected.extend(self::connected(db, &again).await);
     let those = |alive: bool, open: bool| {
         let is_so = |info: &&&MemberInfo| {
             let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);

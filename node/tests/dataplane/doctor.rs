@@ -76,6 +76,19 @@ pub(crate) fn typed(lab: &Lab, host: usize, daemon: &Daemon, options: &[&str]) -
 }
 
 #[test]
+fn a_port_that_was_closed_for_a_moment_is_no_fault() {
+    let Some(lab) = Lab::new("a_port_that_was_closed_for_a_moment_is_no_fault", 2) else { return };
+    let daemons = members(&lab, 2);
+    // As while netnode restarts there: the next connection is refused, and later ones are not.
+    let refuse = "tcp dport 7117 tcp flags syn numgen inc mod 1000 0 reject with tcp reset";
+    let chain = "add chain inet once input { type filter hook input priority 0 ; }";
+    for command in ["add table inet once", chain, &format!("add rule inet once input {refuse}")] {
+        by_hand(&lab.hosts[1].namespace, &format!("nft {command}"));
+    }
+    assert_eq!(faults(&daemons[0]), []);
+}
+
+#[test]
 fn a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair() {
     use_fast_detection();
     let test = "a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair";

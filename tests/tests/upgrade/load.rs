@@ -23,8 +23,8 @@ use crate::{
     streams,
 };
 
-/// Between two writes, lookups or requests of one who asks.
-pub(crate) const PAUSE: Duration = Duration::from_millis(25);
+/// Between two writes, lookups or requests of one who asks. With less, five unoptimised daemons saturate two cores.
+pub(crate) const PAUSE: Duration = Duration::from_millis(50);
 /// How long a request may take. A host's tunnel of the routing mesh is made anew when it leaves the released version: what is lost
 /// within these milliseconds is sent again after a second, as every client's kernel does.
 const PATIENCE: Duration = Duration::from_secs(3);

@@ -62,7 +62,7 @@ pub(crate) struct Site {
     pub(crate) releases: Releases,
     /// Which of its hosts have the current release.
     pub(crate) is_new: [bool; HOSTS],
-    /// Bytes at the start of each host's log in which faults are expected.
+    /// Bytes at the start of each host's log that were checked, or in which faults are expected.
     pub(crate) excused: [usize; HOSTS],
     /// The version of the protocol that the cluster follows, and the last that the released programs speak.
     pub(crate) protocol: (u8, u8),
@@ -200,7 +200,7 @@ impl Site {
             }
         }
         let binaries = self.binaries(is_new);
-        let changes = std::mem::replace(&mut self.is_new[place], is_new) != is_new;
+        let changes = self.is_new[place] != is_new;
         let node = &mut self.cluster.nodes[place];
         node.set_binaries(binaries);
         // A package replaces both programs, and the daemon runs on for a while.
@@ -209,6 +209,9 @@ impl Site {
             node.netdbctl(&words).await.unwrap().succeeded().unwrap();
         }
         node.terminate().await.unwrap();
+        self.check_log(place);
+        let node = &mut self.cluster.nodes[place];
+        (self.is_new[place], self.excused[place]) = (is_new, node.log().len());
         let status = node.start().await.unwrap();
         let node = &self.cluster.nodes[place];
         // Rows of this lifetime are published again by whoever owns them.
@@ -245,11 +248,23 @@ impl Site {
         for scope in self.networks.iter().map(String::as_str).chain([SCOPE]) {
             wait_agreed(&nodes, scope).await.unwrap();
         }
-        for (node, excused) in nodes.into_iter().zip(self.excused) {
+        for (place, node) in nodes.into_iter().enumerate() {
             until_ready(node).await;
-            // Between healthy hosts nothing gets lost, whoever restarts and whatever release the other one has.
-            assert!(!node.log()[excused..].contains("cause="), "{}", node.log());
+            self.check_log(place);
         }
+    }
+
+    /// Between healthy hosts nothing gets lost, whoever restarts and whatever release the other one has.
+    fn check_log(&self, place: usize) {
+        let node = &self.cluster.nodes[place];
+        let log = node.log();
+        // Released programs examine their host 15 s after the start, and blame a firewall if a peer restarts just then.
+        let is_known_bug =
+            |line: &str| !self.is_new[place] && line.contains("can't be reached by TCP port");
+        let lines = log[self.excused[place]..].lines();
+        let faults: Vec<_> =
+            lines.filter(|line| line.contains("cause=") && !is_known_bug(line)).collect();
+        assert!(faults.is_empty(), "{} logged faults:\n{}", node.name(), faults.join("\n"));
     }
 
     fn others(&self, place: usize) -> impl Iterator<Item = &Node> {
