@@ -38,7 +38,14 @@ pub(crate) fn advertised(
     config.advertise.map_or_else(|| detected(local, peers), Ok)
 }
 
-/// The same without a configured address.
+/// The address to start with. A host that is offline starts with the loopback address, so that its containers can start too.
+/// The [`AddressMonitor`] replaces that as soon as there is another.
+pub(crate) fn at_start(config: &Config, local: SocketAddr, peers: &[SocketAddr]) -> SocketAddr {
+    let loopback = |_| SocketAddr::new(Ipv4Addr::LOCALHOST.into(), local.port());
+    advertised(config, local, peers).unwrap_or_else(loopback)
+}
+
+/// The address to advertise if none is configured.
 pub(crate) fn detected(local: SocketAddr, peers: &[SocketAddr]) -> Result<SocketAddr, ConfigError> {
     if !local.ip().is_unspecified() {
         return Ok(local);
@@ -143,14 +150,16 @@ impl AddressMonitor {
         peers: impl FnOnce() -> Vec<SocketAddr>,
     ) -> Option<IpAddr> {
         self.isolated_checks = if is_isolated { self.isolated_checks + 1 } else { 0 };
-        let has_it = host.has(told);
+        // The loopback address stays only while the route to the peers has it as its source.
+        let has_it = !told.is_loopback() && host.has(told);
         if has_it && self.isolated_checks < ISOLATED_CHECKS {
             self.found = None;
             return None;
         }
         let peers = peers();
-        // While an uplink is briefly down, the only address may be that of a container bridge.
-        let only = peers.is_empty() || self.isolated_checks >= ISOLATED_CHECKS;
+        // While an uplink is briefly down, the only address may be that of another network.
+        let only =
+            peers.is_empty() || told.is_loopback() || self.isolated_checks >= ISOLATED_CHECKS;
         let mut next = host.find(&peers, only).filter(|ip| *ip != told);
         if has_it {
             // The default route may not lead to the other nodes: try the previous address again.
@@ -194,10 +203,11 @@ fn broadcast(ip: IpAddr) -> Option<IpAddr> {
     Some((ip | !mask).into())
 }
 
-/// The address of a host that has only one besides loopback, as in a network without a router.
+/// The address of a host that has only one besides those of loopback and containers, as in a network without a router.
 fn only_address(local: SocketAddr) -> Option<IpAddr> {
     let ours = getifaddrs().ok()?.filter_map(|interface| {
-        let address = interface.address?;
+        let address =
+            interface.address.filter(|_| !is_container_link(&interface.interface_name))?;
         let ip = match address.as_sockaddr_in() {
             Some(v4) => IpAddr::V4(v4.ip()),
             None => IpAddr::V6(address.as_sockaddr_in6()?.ip()),
@@ -211,6 +221,15 @@ fn only_address(local: SocketAddr) -> Option<IpAddr> {
     let ours: BTreeSet<IpAddr> = ours.collect();
     let first = ours.first().copied()?;
     (ours.len() == 1).then_some(first)
+}
+
+/// Whether a link of this name leads to containers or virtual machines of this host, where no other host reaches it.
+fn is_container_link(name: &str) -> bool {
+    const PREFIXES: [&str; 7] = ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr", "nn-"];
+    // Docker and netnode name a bridge after its network's id. `br-lan` is an uplink.
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || name.strip_prefix("br-").is_some_and(is_id)
 }
 
 #[cfg(test)]
@@ -286,6 +305,22 @@ mod tests {
         assert_eq!(look(&[], ip(1), 100), ip(1), "there is no other to tell");
         assert_eq!(look(&[2], ip(1), CONFIRMATIONS), ip(2));
         assert_eq!(look(&[1], ip(2), CONFIRMATIONS), ip(1), "it changes as often as it likes");
+    }
+
+    #[test]
+    fn a_host_that_started_offline_takes_its_first_address() {
+        let mut monitor = AddressMonitor::after(([0, 0, 0, 0], 1).into(), None);
+        let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        let mut check = |host: Has| monitor.check_on(&host, loopback, false, Vec::new);
+        assert!((0..100).all(|_| check(Has(vec![loopback])).is_none()));
+        let found = (0..CONFIRMATIONS).find_map(|_| check(Has(vec![ip(1), loopback])));
+        assert_eq!(found, Some(ip(1)));
+    }
+
+    #[test]
+    fn bridges_of_containers_are_no_uplinks() {
+        assert!(["docker0", "br-0123456789ab", "nn-ingress"].into_iter().all(is_container_link));
+        assert!(!["eth0", "br0", "br-lan", "wlp3s0"].into_iter().any(is_container_link));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use crate::{
-    address::{AddressMonitor, advertised},
+    address::{AddressMonitor, at_start},
     clock::Clock,
     command::COMMANDS,
     config::{Config, ConfigError},
@@ -93,7 +93,7 @@ impl NetDb {
             limits: Limits::default(),
         };
         let (transport, mut inbox) = Transport::bind(transport)?;
-        let addr = advertised(&config, transport.local_addr(), &stored_peers(&contents.pairs))?;
+        let addr = at_start(&config, transport.local_addr(), &stored_peers(&contents.pairs));
         let address_monitor = AddressMonitor::new(&config, transport.local_addr());
         let id = identity.node_id();
         let setup = Setup {
