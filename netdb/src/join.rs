@@ -196,11 +196,7 @@ impl Joiner {
     /// Asks the program on the member at `peer`, which [serves joiners](NetDb::serve_joiners). `None` if there is no such
     /// program, as in older releases. The node is not admitted by that.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
-        match ask(&self.token, &self.identity, &[peer], || joiners::question(body)).await {
-            Ok(answer) => Ok(Some(answer)),
-            Err(JoinError::NotAdmitted(attempts)) if attempts.0.iter().any(is_refused) => Ok(None),
-            Err(error) => Err(error),
-        }
+        ask_program(&self.token, &self.identity, peer, body).await
     }
 
     /// Joins, as [`NetDb::join_prepared`] does.
@@ -237,8 +233,22 @@ impl Joiner {
     }
 }
 
+/// Asks the program on a member; `None` if it has none that serves joiners.
+pub(crate) async fn ask_program(
+    token: &Token,
+    identity: &Identity,
+    peer: SocketAddr,
+    body: &[u8],
+) -> Result<Option<Vec<u8>>, JoinError> {
+    match ask(token, identity, &[peer], || joiners::question(body)).await {
+        Ok(answer) => Ok(Some(answer)),
+        Err(JoinError::NotAdmitted(attempts)) if attempts.0.iter().any(is_refused) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Asks the members one after the other; returns the first answer.
-async fn ask(
+pub(crate) async fn ask(
     token: &Token,
     identity: &Identity,
     peers: &[SocketAddr],

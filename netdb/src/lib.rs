@@ -128,6 +128,7 @@ mod joiners;
 mod network;
 mod open;
 mod open_or_join;
+mod rejoin;
 mod requests;
 mod state_dir;
 mod storage;
@@ -188,6 +189,7 @@ pub use crate::{
     network::{AttachError, Network, SyncError},
     open::OpenError,
     open_or_join::{OpenOrInitError, OpenOrJoinError},
+    rejoin::{RejoinError, Rejoiner},
     requests::{AskError, MAX_TOPICS, MAX_UNTAKEN, Request, Requests, ServeError},
     state_dir::StateDirError,
     storage::StorageError,

@@ -34,6 +34,9 @@ use crate::{
 /// The most peers in a welcome; the joiner learns of the rest by gossip.
 const MAX_WELCOME_PEERS: usize = 2048;
 
+/// The most peers of a welcome that a member contacts when it joins again.
+const MAX_REJOIN_PEERS: usize = 16;
+
 /// How long a join token is valid unless somebody says otherwise.
 pub const TOKEN_LASTS: Duration = Duration::from_hours(24);
 
@@ -198,6 +201,44 @@ impl Node {
             name_taken: welcome.name_taken,
             admitted,
         })
+    }
+
+    /// Handles the welcome that this node got for a [join request](Self::join_request) although it is a member already. It
+    /// learns the keys, members and addresses that it has missed, and keeps its own state. Returns the member that answered,
+    /// or `None` if that node was evicted or has left.
+    ///
+    /// # Errors
+    /// The welcome does not decode, or is not meant for this node. Or this node is still starting.
+    pub fn rejoin(&mut self, now: Now, welcome: &[u8]) -> Result<Option<NodeId>, JoinRejected> {
+        let (Welcome { cluster, you, keyring, admitted, peers, .. }, later) =
+            codec::decode_prefix(welcome).map_err(|_| JoinRejected)?;
+        let from = peers.first().ok_or(JoinRejected)?.id;
+        if (cluster, you) != (self.cluster, self.id) || self.is_starting() {
+            return Err(JoinRejected);
+        }
+        if !later.is_empty() {
+            // First, because the admissions of later members are checked against them.
+            let (evictions, _): (Evictions, _) =
+                codec::decode_prefix(later).map_err(|_| JoinRejected)?;
+            let (told, secret) = evictions.to_tell();
+            self.learn_evictions(now, told, secret);
+        }
+        if self.is_dismissed(from) {
+            return Ok(None);
+        }
+        self.handle_keys(now, from, keyring, admitted);
+        for peer in peers.into_iter().take(MAX_REJOIN_PEERS) {
+            if peer.id == self.id || !self.admits(peer.id) || !self.gossip.may_contact(peer.addr) {
+                continue;
+            }
+            if self.gossip.member(peer.id).is_none() {
+                // It counts as a member at once, or this node could take itself for the last one.
+                self.gossip.contact(now, &[(peer, Seen::Alive)]);
+            }
+            self.gossip.announce_at(peer.id, peer.addr);
+        }
+        self.drain_gossip(now);
+        Ok(Some(from))
     }
 
     fn token_record(&self) -> Option<(Token, Option<Wall>)> {

@@ -242,7 +242,7 @@ impl Node {
     }
 
     /// Takes in evictions, and acts on those that are new.
-    fn learn_evictions(
+    pub(super) fn learn_evictions(
         &mut self,
         now: Now,
         told: Vec<Eviction>,

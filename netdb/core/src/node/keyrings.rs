@@ -10,7 +10,7 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 
-use super::{Node, keys::MAX_KEY_AHEAD, timers::Timer};
+use super::{MemberState, Node, keys::MAX_KEY_AHEAD, timers::Timer};
 use crate::{
     records,
     wire::{Batch, BatchBuilder, Include, Message},
@@ -32,6 +32,8 @@ const CONTACT_EVERY_MAX: Duration = Duration::from_mins(5);
 pub(super) const MAX_UNPROVEN: u32 = 8;
 /// The time after which such exchanges are forgotten.
 const UNPROVEN_PERIOD: Duration = Duration::from_mins(5);
+/// How long failed members are called at an unknown address that sent a packet under an unknown key.
+const TRY_NEW_ADDRESS: Duration = Duration::from_secs(15);
 /// The most bytes of admission rows sent with a keyring.
 pub(super) const ADMITTED_BUDGET: usize = 512 * 1024;
 
@@ -43,13 +45,31 @@ pub(super) struct Exchanges {
     contacted_at: Option<Time>,
     /// Exchanges because of packets under unknown keys that were of no use so far, and since when.
     pub(super) unproven: (u32, Time),
+    /// The last address of no known member from which a packet under an unknown key came, and when.
+    unknown_sender: Option<(SocketAddr, Time)>,
+    /// Such an address while streams to failed members are opened there, and when that ends.
+    new_address: Option<(SocketAddr, Time)>,
 }
 
 impl Node {
     /// Handles a packet under an unknown key: either side may have missed a rotation. They exchange
     /// keyrings over a stream, where each proves its identity.
+    ///
+    /// The packet does not say who sent it. If no member had its address, the sender may be any failed member that has a new
+    /// one, so these are called there in turn.
     pub(super) fn unknown_key(&mut self, now: Now, from: SocketAddr) {
-        let Some(node) = self.last_at(from) else { return };
+        let known = self.last_at(from);
+        if known.is_some() {
+            self.exchanges.new_address = None;
+        } else {
+            if !self.gossip.may_contact(from) {
+                return;
+            }
+            self.exchanges.unknown_sender = Some((from, now.mono));
+            if self.exchanges.new_address.is_some() || self.failed_members().is_empty() {
+                return;
+            }
+        }
         let (count, since) = self.exchanges.unproven;
         if count == 0 || now.mono >= since + UNPROVEN_PERIOD {
             self.exchanges.unproven = (0, now.mono);
@@ -57,9 +77,49 @@ impl Node {
             self.stats.unproven_ignored += 1;
             return;
         }
-        if self.ask_keys(now, node) {
+        if let Some(node) = known {
+            self.exchanges.unproven.0 += u32::from(self.ask_keys(now, node));
+        } else {
             self.exchanges.unproven.0 += 1;
+            self.exchanges.new_address = Some((from, now.mono + TRY_NEW_ADDRESS));
+            self.try_new_address(now);
         }
+    }
+
+    /// The members that are down and have run before, including those that were given up.
+    fn failed_members(&self) -> Vec<NodeId> {
+        let saved = self.saved_peers.iter().map(|peer| peer.id);
+        let all = saved.chain(self.absences.records.keys().copied());
+        all.filter(|node| self.admits(*node) && self.is_failed(*node)).collect()
+    }
+
+    fn is_failed(&self, node: NodeId) -> bool {
+        node != self.id && self.presences.state(node) == MemberState::Failed
+    }
+
+    /// Calls one of the failed members at the address that is being tried, until its time is over.
+    pub(super) fn try_new_address(&mut self, now: Now) {
+        self.exchanges.new_address.take_if(|(_, until)| *until <= now.mono);
+        if self.exchanges.new_address.is_some() {
+            if let Some(node) = self.pick_to_call(&self.failed_members()) {
+                self.ask_keys(now, node);
+            }
+            self.timers.set(now.mono + ASK_EVERY * 2, Timer::Keys);
+        }
+    }
+
+    /// The address that is being tried for a member.
+    pub(super) fn new_address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        self.exchanges.new_address.filter(|_| self.is_failed(node)).map(|(addr, _)| addr)
+    }
+
+    /// The address of a node that seems to belong to this cluster, although this node knows neither it nor its key. It sent
+    /// a packet within the last five minutes. Anybody can forge such a packet, so this is only a hint for the user.
+    ///
+    /// `None` in a cluster with evictions, because evicted nodes send such packets too.
+    pub fn unknown_sender(&self, now: Now) -> Option<SocketAddr> {
+        let (addr, at) = self.exchanges.unknown_sender.filter(|_| self.evictions.is_empty())?;
+        (now.mono < at + UNPROVEN_PERIOD && self.last_at(addr).is_none()).then_some(addr)
     }
 
     /// Exchanges keyrings with a node, unless that was just done with any.
@@ -205,7 +265,9 @@ impl Node {
             // Writes sealed with a key that this node lacked were lost to it, as in a partition.
             self.compare_returned(now, from);
         }
-        if !self.has_live_peers() {
+        if let Some(addr) = self.new_address_of(from) {
+            self.gossip.announce_at(from, addr);
+        } else if !self.has_live_peers() {
             // The reason for being cut off is gone: contact all stored peers at once.
             self.contact_saved_peers(now);
         } else if self.gossip.member(from).is_none()

@@ -474,7 +474,8 @@ impl Node {
     }
 
     fn send_on_stream(&mut self, to: NodeId, message: Vec<u8>) -> bool {
-        let addr = self.gossip.route(to).or_else(|| Some(self.last_known(to)?.addr));
+        let addr = self.new_address_of(to).or_else(|| self.gossip.route(to));
+        let addr = addr.or_else(|| Some(self.last_known(to)?.addr));
         // A member that never ran before is answered on the stream that it has opened.
         let is_member = self.admits(to) || self.absences.records.contains_key(&to);
         let addr = addr.or(is_member.then_some(peers::NO_ADDRESS));

@@ -96,6 +96,7 @@ impl Node {
         self.advance_rotation(now);
         self.limit_introductions();
         self.correct_token_term(now);
+        self.try_new_address(now);
         self.ask_if_isolated(now);
         self.contact_outdated(now);
         self.timers.set(now.mono + IDLE_CHECK, Timer::Keys);

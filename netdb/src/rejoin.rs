@@ -1,0 +1,87 @@
+//! Reconnecting a member that has lost its cluster: the others have new addresses, or none of them is known here.
+//!
+//! The member sends an ordinary join request with its own identity, so nodes of every release answer it.
+
+use std::net::SocketAddr;
+
+use netdb_core::node::Node;
+use netdb_gossip_core::{identity::NodeId, token::Token};
+
+use crate::{
+    clock::wall,
+    db::{NetDb, Stopped},
+    join::{JoinError, ask, ask_program},
+};
+
+/// Why a member did not join its cluster again.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RejoinError {
+    /// The token is malformed or of another cluster, or no member accepted it.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The node that answered was evicted or has left.
+    #[error("the host at that address was evicted or has left the cluster: name a current member")]
+    FormerMember,
+    /// The only addresses are this node's own.
+    #[error(
+        "that is this host's own address: name another member, or run the command on the host that is cut off"
+    )]
+    OwnAddress,
+    /// This node is not running.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// A running member with a current join token of its own cluster.
+#[derive(Debug)]
+pub struct Rejoiner {
+    db: NetDb,
+    token: Token,
+}
+
+impl NetDb {
+    /// Prepares to join this node's own cluster again. A token of another cluster is refused with
+    /// [`JoinError::AlreadyMember`].
+    pub fn rejoiner(&self, token: &str) -> Result<Rejoiner, JoinError> {
+        let token: Token = token.trim().parse()?;
+        if token.cluster() != self.cluster() {
+            return Err(JoinError::AlreadyMember(self.shared.state_dir.display().to_string()));
+        }
+        Ok(Rejoiner { db: self.clone(), token })
+    }
+
+    /// The address of a node that seems to belong to this cluster, although this node knows neither it nor its key. If no
+    /// other member answers, this node's state is probably out of date, and [`NetDb::rejoiner`] repairs that.
+    pub async fn unknown_sender(&self) -> Result<Option<SocketAddr>, Stopped> {
+        self.call(|driver| driver.node.unknown_sender(driver.now())).await
+    }
+}
+
+impl Rejoiner {
+    /// Asks the program on the member at `peer`, as [`Joiner::ask`](crate::Joiner::ask) does.
+    pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
+        ask_program(&self.token, self.db.identity(), peer, body).await
+    }
+
+    /// Fetches the cluster's keys, members and addresses from the first of `peers` that answers, and returns that member.
+    /// This node keeps its identity and its tables, which then synchronize as after a partition.
+    pub async fn join(&self, peers: &[SocketAddr]) -> Result<NodeId, RejoinError> {
+        let (db, address) = (&self.db, self.db.info().await?.node.member.addr);
+        let is_own = |peer: &SocketAddr| {
+            let is_here = peer.ip().is_loopback() && db.local_addr().ip().is_unspecified();
+            *peer == address || (is_here && peer.port() == db.local_addr().port())
+        };
+        let others: Vec<SocketAddr> = peers.iter().copied().filter(|peer| !is_own(peer)).collect();
+        if others.is_empty() && !peers.is_empty() {
+            return Err(RejoinError::OwnAddress);
+        }
+        let request = || Node::join_request(db.name(), address, wall());
+        let welcome = ask(&self.token, db.identity(), &others, request).await?;
+        let rejoined = db.call(move |driver| {
+            let now = driver.now();
+            driver.node.rejoin(now, &welcome)
+        });
+        rejoined.await?.map_err(JoinError::from)?.ok_or(RejoinError::FormerMember)
+    }
+}
