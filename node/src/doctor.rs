@@ -128,7 +128,7 @@ async fn of_planned(
     let mut findings: Vec<_> = copies.into_iter().map(|copy| fault(Cause::Copy, copy)).collect();
     findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
-    findings.extend(roster::minority(db, members).await?);
+    findings.extend(roster::minority(db, networks.ipam(), members).await?);
     findings.extend(endpoints.given_away().into_iter().map(|told| warning(Cause::Network, told)));
     findings.extend(networks::conflicts(&networks.catalog()));
     findings.extend(networks::set_aside(&db.networks().await?));

@@ -83,7 +83,7 @@ impl Scopes {
     /// that is gone are known to be in use by those rows alone.
     pub(crate) async fn enter(&self, network: NetworkId) -> Result<(), VisitError> {
         self.db.ensure_attached(name_of(network)?.as_str()).await?;
-        self.ipam.wait_trusted().await;
+        self.ipam.wait_allocating().await;
         self.wait_synced(network).await;
         self.tables.latest().await?;
         Ok(())

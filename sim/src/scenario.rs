@@ -123,6 +123,7 @@ pub fn all() -> Vec<Scenario> {
         addresses::FULL,
         addresses::CROWD,
         away::SCENARIO,
+        away::ROOMY,
         long_absence::MINORITY,
         long_absence::MOVED,
         spot::WEEKS,

@@ -51,7 +51,8 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     warnings.extend(last_epoch(&keys));
     warnings.extend(endpoints::conflicts(&control));
     warnings.extend(control.endpoints.given_away());
-    warnings.extend(minority(&control.db, &infos).await?.map(|finding| finding.told()));
+    let minority = minority(&control.db, control.networks.ipam(), &infos).await?;
+    warnings.extend(minority.map(|finding| finding.told()));
     warnings.extend(open_tunnels(&control));
     warnings.extend(duplicates::warnings(&control.db, &infos).await?);
     let upgrade = upgrade::shown(&control.db, &infos).await?;

@@ -124,6 +124,7 @@ impl Following {
 pub(crate) async fn observe(control: Arc<Control>) {
     let Ok(mut events) = control.db.events().await else { return };
     let (mut shown, mut ends) = (control.endpoints.watch(), control.endpoints.ends());
+    let mut given_away = control.endpoints.watch_given_away();
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
     let (mut turned_away, mut joins) = (0, interval(JOINS));
     loop {
@@ -149,6 +150,10 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 Err(EventsError::Stopped(_)) => return,
             },
             Ok((network, name)) = ends.recv() => note_end(&control, network, name.as_str()).await,
+            Ok(report) = given_away.recv() => {
+                let network = control.networks.catalog().get(report.network).map(|on| on.record.name.to_string());
+                control.note(Kind::Endpoint, report.name.as_str(), network.as_deref(), &report.message).await;
+            }
             changed = shown.changed() => {
                 if changed.is_err() {
                     return;

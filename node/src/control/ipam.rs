@@ -173,8 +173,8 @@ fn shown(
 }
 
 /// The hint while other nodes may have taken over this node's ranges.
-const NOT_SYNCED: &str = "it does so as soon as it reaches one that was up meanwhile, or most of the cluster; where the \
-                          others are down for good, `netdbctl ipam reclaim --failed` says so";
+const NOT_SYNCED: &str = "this host synchronizes as soon as it reaches a host that was up meanwhile, or most of the cluster; if \
+                          the others are down for good, run `netdbctl ipam reclaim --failed`";
 
 /// The refusal with names of nodes instead of ids, and a hint.
 fn refused(error: &ReclaimError, names: &Names) -> Refused {
@@ -238,10 +238,6 @@ pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Di
             return Problem::new(Code::Stopping, error);
         }
         TakeError::Removed => return Problem::new(Code::NotFound, error),
-        TakeError::Refused(Refusal::Fenced) => {
-            let hint = "it goes on when they are back; if they are down for good, run `netdbctl ipam reclaim --failed`";
-            (Code::Unreachable, hint.to_owned())
-        }
         TakeError::Refused(Refusal::NotSynced) => (Code::Starting, NOT_SYNCED.to_owned()),
         TakeError::Refused(Refusal::Unsettled(_) | Refusal::HolderUnknown | Refusal::Busy)
         | TakeError::UnknownSpace => (Code::Starting, "try again in a moment".to_owned()),

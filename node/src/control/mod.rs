@@ -5,6 +5,7 @@
 
 mod absent;
 mod admin;
+mod clashes;
 mod convert;
 mod dashboard;
 mod debug;
@@ -153,6 +154,7 @@ impl Control {
     pub(crate) fn begin(self: &Arc<Self>) {
         tokio::spawn(hosts::serve(Arc::clone(self)));
         tokio::spawn(events::observe(Arc::clone(self)));
+        tokio::spawn(clashes::repair(Arc::clone(self)));
         tokio::spawn(self.journal.clone().keep_saved());
     }
 

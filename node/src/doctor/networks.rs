@@ -2,9 +2,12 @@
 
 use netdb::NetworkInfo;
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::tables::catalog::Catalog;
+use netnode_plan::{
+    records::INGRESS,
+    tables::catalog::{Catalog, Claim, Scope},
+};
 
-use super::fault;
+use super::{fault, warning};
 use crate::{endpoints::Endpoints, members::in_short};
 
 /// A fault for each network that is gone and has endpoints here.
@@ -20,10 +23,32 @@ pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
     endpoints.on_removed_networks().into_iter().map(told).collect()
 }
 
-/// A fault for each network whose VNI or subnet another one has.
+/// A fault for each network whose VNI or subnet another one has, and a warning for each whose name another one has.
 pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
     let lost = catalog.iter().filter_map(|(id, _)| catalog.displaced(id));
-    lost.map(|lost| fault(Cause::Network, lost.to_string())).collect()
+    let namesakes = catalog.iter().filter(|(_, listed)| {
+        let has_lost_name = listed.conflicts.iter().any(|it| matches!(it.claim, Claim::Name(_)));
+        has_lost_name && listed.scope == Scope::Cluster
+    });
+    let namesakes = namesakes.map(|(id, listed)| {
+        if listed.record.name.as_str() == INGRESS {
+            let what = format!(
+                "two networks are called {INGRESS}, and published ports don't work between hosts that are on different \
+                 ones. Hosts leave the newer one within half a minute, unless they run an earlier release: upgrade the \
+                 hosts that `netdbctl network rm {}` names",
+                id.short()
+            );
+            return fault(Cause::Network, what);
+        }
+        let what = format!(
+            "two networks are called {}, because hosts created them while they were apart. Containers on one don't reach \
+             those on the other. Move the containers of the newer one, then run `netdbctl network rm {}`",
+            listed.record.name,
+            id.short()
+        );
+        warning(Cause::Network, what)
+    });
+    lost.map(|lost| fault(Cause::Network, lost.to_string())).chain(namesakes).collect()
 }
 
 /// A fault for each copy that doesn't show all writes that it received.

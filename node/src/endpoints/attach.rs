@@ -340,13 +340,12 @@ impl Endpoints {
             Some((path, text)) => Some(self.prepare_file(path, text).await?),
             None => None,
         };
-        let namespace = self.identity_of(&wish.netns).await;
         let beside_docker = is_dockers(&wish.netns);
         let mut local = Local {
             network,
             name: wish.name,
             aliases,
-            namespace,
+            namespace: self.identity_of(&wish.netns).await,
             netns: wish.netns,
             interface,
             addresses,
@@ -362,6 +361,7 @@ impl Endpoints {
             key: wish.key,
             handed_over: wish.hand_over,
             beside_docker,
+            fixed: wish.addresses,
             bandwidth: wish.bandwidth,
         };
         if listed.record.driver.needs_parent() {
@@ -396,7 +396,7 @@ impl Endpoints {
         wish: &Wish,
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Identity, AttachError> {
-        let addresses = self.take_free(network, listed, &wish.addresses, taken).await?;
+        let addresses = self.take_free(network, listed, wish, taken).await?;
         let of_address = addresses.first().map(|first| Mac::of(network, first.addr()));
         let mac = match (wish.mac, of_address) {
             (Some(mac), _) => {
@@ -433,6 +433,7 @@ impl Endpoints {
         taken.clear();
         self.tell(Command::Begin).await?;
         drop(changing);
+        self.keep_fixed(local.fixed.iter().map(|at| (local.network, *at)).collect()).await?;
         if local.moves > 0 {
             // If it was here before, its addresses may have been given back a moment ago.
             self.keep_all(local.all_addresses()).await?;

@@ -141,6 +141,18 @@ impl Endpoints {
         planned.await.map_err(|_| Stopped)
     }
 
+    /// Removes an endpoint whose sandbox has ended from the plan, and from the disk if that can be written.
+    pub(super) async fn forget_ended(
+        &self,
+        id: EndpointId,
+    ) -> Result<Option<Removed>, FileOrStopped> {
+        let (reply, removed) = oneshot::channel();
+        self.tell(Command::Edit(Edit::RemoveEnded { id, reply })).await?;
+        let removed = removed.await.map_err(|_| Stopped)??;
+        self.planned().await?;
+        Ok(removed)
+    }
+
     /// Removes an endpoint from the disk, and from the plan.
     pub(super) async fn forget(&self, id: EndpointId) -> Result<Option<Removed>, FileOrStopped> {
         let removed = self.strike(id, None).await?;

@@ -190,7 +190,7 @@ impl Endpoints {
         }
         for (id, local) in ended {
             self.put_file_back(*id).await;
-            let Some(Removed { left, .. }) = self.forget(*id).await? else { continue };
+            let Some(Removed { left, .. }) = self.forget_ended(*id).await? else { continue };
             all_left.extend(left);
             let (name, sandbox) = (&local.name, &local.netns);
             tracing::info!(%name, endpoint = %id, sandbox, "an endpoint went with its sandbox, which has ended");

@@ -86,7 +86,7 @@ impl Endpoints {
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<EgressLink, AttachError> {
         let (network, listed) = self.gateway().await?;
-        let addresses = self.take_addresses(network, &listed, &[], taken).await?;
+        let addresses = self.take_addresses(network, &listed, (&[], &[]), taken).await?;
         let catalog = self.networks.catalog();
         for local in there.values() {
             if let Some(listed) = catalog.get(local.network) {

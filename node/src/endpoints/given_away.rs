@@ -11,12 +11,13 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netdb::Name;
+use netdb::{Name, Stopped};
 use netnode_plan::{
-    records::{EndpointId, NetworkId},
-    tables::{Row, Rows},
+    host::planner::Local,
+    records::{EndpointId, NetworkId, ServiceId},
+    tables::{Row, Rows, services::Claim},
 };
-use tokio::time::timeout;
+use tokio::{sync::broadcast, time::timeout};
 
 use super::{DetachError, Endpoints};
 
@@ -25,37 +26,80 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The most detached endpoints that are reported; the oldest report goes first.
 const MAX_REPORTED: usize = 256;
 
-const REMEDY: &str = "Restart its container, or attach it anew";
+/// An endpoint that was detached, and the message for its user.
+#[derive(Clone, Debug)]
+pub(crate) struct Report {
+    pub(crate) network: NetworkId,
+    pub(crate) name: Name,
+    pub(crate) message: String,
+}
 
-/// Reports of detached endpoints, by network and name. Clones share them.
-pub(super) type Reports = Arc<Mutex<VecDeque<(NetworkId, Name, String)>>>;
+/// An endpoint and a service with the same address.
+struct Hidden {
+    network: NetworkId,
+    endpoint: Name,
+    service: ServiceId,
+    /// The name of the service.
+    name: Name,
+    address: IpAddr,
+}
+
+/// Reports of detached endpoints. Clones share them.
+#[derive(Clone, Debug)]
+pub(super) struct Reports {
+    latest: Arc<Mutex<VecDeque<Report>>>,
+    news: broadcast::Sender<Report>,
+}
+
+impl Default for Reports {
+    fn default() -> Self {
+        Self { latest: Arc::default(), news: broadcast::Sender::new(MAX_REPORTED) }
+    }
+}
 
 impl Endpoints {
     /// A line for each endpoint that was detached for this reason, until one of its name is attached, and for each that
     /// a service hides.
     pub(crate) fn given_away(&self) -> Vec<String> {
-        let mut reports = self.given_away.lock().unwrap_or_else(PoisonError::into_inner);
-        reports.retain(|(network, name, _)| self.find(*network, name).is_none());
-        reports.iter().map(|(.., told)| told.clone()).chain(self.behind_services()).collect()
+        let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        reports.retain(|report| self.find(report.network, &report.name).is_none());
+        let hidden = self.behind_services().into_iter().map(|Hidden { endpoint, name, address, .. }| {
+            format!(
+                "endpoint {endpoint} can't be reached: service {name} has {address} too, until it gets a new virtual address"
+            )
+        });
+        reports.iter().map(|report| report.message.clone()).chain(hidden).collect()
     }
 
-    /// A line for each endpoint with the virtual address of a service, which a minority made before it was given up.
-    fn behind_services(&self) -> Vec<String> {
-        let (services, locals) = (self.services.all(), self.locals());
-        let mut vips = BTreeMap::new();
-        for record in services.iter().map(|(_, listed)| &listed.record) {
-            vips.extend(record.vips.iter().map(|vip| ((record.network, *vip), &record.name)));
+    /// The endpoints that are detached for this reason from now on.
+    pub(crate) fn watch_given_away(&self) -> broadcast::Receiver<Report> {
+        self.given_away.news.subscribe()
+    }
+
+    /// The virtual addresses that endpoints of this host have too, in ranges that this host holds. Their services have to
+    /// yield. In a range of another host the endpoint yields.
+    pub(crate) async fn vips_to_replace(&self) -> Result<Vec<(ServiceId, IpAddr)>, Stopped> {
+        let mut found = Vec::new();
+        for Hidden { network, service, address, .. } in self.behind_services() {
+            if !self.borrowed_on(network).await?.contains(&address) {
+                found.push((service, address));
+            }
         }
-        let told = locals.values().filter_map(|local| {
-            let mut addresses = local.addresses.iter().map(IpNet::addr);
-            let (at, service) =
-                addresses.find_map(|at| Some((at, vips.get(&(local.network, at))?)))?;
-            let name = &local.name;
-            Some(format!(
-                "endpoint {name} can't be reached: service {service} has {at}, too. {REMEDY}"
-            ))
-        });
-        told.collect()
+        Ok(found)
+    }
+
+    /// The endpoints of this host that have the virtual address of a service.
+    fn behind_services(&self) -> Vec<Hidden> {
+        let (services, locals) = (self.services.all(), self.locals());
+        let of_local = |local: &Local| {
+            let network = local.network;
+            local.addresses.iter().map(IpNet::addr).find_map(|address| {
+                let service = services.holder(&Claim::Vip(network, address))?;
+                let name = services.get(service)?.record.name.clone();
+                Some(Hidden { network, endpoint: local.name.clone(), service, name, address })
+            })
+        };
+        locals.values().filter_map(of_local).collect()
     }
 
     /// Works until the node stops.
@@ -99,14 +143,18 @@ impl Endpoints {
             if self.give_up(network, *id).await?.is_none() {
                 continue;
             }
-            let name = local.name.clone();
-            let told = format!(
-                "endpoint {name} was detached: {address} went to {user} while this host was away. {REMEDY}"
+            let (name, catalog) = (local.name.clone(), self.networks.catalog());
+            let Some(listed) = catalog.get(network) else { continue };
+            let remedy = local.how_to_reattach(&listed.record.name, false);
+            let message = format!(
+                "endpoint {name} was detached: {address} went to {user} while this host was away. {remedy}"
             );
-            tracing::warn!("{told}");
-            let mut reports = self.given_away.lock().unwrap_or_else(PoisonError::into_inner);
+            let report = Report { network, name, message };
+            // There may be no listener.
+            let _ = self.given_away.news.send(report.clone());
+            let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
             reports.truncate(MAX_REPORTED - 1);
-            reports.push_front((network, name, told));
+            reports.push_front(report);
         }
         Ok(())
     }

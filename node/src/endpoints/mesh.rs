@@ -4,7 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use netdb::{Lifetime, Name, NameError, Network, Table, WriteError};
 use netnode_plan::{
-    host::{links::HOST, mesh, planner},
+    host::{
+        links::HOST,
+        mesh,
+        planner::{self, State},
+    },
     records::{
         self, ANNOUNCES, INGRESS, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, LinkName, MESH,
         MeshRecord, NetworkId, PEER_KEY, Record, ServiceId,
@@ -79,6 +83,9 @@ impl Endpoints {
             *said = mesh::Rows::default();
             return Ok(());
         };
+        if self.detach_stale(network).await? {
+            *said = mesh::Rows::default();
+        }
         let services = self.services.all();
         // A loopback address can't be reached from other hosts.
         let own = self.db.info().await.map_err(AttachError::from)?.node.member.addr.ip();
@@ -107,6 +114,23 @@ impl Endpoints {
         }
         let scope = self.db.ensure_attached(name.as_str()).await.map_err(AttachError::from)?;
         Ok(self.say_shares(&scope, said).await?)
+    }
+
+    /// Detaches this host's endpoint if a partition has made it useless: another host created the ingress network first, or
+    /// has the endpoint's address. Returns whether there was such an endpoint.
+    async fn detach_stale(&self, ingress: NetworkId) -> Result<bool, PartError> {
+        let name = self.wish().map_err(AttachError::from)?.name;
+        let mut is_detached = false;
+        for own in self.select(|_, local| local.name == name && local.netns == HOST) {
+            let network = own.local.network;
+            let has_lost_address = matches!(own.state, State::Conflict(_))
+                && !self.borrowed_on(network).await.map_err(AttachError::from)?.is_empty();
+            if network != ingress || has_lost_address {
+                self.give_up(network, own.id).await?;
+                is_detached = true;
+            }
+        }
+        Ok(is_detached)
     }
 
     fn wish(&self) -> Result<Wish, NameError> {

@@ -77,6 +77,7 @@ use crate::{
     networks::Networks,
     planning::{
         self, Command, Programs, Shown, Stored,
+        history::History,
         ports::{self, HeldPorts},
         store::{Resting, Store},
     },
@@ -127,6 +128,7 @@ pub(crate) struct Endpoints {
     programs: watch::Sender<Programs>,
     ports: HeldPorts,
     given_away: given_away::Reports,
+    history: watch::Receiver<History>,
     /// Further addresses of this host.
     further: watch::Receiver<Vec<IpAddr>>,
     timings: Timings,
@@ -162,6 +164,7 @@ impl Endpoints {
         let store = Store::new(state_dir, settings.address_rest);
         let (locals, resting) = store.load().map(|(all, resting)| (Arc::new(all), resting))?;
         let held = SandboxHandles::again(Arc::clone(&locals)).await?;
+        let history = store.history.subscribe();
         let stored = Stored::new(store, &locals, resting.clone(), scopes);
         let planning =
             planning::start(db, networks.tables(), settings, &held.sandboxes, (&locals, stored));
@@ -182,7 +185,8 @@ impl Endpoints {
             programs,
             held,
             ports,
-            given_away: Arc::default(),
+            given_away: given_away::Reports::default(),
+            history,
             further,
             timings: settings.timings(),
         };
@@ -365,6 +369,11 @@ impl Endpoints {
         let resting: Vec<_> = resting.iter().map(|one| (one.network, one.address)).collect();
         let kept = self.keep_all(in_use.chain(resting.iter().copied())).await;
         if kept.is_err() || self.give_back_unused(resting).await.is_err() {
+            return;
+        }
+        let mut fixed: Vec<_> = self.history.borrow().fixed().collect();
+        fixed.extend(locals.values().flat_map(|it| it.fixed.iter().map(|at| (it.network, *at))));
+        if self.keep_fixed(fixed).await.is_err() {
             return;
         }
         let surveyed = self.survey().await;

@@ -21,14 +21,15 @@ use super::{AttachError, Endpoints};
 use crate::{ipam::TakeError, members, networks::What};
 
 impl Endpoints {
-    /// Takes one address in each subnet: the requested one, or any.
+    /// Takes one address in each subnet: the requested one, else the one that the endpoint had before, else any.
     pub(super) async fn take_addresses(
         &self,
         network: NetworkId,
         listed: &Listed,
-        named: &[IpAddr],
+        (named, previous): (&[IpAddr], &[IpAddr]),
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
+        let ipam = self.networks.ipam();
         let mut addresses = Vec::new();
         let subnets = &listed.record.subnets;
         let outside = |address: &&IpAddr| !subnets.iter().any(|s| s.prefix.contains(*address));
@@ -46,7 +47,7 @@ impl Endpoints {
             let prefix = subnet.prefix;
             let wished = named.iter().find(|address| prefix.contains(*address)).copied();
             let number = wished.and_then(|address| number_in(&prefix, address));
-            let wish = number.map_or(ring::Wish::Any, ring::Wish::Exact);
+            let previous = previous.iter().find_map(|address| number_in(&prefix, *address));
             let name = listed.record.name.clone();
             let none = |why| {
                 let of = What::Subnet { network, name: name.clone(), subnet: prefix };
@@ -55,7 +56,12 @@ impl Endpoints {
                     None => AttachError::NoAddress { of, why },
                 }
             };
-            let given = self.networks.ipam().take(SpaceId::Subnet(network, place), wish).await;
+            let space = SpaceId::Subnet(network, place);
+            let given = match (number, previous) {
+                (Some(number), _) => ipam.take(space, ring::Wish::Exact(number)).await,
+                (None, Some(previous)) => ipam.take_again(space, previous).await,
+                (None, None) => ipam.take(space, ring::Wish::Any).await,
+            };
             if let (Some(address), Err(why)) = (wished, &given)
                 && let Some(told) = self.who_has(network, address, why).await?
             {
@@ -141,6 +147,14 @@ impl Endpoints {
         }
         for (space, numbers) in by_space {
             self.networks.ipam().keep(space, numbers).await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps addresses that users requested on this host, also while no endpoint has them.
+    pub(super) async fn keep_fixed(&self, fixed: Vec<(NetworkId, IpAddr)>) -> Result<(), Stopped> {
+        for (space, number) in self.numbers(fixed.into_iter().map(|(on, at)| (on, at.into()))) {
+            self.networks.ipam().keep_fixed(space, number).await?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use netnode_plan::{
 };
 use tokio::task;
 
-use super::{AttachError, Endpoints};
+use super::{AttachError, Endpoints, Wish};
 use crate::kernel::holders;
 
 /// Attempts to find an address that is free on the wire.
@@ -22,11 +22,11 @@ impl Endpoints {
         &self,
         network: NetworkId,
         listed: &Listed,
-        named: &[IpAddr],
+        wish: &Wish,
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
         let mut in_use = Vec::new();
-        let found = self.look_for_free(network, listed, named, taken, &mut in_use).await;
+        let found = self.look_for_free(network, listed, wish, taken, &mut in_use).await;
         match found {
             // Given back only after another one was found: they would be offered again at once.
             Ok(_) => self.give_back(in_use).await?,
@@ -39,15 +39,17 @@ impl Endpoints {
         &self,
         network: NetworkId,
         listed: &Listed,
-        named: &[IpAddr],
+        wish: &Wish,
         taken: &mut Vec<(NetworkId, IpNet)>,
         in_use: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
+        let previous = self.history.borrow().addresses_of(network, &wish.name);
         let mut tries = 0;
         loop {
             tries += 1;
             let before = taken.len();
-            let addresses = self.take_addresses(network, listed, named, taken).await?;
+            let addresses =
+                self.take_addresses(network, listed, (&wish.addresses, &previous), taken).await?;
             let parent = listed.record.options.parent.as_ref();
             // The wire of a program's network is its own affair.
             let parent = parent.filter(|_| listed.record.driver.needs_parent());
@@ -55,7 +57,7 @@ impl Endpoints {
             let asked: Vec<IpAddr> = addresses.iter().map(IpNet::addr).collect();
             let held = ask(&parent.name, asked).await?;
             let Some((address, mac)) = held.first_key_value() else { return Ok(addresses) };
-            if named.contains(address) || tries >= MAX_TRIES {
+            if wish.addresses.contains(address) || tries >= MAX_TRIES {
                 let parent = parent.name.clone();
                 return Err(AttachError::OnWire { address: *address, parent, mac: *mac });
             }

@@ -55,12 +55,15 @@ impl Effects {
         });
     }
 
-    /// Writes a row without a value, or deletes it.
-    pub(super) fn mark(&mut self, table: &Table, key: Vec<u8>, is_there: bool) {
+    /// Writes a row of another table (`None`: deletes it).
+    pub(super) fn annotate(&mut self, table: &Table, key: Vec<u8>, value: Option<Vec<u8>>) {
         let table = table.clone();
         self.under_way.spawn(async move {
-            // After a failure the allocator asks again.
-            let _ = if is_there { table.upsert(&key, b"").await } else { table.delete(&key).await };
+            // Nothing waits for these rows, and the allocator compares them with its state later.
+            let _ = match value {
+                Some(value) => table.upsert(&key, value).await,
+                None => table.delete(&key).await,
+            };
             None
         });
     }

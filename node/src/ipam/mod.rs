@@ -24,7 +24,7 @@ use std::{fmt, time::Duration};
 use netdb::{ClusterId, NameError, NetDb, NodeId, ServeError, Stopped, WatchError};
 pub(crate) use netnode_plan::numbers::allocator::{Role, Source, Takeover};
 use netnode_plan::numbers::{
-    ring::{Config, Refusal, Space, Wish},
+    ring::{Config, Refusal, Ring, Space, Wish},
     spaces::SpaceId,
 };
 use tokio::{
@@ -42,8 +42,6 @@ use task::{AllocatorStatus, Command, Task};
 const MAX_COMMANDS: usize = 64;
 /// How long a new space may take until it is on disk.
 const FOUNDING: Duration = Duration::from_secs(5);
-/// How long a request waits until this node may rely on what it knows.
-const TRUSTING: Duration = Duration::from_secs(5);
 
 /// The reason why the task does not start.
 #[derive(Debug, thiserror::Error)]
@@ -96,11 +94,15 @@ impl Ipam {
         Ok(ipam)
     }
 
-    /// Waits until this node gives numbers. What it knew when it started cut off is not enough to say what others use.
-    /// If it is still cut off after a while, the allocator refuses.
-    pub(crate) async fn wait_trusted(&self) {
-        let mut standing = self.standing.clone();
-        let _ = timeout(TRUSTING, standing.wait_for(|standing| standing.is_trusted)).await;
+    /// Waits until this node allocates: when it is in sync, or three seconds after its start.
+    pub(crate) async fn wait_allocating(&self) {
+        // An error means that the node has stopped, which the next request reports.
+        let _ = self.standing.clone().wait_for(|standing| standing.is_allocating).await;
+    }
+
+    /// Whether this node is in sync with enough of the cluster to change ranges.
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.standing.borrow().is_trusted
     }
 
     /// Waits until this node knows for certain that it uses numbers in ranges of others.
@@ -127,7 +129,7 @@ impl Ipam {
     }
 
     /// Founds a space, and waits until that is on disk: a record that names the space then always finds its holder,
-    /// after a crash as well. Cut off, this node founds it later.
+    /// after a crash as well.
     pub(crate) async fn found(
         &self,
         id: SpaceId,
@@ -148,8 +150,24 @@ impl Ipam {
 
     /// Takes a number. It is reserved for the caller until a row that other nodes see says that it is in use.
     pub(crate) async fn take(&self, id: SpaceId, wish: Wish) -> Result<u128, TakeError> {
+        self.take_with(id, move |_| wish).await
+    }
+
+    /// Takes the number that a container had before if that is free on this node, and otherwise any.
+    pub(crate) async fn take_again(&self, id: SpaceId, previous: u128) -> Result<u128, TakeError> {
+        self.take_with(id, move |ring| ring.wish_for_previous(previous)).await
+    }
+
+    async fn take_with(
+        &self,
+        id: SpaceId,
+        wish: impl FnOnce(&Ring) -> Wish + Send + 'static,
+    ) -> Result<u128, TakeError> {
         let (taker, answer) = oneshot::channel();
-        self.tell(move |task| task.take(id, wish, taker)).await?;
+        self.tell(move |task| {
+            task.take(id, task.allocator.ring(id).map_or(Wish::Any, wish), taker);
+        })
+        .await?;
         // A space that is closed takes the requests for its numbers along, and so does a node that stops.
         let gone = |_| if self.commands.is_closed() { Stopped.into() } else { TakeError::Removed };
         answer.await.map_err(gone)?
@@ -164,6 +182,11 @@ impl Ipam {
     /// Says that these numbers are in use on this node: since before it started, or by an endpoint that moved here.
     pub(crate) async fn keep(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
         self.tell(move |task| task.allocator.keep(task.now(), id, numbers)).await
+    }
+
+    /// Keeps a number that a user requested on this node, also after its release.
+    pub(crate) async fn keep_fixed(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {
+        self.tell(move |task| task.allocator.keep_fixed(task.now(), id, number)).await
     }
 
     /// Gives a number back; it rests a while.
@@ -203,10 +226,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use netdb::Name;
-    use netnode_plan::{
-        numbers::{ring::Ring, spaces::addresses},
-        records::NetworkId,
-    };
+    use netnode_plan::{numbers::spaces::addresses, records::NetworkId};
 
     use super::*;
 

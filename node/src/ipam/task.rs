@@ -15,7 +15,7 @@ use netdb::{
 };
 use netnode_plan::{
     numbers::{
-        allocator::{Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role},
+        allocator::{Allocator, BORROWED, INHERITED, Output, RANGES, ROSTER_PERIOD, Role},
         ring::{Config, Space, Time, Wish},
         spaces::SpaceId,
         usage::percent,
@@ -37,7 +37,9 @@ pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 /// This node's standing in the cluster, for the handles.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct AllocatorStatus {
-    /// It may rely on what it knows, and gives numbers.
+    /// It allocates from its ranges.
+    pub(super) is_allocating: bool,
+    /// It may rely on what it knows, and changes ranges.
     pub(super) is_trusted: bool,
     /// It uses numbers that are in ranges of other nodes.
     pub(super) borrows: bool,
@@ -56,6 +58,8 @@ pub(super) struct Task {
     ranges: Watch,
     borrowed: Table,
     loans: Watch,
+    inherited: Table,
+    inheritances: Watch,
     /// Absences as the majority records them.
     absences: Watch,
     /// When the cluster was handed in last.
@@ -88,6 +92,8 @@ impl Task {
         let departing = network.table(DEPARTING, Lifetime::Owner)?.watch().await?;
         let borrowed = network.table(BORROWED, Lifetime::Cluster)?;
         let loans = borrowed.watch().await?;
+        let inherited = network.table(INHERITED, Lifetime::Cluster)?;
+        let inheritances = inherited.watch().await?;
         let absences = network.table(ABSENT, Lifetime::Cluster)?.watch().await?;
         let mut allocator = Allocator::new(db.id(), config, Time::default());
         allocator.handle_ranges(Time::default(), rows);
@@ -102,6 +108,8 @@ impl Task {
             ranges,
             borrowed,
             loans,
+            inherited,
+            inheritances,
             absences,
             looked: Instant::now(),
             departing,
@@ -141,6 +149,10 @@ impl Task {
             went = settled(&mut self.loans) => {
                 went?;
                 self.read_borrowed().await?;
+            }
+            went = settled(&mut self.inheritances) => {
+                went?;
+                self.read_inherited().await?;
             }
             () = sleep_until(self.looked + ROSTER_PERIOD) => self.look_around().await?,
             event = self.events.next() => self.node_event(event).await?,
@@ -193,9 +205,16 @@ impl Task {
         Ok(())
     }
 
+    async fn read_inherited(&mut self) -> Result<(), Stopped> {
+        let rows = self.inherited.list(b"").await?;
+        self.allocator.handle_inherited(rows.into_iter().map(|row| row.entry));
+        Ok(())
+    }
+
     /// Reads all rows of the table, and follows it from there.
     async fn read_ranges(&mut self) -> Result<(), Stopped> {
         self.read_borrowed().await?;
+        self.read_inherited().await?;
         match snapshot(&self.table).await {
             Ok((watch, rows)) => {
                 self.ranges = watch;
@@ -205,7 +224,7 @@ impl Task {
             Err(WatchError::Stopped(stopped)) => Err(stopped),
             // It is tried again when something changes in the cluster.
             Err(error @ WatchError::TooMany(_)) => {
-                tracing::warn!("no numbers are given: {error}");
+                tracing::warn!("address ranges can't be transferred: {error}");
                 Ok(())
             }
         }
@@ -216,7 +235,10 @@ impl Task {
         while let Some(output) = self.allocator.poll_output() {
             match output {
                 Output::Write { write, key, value } => self.effects.write(write, key, value),
-                Output::Borrowed { key, in_use } => self.effects.mark(&self.borrowed, key, in_use),
+                Output::Annotate { table, key, value } => {
+                    let table = if table == BORROWED { &self.borrowed } else { &self.inherited };
+                    self.effects.annotate(table, key, value);
+                }
                 Output::Ask { ask, to, question } => self.effects.ask(ask, to, question),
                 Output::Reply { to, answer } => self.effects.answer(to, answer),
                 Output::Given { taker, space, number } => {
@@ -239,6 +261,7 @@ impl Task {
             }
         }
         let now = AllocatorStatus {
+            is_allocating: self.allocator.is_allocating(),
             is_trusted: self.allocator.is_trusted(),
             borrows: self.allocator.borrows(),
         };
@@ -254,7 +277,7 @@ impl Task {
         space: Space,
         founder: oneshot::Sender<()>,
     ) {
-        if self.allocator.open(self.now(), id, called, space, Role::Founder) {
+        if self.allocator.open(self.now(), id, called, space, Role::Creator) {
             self.founders.insert(id, founder);
         }
     }

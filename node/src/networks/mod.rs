@@ -9,6 +9,7 @@
 //! | `named` | what people call the spaces of numbers |
 //! | `own` | the networks of this host alone, on disk |
 //! | `pools` | where subnets come from that nobody named |
+//! | `renumber` | networks that clash after a partition |
 //! | `routes` | what hosts reach by themselves, so that subnets are chosen beside it |
 //!
 //! A name decides nothing but what people call a network: rows are keyed by random ids.
@@ -19,6 +20,7 @@ mod create;
 mod named;
 mod own;
 mod pools;
+mod renumber;
 mod routes;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -167,7 +169,7 @@ impl Networks {
         if networks.iter().all(|id| catalog.get(*id).is_some()) {
             return Ok(());
         }
-        self.ipam.wait_trusted().await;
+        self.ipam.wait_allocating().await;
         self.tables.latest().await.map(drop)
     }
 

@@ -29,6 +29,8 @@ pub(crate) enum Edit {
     Add { id: EndpointId, local: Box<Local>, reply: AddReply },
     /// Removes an endpoint from the disk. Its container may need this link on the gateway then. The plan follows on request.
     Remove { id: EndpointId, link: Option<Box<EgressLink>>, reply: RemoveReply },
+    /// Removes an endpoint whose sandbox has ended, even if the disk can't be written. The next start would remove it again.
+    RemoveEnded { id: EndpointId, reply: RemoveReply },
 }
 
 /// Why an endpoint was not added.
@@ -68,12 +70,21 @@ impl Stored {
         Self { store, resting, scopes: scopes.clone(), leases: leases(scopes, locals) }
     }
 
-    /// Replaces the endpoints on disk. Nothing has the addresses in `left` any more.
-    fn save(&mut self, locals: &Locals, left: &Freed) -> Result<(), StateFileError> {
+    /// Replaces the endpoints on disk. Nothing has the addresses in `left` any more. If `is_forced`, the change takes effect
+    /// without the disk, and the next write stores it.
+    fn save(
+        &mut self,
+        locals: &Locals,
+        left: &Freed,
+        is_forced: bool,
+    ) -> Result<(), StateFileError> {
         let mut resting = self.resting.clone();
         self.store.wake(&mut resting);
         resting.extend(Resting::from_now(left));
-        self.store.save(locals, &resting)?;
+        match self.store.save(locals, &resting) {
+            Err(error) if is_forced => tracing::warn!("an ended endpoint stays on disk: {error}"),
+            saved => saved?,
+        }
         (self.resting, self.leases) = (resting, leases(&self.scopes, locals));
         Ok(())
     }
@@ -86,8 +97,15 @@ fn leases(scopes: &Scopes, locals: &Locals) -> Vec<Lease> {
 }
 
 impl Planning {
-    /// Makes these edits with one write to the disk. If that fails, none is made.
-    pub(super) fn edit(&mut self, edits: Vec<Edit>) {
+    /// Makes these edits. If the disk can't be written, only ended endpoints are removed.
+    pub(super) fn edit(&mut self, mut edits: Vec<Edit>) {
+        let ended = edits.extract_if(.., |edit| matches!(edit, Edit::RemoveEnded { .. })).collect();
+        self.edit_together(ended, true);
+        self.edit_together(edits, false);
+    }
+
+    /// Makes edits with one write to the disk: all of them, or none.
+    fn edit_together(&mut self, edits: Vec<Edit>, is_forced: bool) {
         if edits.is_empty() {
             return;
         }
@@ -108,13 +126,19 @@ impl Planning {
                 Edit::Remove { id, link, reply } => {
                     removed.push((reply, self.remove(&mut locals, id, link.map(|link| *link))));
                 }
+                Edit::RemoveEnded { id, reply } => {
+                    removed.push((reply, self.remove(&mut locals, id, None)));
+                }
             }
+        }
+        for Removed { local, .. } in removed.iter().flat_map(|(_, one)| one) {
+            self.stored.store.history.send_modify(|history| history.add(local));
         }
         let of_removed = removed.iter().flat_map(|(_, one)| one).flat_map(|one| &one.left);
         let left: Freed =
             added.iter().flat_map(|(_, left)| left).chain(of_removed).copied().collect();
         let is_edited = !added.is_empty() || removed.iter().any(|(_, one)| one.is_some());
-        let saved = if is_edited { self.stored.save(&locals, &left) } else { Ok(()) };
+        let saved = if is_edited { self.stored.save(&locals, &left, is_forced) } else { Ok(()) };
         if is_edited && saved.is_ok() {
             self.planner.handle_locals(Arc::new(locals));
         }

@@ -17,6 +17,7 @@
 
 mod edits;
 mod entrances;
+pub(crate) mod history;
 mod outcome;
 mod path_tests;
 pub(crate) mod ports;

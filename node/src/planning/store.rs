@@ -12,7 +12,9 @@ use netnode_plan::{
     records::{EndpointId, NetworkId},
 };
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
+use super::history::History;
 use crate::state_file::{StateFile, StateFileError};
 
 /// Name in the state directory.
@@ -50,6 +52,8 @@ struct Content {
     endpoints: Vec<(EndpointId, Local)>,
     #[serde(default)]
     resting: Vec<Resting>,
+    #[serde(default)]
+    history: History,
 }
 
 /// The file.
@@ -61,6 +65,7 @@ pub(crate) struct Store {
     /// The endpoints as they were written last, and the JSON of each.
     saved: Locals,
     texts: CowMap<EndpointId, String>,
+    pub(crate) history: watch::Sender<History>,
 }
 
 impl Store {
@@ -70,12 +75,14 @@ impl Store {
             rest,
             saved: Locals::new(),
             texts: CowMap::new(),
+            history: watch::Sender::default(),
         }
     }
 
     /// The endpoints from when this host last ran.
     pub(crate) fn load(&self) -> Result<(Locals, Vec<Resting>), StateFileError> {
-        let Content { mut endpoints, mut resting } = self.file.load()?;
+        let Content { mut endpoints, mut resting, history } = self.file.load()?;
+        self.history.send_replace(history);
         let ahead_s = self.file.saved_ahead().as_secs();
         for end_s in endpoints.iter_mut().filter_map(|(_, local)| local.drained_s.as_mut()) {
             *end_s = end_s.saturating_sub(ahead_s);
@@ -112,6 +119,8 @@ impl Store {
             }
             json.push_str(r#"],"resting":"#);
             json.push_str(&serde_json::to_string(resting)?);
+            json.push_str(r#","history":"#);
+            json.push_str(&serde_json::to_string(&*self.history.borrow())?);
             Ok(())
         })?;
         (self.saved, self.texts) = (endpoints.clone(), texts);

@@ -245,6 +245,31 @@ impl Services {
         self.write((id, Some((&before, turn))), record, &named, &network.record).await
     }
 
+    /// Replaces a virtual address that something else has too. Returns the service, unless another host was faster.
+    pub(crate) async fn replace_vip(
+        &self,
+        id: ServiceId,
+        lost: IpAddr,
+    ) -> Result<Option<Listed>, ChangeError> {
+        let _changing = self.changing.lock().await;
+        let mut turn = self.turns.take(id.0).await?;
+        let replaced = async {
+            let before = self.latest(id, &id.to_string(), turn.last).await?;
+            let mut record = before.record.clone();
+            record.vips.retain(|vip| *vip != lost);
+            let network = self.networks.catalog().get(record.network).cloned();
+            let Some(network) = network.filter(|_| record != before.record) else {
+                return Ok(None);
+            };
+            let written =
+                self.write((id, Some((&before, &mut turn))), record, &[], &network.record);
+            Ok(Some(written.await?.1))
+        };
+        let replaced = replaced.await;
+        self.turns.end(turn).await;
+        replaced
+    }
+
     /// A service as the `last` write left it, which may be on its way from another host.
     async fn latest(
         &self,

@@ -9,7 +9,7 @@ use netnode_plan::{
         spaces::SpaceId,
     },
     records::{EndpointRecord, NetworkId, NetworkRecord, ServiceId, address_in, number_in},
-    tables::Rows,
+    tables::{Rows, services::Claim},
 };
 use tokio::time::timeout;
 
@@ -42,6 +42,17 @@ pub(crate) enum VipError {
 pub(super) struct Taken(Vec<(SpaceId, u128)>);
 
 impl Services {
+    /// The virtual addresses that services have lost to older ones.
+    pub(crate) fn lost_vips(&self) -> Vec<(ServiceId, IpAddr)> {
+        let all = self.all();
+        let conflicts = all.iter().flat_map(|(id, it)| it.conflicts.iter().map(move |c| (id, c)));
+        let lost = conflicts.filter_map(|(id, conflict)| match conflict.claim {
+            Claim::Vip(_, address) => Some((id, address)),
+            Claim::Name(_) | Claim::Port(_) => None,
+        });
+        lost.collect()
+    }
+
     /// One address for each IP version of the network: the requested one, else the one from `before`, else any.
     pub(super) async fn take_vips(
         &self,

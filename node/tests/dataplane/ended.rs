@@ -228,15 +228,13 @@ fn addresses_are_free_when_the_disk_fills_up_while_sandboxes_end() {
     for (nth, sandbox) in boxes.iter().enumerate() {
         daemons[0].attach("web", &format!("box{nth}"), sandbox);
     }
+    // The next version of the file is written there first.
+    let unfinished = daemons[0].state("endpoints.json.new");
+    until("the disk refuses", || std::fs::create_dir(&unfinished).is_ok());
     for sandbox in &boxes {
         lab.remove_namespace(sandbox);
     }
-    until("the first has gone", || names(&daemons[0]).len() < boxes.len());
-    // Where the next version of the file is written first.
-    let unfinished = daemons[0].state("endpoints.json.new");
-    until("the disk refuses", || std::fs::create_dir(&unfinished).is_ok());
-    until("it is told", || daemons[0].log().contains("are still there"));
-    std::fs::remove_dir(&unfinished).unwrap();
+    until("it is told", || daemons[0].log().contains("stays on disk"));
     until("all have gone", || names(&daemons[0]).is_empty());
     until("their addresses are free", || in_use(&daemons[0]).iter().all(|(_, used)| used == "0"));
 }

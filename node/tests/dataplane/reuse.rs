@@ -29,9 +29,10 @@ fn short_jobs_take_turns_in_a_small_subnet() {
     let daemons = cluster(&lab, 2);
     let (daemon, sandbox) = (&daemons[0], lab.namespace("job"));
     create_small(&daemons);
-    let job = |_| {
-        let endpoint = daemon.attach("small", "job", &sandbox);
-        daemon.ask(daemon.client.detach_endpoint("small", "job")).unwrap();
+    let job = |nth| {
+        let name = format!("job-{nth}");
+        let endpoint = daemon.attach("small", &name, &sandbox);
+        daemon.ask(daemon.client.detach_endpoint("small", &name)).unwrap();
         addresses(&endpoint)[0].to_string()
     };
     let given: Vec<String> = (0..7).map(job).collect();
@@ -89,6 +90,20 @@ fn a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away() {
         warnings.iter().any(|told| told.contains(&format!("{address} went to endpoint new")))
     });
     assert_eq!(names(&daemons[1]), ["kept"]);
+    let command = "netdbctl endpoint attach --network web --name old --netns";
+    until("its events name the command", || {
+        daemons[1]
+            .ask(async {
+                let mut events = daemons[1].client.past_events(60).await?;
+                while let Some(event) = events.next().await? {
+                    if event.what.contains(command) {
+                        return Ok(true);
+                    }
+                }
+                Ok(false)
+            })
+            .unwrap()
+    });
     until("the new endpoint has it", || {
         let all = daemons[0].ask(daemons[0].client.endpoints()).unwrap();
         all[0].state == EndpointState::Ready && answers(&kept, address, 56)

@@ -1,9 +1,17 @@
-//! Allocation of numbers: no number is ever in use twice; a node is told that a space is full only if
-//! it is; and in the end every number has exactly one holder, in a bounded number of ranges.
+//! Allocation of numbers.
+//!
+//! - A number has two users only if one of them allocated it *blindly*: while its host was not in sync, and either had been
+//!   taken over or ran on a restored disk.
+//! - A running host that has an unused number in its ranges allocates.
+//! - A node is told that a space is full only if it is.
+//! - In the end every number has exactly one holder, in a bounded number of ranges.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use netdb_gossip_core::time::Time;
+use netdb_gossip_core::{identity::NodeId, time::Time};
 use netnode_plan::numbers::ring::{Ring, Space, State};
 
 use super::{Check, Verdict};
@@ -20,6 +28,12 @@ const FREE_FOR_LONG: Duration = Duration::from_mins(5);
 pub struct Numbers {
     space: Space,
     users: BTreeMap<u128, usize>,
+    /// Further users of numbers, with their hosts.
+    duplicates: BTreeSet<(u128, usize)>,
+    /// Numbers that were allocated blindly, with their hosts.
+    blind: BTreeSet<(u128, usize)>,
+    /// Hosts that were taken over or restored at some time.
+    pub(crate) outdated: BTreeSet<usize>,
     /// When each free number was released.
     freed: BTreeMap<u128, Time>,
     /// A host was refused a number while another running host had free ones.
@@ -28,7 +42,8 @@ pub struct Numbers {
 
 impl Numbers {
     pub(crate) fn new(space: Space) -> Self {
-        Self { space, users: BTreeMap::new(), freed: BTreeMap::new(), in_vain: None }
+        let (users, duplicates, blind, outdated, freed) = Default::default();
+        Self { space, users, duplicates, blind, outdated, freed, in_vain: None }
     }
 
     /// The space that numbers are taken from.
@@ -41,30 +56,81 @@ impl Numbers {
         self.users.len()
     }
 
-    pub(crate) fn given(&mut self, host: usize, n: u128) -> Verdict {
+    /// The count of numbers that have a second user.
+    pub fn duplicates(&self) -> usize {
+        self.duplicates.len()
+    }
+
+    /// All hosts are in sync again. Returns the users that have to give up their numbers.
+    pub(crate) fn end_blindness(&mut self) -> Vec<(u128, usize)> {
+        let blind = std::mem::take(&mut self.blind);
+        let loser = |&(n, second): &(u128, usize)| {
+            let first = self.users.get(&n).copied().filter(|first| blind.contains(&(n, *first)));
+            (n, first.filter(|_| !blind.contains(&(n, second))).unwrap_or(second))
+        };
+        self.duplicates.iter().map(loser).collect()
+    }
+
+    pub(crate) fn given(&mut self, host: usize, n: u128, is_synced: bool) -> Verdict {
         if n >= self.space.size() || self.space.reserved().contains(&n) {
             return Err(format!("{n} is no number to give"));
         }
         self.freed.remove(&n);
-        match self.users.insert(n, host) {
-            None => Ok(()),
-            Some(other) => Err(format!("{n} is in use at n{other}")),
+        if !is_synced && self.outdated.contains(&host) {
+            self.blind.insert((n, host));
         }
+        let Some(first) = self.users.get(&n).copied() else {
+            self.users.insert(n, host);
+            return Ok(());
+        };
+        let further = self.duplicates.range((n, 0)..=(n, usize::MAX)).map(|(_, user)| *user);
+        let is_excused = |other: usize| {
+            other != host && [host, other].iter().any(|user| self.blind.contains(&(n, *user)))
+        };
+        if let Some(other) = [first].into_iter().chain(further).find(|other| !is_excused(*other)) {
+            return Err(format!("{n} is in use at n{other}"));
+        }
+        self.duplicates.insert((n, host));
+        Ok(())
+    }
+
+    /// A host was refused a number, and had asked for any.
+    pub(crate) fn refused(&self, me: NodeId, ring: &Ring) -> Verdict {
+        let is_unused = |n: &u128| {
+            !self.users.contains_key(n)
+                && !self.freed.contains_key(n)
+                && !self.space.reserved().contains(n)
+                && ring.holder_of(*n) == Some(me)
+        };
+        let own = ring.rows().filter(|(_, row)| row.holder == me && row.state == State::Held);
+        let mut numbers = own.flat_map(|(start, row)| start..row.end);
+        let unused = numbers.find(|n| is_unused(n) && !ring.is_changing(*n));
+        unused.map_or(Ok(()), |n| Err(format!("was refused a number, and holds the unused {n}")))
     }
 
     pub(crate) fn moved(&mut self, n: u128, to: usize) {
         self.users.insert(n, to);
     }
 
-    pub(crate) fn released(&mut self, n: u128, now: Time) {
-        self.users.remove(&n);
-        self.freed.insert(n, now);
+    pub(crate) fn released(&mut self, host: usize, n: u128, now: Time) {
+        self.blind.remove(&(n, host));
+        if self.duplicates.remove(&(n, host)) {
+            return;
+        }
+        if let Some(next) = self.duplicates.range((n, 0)..=(n, usize::MAX)).next().copied() {
+            self.duplicates.remove(&next);
+            self.users.insert(n, next.1);
+        } else {
+            self.users.remove(&n);
+            self.freed.insert(n, now);
+        }
     }
 
     /// A host's disk is lost: the containers of that host are gone, and their numbers are free.
     pub(crate) fn lost(&mut self, host: usize, now: Time) {
-        for (n, _) in self.users.extract_if(.., |_, user| *user == host) {
-            self.freed.insert(n, now);
+        let all = self.users.iter().map(|(n, user)| (*n, *user)).chain(self.duplicates.clone());
+        for (n, _) in all.filter(|(_, user)| *user == host).collect::<Vec<_>>() {
+            self.released(host, n, now);
         }
     }
 

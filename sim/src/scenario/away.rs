@@ -8,16 +8,25 @@ use netnode_plan::numbers::ring::Wish;
 use super::{Scenario, addresses, untuned};
 use crate::{
     broken::Outcome,
+    check::numbers::NAME,
     seed::MILLION,
     world::{Disk, Stop, World},
 };
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "addresses-away",
-    about: "hosts start cut off, some from an old disk, after others took over their addresses: none twice",
+    about: "hosts start cut off, some from an old disk, after others used up their addresses: duplicates only until they meet",
     nodes: 5,
     tune: untuned,
     run,
+};
+
+pub(super) const ROOMY: Scenario = Scenario {
+    name: "addresses-alone",
+    about: "a host that was taken over starts alone and allocates, and so do its heirs: none twice while there is room",
+    nodes: 3,
+    tune: untuned,
+    run: run_roomy,
 };
 
 const ROUNDS: usize = 2;
@@ -40,6 +49,42 @@ fn run(world: &mut World) -> Outcome {
         }
         take_over(world, &away)?;
         come_back(world, &away)?;
+    }
+    world.heal();
+    world.settle(Duration::from_mins(20)).map(drop)
+}
+
+fn run_roomy(world: &mut World) -> Outcome {
+    addresses::start(world, 64)?;
+    let away = world.draws.index(world.hosts().len());
+    world.stop(away, Stop::PowerOff)?;
+    let admin = world.running().first().copied().unwrap_or(0);
+    world.run_for(Duration::from_mins(1))?;
+    if !world.reclaim(admin, &[away])? {
+        return Err(world.broken("takeover", format!("n{admin} can't take over from n{away}")));
+    }
+    world.run_for(Duration::from_mins(3))?;
+    // The heirs have merged the ranges with their own by now, and must still use them last after a restart.
+    world.stop(admin, Stop::Kill)?;
+    world.restart(admin, Disk::Kept)?;
+    world.partition(&[vec![away]]);
+    world.restart(away, Disk::Kept)?;
+    for _ in 0..10 {
+        world.take_number(away, Wish::Any)?;
+    }
+    world.run_for(Duration::from_secs(10))?;
+    let used = world.host(away).map_or(0, |host| host.given.len());
+    if used != 10 {
+        return Err(world.broken("share", format!("n{away} got {used} of 10 addresses")));
+    }
+    // Enough to come round to the first address again.
+    for host in world.running().into_iter().filter(|host| *host != away).cycle().take(400) {
+        world.take_number(host, Wish::Any)?;
+        world.run_for(Duration::from_secs(2))?;
+        if world.numbers.as_ref().is_some_and(|numbers| numbers.duplicates() > 0) {
+            return Err(world.broken(NAME, format!("n{host} allocated an address of n{away}")));
+        }
+        world.release_number(host)?;
     }
     world.heal();
     world.settle(Duration::from_mins(20)).map(drop)
@@ -112,7 +157,8 @@ fn come_back(world: &mut World, away: &[usize]) -> Outcome {
     for host in world.running().into_iter().cycle().take(20) {
         world.release_number(host)?;
     }
-    churn(world, Duration::from_mins(2), 5_000)
+    churn(world, Duration::from_mins(2), 5_000)?;
+    world.end_duplicates()
 }
 
 fn insist(world: &mut World, hosts: &[usize], span: Duration) -> Outcome {

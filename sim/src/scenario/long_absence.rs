@@ -13,7 +13,7 @@ use crate::{
 
 pub(super) const MINORITY: Scenario = Scenario {
     name: "addresses-given-up",
-    about: "a minority is cut off until it is given up: it stops giving first, and finds the others again",
+    about: "a minority is cut off until it is given up: it allocates throughout, and finds the others again",
     nodes: 5,
     tune,
     run: minority,
@@ -56,12 +56,12 @@ fn minority(world: &mut World) -> Outcome {
         if restarts {
             restart_all(world, &few)?;
         }
-        if (use_up(world, &few)? == 0) != restarts {
-            let what = "a minority is to give addresses unless it started cut off";
-            return Err(world.broken("share", what));
+        if use_up(world, &few)? == 0 {
+            return Err(world.broken("share", "a minority got no address"));
         }
         release_all(world)?;
         world.run_for(GIVEN_UP)?;
+        world.mark_outdated(&few);
         let (used, all) = (use_up(world, &most)?, EACH * world.hosts().len() as u128);
         if used as u128 != all {
             return Err(world.broken("takeover", format!("the majority got {used} of {all}")));
@@ -70,6 +70,7 @@ fn minority(world: &mut World) -> Outcome {
         world.heal();
         use_up(world, &few)?;
         world.settle(Duration::from_mins(2))?;
+        world.end_duplicates()?;
         release_all(world)?;
         world.run_for(REMEMBERED * 2)?;
     }

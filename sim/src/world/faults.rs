@@ -107,6 +107,7 @@ impl World {
             (Disk::Older, Some(copy)) if member => {
                 self.note(format_args!("disk      n{host} older"));
                 self.excuse_all();
+                self.mark_outdated(&[host]);
                 self.fabric.replace_disk(host, copy);
                 self.boot(host)
             }

@@ -15,7 +15,8 @@ use netdb_gossip_core::{
 use netnode_plan::{
     numbers::{
         allocator::{
-            Allocator, BORROWED, Output, RANGES, ROSTER_PERIOD, Role, Source, Ticket, question_in,
+            Allocator, BORROWED, INHERITED, Output, RANGES, ROSTER_PERIOD, Role, Source, Ticket,
+            question_in,
         },
         ring::{Ask, Config, Heir, Refusal, Ring, Space, Wish},
         spaces::SpaceId,
@@ -42,8 +43,8 @@ const MOVING: std::time::Duration = std::time::Duration::from_secs(3);
 pub(crate) struct Ipam {
     me: NodeId,
     /// With each question comes the node that asks and its number; with each request for an address, when it was made
-    /// by world time.
-    allocator: Allocator<(NodeId, u64), Time>,
+    /// by world time, and its wish.
+    allocator: Allocator<(NodeId, u64), (Time, Wish)>,
     watch: WatchId,
     /// Questions to other nodes, by the node's number.
     asks: BTreeMap<u64, Ticket>,
@@ -148,7 +149,9 @@ impl World {
     /// A host asks for a number, if it runs.
     pub fn take_number(&mut self, host: usize, wish: Wish) -> Outcome {
         let since = self.now();
-        self.with_ipam(host, |ipam, _, now| ipam.allocator.take(now.mono, SPACE, wish, since));
+        self.with_ipam(host, |ipam, _, now| {
+            ipam.allocator.take(now.mono, SPACE, wish, (since, wish))
+        });
         self.drain(host)
     }
 
@@ -162,7 +165,7 @@ impl World {
         }
         let at = self.now();
         if let Some(numbers) = &mut self.numbers {
-            numbers.released(n, at);
+            numbers.released(host, n, at);
         }
         self.stop_using(host, n).map(|()| true)
     }
@@ -208,6 +211,7 @@ impl World {
 
     /// An administrator at one host says that others are down for good; false if that is refused.
     pub fn reclaim(&mut self, host: usize, down: &[usize]) -> Outcome<bool> {
+        self.mark_outdated(down);
         let down: Vec<NodeId> =
             down.iter().filter_map(|down| self.hosts.get(*down)).map(|host| host.id).collect();
         let done = self.with_ipam(host, |ipam, node, now| {
@@ -220,6 +224,27 @@ impl World {
         });
         self.drain(host)?;
         Ok(done.flatten().is_some())
+    }
+
+    /// Tells the checks that these hosts were taken over or restored, so that their disks may be wrong about their ranges.
+    pub fn mark_outdated(&mut self, hosts: &[usize]) {
+        if let Some(numbers) = &mut self.numbers {
+            numbers.outdated.extend(hosts);
+        }
+    }
+
+    /// Detaches one user of each number that has two, as the daemon does once its host is in sync. From then on no earlier
+    /// allocation excuses a duplicate.
+    pub fn end_duplicates(&mut self) -> Outcome {
+        let now = self.now();
+        for (n, host) in self.numbers.as_mut().map(Numbers::end_blindness).unwrap_or_default() {
+            self.figures.count("duplicates");
+            if let Some(numbers) = &mut self.numbers {
+                numbers.released(host, n, now);
+            }
+            self.stop_using(host, n)?;
+        }
+        Ok(())
     }
 
     /// How many numbers a host could give now.
@@ -248,8 +273,8 @@ impl World {
                     self.figures.count("rows of ranges written");
                     ipam.write(node, now, write, key, value.as_deref());
                 }
-                Output::Borrowed { key, in_use } => {
-                    let row = write(BORROWED, Lifetime::Cluster, &key, in_use.then_some(&[]));
+                Output::Annotate { table, key, value } => {
+                    let row = write(table, Lifetime::Cluster, &key, value.as_deref());
                     // After a failure the allocator asks again.
                     let _ = row.map(|row| node.write(now, &row));
                 }
@@ -286,7 +311,12 @@ impl World {
         Ok(any)
     }
 
-    fn number_ended(&mut self, host: usize, since: Time, end: &Result<u128, Refusal>) -> Outcome {
+    fn number_ended(
+        &mut self,
+        host: usize,
+        (since, wish): (Time, Wish),
+        end: &Result<u128, Refusal>,
+    ) -> Outcome {
         let now = self.now();
         self.note(format_args!("number    n{host} {end:?}"));
         let what = match end {
@@ -296,19 +326,22 @@ impl World {
             Err(Refusal::Unsettled(_) | Refusal::HolderUnknown) => "refused: on its way, or rests",
             Err(Refusal::Taken(_)) => "refused: taken",
             Err(Refusal::NotSynced) => "refused: not in sync yet",
-            Err(Refusal::Fenced) => "refused: lease ended",
             Err(_) => "refused: else",
         };
         self.figures.time(what, now.since(since));
         let others = if end.is_err() { self.running() } else { Vec::new() };
         let rich = others.into_iter().find(|host| self.free_numbers(*host) > 0);
-        let Some(numbers) = &mut self.numbers else { return Ok(()) };
+        let ipam = self.hosts.get(host).and_then(|host| host.ipam.as_deref());
+        let ring = ipam.and_then(|ipam| Some((ipam.me, ipam.ring()?)));
+        let Some((numbers, (me, ring))) = self.numbers.as_mut().zip(ring) else { return Ok(()) };
         if let Some(rich) = rich {
             numbers.in_vain = Some(format!("n{host} got {end:?}, and n{rich} has free ones"));
         }
         let verdict = match end {
-            Ok(n) => numbers.given(host, *n),
+            Ok(n) => numbers.given(host, *n, ring.is_synced()),
             Err(Refusal::Full(_)) => numbers.full(since),
+            Err(Refusal::Leaving | Refusal::Busy) => Ok(()),
+            Err(_) if wish == Wish::Any => numbers.refused(me, ring),
             Err(_) => Ok(()),
         };
         verdict.map_err(|what| self.broken(crate::check::numbers::NAME, format!("n{host}: {what}")))
@@ -373,6 +406,7 @@ impl Ipam {
 
     /// Hands in what changed in the tables.
     pub(crate) fn poll_watch(&mut self, node: &mut Node, now: Now) {
+        let mut has_inherited = false;
         while let Some(event) = node.poll_watch(self.watch) {
             let Some(entry) = event.kind.entry() else { continue };
             if &*entry.row.table == LOST {
@@ -389,6 +423,11 @@ impl Ipam {
             } else if &*entry.row.table == RANGES {
                 self.allocator.handle_event(now.mono, &event);
             }
+            has_inherited |= &*entry.row.table == INHERITED;
+        }
+        if has_inherited {
+            let rows = node.rows(&filter(Some(INHERITED))).into_iter();
+            self.allocator.handle_inherited(rows.map(|(_, row)| row.entry));
         }
     }
 

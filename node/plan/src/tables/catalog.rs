@@ -6,7 +6,7 @@
 //! A host's own networks come after those of the cluster, so that a name means the same on every host that does not use it
 //! for a network of its own.
 
-use alloc::{collections::BTreeSet, vec::Vec};
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use core::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
@@ -16,7 +16,7 @@ pub use crate::tables::claims::FindError;
 use crate::{
     collect::CollectSmall,
     cow_map::CowMap,
-    numbers::spaces::SpaceId,
+    numbers::spaces::{FIRST_VNI, SpaceId},
     records::{Driver, GATEWAY, INGRESS, NetworkId, NetworkRecord, number_in},
     tables::claims::{self, Claims, find_id, lower_case},
 };
@@ -142,10 +142,7 @@ pub struct Overlap {
 
 /// A network whose VNI or subnet another one has: their packets or addresses would mix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "network {name} is in conflict with network {holder}, which has {claim}: move its containers to another network, \
-     and run `netdbctl network rm {}`", id.short()
-)]
+#[error("network {name} is in conflict with network {holder}, which has {claim}: {}", self.remedy())]
 pub struct Displaced {
     /// Its id.
     pub id: NetworkId,
@@ -155,6 +152,26 @@ pub struct Displaced {
     pub claim: Claim,
     /// The name of the other one.
     pub holder: Name,
+}
+
+impl Claim {
+    /// Whether a network that loses this claim gets another number automatically. A VNI below those that netnode allocates
+    /// was chosen by the user for a reason, and a subnet is never renumbered.
+    pub fn is_replaceable(&self) -> bool {
+        matches!(self, Self::Vni(vni) if *vni >= FIRST_VNI)
+    }
+}
+
+impl Displaced {
+    fn remedy(&self) -> String {
+        if self.claim.is_replaceable() {
+            return "it gets a new VNI within half a minute, once the hosts are in sync".into();
+        }
+        format!(
+            "move its containers to another network, and run `netdbctl network rm {}`",
+            self.id.short()
+        )
+    }
 }
 
 /// All networks, by id. A copy costs a few microseconds, however many there are.

@@ -31,15 +31,16 @@ pub struct Rival {
 }
 
 impl Rival {
+    /// Whether attaching the endpoint again ends the conflict.
+    pub fn needs_reattach(&self) -> bool {
+        matches!(self.claim, Claim::Address(_) | Claim::Mac(_))
+    }
+
     /// The message for users. `host` is the name of the other endpoint's host.
     pub fn describe(&self, host: &str) -> String {
         let Self { claim, name, wins, .. } = self;
-        let of = |what: String| {
-            format!(
-                "{what} belongs to endpoint {name} on {host}, which is older: detach this one and attach it \
-                 again, and it gets another"
-            )
-        };
+        let of =
+            |what: String| format!("{what} belongs to endpoint {name} on {host}, which is older");
         match claim {
             Claim::Address(address) => of(address.to_string()),
             Claim::Mac(mac) => of(format!("hardware address {mac}")),

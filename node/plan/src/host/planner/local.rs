@@ -1,6 +1,6 @@
 //! An endpoint of this host, as its disk keeps it.
 
-use alloc::{string::String, vec::Vec};
+use alloc::{format, string::String, vec::Vec};
 use core::net::IpAddr;
 
 use ipnet::IpNet;
@@ -71,6 +71,9 @@ pub struct Local {
     /// Its sandbox is a Docker container, which may be on networks of Docker's own as well.
     #[serde(default)]
     pub beside_docker: bool,
+    /// Those of its addresses that the user requested.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fixed: Vec<IpAddr>,
     /// Limits for what its sandbox sends and receives by it.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub bandwidth: Bandwidth,
@@ -186,6 +189,7 @@ impl Local {
             key: None,
             handed_over: false,
             beside_docker: false,
+            fixed: Vec::new(),
             bandwidth: Bandwidth::default(),
         }
     }
@@ -247,6 +251,23 @@ impl Local {
             return Err(Taken::Interface { interface, with });
         }
         Ok(())
+    }
+
+    /// How the user gives it a new address on the network of this name. `is_attached`: it has to be detached first.
+    pub fn how_to_reattach(&self, network: &Name, is_attached: bool) -> String {
+        let name = &self.name;
+        if self.handed_over {
+            return format!("Run `docker restart {name}` on its host");
+        }
+        if self.key.is_some() {
+            return "Restart its container".into();
+        }
+        let endpoint = format!("--network {network} --name {name}");
+        let detach = is_attached.then(|| format!("netdbctl endpoint detach {endpoint} && "));
+        let (detach, netns) = (detach.unwrap_or_default(), self.netns.replace('\'', r"'\''"));
+        format!(
+            "Run `{detach}netdbctl endpoint attach {endpoint} --netns '{netns}'` on its host, with its other options"
+        )
     }
 
     /// Its place on its own network.

@@ -253,7 +253,12 @@ impl Planner {
     ) {
         let node = self.host.node;
         for (id, rival) in overlay::winners(node, clashes, rows) {
-            plan.faults.insert(id, State::Conflict(self.describe(&rival)));
+            let local = self.locals.get(&id).filter(|_| rival.needs_reattach());
+            let remedy = local.and_then(|local| {
+                Some(local.how_to_reattach(&self.catalog.get(local.network)?.record.name, true))
+            });
+            let told: Vec<String> = [self.describe(&rival)].into_iter().chain(remedy).collect();
+            plan.faults.insert(id, State::Conflict(told.join(". ")));
             plan.rivals.entry(id).or_default().push(rival);
         }
         for (id, rival) in overlay::namesakes(node, rows) {

@@ -64,11 +64,16 @@ impl<Q, T> Allocator<Q, T> {
         let is_over = |(id, number, user): &&Loan| match self.ring(*id) {
             Some(ring) if *user == self.me => !ring.is_borrowed(*number),
             Some(ring) => ring.is_gone(user, &[]) && ring.holder_of(*number) == Some(self.me),
-            // Its network was removed.
-            None => self.rows.range((*id, 0)..=(*id, u128::MAX)).next().is_none(),
+            None => self.is_removed(*id),
         };
         let over: Vec<_> = self.loans.iter().filter(is_over).map(|l| write(l, false)).collect();
         self.outputs.extend(over);
+        self.review_inheritances();
+    }
+
+    /// Whether a space has no ranges, because its network was removed.
+    pub(super) fn is_removed(&self, id: SpaceId) -> bool {
+        self.rows.range((id, 0)..=(id, u128::MAX)).next().is_none()
     }
 
     /// Writes the rows that are missing for a space.
@@ -81,14 +86,17 @@ impl<Q, T> Allocator<Q, T> {
     }
 }
 
-const LAST: NodeId = NodeId([u8::MAX; 16]);
+pub(super) const LAST: NodeId = NodeId([u8::MAX; 16]);
 
-fn write<Q, T>((id, number, user): &Loan, in_use: bool) -> Output<Q, T> {
-    let key = [ring::key(&id.to_bytes(), *number).as_slice(), &user.0].concat();
-    Output::Borrowed { key, in_use }
+fn write<Q, T>(loan: &Loan, in_use: bool) -> Output<Q, T> {
+    Output::Annotate { table: BORROWED, key: key_of(loan), value: in_use.then(Vec::new) }
 }
 
-fn loan_in(entry: &Entry) -> Option<Loan> {
+pub(super) fn key_of((id, number, user): &Loan) -> Vec<u8> {
+    [ring::key(&id.to_bytes(), *number).as_slice(), &user.0].concat()
+}
+
+pub(super) fn loan_in(entry: &Entry) -> Option<Loan> {
     let (place, user) = entry.row.key.split_last_chunk::<16>()?;
     let (space, number) = ring::parse_key(place)?;
     Some((SpaceId::from_bytes(space)?, number, NodeId(*user)))

@@ -35,9 +35,16 @@ impl<Q, T> Allocator<Q, T> {
             ring.handle_departing(&self.departing);
             ring.handle_peers(now, &self.peers);
         }
+        if role == Role::Creator {
+            ring.handle_created(now);
+        }
+        if self.startup_ends.is_none() {
+            ring.start_allocating(now);
+        }
         self.openings += 1;
         self.spaces.insert(id, Open::new(ring, called, role, self.openings));
         self.tell_borrowers(now, self.loans_in(id));
+        self.tell_inheritances(id);
         self.drain(now, id);
         true
     }
@@ -81,6 +88,11 @@ impl<Q, T> Allocator<Q, T> {
         } else {
             self.kept.entry(id).or_default().extend(numbers);
         }
+    }
+
+    /// Keeps a number that a user requested on this node, also after its release.
+    pub fn keep_fixed(&mut self, now: Time, id: SpaceId, number: u128) {
+        self.with(now, id, |open| open.ring.keep_fixed(now, number));
     }
 
     /// Sets the users of single numbers, as one source knows them; `None`: it knows no user any more.

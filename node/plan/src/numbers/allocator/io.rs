@@ -21,12 +21,14 @@ pub enum Output<Q, T> {
         /// What it becomes.
         value: Option<Vec<u8>>,
     },
-    /// Write or delete this row of the table [`BORROWED`](super::BORROWED). If that fails, it is asked for again.
-    Borrowed {
+    /// Write or delete a row of a `Cluster` table. Nothing waits for the result.
+    Annotate {
+        /// [`BORROWED`](super::BORROWED) or [`INHERITED`](super::INHERITED).
+        table: &'static str,
         /// Which row.
         key: Vec<u8>,
-        /// Whether it is to be there.
-        in_use: bool,
+        /// The new value; `None` deletes the row.
+        value: Option<Vec<u8>>,
     },
     /// Ask a node under the topic [`RANGES`], then call [`Allocator::handle_answer`].
     Ask {

@@ -8,6 +8,7 @@
 //! | `ahead` | when a node looks for numbers before anybody asks it for one |
 //! | `borrowed` | numbers in use here that are in ranges of other nodes |
 //! | `commands` | what the services of the node ask for: spaces, numbers, their users |
+//! | `inherited` | ranges that were taken over from nodes that may return |
 //! | `message` | what nodes ask each other, with the space that it is about |
 //! | `open` | one space that this node takes part in: its ring, who waits, who uses which number |
 //! | `takeover` | ranges that go to other nodes: taken over, or handed over before this one leaves |
@@ -15,6 +16,7 @@
 mod ahead;
 mod borrowed;
 mod commands;
+mod inherited;
 mod io;
 mod message;
 mod open;
@@ -37,6 +39,7 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 
 pub use self::{
     borrowed::BORROWED,
+    inherited::INHERITED,
     io::{Output, Ticket},
     message::question_in,
     open::{Role, Source},
@@ -52,6 +55,9 @@ use crate::numbers::{
 pub const RANGES: &str = "ranges";
 /// How often the owner hands in the cluster without an event: the roster also changes as time passes.
 pub const ROSTER_PERIOD: core::time::Duration = core::time::Duration::from_secs(5);
+/// How long a node that starts waits for its peers before it allocates from the ranges on its disk. A peer that is up answers
+/// sooner, and tells the node which of these ranges it has lost.
+pub const STARTUP_WAIT: core::time::Duration = core::time::Duration::from_secs(3);
 /// Questions of other nodes that wait for an answer. The oldest goes first; its asker asks again.
 pub const MAX_QUESTIONS: usize = 1024;
 
@@ -81,6 +87,10 @@ pub struct Allocator<Q, T> {
     borrowing: BTreeSet<SpaceId>,
     /// When to compare it with the numbers in use.
     review_at: Time,
+    /// The table [`INHERITED`].
+    inheritances: BTreeMap<borrowed::Loan, inherited::Inheritance>,
+    /// When this node stops waiting for its peers; `None` once it has.
+    startup_ends: Option<Time>,
     /// The cluster as the rings know it.
     peers: Peers,
     /// Nodes that are about to leave it.
@@ -110,6 +120,8 @@ impl<Q, T> Allocator<Q, T> {
             loans: BTreeSet::new(),
             borrowing: BTreeSet::new(),
             review_at: now + borrowed::REVIEW,
+            inheritances: BTreeMap::new(),
+            startup_ends: Some(now + STARTUP_WAIT),
             peers: Peers::default(),
             departing: BTreeSet::new(),
             next_peers: None,
@@ -128,11 +140,16 @@ impl<Q, T> Allocator<Q, T> {
 
     /// When [`handle_timeout`](Self::handle_timeout) must be called at the latest.
     pub fn poll_timeout(&self) -> Time {
-        self.due.first().map_or(self.look_at, |(due, _)| self.look_at.min(*due))
+        let ring_due = self.due.first().map(|(due, _)| *due);
+        [ring_due, self.startup_ends].into_iter().flatten().fold(self.look_at, Time::min)
     }
 
     /// Does what is due.
     pub fn handle_timeout(&mut self, now: Time) {
+        if self.startup_ends.take_if(|end| *end <= now).is_some() {
+            self.spaces.values_mut().for_each(|open| open.ring.start_allocating(now));
+            self.drain_all(now);
+        }
         let due = self.due.iter().take_while(|(due, _)| *due <= now);
         let due: Vec<SpaceId> = due.map(|(_, id)| *id).collect();
         for id in due {
@@ -142,7 +159,12 @@ impl<Q, T> Allocator<Q, T> {
         self.review_loans(now);
     }
 
-    /// Whether numbers are given, as far as that depends on what this node knows of the cluster.
+    /// Whether this node allocates from its ranges. That is at most [`STARTUP_WAIT`] after its start.
+    pub fn is_allocating(&self) -> bool {
+        self.startup_ends.is_none() || self.is_trusted()
+    }
+
+    /// Whether this node knows enough of the cluster to change ranges.
     pub fn is_trusted(&self) -> bool {
         self.peers.is_trusted()
     }
@@ -183,6 +205,9 @@ impl<Q, T> Allocator<Q, T> {
         let was_held =
             self.rows.get(&place).is_some_and(|r| is_mine(r) && r.state == ring::State::Held);
         let is_taken_away = was_held && !row.as_ref().is_some_and(is_mine);
+        if let Some(row) = row.as_ref().filter(|row| is_mine(row)) {
+            self.record_inheritance(place, row);
+        }
         match row.clone() {
             Some(row) => self.rows.insert(place, row),
             None => self.rows.remove(&place),

@@ -26,6 +26,8 @@ pub enum Role {
     Member,
     /// The space is new, and all of it becomes this node's as soon as it is certain that no other has founded it.
     Founder,
+    /// This node has just chosen the id of the space, so it founds the space without waiting for other nodes.
+    Creator,
     /// No other node knows the space. Nobody is asked, and nothing of it is written down, so the numbers in use have to
     /// be told after each start.
     Owner,

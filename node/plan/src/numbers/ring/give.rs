@@ -38,7 +38,7 @@ impl Ring {
 
     /// Releases a number, which rests a while. False if this node had not given it.
     pub fn release(&mut self, now: Time, number: u128) -> bool {
-        let was_given = self.numbers.release(number, now + self.config.rest);
+        let was_given = self.numbers.release(number, now + self.rest_of(number));
         if was_given {
             self.note_released(number);
         }
@@ -61,6 +61,14 @@ impl Ring {
         self.ranges.of(number).map(|(_, row)| row.holder)
     }
 
+    /// Whether the range of a number is being written or checked, or rests after a transfer.
+    pub fn is_changing(&self, number: u128) -> bool {
+        let range = self.ranges.of(number);
+        range.is_none_or(|(start, row)| {
+            !self.is_held(start, row) || self.resting_ranges.contains_key(&start)
+        })
+    }
+
     /// Whether a number is in use on this node, and not in one of its ranges.
     pub fn is_borrowed(&self, number: u128) -> bool {
         self.numbers.is_given(number) && self.holder_of(number) != Some(self.me)
@@ -73,7 +81,7 @@ impl Ring {
 
     /// How many numbers this node could give now to requests that name none.
     pub fn free(&self) -> u128 {
-        self.usable().map(|(_, span)| self.numbers.busy().free(self.in_window(&span))).sum()
+        self.allocatable().map(|(_, span)| self.numbers.busy().free(self.in_window(&span))).sum()
     }
 
     /// Ranges by holder and numbers in use by node, as far as this node knows.
@@ -136,7 +144,7 @@ impl Ring {
 
     /// Serves requests from this node's own ranges.
     pub(super) fn serve(&mut self, now: Time) {
-        if !self.synced || self.requests.is_empty() {
+        if !self.allocates || self.requests.is_empty() {
             return;
         }
         let mut exhausted = false;
@@ -149,9 +157,7 @@ impl Ring {
             }
             let found = match wish {
                 Wish::Any if exhausted => None,
-                Wish::Any if self.space.recycles() => self.longest_free(),
-                Wish::Any if self.roster.lease_ends.is_some() => self.highest_free(),
-                Wish::Any => self.lowest_free(),
+                Wish::Any => self.next_free(),
                 Wish::Exact(n) => Some(n).filter(|n| self.is_mine(*n)),
             };
             if let Some(number) = found {
@@ -170,21 +176,9 @@ impl Ring {
         self.outputs.push_back(Output::Given { request, number });
     }
 
-    fn lowest_free(&self) -> Option<u128> {
-        let busy = self.numbers.busy();
-        self.usable().find_map(|(_, span)| busy.first_gap(&self.in_window(&span)))
-    }
-
-    /// For a minority: if it is given up, its heirs give the lowest numbers without having heard of its networks.
-    fn highest_free(&self) -> Option<u128> {
-        let gaps =
-            self.usable().flat_map(|(_, span)| self.numbers.busy().gaps(self.in_window(&span)));
-        gaps.last().map(|gap| gap.end - 1)
-    }
-
     pub(super) fn is_mine(&self, n: u128) -> bool {
         let range = self.ranges.of(n);
-        range.is_some_and(|(start, row)| self.is_usable(start, row))
+        range.is_some_and(|(start, row)| self.is_allocatable(start, row))
     }
 
     pub(super) fn refuse(&mut self, request: u64, why: Refusal) {
@@ -199,8 +193,7 @@ impl Ring {
             over.map(|(id, request)| (*id, request.wish)).collect();
         for (id, wish) in over {
             let why = match wish {
-                _ if self.roster.is_fenced => Refusal::Fenced,
-                _ if !self.synced => Refusal::NotSynced,
+                _ if !self.allocates => Refusal::NotSynced,
                 Wish::Any => self.why_none_free(),
                 Wish::Exact(n) => match self.ranges.of(n) {
                     Some((_, row)) if row.holder == self.me => Refusal::Unsettled(self.figures()),
@@ -208,7 +201,12 @@ impl Ring {
                     _ => Refusal::HolderUnknown,
                 },
             };
-            self.refuse(id, why);
+            // Holders that are not in sync answer "later" for as long as that lasts.
+            let needs_sync = !self.synced
+                && self.doubtful.is_empty()
+                && self.resting_ranges.is_empty()
+                && matches!(why, Refusal::Unsettled(_) | Refusal::HolderUnknown);
+            self.refuse(id, if needs_sync { Refusal::NotSynced } else { why });
         }
     }
 }

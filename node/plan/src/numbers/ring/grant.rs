@@ -127,6 +127,7 @@ impl Ring {
         if !usable || self.space.reserved().contains(&n) || self.ranges.len() >= MAX_ROWS {
             return self.reply(handle, later(TICK));
         }
+        self.forget_fixed(n);
         self.promise(start, n..n + 1, to);
         self.confirm(n, handle);
     }

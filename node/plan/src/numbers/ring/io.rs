@@ -93,14 +93,11 @@ pub enum Refusal {
     /// Nobody is known to hold the number: its range is on its way, or this node has not heard yet.
     #[error("it is not known yet who holds it")]
     HolderUnknown,
-    /// This node does not know yet whether its disk is the latest; it must hear a peer first.
-    #[error("this node has not yet compared its ranges with another node since it started")]
-    NotSynced,
-    /// This node has been in the minority for so long that the others may have given it up.
+    /// This node needs a range of another node, and ranges don't move until it is in sync.
     #[error(
-        "this node has been cut off from most of the cluster for so long that its ranges may have been taken over"
+        "this host's own ranges have no suitable number, and it gets no other ranges until it has synchronized with the cluster"
     )]
-    Fenced,
+    NotSynced,
     /// This node is leaving.
     #[error("this node is leaving and gives nothing more")]
     Leaving,

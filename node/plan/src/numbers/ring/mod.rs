@@ -1,4 +1,4 @@
-//! Allocation without a majority: a ring of ranges, each with one holder, so that no number is given twice.
+//! Allocation without a majority: a ring of ranges, each with one holder.
 //!
 //! One [`Ring`] is one node's part in one space: the addresses of a subnet, the subnets of a pool, VNIs. A
 //! range is a row of a `Cluster` table, and only its holder gives from it. These rules keep a number from
@@ -13,20 +13,24 @@
 //! 3. *A row reaches to its end or to the next row*, so a promise is one row, and atomic. The end written in it is what
 //!    its holder knew, so that a row that has not arrived yet does not make it longer. A change of two rows is written one
 //!    after the other, each on disk before the next, so that nothing is lost in between.
-//! 4. *A node that starts listens first.* Its disk may be an old copy. Nothing is given and no row is written before
-//!    [`Ring::handle_synced`]; [`Peers`] says when that is.
+//! 4. *A node that may be out of date changes no range.* Its disk may be an old copy, or others may have taken over its
+//!    ranges. Before [`Ring::handle_synced`] it does not rewrite, merge, grant or inherit a range; [`Peers`] says when that
+//!    is. It does allocate from the ranges on its disk, after [`Ring::start_allocating`]. That is the only way in which a
+//!    number is allocated twice, and `order` makes it unlikely.
 //! 5. *Ranges that are taken over rest.* An heir waits until all nodes that are not called down have been here for a
 //!    while and the tables are at rest, then accepts. Numbers that endpoints still name stay reserved.
 //! 6. *A minority does not trade with nodes that went missing before it.* So an heir need not wait for a node that failed
 //!    at another time than the lost one: neither has a range of the other.
 
 mod asks;
+mod fixed;
 mod give;
 mod grant;
 mod io;
 mod message;
 mod moves;
 mod numbers;
+mod order;
 mod peers;
 mod ranges;
 mod recycle;
@@ -93,7 +97,16 @@ pub struct Ring {
     config: Config,
     ranges: Ranges,
     numbers: Numbers,
+    /// This node may change its ranges.
     synced: bool,
+    /// This node allocates from its ranges, whether or not it may change them.
+    allocates: bool,
+    /// This node created the space while it was not in sync, so no other node can know more about it.
+    is_new: bool,
+    /// Ranges that were taken over from nodes that may still use them: sorted and disjoint.
+    taken_over: Vec<Range<u128>>,
+    /// Numbers that users of this node requested, the oldest first.
+    fixed: VecDeque<u128>,
     leaving: bool,
     /// All other admitted nodes; of those that are alive, since when.
     members: BTreeMap<NodeId, Option<Time>>,
@@ -148,8 +161,8 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// A ring with the rows that are on this node's disk. It gives nothing before
-    /// [`handle_synced`](Self::handle_synced).
+    /// A ring with the rows that are on this node's disk. It allocates nothing before
+    /// [`handle_synced`](Self::handle_synced) or [`start_allocating`](Self::start_allocating).
     pub fn new(
         me: NodeId,
         space: Space,
@@ -165,6 +178,10 @@ impl Ring {
             ranges: Ranges::default(),
             numbers,
             synced: false,
+            allocates: false,
+            is_new: false,
+            taken_over: Vec::new(),
+            fixed: VecDeque::new(),
             leaving: false,
             members: BTreeMap::new(),
             left: BTreeSet::new(),
@@ -292,10 +309,26 @@ impl Ring {
 
     /// The table is in sync with a peer's, or no other node is left; and every row was handed in.
     pub fn handle_synced(&mut self, now: Time) {
+        self.allocates = true;
         if !core::mem::replace(&mut self.synced, true) {
             self.advance(now);
             self.continue_search(now);
         }
+    }
+
+    /// Stops waiting for other nodes: this node allocates from the ranges on its disk from now on.
+    pub fn start_allocating(&mut self, now: Time) {
+        if !core::mem::replace(&mut self.allocates, true) {
+            self.skip_likely_used(now);
+            self.advance(now);
+            self.continue_search(now);
+        }
+    }
+
+    /// Declares that this node has just created the space. Its rows can't be out of date, even if other tables are.
+    pub fn handle_created(&mut self, now: Time) {
+        self.is_new = !self.synced;
+        self.handle_synced(now);
     }
 
     /// Whether the rows that this node knows may be relied on.
@@ -303,9 +336,12 @@ impl Ring {
         self.synced
     }
 
-    /// Others may know more than this node: nothing is given until it is in sync again.
+    /// Others may know more than this node: it changes no range until it is in sync again.
     pub fn handle_behind(&mut self) {
-        self.synced = false;
+        if core::mem::take(&mut self.synced) {
+            // The holders may have been taken over since they confirmed.
+            self.confirmations.clear();
+        }
     }
 
     /// All other nodes that are admitted to the cluster, and whether each is alive.
@@ -416,26 +452,50 @@ impl Ring {
         u8::try_from(u128::BITS - free.leading_zeros()).unwrap_or(u8::MAX)
     }
 
-    /// Whether this node may give from a range of its own now.
+    /// Whether this node may change a range of its own now.
     fn is_usable(&self, start: u128, row: &Row) -> bool {
-        self.is_settled(start, row) && !self.resting_ranges.contains_key(&start)
+        self.synced && self.is_allocatable(start, row)
     }
 
     /// The same, whether or not numbers in it still rest.
     fn is_settled(&self, start: u128, row: &Row) -> bool {
-        self.synced
-            && row.holder == self.me
+        self.synced && self.is_held(start, row)
+    }
+
+    /// Whether this node may allocate from a range now.
+    fn is_allocatable(&self, start: u128, row: &Row) -> bool {
+        self.allocates && self.is_held(start, row) && !self.resting_ranges.contains_key(&start)
+    }
+
+    /// Whether this node's disk says that it holds a range, and no change to the range is in progress.
+    fn is_held(&self, start: u128, row: &Row) -> bool {
+        row.holder == self.me
             && row.state == State::Held
             && !self.unsettled.contains_key(&start)
-            && !self.doubtful.contains(&start)
+            && (!self.doubtful.contains(&start) || self.is_undisputed(start))
             && !self.follow_ups.values().any(|then| then.concerns(start))
     }
 
-    /// The ranges that this node may give from now.
+    /// Whether a doubtful range may be allocated from. A power cut can lose a write that a peer has, and only a node that is
+    /// in sync can write the row again. Until then it is enough that no range of another node reaches into this one.
+    fn is_undisputed(&self, start: u128) -> bool {
+        let before = self.ranges.iter().take_while(|(other, _)| *other < start);
+        let mut covering = before.filter(|(_, row)| row.end > start);
+        !self.synced
+            && self.agrees
+            && covering.all(|(_, row)| row.holder == self.me && row.state == State::Held)
+    }
+
+    /// The ranges that this node may change now.
     fn usable(&self) -> impl Iterator<Item = (u128, Range<u128>)> {
+        self.allocatable().filter(|_| self.synced)
+    }
+
+    /// The ranges that this node may allocate from now.
+    fn allocatable(&self) -> impl Iterator<Item = (u128, Range<u128>)> {
         self.ranges
             .held_by(self.me)
-            .filter(|(start, row)| self.is_usable(*start, row))
+            .filter(|(start, row)| self.is_allocatable(*start, row))
             .filter_map(|(start, _)| Some((start, self.ranges.span(start)?)))
     }
 

@@ -39,9 +39,10 @@ impl Ring {
         }
     }
 
-    /// Takes ranges that were promised to this node and confirmed.
+    /// Takes ranges that were promised to this node and confirmed. Only a holder that is in sync confirms, so it is enough
+    /// that this node's tables agree with those of the nodes that are here.
     pub(super) fn take_promised(&mut self, now: Time) {
-        if !self.synced || self.leaving {
+        if !(self.synced || self.agrees) || self.leaving {
             return;
         }
         for (start, Confirmation { from, version, rests }) in self.confirmations.clone() {
@@ -86,18 +87,17 @@ impl Ring {
     /// Does what is due while something is under way.
     pub(super) fn tick(&mut self, now: Time) {
         self.expire(now);
-        if !self.synced {
-            return;
+        if self.synced {
+            for (start, row) in core::mem::take(&mut self.unwritten) {
+                self.write(start, Some(row));
+            }
+            self.resolve_doubts(now);
+            self.inherit(now);
+            if self.leaving {
+                self.hand_over();
+            }
+            self.remind();
         }
-        for (start, row) in core::mem::take(&mut self.unwritten) {
-            self.write(start, Some(row));
-        }
-        self.resolve_doubts(now);
-        self.inherit(now);
-        if self.leaving {
-            self.hand_over();
-        }
-        self.remind();
         self.renew_search(now);
         self.continue_search(now);
     }

@@ -129,6 +129,10 @@ impl Numbers {
         });
     }
 
+    pub(super) fn end_rest(&mut self, n: u128) {
+        self.change(n, |status| status.rests = None);
+    }
+
     /// Sets the node whose endpoint names the number, if one does. Returns the one before.
     pub(super) fn set_user(&mut self, n: u128, user: Option<NodeId>) -> Option<NodeId> {
         let before = self.user(n);
@@ -139,7 +143,7 @@ impl Numbers {
     /// Wakes what has rested enough.
     pub(super) fn wake(&mut self, now: Time) {
         while let Some((_, n)) = self.resting.first().copied().filter(|(until, _)| *until <= now) {
-            self.change(n, |status| status.rests = None);
+            self.end_rest(n);
         }
     }
 

@@ -1,5 +1,5 @@
-//! The other nodes of the cluster, and the one rule for when a node gives numbers. Must never trust a disk alone, which
-//! may be an old copy.
+//! The other nodes of the cluster, and the rule for when a node may change ranges. Its disk alone is never enough for that,
+//! because it may be an old copy.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +28,7 @@ pub struct Peers {
 impl Peers {
     /// `cluster` says how the cluster network stands at node `me`, and was read after `members` and `roster`.
     ///
-    /// Once a node was in sync with a peer it goes on with what it holds, also alone. One that starts cut off does not:
+    /// Once a node was in sync with a peer it is trusted, also alone. One that starts cut off is not:
     /// others may have taken over what it held. The same holds for a few that start together, as long as they are not
     /// most of the cluster, and for a minority whose lease has ended.
     pub fn new(
@@ -62,9 +62,14 @@ impl Peers {
         self.others.len()
     }
 
-    /// Whether this node may give from its own ranges.
+    /// Whether this node may change its ranges.
     pub fn is_trusted(&self) -> bool {
         self.trusted
+    }
+
+    /// Whether the cluster still admits a node, even if it was given up.
+    pub fn may_return(&self, node: NodeId) -> bool {
+        self.roster.nodes.get(&node).is_some_and(|entry| !entry.has_left)
     }
 }
 
@@ -75,7 +80,8 @@ impl Ring {
         self.left.clone_from(&peers.left);
         self.returning.clone_from(&peers.returning);
         (self.roster, self.agrees) = (Arc::clone(&peers.roster), peers.agrees);
-        if peers.trusted {
+        self.is_new &= !peers.trusted;
+        if peers.trusted || self.is_new {
             self.handle_synced(now);
         } else {
             self.handle_behind();

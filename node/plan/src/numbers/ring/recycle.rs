@@ -54,23 +54,23 @@ impl Ring {
         }
     }
 
-    /// The number of this node that has been free longest, and does not rest.
+    /// The number of this node that has been free longest, does not rest, and was not taken over.
     pub(super) fn longest_free(&mut self) -> Option<u128> {
+        let spans = self.preferred();
         let from = |first: u128| {
-            let mut spans = self.usable().map(|(_, span)| self.in_window(&span));
-            spans.find_map(|span| {
-                self.numbers.recent().first_gap(&(span.start.max(first)..span.end))
-            })
+            let recent = self.numbers.recent();
+            spans.iter().find_map(|span| recent.first_gap(&(span.start.max(first)..span.end)))
         };
         if let Some(n) = from(self.cursor).or_else(|| from(0)) {
             self.cursor = n + 1;
             return Some(n);
         }
-        let is_free = |n: &u128| self.numbers.busy().end_of(*n).is_none();
+        let is_free =
+            |n: &u128| self.numbers.busy().end_of(*n).is_none() && !self.is_taken_over(*n);
         self.numbers.released().filter(is_free).find(|n| self.may_give_unasked(*n))
     }
 
-    fn may_give_unasked(&self, n: u128) -> bool {
+    pub(super) fn may_give_unasked(&self, n: u128) -> bool {
         self.space.window().contains(&n) && self.is_mine(n)
     }
 
@@ -81,6 +81,7 @@ impl Ring {
         let resting = self.numbers.resting().filter(|n| self.may_give_unasked(*n));
         let resting: Vec<u128> = resting.take(waiting.len()).collect();
         for (request, number) in waiting.iter().zip(&resting) {
+            self.forget_fixed(*number);
             self.give(*request, *number);
         }
         resting.len() == waiting.len()

@@ -192,7 +192,7 @@ impl Ring {
 
     /// Goes on with all searches, for exact numbers and for any.
     pub(super) fn continue_search(&mut self, now: Time) {
-        if !self.synced {
+        if !self.allocates {
             return;
         }
         self.ask_for_exact(now);
@@ -263,10 +263,15 @@ impl Ring {
         }
     }
 
-    /// Whether a holder was only busy for a moment, and the search is young enough to wait for it.
+    /// Whether a holder was only busy for a moment or a range is moving between live nodes, and the search is young enough to wait for it.
     fn expects_free(&self, now: Time, search: &RangeSearch) -> bool {
         let is_young = now + self.config.patience < search.until + OVERDUE;
-        is_young && self.exhausted.values().any(|known| known.soon && known.until <= now + TICK)
+        let is_up = |node| node == self.me || self.is_alive(node);
+        let arrives =
+            |row: &Row| matches!(row.state, State::Promised(to) if is_up(to) && is_up(row.holder));
+        is_young
+            && (self.exhausted.values().any(|known| known.soon && known.until <= now + TICK)
+                || self.ranges.moving().any(|(_, row)| arrives(row)))
     }
 
     /// Asks a holder for a number that rests there, as for one that a user named. False if there is none.

@@ -1,5 +1,6 @@
 //! Rings among themselves: the ordinary cases here, everything that can go wrong in `laws`.
 
+mod alone;
 mod laws;
 mod net;
 mod recycling;
@@ -343,7 +344,7 @@ fn who_is_alone_may_reclaim_what_all_others_held() {
 }
 
 #[test]
-fn nothing_is_given_before_a_peer_was_heard() {
+fn a_node_that_starts_waits_for_a_peer_until_it_is_told_to_allocate() {
     let mut net = Net::new(2, &space(256));
     net.take(1, Wish::Any).unwrap();
     net.cut(1, true);

@@ -1,0 +1,58 @@
+//! Networks that were created on two sides of a partition, and clash once the sides have met.
+
+use netnode_plan::{
+    host::mesh,
+    numbers::{ring::Wish, spaces::SpaceId},
+    records::{self, INGRESS, NetworkId},
+    tables::catalog::Listed,
+};
+
+use super::{CreateError, Networks, What};
+use crate::own_writes::until_shown;
+
+/// Whether an older network has this one's VNI, and netnode may choose another.
+fn has_lost_vni(listed: &Listed) -> bool {
+    listed.conflicts.iter().any(|lost| lost.claim.is_replaceable())
+}
+
+impl Networks {
+    /// The networks that need a new VNI.
+    pub(crate) fn with_lost_vni(&self) -> Vec<NetworkId> {
+        let catalog = self.catalog();
+        catalog.iter().filter(|(_, listed)| has_lost_vni(listed)).map(|(id, _)| id).collect()
+    }
+
+    /// The ingress networks other than the one that the routing mesh uses.
+    pub(crate) fn surplus_ingress(&self) -> Vec<NetworkId> {
+        let catalog = self.catalog();
+        let Some((used, current)) = mesh::network(&catalog) else { return Vec::new() };
+        let others = catalog.called_like(&current.record.name).filter(|(id, other)| {
+            *id != used
+                && other.record.name.as_str() == INGRESS
+                && other.record.driver.is_tunnelled()
+        });
+        others.map(|(id, _)| id).collect()
+    }
+
+    /// Gives a network a new VNI, and returns it. `None` if the network no longer needs one.
+    pub(crate) async fn replace_vni(&self, id: NetworkId) -> Result<Option<u32>, CreateError> {
+        let taken = self.ipam.take(SpaceId::Vni, Wish::Any).await;
+        let number = taken.map_err(|why| CreateError::Nothing { of: Box::new(What::Vni), why })?;
+        let written = self.write_vni(id, u32::try_from(number).ok()).await;
+        // From now on the row keeps the number in use.
+        self.ipam.release(SpaceId::Vni, number).await?;
+        written
+    }
+
+    async fn write_vni(&self, id: NetworkId, vni: Option<u32>) -> Result<Option<u32>, CreateError> {
+        let listed = self.catalog().get(id).cloned().filter(has_lost_vni);
+        let Some(Listed { mut record, .. }) = listed else { return Ok(None) };
+        let lost = std::mem::replace(&mut record.options.vni, vni);
+        self.table.update(id.0, records::encode(&record)).await?;
+        until_shown(&self.tables.catalog, |catalog| {
+            catalog.get(id).is_none_or(|listed| listed.record.options.vni != lost)
+        })
+        .await;
+        Ok(vni)
+    }
+}
