@@ -86,6 +86,9 @@ The token comes from `netdbctl token show` on a node of the cluster; `-` reads i
 where other users of this host don't see it. Addresses are those of running nodes, with or without
 port; they are asked one after the other.
 
+On a host that is a member already, the command reconnects it to its cluster, for example after all
+hosts got new addresses. netnode has to be running, and the host keeps its identity and containers.
+
 A host that was installed anew has a new identity. With --replace it takes over the addresses, subnets
 and VNIs that its old node held, as `netdbctl ipam reclaim` gives them to others: the old node must be
 down for good, and all other nodes must be there.

@@ -21,7 +21,9 @@ use tokio::{
 
 use crate::{
     Failure,
+    contacts::Contacts,
     control::{self, Control, ControlSocket, ORDERS, Order, Parts, Server},
+    disk_reserve,
     dns::Dns,
     doctor,
     doctor::{back, examine_once, refused, remote},
@@ -81,7 +83,7 @@ pub(crate) async fn run(
     let socket = ControlSocket::bind(&settings.socket, settings.socket_group.as_deref());
     let socket = socket.await.map_err(Failure::new)?;
     let metrics = bind_metrics(settings.metrics_listen).await?;
-    let db = match NetDb::open(wireguard::node_config(settings)?).await {
+    let db = match disk_reserve::open(wireguard::node_config(settings)?).await {
         Ok(db) => db,
         Err(OpenError::NotAMember(state_dir)) if service::is_managed() => {
             return waiting::wait(&state_dir, socket, &mut signals).await;
@@ -188,7 +190,8 @@ async fn start_parts(
         endpoints.map_err(|error| Failure::new(format!("endpoints can't be started: {error}")))?;
     let dns = Dns::start(db, &networks, &endpoints, settings);
     let dns = dns.map_err(|error| Failure::new(format!("DNS can't be started: {error}")))?;
-    Ok(Parts { networks, services, endpoints, dns, wireguard, docker })
+    let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
+    Ok(Parts { networks, services, endpoints, dns, wireguard, contacts, docker })
 }
 
 /// Hands this node's ranges over, leaves the cluster, and cleans the host up. Ranges that no other node took in time go to
@@ -242,8 +245,8 @@ async fn who_misses_a_leave(db: &NetDb) -> Option<String> {
     }
     (!down.is_empty()).then(|| {
         format!(
-            "the leave is missed by {} for now. A host that returns after all members that it knew have left has to join \
-             anew",
+            "the leave is missed by {} for now. A host that returns after all members that it knew have left has to run \
+             `netnode join` again",
             in_short(down.into_iter().map(called))
         )
     })

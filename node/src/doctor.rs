@@ -1,6 +1,7 @@
 //! Examines this host for causes of lost connections, with the commands that help.
 
 pub(crate) mod back;
+mod cut_off;
 pub(crate) mod endpoints;
 mod firewall;
 mod host;
@@ -195,11 +196,7 @@ pub(crate) async fn of_node(
     refused_by: Option<&str>,
 ) -> Result<Vec<Finding>, Stopped> {
     let mut findings = Vec::new();
-    if let Some(hosts) = refused_by {
-        findings.push(fault(Cause::CutOff, refused::describe(hosts)));
-    } else if info.node.isolated {
-        findings.push(fault(Cause::CutOff, "cut off: no other node of the cluster answers"));
-    }
+    findings.extend(cut_off::examine(db, info, members, refused_by).await?);
     if let StorageState::Failing { error, unsaved, .. } = &info.storage {
         findings.push(fault(Cause::Disk, format!("{unsaved} changes are not on disk: {error}")));
     }

@@ -33,8 +33,10 @@
 )]
 
 mod args;
+mod contacts;
 mod control;
 mod daemon;
+mod disk_reserve;
 mod dns;
 mod doctor;
 pub mod drivers;

@@ -4,15 +4,19 @@ use std::{
     fmt::Write as _,
     fs,
     io::{self, Read, Write},
-    net::{SocketAddr, ToSocketAddrs},
     num::NonZeroU16,
     path::Path,
     pin::pin,
     time::Duration,
 };
 
-use netdb::{DEFAULT_PORT, Joiner, LAST_VERSION, NetDb, NodeId, TOKEN_PREFIX};
-use netnode_api::{client::Client, settings::Setting, start_failure::StartFailure};
+use netdb::{JoinError, Joiner, LAST_VERSION, NetDb, NodeId};
+use netnode_api::{
+    client::{Client, ClientError},
+    node::Rejoin,
+    settings::Setting,
+    start_failure::StartFailure,
+};
 use netnode_plan::{
     records::{ParsePoolError, Pool},
     wireguard,
@@ -21,20 +25,19 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
-    EXIT_USAGE, Failure,
+    Failure, contacts,
     ipam::replace,
     networks::Founding,
     service::{self, UNIT},
     settings::{self, DEFAULT_CONFIG, Resolved},
     state_file::remove_file,
-    wireguard::{
-        Host, Stored,
-        joining::{self, Given},
-    },
+    wireguard::{Host, Stored, joining},
 };
 
 /// How long a new member waits for the examination of its host.
 const EXAMINATION: Duration = Duration::from_secs(10);
+/// How long a member may take to reconnect: each address that doesn't answer takes 15 seconds.
+const REJOIN_TIMEOUT: Duration = Duration::from_mins(3);
 /// After so long people are told what they wait for.
 const SILENCE: Duration = Duration::from_secs(3);
 /// The most bytes read as a token from standard input.
@@ -107,6 +110,7 @@ pub(crate) async fn init(
     }
     let prepare = move || {
         replace::forget(&dir)?;
+        remove_file(&dir.join(contacts::FILE))?;
         Stored::prepare(wireguard.then(Stored::of_founder).as_ref(), &dir)?;
         mark_founder(&dir, founding)
     };
@@ -237,20 +241,25 @@ pub(crate) async fn join(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     warn(resolved);
-    if peers.iter().any(|peer| peer.starts_with(TOKEN_PREFIX)) {
-        // Looking it up as a name would tell it to a resolver.
-        let told = Failure::new("a join token is in the place of an address: TOKEN comes first");
-        return Err(Failure { code: EXIT_USAGE, ..told });
-    }
+    contacts::refuse_tokens(peers)?;
     let config = resolved.settings.to_node_config();
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
-    let given = resolve_all(peers)?;
-    let newcomer = Joiner::new(&config, &token).await?;
+    let (given, warnings) = contacts::resolve_all(peers).await?;
+    let newcomer = match Joiner::new(&config, &token).await {
+        Err(error @ JoinError::AlreadyMember(_)) if replaces.is_none() => {
+            return rejoin(resolved, Rejoin::new(token, peers.to_vec()), error, out).await;
+        }
+        newcomer => newcomer?,
+    };
+    note_warnings(&warnings);
     let (addresses, stored) =
         joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
-    let dir = config.state_dir.clone();
-    let prepare =
-        move |old| Stored::prepare(stored.as_ref(), &dir).and_then(|()| prepare_member(&dir, old));
+    let (dir, peers) = (config.state_dir.clone(), peers.to_vec());
+    let prepare = move |old| {
+        Stored::prepare(stored.as_ref(), &dir)?;
+        contacts::store(&dir, peers)?;
+        prepare_member(&dir, old)
+    };
     let (joined, _) = newcomer.join(&addresses, replaces, prepare).await?;
     writeln!(out, "joined cluster {} as node {}", joined.cluster, joined.node)?;
     out.flush()?;
@@ -279,6 +288,41 @@ pub(crate) async fn join(
     Ok(())
 }
 
+/// Has the running node of a member contact its cluster at these addresses. `refusal` is why the host can't join as a new
+/// member.
+async fn rejoin(
+    resolved: &Resolved,
+    request: Rejoin,
+    refusal: JoinError,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let client = Client::new(&resolved.settings.socket).with_timeout(REJOIN_TIMEOUT);
+    // The socket may belong to a node with another state directory.
+    let stored = NetDb::stored_id(&resolved.settings.state_dir).ok().flatten();
+    let running = client.status().await.ok().map(|status| status.node);
+    if running.is_none() || running != stored.map(|node| node.to_string()) {
+        let hint =
+            "to reconnect this host to its own cluster, start netnode and run this command again";
+        return Err(Failure::new(refusal).with_hint(hint));
+    }
+    let rejoined = client.rejoin(&request).await.map_err(|error| match error {
+        ClientError::Refused(problem) => {
+            Failure { hint: problem.hint, ..Failure::new(problem.message) }
+        }
+        error => Failure::new(error),
+    })?;
+    note_warnings(&rejoined.warnings);
+    let member = settings::harmless(&rejoined.member);
+    if !rejoined.is_connected {
+        let failure =
+            Failure::new(format!("{member} accepted the token, but does not answer by UDP yet"));
+        return Err(failure.with_hint(
+            "netnode keeps trying; `netdbctl doctor` names a firewall that drops the packets",
+        ));
+    }
+    Ok(writeln!(out, "this host is a member already; it is now connected to {member}")?)
+}
+
 /// Tells what keeps the new member from reaching the others.
 async fn tell_faults(socket: &Path) {
     let Ok(Ok(found)) = timeout(EXAMINATION, Client::new(socket).doctor()).await else {
@@ -303,8 +347,12 @@ fn direction(off_us: i64) -> &'static str {
 }
 
 fn warn(resolved: &Resolved) {
-    for warning in &resolved.warnings {
-        note(&format!("warning: {warning}"));
+    note_warnings(&resolved.warnings);
+}
+
+fn note_warnings(warnings: &[impl std::fmt::Display]) {
+    for warning in warnings {
+        note(&format!("warning: {}", settings::harmless(&warning.to_string())));
     }
 }
 
@@ -319,38 +367,6 @@ fn read_token(input: &mut dyn Read) -> Result<String, Failure> {
         |error| Failure::new(format!("the token can't be read from standard input: {error}"));
     input.take(MAX_TOKEN).read_to_string(&mut text).map_err(failed)?;
     Ok(text.trim().to_owned())
-}
-
-/// The addresses of these members. One that has none for now is a warning, as long as another has some.
-fn resolve_all(peers: &[String]) -> Result<Vec<Given>, Failure> {
-    let (mut given, mut failures) = (Vec::new(), Vec::new());
-    for peer in peers {
-        let addresses = resolve(peer).map_err(|failure| failures.push(failure));
-        given.push((peer.clone(), addresses.unwrap_or_default()));
-    }
-    if failures.len() == peers.len() && !failures.is_empty() {
-        return Err(failures.swap_remove(0));
-    }
-    for failure in failures {
-        note(&format!("warning: {}", settings::harmless(&failure.message)));
-    }
-    Ok(given)
-}
-
-/// The addresses of a host, given by name or address, with or without a port.
-fn resolve(text: &str) -> Result<Vec<SocketAddr>, Failure> {
-    let numbered =
-        text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
-    if let Ok(address) = numbered {
-        return Ok(vec![address]);
-    }
-    let named = if text.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") };
-    let failed = |error: &dyn std::fmt::Display| {
-        Failure::new(format!("the address {text} can't be used: {error}"))
-            .with_hint("an address or a host name, with or without a port: 10.0.0.1, host-1:7940")
-    };
-    let found: Vec<_> = named.to_socket_addrs().map_err(|error| failed(&error))?.collect();
-    if found.is_empty() { Err(failed(&"the name has no address")) } else { Ok(found) }
 }
 
 #[cfg(test)]
@@ -375,14 +391,6 @@ mod tests {
         fs::write(&path, &shown).unwrap();
         let again = Sources { config: Some(path), ..Sources::default() }.resolve().unwrap();
         assert_eq!(format!("{:?}", again.settings), format!("{:?}", resolved.settings));
-    }
-
-    #[test]
-    fn addresses_are_resolved_with_the_usual_port() {
-        assert_eq!(resolve("10.0.0.1").unwrap(), [SocketAddr::from(([10, 0, 0, 1], DEFAULT_PORT))]);
-        assert_eq!(resolve("[::1]:5").unwrap(), ["[::1]:5".parse().unwrap()]);
-        let failure = resolve("10.0.0.1:99999").unwrap_err();
-        assert!(failure.message.contains("10.0.0.1:99999") && failure.hint.is_some());
     }
 
     #[test]

@@ -149,6 +149,35 @@ pub struct KnownScope {
     pub nodes: usize,
 }
 
+/// A request to reconnect a member to its own cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Rejoin {
+    /// A current join token of the cluster.
+    pub token: String,
+    /// Addresses or host names of members, with or without a port. The node remembers them.
+    pub peers: Vec<String>,
+}
+
+impl Rejoin {
+    /// A request with this token, to these members.
+    pub fn new(token: String, peers: Vec<String>) -> Self {
+        Self { token, peers }
+    }
+}
+
+/// A member has fetched the keys and addresses of its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Rejoined {
+    /// The name of the member that answered, or its id.
+    pub member: String,
+    /// Whether that member now answers this node's gossip too. If not, a firewall may drop it.
+    pub is_connected: bool,
+    /// Problems that did not stop the request.
+    pub warnings: Vec<String>,
+}
+
 /// A node has left its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Left {

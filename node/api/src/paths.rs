@@ -116,6 +116,8 @@ pub const STATS: &str = "/v1/stats";
 pub const METRICS: &str = "/v1/metrics";
 /// `POST`: [`Reloaded`](crate::node::Reloaded).
 pub const RELOAD: &str = "/v1/reload";
+/// `POST` a [`Rejoin`](crate::node::Rejoin): reconnects this member to its cluster, [`Rejoined`](crate::node::Rejoined).
+pub const REJOIN: &str = "/v1/rejoin";
 /// `POST`: leaves the cluster for good, [`Left`](crate::node::Left), then netnode ends.
 pub const LEAVE: &str = "/v1/leave";
 

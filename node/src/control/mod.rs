@@ -28,6 +28,7 @@ mod names;
 mod networks;
 mod openapi;
 mod problem;
+mod rejoin;
 mod removal;
 mod routes;
 mod rows;
@@ -61,7 +62,8 @@ use netnode_api::{
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
 use crate::{
-    dns::Dns, endpoints::Endpoints, networks::Networks, services::Services, wireguard::WireGuard,
+    contacts::Contacts, dns::Dns, endpoints::Endpoints, networks::Networks, services::Services,
+    wireguard::WireGuard,
 };
 pub(crate) use journal::FILE as EVENTS_FILE;
 use journal::{ASKER, Journal};
@@ -96,6 +98,7 @@ pub(crate) struct Parts {
     pub(crate) endpoints: Endpoints,
     pub(crate) dns: Dns,
     pub(crate) wireguard: WireGuard,
+    pub(crate) contacts: Contacts,
     /// Where Docker's plugin finds everything, if there is one.
     pub(crate) docker: Option<netnode_docker::Config>,
 }
@@ -109,6 +112,7 @@ pub(crate) struct Control {
     endpoints: Endpoints,
     dns: Dns,
     wireguard: WireGuard,
+    contacts: Contacts,
     docker: Option<netnode_docker::Config>,
     journal: Journal,
     examination: dashboard::report::Examination,
@@ -130,7 +134,7 @@ impl Control {
         orders: mpsc::Sender<Order>,
         stopping: signal::Receiver<bool>,
     ) -> Arc<Self> {
-        let Parts { networks, services, endpoints, dns, wireguard, docker } = parts;
+        let Parts { networks, services, endpoints, dns, wireguard, contacts, docker } = parts;
         let (started, journal) = (Instant::now(), Journal::open(state_dir, &db.id().to_string()));
         Arc::new(Self {
             db,
@@ -139,6 +143,7 @@ impl Control {
             endpoints,
             dns,
             wireguard,
+            contacts,
             docker,
             journal,
             examination: dashboard::report::Examination::default(),

@@ -242,6 +242,14 @@ fn key_routes() -> Vec<Route> {
         )
         .body::<keys::RotateToken>()
         .json::<keys::Token>(),
+        Route::new(
+            POST,
+            paths::REJOIN,
+            ("rejoin", "Reconnect this member to its cluster"),
+            super::rejoin::rejoin,
+        )
+        .body::<node::Rejoin>()
+        .json::<node::Rejoined>(),
     ]
 }
 

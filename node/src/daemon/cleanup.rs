@@ -14,8 +14,9 @@ use netnode_plan::host::{
 use tokio::{task, time::timeout};
 
 use crate::{
-    Failure,
+    Failure, contacts,
     control::{ControlSocket, EVENTS_FILE},
+    disk_reserve,
     drivers::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
     kernel::{Linux, Sandboxes, Xfrm},
@@ -32,7 +33,15 @@ const LOOKS: u32 = 40;
 /// The most endpoints that are detached at a time.
 const AT_ONCE: usize = 32;
 /// Files in the state directory that only concern the cluster that was left.
-const FILES: [&str; 5] = [ENDPOINTS, EVENTS_FILE, "founder", "replaces", wireguard::FILE];
+const FILES: [&str; 7] = [
+    ENDPOINTS,
+    EVENTS_FILE,
+    "founder",
+    "replaces",
+    wireguard::FILE,
+    contacts::FILE,
+    disk_reserve::FILE,
+];
 /// The attached endpoints.
 const ENDPOINTS: &str = "endpoints.json";
 

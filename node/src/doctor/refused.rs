@@ -34,9 +34,11 @@ pub(super) async fn among<'a>(
 
 /// What a host is told that these members refuse.
 pub(super) fn describe(hosts: &str) -> String {
+    // Either side may be the one that is out of date, so the advice must be harmless on both.
     format!(
-        "cut off: refused by {hosts}, as evicted hosts are; if `netdbctl node evicted` lists this one there, or it \
-         was away for weeks, run `netdbctl leave` here, and join again"
+        "cut off: refused by {hosts}, where this host is not known as a member. On the host that was away or was restored \
+         from a backup, run `netnode join TOKEN ADDRESS` with the token and address of the other one. If this host was \
+         evicted, that command says so"
     )
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use netdb::{Attempts, JoinError, Joiner, JoinerQuestion, JoinerQuestions, NodeId};
+use netdb::{Attempts, JoinError, Joiner, JoinerQuestion, JoinerQuestions, NodeId, Rejoiner};
 use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Directory, Keys, Stage, is_public};
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
@@ -22,12 +22,15 @@ use super::{
 };
 use crate::{
     Failure,
+    contacts::Given,
     kernel::{Uplinks, uplinks},
     settings::Endpoint,
 };
 
 /// The most announcements in an answer, those of public hosts first. The joiner learns of the rest by gossip.
 const MAX_ROWS: usize = 256;
+/// The most host names that a host remembers.
+const MAX_NAMES: usize = 16;
 /// How long further members may take to say who they are.
 const PATIENCE: Duration = Duration::from_secs(3);
 
@@ -50,9 +53,6 @@ struct Greeting {
     /// `None` in a cluster without WireGuard.
     rows: Option<Vec<Row>>,
 }
-
-/// A member as `netnode join` was given it, and its addresses.
-pub(crate) type Given = (String, Vec<SocketAddr>);
 
 /// Answers joiners until the node stops.
 pub(super) async fn serve(wireguard: WireGuard, mut joiners: JoinerQuestions) {
@@ -164,6 +164,47 @@ pub(crate) async fn prepare(
         addresses,
         Some(Stored { stage, serial, since, draw, outside, names, rows, ..Stored::default() }),
     ))
+}
+
+impl WireGuard {
+    /// Exchanges announcements with members that this host has lost, and uses their given addresses as endpoints from now on.
+    /// Does nothing in a cluster without WireGuard.
+    pub(crate) async fn rejoin(&self, rejoiner: &Rejoiner, given: &[Given]) {
+        for (text, addresses) in given {
+            let Some((host, _)) = Endpoint::split(text) else { continue };
+            for address in addresses {
+                let exchanged = timeout(PATIENCE * 2, self.exchange(rejoiner, *address)).await;
+                let Ok(Some(node)) = exchanged else { continue };
+                self.names.send_modify(|names| {
+                    names.retain(|old| old.host != host);
+                    names.insert(0, Remembered { host: host.to_owned(), node: Some(node) });
+                    names.truncate(MAX_NAMES);
+                });
+                break;
+            }
+        }
+    }
+
+    /// Returns the member at an address, if it is inside of WireGuard.
+    async fn exchange(&self, rejoiner: &Rejoiner, member: SocketAddr) -> Option<NodeId> {
+        let ask = async |question: Question| {
+            rejoiner.ask(member, &serde_json::to_vec(&question).ok()?).await.ok().flatten()
+        };
+        let Greeting { node, rows } = serde_json::from_slice(&ask(Question::Hello).await?).ok()?;
+        let known = self.known();
+        for Row(row) in rows?.into_iter().take(MAX_ROWS) {
+            let Ok(host) = Announcement::open(self.db.cluster(), &row) else { continue };
+            if known.directory.get(host.node()).is_none_or(|old| old.serial < host.serial) {
+                // The write takes effect even if the disk is full. Its owner replaces a row that is out of date.
+                let _ = self.table.upsert(host.node().0, row.to_vec()).await;
+            }
+        }
+        if let Some(row) = known.own_row.clone() {
+            // The member has this row already, unless it is the one that is out of date.
+            let _ = ask(Question::Announce { row: Row(row), dialled: member.ip() }).await;
+        }
+        Some(node)
+    }
 }
 
 /// The place of the first member that answers, and its greeting unless it runs an older release.

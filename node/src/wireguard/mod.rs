@@ -41,7 +41,7 @@ pub(crate) use host::Host;
 pub(crate) use link::remove as remove_link;
 use rows::ClusterView;
 pub(crate) use store::{FILE, Stored};
-use store::{Outside, Store};
+use store::{Outside, Remembered, Store};
 pub(crate) use switch::SwitchError;
 pub(crate) use ways::Shown;
 
@@ -59,6 +59,8 @@ pub(crate) struct WireGuard {
     known: watch::Receiver<Arc<ClusterView>>,
     shown: watch::Receiver<Arc<Shown>>,
     outside: watch::Sender<Outside>,
+    /// What `netnode join` was given.
+    names: watch::Sender<Vec<Remembered>>,
     /// The further addresses that this host advertises.
     pub(crate) further: watch::Receiver<Vec<IpAddr>>,
     /// Another running host announces with this node's keys.
@@ -102,16 +104,18 @@ impl WireGuard {
             (stored.since, stored.draw) = (own.since, own.draw);
         }
         let (want, wanted) = watch::channel(stored.stage);
-        let (resolve, named) = watch::channel(Arc::default());
+        let (resolve, resolved) = watch::channel(Arc::default());
         let (outside, seen) = watch::channel(stored.outside);
-        let inputs = ways::Inputs { known: known.clone(), wanted, named, outside: seen };
+        let inputs = ways::Inputs { known: known.clone(), wanted, named: resolved, outside: seen };
         let shown = ways::start(&host, &keys, &stored, inputs).await;
         let (advertise, further) = watch::channel(Vec::new());
         let (copied, is_copied) = watch::channel(false);
-        let this = Self { db: db.clone(), table, host, known, shown, outside, further, is_copied };
+        let names = watch::Sender::new(stored.names.clone());
+        let this =
+            Self { db: db.clone(), table, host, known, shown, outside, names, further, is_copied };
         let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
         tokio::spawn(stages.run());
-        tokio::spawn(names::run(this.clone(), stored.names.clone(), resolve));
+        tokio::spawn(names::run(this.clone(), resolve));
         tokio::spawn(publish::run(
             this.clone(),
             keys,

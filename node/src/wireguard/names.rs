@@ -43,15 +43,11 @@ struct Name {
 }
 
 /// Works until the node stops.
-pub(super) async fn run(
-    mut wireguard: WireGuard,
-    remembered: Vec<Remembered>,
-    tell: watch::Sender<Named>,
-) {
+pub(super) async fn run(mut wireguard: WireGuard, tell: watch::Sender<Named>) {
     // When each name was asked for, and its last answer: a resolver that fails takes nothing away.
     let mut found: BTreeMap<String, (Instant, Vec<IpAddr>)> = BTreeMap::new();
     while wireguard.shown.wait_for(|shown| shown.own.stage > Stage::Off).await.is_ok() {
-        let names = names(&wireguard, &remembered);
+        let names = names(&wireguard, &wireguard.names.borrow());
         found.retain(|host, _| names.iter().any(|name| name.host == *host));
         let pause = if wireguard.shown().reaches_public { CALM } else { EAGER };
         let is_due = |name: &&Name| {

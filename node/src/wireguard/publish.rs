@@ -90,6 +90,7 @@ async fn save(
     mut serial: watch::Receiver<u64>,
 ) -> Option<()> {
     let (store, mut saved_at) = (Arc::new(store), Instant::now());
+    let mut names = wireguard.names.subscribe();
     loop {
         let shown = Arc::clone(&wireguard.shown.borrow_and_update());
         let known = Arc::clone(&wireguard.known.borrow_and_update());
@@ -103,10 +104,11 @@ async fn save(
             has_spare_port: shown.own.port == shown.own.addresses().spare_port(),
             outside: shown.outside,
             mtu: Some(shown.mtu),
-            names: saved.names.clone(),
+            names: names.borrow_and_update().clone(),
             rows: others.filter_map(|node| known.directory.row(*node).cloned().map(Row)).collect(),
         };
-        let own = |of: &Stored| (of.stage, of.draw, of.has_spare_port, of.outside);
+        let own =
+            |of: &Stored| (of.stage, of.draw, of.has_spare_port, of.outside, of.names.clone());
         let mut is_behind = stored != saved && stored.serial > 0;
         if is_behind && (own(&stored) != own(&saved) || saved_at.elapsed() >= SAVING) {
             let store = Arc::clone(&store);
@@ -123,6 +125,7 @@ async fn save(
             changed = wireguard.shown.changed() => changed.ok()?,
             changed = wireguard.known.changed() => changed.ok()?,
             changed = serial.changed() => changed.ok()?,
+            changed = names.changed() => changed.ok()?,
             () = sleep(SAVING.saturating_sub(saved_at.elapsed())), if is_behind => {}
         }
     }

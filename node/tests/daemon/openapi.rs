@@ -197,7 +197,9 @@ fn every_path_answers_as_described() {
         // The cluster has its authority already, and nothing was exported elsewhere.
         let of_authority =
             ["createAuthority", "importAuthority", "trustAuthority"].contains(&&*operation.id);
-        check(&document, operation, &answer, !of_endpoints && !of_authority);
+        // No other host is there to answer.
+        let needs_peer = operation.id == "rejoin";
+        check(&document, operation, &answer, !of_endpoints && !of_authority && !needs_peer);
     }
     assert!(all.iter().any(|operation| operation.id == "leave"));
     assert!(host.ended().success(), "leaving was last");

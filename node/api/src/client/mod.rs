@@ -462,6 +462,14 @@ impl Client {
         self.call(Method::POST, paths::RELOAD, Full::default()).await
     }
 
+    /// Reconnects the node to its own cluster.
+    pub async fn rejoin(
+        &self,
+        wanted: &crate::node::Rejoin,
+    ) -> Result<crate::node::Rejoined, ClientError> {
+        self.call(Method::POST, paths::REJOIN, json(wanted)?).await
+    }
+
     /// Hands over what the node holds, and leaves the cluster for good; netnode ends.
     pub async fn leave(&self) -> Result<Left, ClientError> {
         self.call(Method::POST, paths::LEAVE, Full::default()).await

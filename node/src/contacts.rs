@@ -1,0 +1,143 @@
+//! The addresses and host names that `netnode join` was given. A host that is cut off looks for its cluster there, so a name
+//! that follows its host heals a change of addresses by itself.
+
+use std::{
+    io,
+    net::{SocketAddr, ToSocketAddrs},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use netdb::{DEFAULT_PORT, NetDb, Stopped, TOKEN_PREFIX};
+use netnode_plan::wireguard::is_inside;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+
+use crate::{EXIT_USAGE, Failure, state_file::StateFile};
+
+/// The file in the state directory.
+pub(crate) const FILE: &str = "contacts.json";
+/// The most contacts that are remembered, the latest first.
+const MAX_CONTACTS: usize = 8;
+/// The most bytes of a contact: a DNS name and a port.
+const MAX_LENGTH: usize = 260;
+
+/// A member as `netnode join` was given it, and its addresses.
+pub(crate) type Given = (String, Vec<SocketAddr>);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Content {
+    peers: Vec<String>,
+}
+
+/// The contacts of a running node. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Contacts {
+    state_dir: PathBuf,
+    peers: Arc<Mutex<Vec<String>>>,
+}
+
+impl Contacts {
+    /// Loads the contacts, and searches there every `period` while no other member answers.
+    pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
+        // The node knows the last addresses of its peers without this file.
+        let Content { peers } = StateFile::new(state_dir, FILE).load().unwrap_or_else(|error| {
+            tracing::warn!("the addresses of `netnode join` are ignored: {error}");
+            Content::default()
+        });
+        let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
+        tokio::spawn(contacts.clone().search(db.clone(), period));
+        contacts
+    }
+
+    /// Adds contacts, and stores all of them.
+    pub(crate) async fn remember(&self, mut latest: Vec<String>) -> io::Result<()> {
+        let mut peers = self.peers.lock().await;
+        peers.retain(|old| !latest.contains(old));
+        latest.append(&mut peers);
+        *peers = bounded(latest);
+        let (state_dir, all) = (self.state_dir.clone(), peers.clone());
+        spawn_blocking(move || store(&state_dir, all)).await?
+    }
+
+    async fn search(self, db: NetDb, period: Duration) -> Result<(), Stopped> {
+        loop {
+            sleep(period).await;
+            let node = db.info().await?.node;
+            // Inside of WireGuard, names lead to the endpoints of peers instead.
+            if !node.isolated || is_inside(node.member.addr.ip()) {
+                continue;
+            }
+            let peers = self.peers.lock().await.clone();
+            let (given, _) = resolve_all(&peers).await.unwrap_or_default();
+            for address in given.into_iter().flat_map(|(_, addresses)| addresses) {
+                db.search(address).await?;
+            }
+        }
+    }
+}
+
+/// Replaces the stored contacts.
+pub(crate) fn store(state_dir: &Path, peers: Vec<String>) -> io::Result<()> {
+    StateFile::new(state_dir, FILE)
+        .save(&Content { peers: bounded(peers) })
+        .map_err(io::Error::other)
+}
+
+fn bounded(peers: Vec<String>) -> Vec<String> {
+    peers.into_iter().filter(|peer| peer.len() <= MAX_LENGTH).take(MAX_CONTACTS).collect()
+}
+
+/// The addresses of these members, and a warning for each that has none. It is an error if none has any.
+pub(crate) async fn resolve_all(peers: &[String]) -> Result<(Vec<Given>, Vec<String>), Failure> {
+    refuse_tokens(peers)?;
+    let (mut given, mut failures) = (Vec::new(), Vec::new());
+    for peer in peers {
+        let text = peer.clone();
+        let addresses = spawn_blocking(move || resolve(&text)).await.map_err(Failure::new)?;
+        given.push((peer.clone(), addresses.map_err(|it| failures.push(it)).unwrap_or_default()));
+    }
+    if failures.len() == peers.len() && !failures.is_empty() {
+        return Err(failures.swap_remove(0));
+    }
+    Ok((given, failures.into_iter().map(|failure| failure.message).collect()))
+}
+
+/// Refuses a token among addresses: looking it up as a name would send it to a resolver.
+pub(crate) fn refuse_tokens(peers: &[String]) -> Result<(), Failure> {
+    if peers.iter().any(|peer| peer.starts_with(TOKEN_PREFIX)) {
+        let told = Failure::new("a join token is in the place of an address: TOKEN comes first");
+        return Err(Failure { code: EXIT_USAGE, ..told });
+    }
+    Ok(())
+}
+
+/// The addresses of a host, given by name or address, with or without a port.
+fn resolve(text: &str) -> Result<Vec<SocketAddr>, Failure> {
+    let numbered =
+        text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
+    if let Ok(address) = numbered {
+        return Ok(vec![address]);
+    }
+    let named = if text.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") };
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::new(format!("the address {text} can't be used: {error}"))
+            .with_hint("an address or a host name, with or without a port: 10.0.0.1, host-1:7940")
+    };
+    let found: Vec<_> = named.to_socket_addrs().map_err(|error| failed(&error))?.collect();
+    if found.is_empty() { Err(failed(&"the name has no address")) } else { Ok(found) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_resolved_with_the_usual_port() {
+        assert_eq!(resolve("10.0.0.1").unwrap(), [SocketAddr::from(([10, 0, 0, 1], DEFAULT_PORT))]);
+        assert_eq!(resolve("[::1]:5").unwrap(), ["[::1]:5".parse().unwrap()]);
+        let failure = resolve("10.0.0.1:99999").unwrap_err();
+        assert!(failure.message.contains("10.0.0.1:99999") && failure.hint.is_some());
+    }
+}

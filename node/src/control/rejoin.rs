@@ -1,0 +1,84 @@
+//! `netnode join` on a host that is a member already: it tells the node where the others are now.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use axum::{
+    Json,
+    body::Bytes,
+    extract::{State, rejection::BytesRejection},
+};
+use netdb::{JoinError, NetDb, NodeId, RejoinError, Stopped};
+use netnode_api::{
+    error::{Code, Problem},
+    hosts::Kind,
+    node::{Rejoin, Rejoined},
+};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Control,
+    problem::{self, Refused},
+};
+use crate::{Failure, contacts, doctor::reach::unheard};
+
+/// How long the request waits until the member answers by gossip too.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval between two attempts to reach it.
+const CONNECT_PERIOD: Duration = Duration::from_millis(200);
+
+pub(super) async fn rejoin(
+    State(control): State<Arc<Control>>,
+    bytes: Result<Bytes, BytesRejection>,
+) -> Result<Json<Rejoined>, Refused> {
+    let Rejoin { token, peers, .. } = problem::body(bytes)?;
+    let rejoiner = control.db.rejoiner(&token).map_err(|error| refusal(error.into()))?;
+    let resolved = contacts::resolve_all(&peers).await;
+    let (given, warnings) = resolved.map_err(|failure| problem_of(Code::Invalid, failure))?;
+    let addresses: Vec<SocketAddr> = given.iter().flat_map(|(_, of)| of).copied().collect();
+    let member = rejoiner.join(&addresses).await.map_err(refusal)?;
+    let mut answer = Rejoined::default();
+    answer.warnings = warnings;
+    control.wireguard.rejoin(&rejoiner, &given).await;
+    if let Err(error) = control.contacts.remember(peers).await {
+        answer.warnings.push(format!("failed to remember the addresses: {error}"));
+    }
+    answer.is_connected = is_connected(&control.db, member).await?;
+    let name = control.db.name_of(member).await?;
+    answer.member = name.map_or_else(|| member.to_string(), |name| name.to_string());
+    control.note(Kind::Host, &answer.member, None, "contacted by netnode join").await;
+    Ok(Json(answer))
+}
+
+/// Waits until a member answers requests and is known by its name.
+async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    while Instant::now() < deadline {
+        if unheard(db, [member].into_iter()).await.is_empty() && db.name_of(member).await?.is_some()
+        {
+            return Ok(true);
+        }
+        sleep(CONNECT_PERIOD).await;
+    }
+    Ok(false)
+}
+
+fn refusal(error: RejoinError) -> Refused {
+    let problem = match error {
+        RejoinError::Join(error @ JoinError::AlreadyMember(_)) => {
+            problem_of(Code::Conflict, error.into())
+        }
+        RejoinError::Join(error @ JoinError::NotAdmitted(_)) => {
+            problem_of(Code::Unreachable, error.into())
+        }
+        RejoinError::Join(error) => problem_of(Code::Invalid, error.into()),
+        RejoinError::Stopped(stopped) => return stopped.into(),
+        error => Problem::new(Code::Invalid, error),
+    };
+    problem.into()
+}
+
+fn problem_of(code: Code, Failure { message, hint, .. }: Failure) -> Problem {
+    let mut problem = Problem::new(code, message);
+    problem.hint = hint;
+    problem
+}

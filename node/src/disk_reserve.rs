@@ -1,0 +1,61 @@
+//! Space that is set aside in the state directory, so that netnode can start on a full disk.
+//!
+//! A node has to store its new generation before it sends anything. Without that write, a restart on a full disk would take
+//! the names and load balancing of running containers down until somebody frees space.
+
+use std::{fs::File, io, path::PathBuf, time::Duration};
+
+use netdb::{Config, NetDb, OpenError, StorageError};
+use rustix::fs::{FallocateFlags, fallocate};
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::state_file::remove_file;
+
+/// The file in the state directory. Its content means nothing.
+pub(crate) const FILE: &str = "reserve";
+/// The size of the file, and the steps in which it grows, in bytes. A start writes some ten kilobytes.
+const SIZE: u64 = 2 << 20;
+const STEP: u64 = 64 << 10;
+/// The interval between two attempts to complete the reserve.
+const REFILL_PERIOD: Duration = Duration::from_mins(1);
+
+/// Opens the node, with the reserved space if the disk is full. Then reserves space for the next start.
+pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
+    let path = config.state_dir.join(FILE);
+    let db = match NetDb::open(config.clone()).await {
+        Err(OpenError::Storage(StorageError::DiskFull(_))) if path.exists() => {
+            tracing::warn!("the disk is full: netnode starts with its reserved space");
+            // If the file stays, the second attempt reports the full disk.
+            let _ = remove_file(&path);
+            NetDb::open(config).await?
+        }
+        opened => opened?,
+    };
+    // At once, before another program fills the space that was just freed.
+    if !reserve(path.clone()).await {
+        tokio::spawn(refill(db.clone(), path));
+    }
+    Ok(db)
+}
+
+/// Completes the reserve once there is room, unless the node has stopped.
+async fn refill(db: NetDb, path: PathBuf) {
+    loop {
+        sleep(REFILL_PERIOD).await;
+        if db.info().await.is_err() || reserve(path.clone()).await {
+            return;
+        }
+    }
+}
+
+/// Reserves as much of [`SIZE`] as there is room for. Returns false if the disk was too full for all of it. The node runs
+/// without a reserve too, and `doctor` warns of a disk that is nearly full.
+async fn reserve(path: PathBuf) -> bool {
+    let allocate = move || -> io::Result<()> {
+        let file = File::options().write(true).create(true).truncate(false).open(path)?;
+        let mut offsets = (0..SIZE / STEP).map(|step| step * STEP);
+        Ok(offsets
+            .try_for_each(|offset| fallocate(&file, FallocateFlags::empty(), offset, STEP))?)
+    };
+    !matches!(spawn_blocking(allocate).await, Ok(Err(error)) if error.kind() == io::ErrorKind::StorageFull)
+}
