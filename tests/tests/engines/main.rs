@@ -47,5 +47,6 @@ mod docker_labels;
 mod docker_networks;
 mod docker_restarts;
 mod events;
+mod home_lab;
 mod kubernetes;
 mod names;

@@ -18,8 +18,9 @@ pub(super) const MUTATION_TEST: &str = "test(=broken_cores_are_noticed)";
 /// The tests of the data plane that every run includes. They need only the tools of the demo.
 const SAMPLE_TESTS: &[&str] =
     &["daemon::", "overlay::", "bridge::", "firewall::", "services::", "host_ports::"];
-/// The tests that need the files of Debian 13 or 14.
-const NEWER_ENGINES: &str = "test(/::new$|debian_13|podman_5|compose_2|old_and_new_engines/)";
+/// The tests of engines in long runs only: those that need the files of Debian 13 or 14, and a story that takes minutes.
+const LONG_ENGINE_TESTS: &str =
+    "test(/::new$|debian_13|podman_5|compose_2|old_and_new_engines|^home_lab::/)";
 
 pub(super) const BUILD: Lane = Lane {
     name: "build",
@@ -124,7 +125,7 @@ fn engines(shell: &Shell) -> Result<Verdict> {
     let (newer, left_out): (&[Debian], _) = if shell.long() {
         (&[Debian::Trixie, Debian::Forky], "none()")
     } else {
-        (&[], NEWER_ENGINES)
+        (&[], LONG_ENGINE_TESTS)
     };
     let mut test = nextest::command(shell, &format!("binary(engines) - {left_out}"))?;
     test.env("NETDB_SKIPS_NOTHING", "1");

@@ -3,6 +3,7 @@
 
 mod direct;
 mod hole_punching;
+mod rejoin;
 mod relayed;
 mod site;
 mod switch;

@@ -1,0 +1,261 @@
+//! A host starts containers while other hosts are off, and clashes are repaired when the hosts meet again.
+
+use std::{collections::BTreeSet, fs, io::Write, time::UNIX_EPOCH};
+
+use netdb_tests::blocking::use_fast_detection;
+use netnode_api::{
+    endpoints::{AttachEndpoint, Endpoint},
+    networks::CreateNetwork,
+    node::MemberState,
+    services::{CreateService, PublishedPort},
+};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
+use crate::{
+    daemon::{Daemon, addresses, cluster, serving, until, until_known, until_slowly},
+    lab::{Lab, by_hand},
+    ping::answers,
+    talk::{Call, serve_as},
+};
+
+pub(crate) fn until_alive(daemon: &Daemon, count: usize) {
+    until_slowly(&format!("{} sees {count} live hosts", daemon.name), || {
+        let members = daemon.ask(daemon.client.members()).unwrap();
+        members.iter().filter(|member| member.state == MemberState::Alive).count() == count
+    });
+}
+
+pub(crate) fn warnings(daemon: &Daemon) -> String {
+    daemon.ask(daemon.client.status()).unwrap().warnings.join("\n")
+}
+
+fn attach_at(daemon: &Daemon, lab: &Lab, (name, sandbox): (&str, &str), address: &str) -> Endpoint {
+    let netns = lab.namespace(sandbox).to_str().unwrap().to_owned();
+    let (network, name, addresses) = ("web".into(), name.into(), vec![address.into()]);
+    let wanted = AttachEndpoint { network, name, netns, addresses, ..AttachEndpoint::default() };
+    daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap()
+}
+
+/// Creates a service on `web` that publishes these ports, and returns its IPv4 address.
+fn create_service(daemon: &Daemon, name: &str, published: &[u16]) -> String {
+    let port = |published: &u16| PublishedPort {
+        published: *published,
+        target: 80,
+        protocol: "tcp".into(),
+        mode: "ingress".into(),
+        bind: None,
+        count: None,
+    };
+    let (name, network, ports) = (name.into(), "web".into(), published.iter().map(port).collect());
+    let wanted = CreateService { name, network, ports, ..CreateService::default() };
+    daemon.ask(daemon.client.create_service(&wanted)).unwrap().vips.remove(0)
+}
+
+/// Waits until a host has ranges of every kind, and has stored them.
+fn until_stocked(daemon: &Daemon, lab: &Lab) {
+    let name = format!("first-{}", daemon.name);
+    daemon.attach("web", &name, &lab.namespace(&name));
+    daemon.create("overlay", &name, false);
+}
+
+#[test]
+fn a_host_that_restarts_alone_starts_containers_with_their_addresses() {
+    use_fast_detection();
+    let test = "a_host_that_restarts_alone_starts_containers_with_their_addresses";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    let sandbox = lab.namespace("before");
+    let had = addresses(&daemons[1].attach("web", "app", &sandbox));
+    attach_at(&daemons[1], &lab, ("db", "db"), "10.0.0.77");
+    daemons[1].ask(daemons[1].client.detach_endpoint("web", "db")).unwrap();
+    until_stocked(&daemons[1], &lab);
+    for daemon in &mut daemons {
+        daemon.kill();
+    }
+    lab.remove_namespace(&sandbox);
+    daemons[1].start();
+    let alone = &daemons[1];
+    assert_eq!(addresses(&alone.attach("web", "app", &lab.namespace("after"))), had);
+    attach_at(alone, &lab, ("db", "db-again"), "10.0.0.77");
+    create_service(alone, "api", &[]);
+    alone.create("overlay", "new", false);
+    let new = lab.namespace("new");
+    alone.attach("new", "one", &new);
+    until("it says that it can't check its ranges", || {
+        warnings(alone).contains("Containers still start")
+    });
+    daemons[0].start();
+    until_known(&daemons, "new");
+    let other = addresses(&daemons[0].attach("new", "two", &lab.namespace("other")))[0];
+    assert!(answers(&new, other, 56));
+    until("the warning ends", || !warnings(&daemons[1]).contains("Containers still start"));
+}
+
+#[test]
+fn half_of_the_hosts_share_a_new_network_after_a_power_cut() {
+    use_fast_detection();
+    let test = "half_of_the_hosts_share_a_new_network_after_a_power_cut";
+    let Some(lab) = Lab::new(test, 4) else { return };
+    let mut daemons = cluster(&lab, 4);
+    daemons[..2].iter().for_each(|daemon| until_stocked(daemon, &lab));
+    for daemon in &mut daemons {
+        daemon.kill();
+    }
+    daemons[..2].iter_mut().for_each(Daemon::start);
+    daemons[..2].iter().for_each(|daemon| until_alive(daemon, 2));
+    daemons[0].create("overlay", "new", false);
+    until_known(&daemons[..2], "new");
+    for network in ["web", "new"] {
+        let [here, there] = [0, 1].map(|host| lab.namespace(&format!("{network}-{host}")));
+        daemons[0].attach(network, "here", &here);
+        assert!(answers(&here, addresses(&daemons[1].attach(network, "there", &there))[0], 56));
+    }
+}
+
+#[test]
+fn a_new_host_that_gets_no_ranges_says_so() {
+    use_fast_detection();
+    let Some(lab) = Lab::new("a_new_host_that_gets_no_ranges_says_so", 4) else { return };
+    let mut daemons = cluster(&lab, 3);
+    until_stocked(&daemons[0], &lab);
+    for daemon in &mut daemons {
+        daemon.kill();
+    }
+    daemons[0].start();
+    until_alive(&daemons[0], 1);
+    let token = daemons[0].ask(daemons[0].client.token()).unwrap().text;
+    let mut new = Daemon::anywhere(&lab.hosts[3].namespace, "new");
+    new.once(&["join", &token, &daemons[0].address().to_string()]);
+    new.start();
+    until("it says why", || warnings(&new).contains("no address ranges yet"));
+    daemons[1].start();
+    until_slowly("it has got some", || !warnings(&new).contains("no address ranges yet"));
+    new.attach("web", "app", &lab.namespace("app"));
+}
+
+#[test]
+fn two_ingress_networks_become_one_and_a_lost_vni_is_replaced() {
+    use_fast_detection();
+    let test = "two_ingress_networks_become_one_and_a_lost_vni_is_replaced";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = cluster(&lab, 2);
+    until_stocked(&daemons[1], &lab);
+    by_hand(&lab.hosts[1].namespace, "ip route add blackhole 192.0.2.1");
+    for daemon in &daemons {
+        until_alive(daemon, 1);
+    }
+    let mut sandboxes = Vec::new();
+    for (daemon, port) in daemons.iter().zip([8080, 8081]) {
+        let (name, backend) = (daemon.name.as_str(), lab.namespace(&format!("backend-{port}")));
+        create_service(daemon, name, &[port]);
+        let wanted =
+            AttachEndpoint { service: Some(name.into()), ..serving("web", name, &backend) };
+        daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap();
+        serve_as(&backend, "0.0.0.0:80", name);
+        let options = [("vni".into(), "2000000".into())].into();
+        let network = CreateNetwork { name: name.into(), options, ..CreateNetwork::default() };
+        daemon.ask(daemon.client.create_network(&network)).unwrap();
+        let sandbox = lab.namespace(name);
+        daemon.attach(name, "first", &sandbox);
+        sandboxes.push(sandbox);
+    }
+    by_hand(&lab.hosts[1].namespace, "ip route del blackhole 192.0.2.1");
+    for daemon in &daemons {
+        until_slowly("one ingress network is left, and no conflict", || {
+            let all = daemon.ask(daemon.client.networks()).unwrap();
+            let count = |name: &str| all.iter().filter(|network| network.name == name).count();
+            ["ingress", "n0", "n1"].map(count) == [1; 3]
+                && all.iter().all(|it| it.conflicts.is_empty())
+        });
+    }
+    for (from, to, name) in [(0, "192.0.2.2:8080", "n0"), (1, "192.0.2.1:8081", "n1")] {
+        until("the mesh leads to the other host", || {
+            let call = Call::to(&lab.hosts[from].namespace, to.parse().unwrap());
+            call.is_ok_and(|call| call.hello.starts_with(name))
+        });
+    }
+    let second = addresses(&daemons[0].attach("n1", "second", &lab.namespace("second")))[0];
+    until("the renumbered network works", || answers(&sandboxes[1], second, 56));
+}
+
+#[test]
+fn a_restored_host_allocates_and_its_duplicates_are_repaired() {
+    use_fast_detection();
+    let test = "a_restored_host_allocates_and_its_duplicates_are_repaired";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    daemons[0].stop();
+    let (store, backup) = (daemons[0].state("netdb.redb"), daemons[0].path("backup"));
+    fs::copy(&store, &backup).unwrap();
+    daemons[0].start();
+    let lost = ["one", "two"].map(|name| create_service(&daemons[0], name, &[]));
+    until("the other host has both", || daemons[1].ask(daemons[1].client.service("two")).is_ok());
+    let generation = daemons[0].ask(daemons[0].client.status()).unwrap().generation;
+    for daemon in &mut daemons {
+        daemon.stop();
+    }
+    // Two starts from one backup differ by the clock alone.
+    until("the clock has moved on", || UNIX_EPOCH.elapsed().unwrap().as_secs() > generation);
+    fs::copy(&backup, &store).unwrap();
+    daemons[0].start();
+    let restored = &daemons[0];
+    let automatic = addresses(&restored.attach("web", "any", &lab.namespace("any")))[0];
+    assert!(!lost.contains(&automatic.to_string()), "{automatic} was allocated after the backup");
+    attach_at(restored, &lab, ("fixed", "fixed"), &lost[0]);
+    let vips = vec![lost[1].clone()];
+    let three = CreateService {
+        name: "three".into(),
+        network: "web".into(),
+        vips,
+        ..CreateService::default()
+    };
+    restored.ask(restored.client.create_service(&three)).unwrap();
+    until("it warns", || warnings(restored).contains("restored from a backup"));
+    daemons[1].start();
+    until_slowly("every address has one user", || {
+        let all = daemons[1].ask(daemons[1].client.services()).unwrap();
+        let vips: Vec<&String> = all.iter().flat_map(|service| &service.vips).collect();
+        vips.len() == 6
+            && vips.iter().collect::<BTreeSet<_>>().len() == 6
+            && !vips.contains(&&lost[0])
+    });
+    let older = daemons[1].ask(daemons[1].client.service("two")).unwrap();
+    assert_eq!(older.service.vips[0], lost[1]);
+}
+
+#[test]
+fn on_a_full_disk_ended_backends_are_withdrawn_and_netnode_starts() {
+    let test = "on_a_full_disk_ended_backends_are_withdrawn_and_netnode_starts";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let mut daemon = Daemon::anywhere(&lab.hosts[0].namespace, "n0");
+    let disk = daemon.state_dir().to_owned();
+    fs::create_dir(&disk).unwrap();
+    mount(Some("small"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=8m,mode=700")).unwrap();
+    daemon.once(&["init"]);
+    daemon.start();
+    daemon.create("overlay", "web", false);
+    let vip = format!("{}:80", create_service(&daemon, "api", &[]));
+    let [client, stays, ends] = ["client", "stays", "ends"].map(|name| lab.namespace(name));
+    daemon.attach("web", "client", &client);
+    for (name, sandbox) in [("stays", &stays), ("ends", &ends)] {
+        daemon.ask(daemon.client.attach_endpoint(&serving("web", name, sandbox))).unwrap();
+    }
+    serve_as(&stays, "0.0.0.0:80", "stays");
+    let mut filler = fs::File::create(disk.join("filler")).unwrap();
+    let mut fill = || while filler.write_all(&[1; 4096]).is_ok() {};
+    fill();
+    lab.remove_namespace(&ends);
+    for _ in 0..3 {
+        until("the backend is withdrawn", || {
+            daemon.ask(daemon.client.endpoints()).unwrap().len() == 2
+        });
+        until("no connection goes to it", || {
+            (0..10).all(|_| Call::to(&client, vip.parse().unwrap()).is_ok())
+        });
+        daemon.kill();
+        fill();
+        daemon.start();
+    }
+    daemon.kill();
+    umount2(&disk, MntFlags::MNT_DETACH).unwrap();
+}

@@ -1,0 +1,27 @@
+//! `netnode join` on a member that has lost the others.
+
+use super::site::{found, join, lab, renumber, until_way};
+use crate::{daemon::until, hosts_off::warnings, lab::by_hand};
+
+#[test]
+fn join_tells_a_member_the_new_address_of_the_public_host() {
+    let test = "join_tells_a_member_the_new_address_of_the_public_host";
+    let Some(lab) = lab(test, 2) else { return };
+    let (mut cloud, token) = found(&lab.hosts[0].namespace, "cloud");
+    let mut laptop = join(&lab.hosts[1].namespace, "laptop", &token, "192.0.2.1");
+    until_way(&laptop, &cloud, "direct");
+    laptop.stop();
+    cloud.stop();
+    // Both hosts reboot, and keep none of their addresses.
+    for host in &lab.hosts {
+        by_hand(&host.namespace, "ip link del nn-wg");
+        by_hand(&host.namespace, "ip -6 address flush dev eth0 scope global");
+    }
+    renumber(&lab, 0, 31);
+    renumber(&lab, 1, 32);
+    cloud.start();
+    laptop.start();
+    until("it is cut off", || warnings(&laptop).contains("netnode join"));
+    laptop.once(&["join", &token, "192.0.2.31:7117"]);
+    until_way(&laptop, &cloud, "direct");
+}

@@ -1,0 +1,221 @@
+//! A year in a home lab, with shortened timers. After every step every running host starts a container, and the only commands
+//! that anybody types are those that `doctor` prints.
+
+use std::{fs, time::Duration};
+
+use anyhow::ensure;
+use netdb_tests::{
+    engines::Engines,
+    node::FAST_DETECTION,
+    wait::{until, until_in},
+};
+use netnode_api::node::MemberState;
+use nix::sys::signal::Signal;
+
+use crate::docker::{CREATE, wait_ping};
+
+const SERVER: usize = 0;
+const LAPTOP: usize = 1;
+const NEW_SERVER: usize = 2;
+/// Three days pass in a minute.
+const TIMERS: [(&str, &str); 4] = [
+    ("NETNODE_GIVE_UP_AFTER", "1m"),
+    ("NETNODE_TAKEOVER_AFTER", "2s"),
+    ("NETNODE_KEY_ROTATION", "1m"),
+    ("NETNODE_KEY_RETIRE_AFTER", "1s"),
+];
+/// How long hosts may take to meet, or to give one up.
+const WEEKS: Duration = Duration::from_mins(3);
+
+struct Lab {
+    engines: Engines,
+    running: Vec<usize>,
+    /// The hosts' addresses are 192.0.2.`first_address` and the following ones.
+    first_address: usize,
+}
+
+#[tokio::test]
+async fn a_year_in_a_home_lab() {
+    let Some(engines) = Engines::without_engines("a_year_in_a_home_lab", 3).await.unwrap() else {
+        return;
+    };
+    let mut lab = Lab::set_up(engines).await;
+    for order in [[SERVER, LAPTOP], [LAPTOP, SERVER]] {
+        println!("A power cut; host {} is up first.", order[0]);
+        lab.power_cut().await;
+        for host in order {
+            lab.switch_on(host).await;
+        }
+        lab.until_connected().await;
+    }
+
+    println!("The laptop is off. A new server joins, and the two servers give the laptop up.");
+    lab.switch_off(LAPTOP).await;
+    lab.join(NEW_SERVER, SERVER).await;
+    lab.until_state(SERVER, "n2", MemberState::Left).await;
+    lab.start_containers().await;
+
+    println!("A power cut, and a new router. The laptop comes home, and is up first.");
+    lab.power_cut().await;
+    lab.first_address = 21;
+    for host in [LAPTOP, NEW_SERVER, SERVER] {
+        lab.switch_on(host).await;
+    }
+    lab.until_connected().await;
+
+    println!(
+        "The laptop is off again. One server is installed anew, and the other one is retired."
+    );
+    lab.switch_off(LAPTOP).await;
+    lab.retire(NEW_SERVER).await;
+    lab.join(NEW_SERVER, SERVER).await;
+    lab.retire(SERVER).await;
+    lab.start_containers().await;
+
+    println!("The laptop knows no member any more.");
+    lab.switch_on(LAPTOP).await;
+    lab.follow_doctor(LAPTOP, NEW_SERVER).await;
+    lab.until_connected().await;
+}
+
+impl Lab {
+    /// The server and the laptop each run a container that Docker restarts.
+    async fn set_up(mut engines: Engines) -> Self {
+        let third = &mut engines.cluster.nodes[NEW_SERVER];
+        third.client().leave().await.unwrap();
+        third.wait_end().await.unwrap();
+        for node in &mut engines.cluster.nodes {
+            node.set("NETNODE_LISTEN", &format!("0.0.0.0:{}", node.address().port()));
+            node.add_flags(FAST_DETECTION);
+            for (name, value) in TIMERS {
+                node.set(name, value);
+            }
+        }
+        for host in [SERVER, LAPTOP] {
+            engines.cluster.nodes[host].terminate().await.unwrap();
+            engines.cluster.nodes[host].start().await.unwrap();
+            engines.machines[host].start_docker(&[]).await.unwrap();
+        }
+        engines.machines[SERVER].docker(&[&CREATE[..], &["null", "home"]].concat()).await.unwrap();
+        let lab = Self { engines, running: vec![SERVER, LAPTOP], first_address: 1 };
+        lab.deploy(SERVER).await;
+        lab.deploy(LAPTOP).await;
+        lab.until_connected().await;
+        lab
+    }
+
+    async fn deploy(&self, host: usize) {
+        let machine = &self.engines.machines[host];
+        until("Docker has the network", async || {
+            machine.docker(&["network", "inspect", "home"]).await
+        })
+        .await
+        .unwrap();
+        let flags = ["--network", "home", "--restart", "always"];
+        machine.container(&format!("app-{host}"), &flags, &[]).await.unwrap();
+    }
+
+    async fn switch_off(&mut self, host: usize) {
+        self.engines.cluster.nodes[host].kill().unwrap();
+        let machine = &mut self.engines.machines[host];
+        let container = machine.pid(&format!("app-{host}")).await.unwrap();
+        machine.end("dockerd", Signal::SIGKILL).await.unwrap();
+        let rest = format!("kill -9 {container}; ip -4 address flush dev eth0");
+        machine.run(&["sh", "-c", &rest]).await.unwrap();
+        self.running.retain(|other| *other != host);
+    }
+
+    async fn power_cut(&mut self) {
+        for host in self.running.clone() {
+            self.switch_off(host).await;
+        }
+    }
+
+    /// Docker tries only once to restart a container, so netnode must allocate at the first request.
+    async fn switch_on(&mut self, host: usize) {
+        let address = format!("192.0.2.{}/24", self.first_address + host);
+        let machine = &mut self.engines.machines[host];
+        machine.run(&["ip", "address", "add", &address, "dev", "eth0"]).await.unwrap();
+        self.engines.cluster.nodes[host].start().await.unwrap();
+        machine.start_docker(&[]).await.unwrap();
+        wait_ping(machine, &format!("app-{host}"), &format!("app-{host}")).await;
+        self.running.push(host);
+        self.start_containers().await;
+    }
+
+    /// The token and the address of a member.
+    async fn invitation(&self, member: usize) -> [String; 2] {
+        let client = self.engines.cluster.nodes[member].client();
+        let token = until("there is a token", async || Ok(client.token().await?)).await.unwrap();
+        [token.text, client.status().await.unwrap().address]
+    }
+
+    async fn join(&mut self, host: usize, member: usize) {
+        let [token, address] = self.invitation(member).await;
+        let node = &mut self.engines.cluster.nodes[host];
+        node.netnode(&["join", &token, &address]).await.unwrap().succeeded().unwrap();
+        node.start().await.unwrap();
+        self.engines.machines[host].start_docker(&[]).await.unwrap();
+        self.running.push(host);
+        self.deploy(host).await;
+        self.until_connected().await;
+    }
+
+    /// Takes a host out of the cluster, and wipes it.
+    async fn retire(&mut self, host: usize) {
+        let (machine, node) =
+            (&mut self.engines.machines[host], &mut self.engines.cluster.nodes[host]);
+        machine.docker(&["rm", "--force", &format!("app-{host}")]).await.unwrap();
+        node.client().leave().await.unwrap();
+        node.wait_end().await.unwrap();
+        machine.end("dockerd", Signal::SIGTERM).await.unwrap();
+        fs::remove_dir_all(node.state_dir()).unwrap();
+        fs::remove_dir_all(machine.folder().join("docker/network")).unwrap();
+        self.running.retain(|other| *other != host);
+    }
+
+    async fn follow_doctor(&self, host: usize, member: usize) {
+        let node = &self.engines.cluster.nodes[host];
+        until("doctor says what to type", async || {
+            let told = node.netdbctl(&["doctor"]).await?.stdout;
+            ensure!(told.contains("netnode join TOKEN"), "{told}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+        let [token, address] = self.invitation(member).await;
+        node.netnode(&["join", &token, &address]).await.unwrap().succeeded().unwrap();
+    }
+
+    async fn until_state(&self, host: usize, other: &str, wanted: MemberState) {
+        until_in(WEEKS, &format!("{other} is {wanted:?}"), async || {
+            let state = self.engines.cluster.nodes[host].state_of(other).await?;
+            ensure!(state == Some(wanted), "{state:?}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+
+    async fn start_containers(&self) {
+        for host in &self.running {
+            let words = ["run", "--rm", "--network", "home", netdb_tests::engines::IMAGE, "true"];
+            self.engines.machines[*host].docker(&words).await.unwrap();
+        }
+    }
+
+    /// The containers of all running hosts reach each other by name.
+    async fn until_connected(&self) {
+        for (from, to) in self.running.iter().zip(self.running.iter().cycle().skip(1)) {
+            let words =
+                ["exec", &format!("app-{from}"), "ping", "-c1", "-W1", &format!("app-{to}")];
+            let machine = &self.engines.machines[*from];
+            until_in(WEEKS, &format!("host {from} reaches host {to}"), async || {
+                machine.docker(&words).await
+            })
+            .await
+            .unwrap();
+        }
+        self.start_containers().await;
+    }
+}
