@@ -28,6 +28,8 @@ const APART: Duration = Duration::from_millis(500);
 
 /// How long the list of peers may change before it is saved.
 pub(super) const PEERS_SETTLE: Duration = Duration::from_secs(1);
+/// With fewer peers than this on disk, a new one is saved at once.
+const FEW_PEERS: usize = 16;
 
 impl Node {
     pub(super) fn member_event(&mut self, now: Now, event: MemberEvent) {
@@ -126,8 +128,9 @@ impl Node {
         }
         if matches!(after, MemberState::Alive | MemberState::Failed | MemberState::Left) {
             self.timers.set(now.mono, Timer::Keys);
-            // Save at once: without any peer on disk, a restart would believe itself alone.
-            let settle = if self.saved_peers.is_empty() { Duration::ZERO } else { PEERS_SETTLE };
+            // After a crash, a peer that is not on disk isn't counted. In a small cluster that changes the majority.
+            let is_urgent = self.saved_peers.len() < FEW_PEERS && self.saved_peer(node).is_none();
+            let settle = if is_urgent { Duration::ZERO } else { PEERS_SETTLE };
             self.timers.set(now.mono + settle, Timer::Peers);
         }
         if matches!(after, MemberState::Failed | MemberState::Left) {

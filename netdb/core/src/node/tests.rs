@@ -202,6 +202,18 @@ fn a_crash_right_after_the_first_peer_came_leaves_nobody_alone() {
 }
 
 #[test]
+fn a_crash_right_after_a_join_forgets_no_member() {
+    let mut net = Net::new(2);
+    net.run(Duration::from_secs(5));
+    net.add(2);
+    net.until(Duration::from_secs(1), |net| net.node(0).peers(&name(CLUSTER_NETWORK)).len() == 3);
+    net.run(Duration::from_millis(10));
+    net.hosts.iter_mut().for_each(|host| host.node = None);
+    net.start(0);
+    assert_eq!(net.node(0).states().count(), 3);
+}
+
+#[test]
 fn a_node_that_all_others_left_is_alone_and_not_cut_off() {
     let cluster = name(CLUSTER_NETWORK);
     // It restarts after it stored its peers anew, or before.
