@@ -1,7 +1,7 @@
 //! Frames that don't come from a tunnel of a host on the network: from users, containers, neighbours on the underlay.
 
 use std::{
-    io::ErrorKind,
+    io::{self, ErrorKind},
     iter,
     net::{IpAddr, Ipv4Addr, UdpSocket},
     path::{Path, PathBuf},
@@ -9,13 +9,14 @@ use std::{
 };
 
 use netnode_api::endpoints::Endpoint;
-use netnode_plan::records::Mac;
 
 use crate::{
+    attacks::{self, HIGH, LOW, VXLAN_PORT},
     daemon::{Daemon, addresses, members, until, until_known},
     lab::{Lab, by_hand, inside},
     ping::answers,
     silence::drain_all,
+    talk::{Call, serve_as},
 };
 
 const PORT: u16 = 7777;
@@ -23,27 +24,6 @@ const FORGED: &[u8] = b"forged";
 const MARKER: &[u8] = b"marker";
 /// The marker must arrive, so this only keeps a broken test from hanging.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(30);
-/// A source port that users can have, and one that only tunnels and root have.
-pub(crate) const HIGH: u16 = 40_000;
-pub(crate) const LOW: u16 = 800;
-
-/// A datagram of VXLAN (RFC 7348) with one of UDP for an endpoint.
-fn frame(vni: u32, to: &Endpoint, text: &[u8]) -> Vec<u8> {
-    let IpAddr::V4(address) = addresses(to)[0] else { panic!("IPv4 comes first") };
-    let [a, b, c, _] = address.octets();
-    let from = Ipv4Addr::new(a, b, c, 250);
-    let length = u16::try_from(28 + text.len()).unwrap().to_be_bytes();
-    let mut ip = [&[0x45, 0][..], &length, &[0, 0, 0, 0, 64, 17, 0, 0]].concat();
-    ip.extend([from.octets(), address.octets()].concat());
-    let sum: u32 = ip.chunks(2).map(|two| u32::from(u16::from_be_bytes([two[0], two[1]]))).sum();
-    let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap();
-    ip[10..12].copy_from_slice(&sum.to_be_bytes());
-    let length = u16::try_from(8 + text.len()).unwrap().to_be_bytes();
-    let udp = [&PORT.to_be_bytes()[..], &PORT.to_be_bytes(), &length, &[0, 0], text].concat();
-    let mac: Mac = to.mac.parse().unwrap();
-    let ethernet = [&mac.0[..], &[2, 0, 0, 0, 0, 99, 8, 0]].concat();
-    [&[8, 0, 0, 0][..], &(vni << 8).to_be_bytes(), &ethernet, &ip, &udp].concat()
-}
 
 /// A frame for an endpoint on the second host, and the socket that would get what is in it.
 pub(crate) struct Forgery {
@@ -64,9 +44,8 @@ impl Forgery {
         port: u16,
         (sandbox, victim): (&Path, &Endpoint),
     ) -> Self {
-        let network = daemon.ask(daemon.client.network(network)).unwrap().network;
-        let vni = network.options["vni"].parse().unwrap();
-        let [frame, marker] = [FORGED, MARKER].map(|text| frame(vni, victim, text));
+        let vni = attacks::vni(daemon, network);
+        let [frame, marker] = [FORGED, MARKER].map(|text| attacks::frame(vni, victim, PORT, text));
         let inbox = inside(sandbox, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap());
         inbox.set_read_timeout(Some(MARKER_TIMEOUT)).unwrap();
         Self { frame, marker, host: host.to_owned(), port, inbox }
@@ -75,16 +54,31 @@ impl Forgery {
     /// Whether the frame gets there from a socket in this namespace, bound to this port. A marker that must arrive follows
     /// the frame, through IPsec as well if the network is encrypted.
     pub(crate) fn arrives(&self, from: &Path, port: u16) -> bool {
-        let send = |from, port, frame: &[u8]| {
-            let socket = inside(from, || UdpSocket::bind(("0.0.0.0", port)).unwrap());
-            socket.send_to(frame, ("192.0.2.2", self.port))
-        };
-        if let Err(error) = send(from, port, &self.frame) {
+        if let Err(error) = self.send(from, port, &self.frame) {
             // The sender's own packet filter or IPsec policy may reject the frame.
             assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
         }
+        self.has_arrived()
+    }
+
+    /// The same for a function that sends the frame in this namespace.
+    fn arrives_by(
+        &self,
+        from: &Path,
+        send: impl FnOnce(&[u8]) -> io::Result<usize> + Send,
+    ) -> bool {
+        inside(from, || send(&self.frame)).unwrap();
+        self.has_arrived()
+    }
+
+    fn send(&self, from: &Path, port: u16, frame: &[u8]) -> io::Result<usize> {
+        let socket = inside(from, || UdpSocket::bind(("0.0.0.0", port)).unwrap());
+        socket.send_to(frame, ("192.0.2.2", self.port))
+    }
+
+    fn has_arrived(&self) -> bool {
         drain_all();
-        send(&self.host, LOW, &self.marker).unwrap();
+        self.send(&self.host, LOW, &self.marker).unwrap();
         let received = iter::repeat_with(|| {
             let mut text = [0; MARKER.len()];
             self.inbox.recv(&mut text).expect("the marker arrives");
@@ -127,4 +121,100 @@ fn frames_come_from_tunnels_of_hosts_alone() {
     }
     until("they go on", || answers(outside, "10.200.0.2".parse().unwrap(), 56));
     assert!(answers(&here, addresses(&victim)[0], 56));
+}
+
+/// Puts `teller` on the first host and `vault` on the second one, both on the network `bank`.
+fn bank(lab: &Lab, daemons: &[Daemon]) -> Forgery {
+    daemons[0].create("overlay", "bank", false);
+    until_known(daemons, "bank");
+    let [teller, vault] = ["teller", "vault"].map(|name| lab.namespace(name));
+    daemons[0].attach("bank", "teller", &teller);
+    let victim = daemons[1].attach("bank", "vault", &vault);
+    until("they reach each other", || answers(&teller, addresses(&victim)[0], 56));
+    Forgery::new((&daemons[0], &lab.hosts[0].namespace), "bank", VXLAN_PORT, (&vault, &victim))
+}
+
+#[test]
+fn a_container_sends_no_frames_whatever_addresses_it_uses() {
+    let test = "a_container_sends_no_frames_whatever_addresses_it_uses";
+    let Some(lab) = Lab::new(test, 4) else { return };
+    let daemons = members(&lab, 3);
+    let forgery = bank(&lab, &daemons);
+    daemons[0].create("overlay", "shop", false);
+    until_known(&daemons, "shop");
+    by_hand(&lab.hosts[1].namespace, "ip address add 192.0.2.102/24 dev eth0");
+    let [member, first, second] = [1, 2, 102].map(|last| Ipv4Addr::new(192, 0, 2, last));
+    let outside = &lab.hosts[3].namespace;
+    assert!(forgery.arrives_by(outside, |frame| attacks::send_as(member, frame, second)));
+    // Beside a member of the network, beside the victim, and on a host that is not on the network.
+    for (host, daemon) in daemons.iter().enumerate() {
+        let guest = lab.namespace(&format!("guest-{host}"));
+        daemon.attach("shop", &format!("guest-{host}"), &guest);
+        for to in [first, second] {
+            assert!(
+                !forgery.arrives_by(&guest, |frame| attacks::send(frame, to.into())),
+                "{host} {to}"
+            );
+            assert!(
+                !forgery.arrives_by(&guest, |frame| attacks::send_as(member, frame, to)),
+                "{host} {to}"
+            );
+        }
+    }
+    let guest = lab.namespace("own");
+    daemons[0].attach("shop", "own", &guest);
+    let inbox = inside(outside, || UdpSocket::bind(("0.0.0.0", VXLAN_PORT)).unwrap());
+    inbox.set_read_timeout(Some(MARKER_TIMEOUT)).unwrap();
+    let other_vni = [8, 0, 0, 0, 0, 0, 77, 0];
+    inside(&guest, || attacks::send(&other_vni, [192, 0, 2, 4].into())).unwrap();
+    assert_eq!(inbox.recv(&mut [0; 64]).expect("a container's own VXLAN works"), other_vni.len());
+}
+
+#[test]
+fn the_filter_for_frames_stays_while_a_host_restarts_alone() {
+    let test = "the_filter_for_frames_stays_while_a_host_restarts_alone";
+    let Some(lab) = Lab::new(test, 3) else { return };
+    let mut daemons = members(&lab, 2);
+    let forgery = bank(&lab, &daemons);
+    for daemon in &mut daemons {
+        daemon.kill();
+    }
+    daemons[1].start();
+    // The new run has written its packet filter when this returns.
+    daemons[1].attach_slowly("bank", "late", &lab.namespace("late"));
+    assert!(!forgery.arrives(&lab.hosts[2].namespace, LOW));
+    assert!(
+        forgery.arrives(&lab.hosts[0].namespace, LOW),
+        "a host without netnode is still accepted"
+    );
+}
+
+#[test]
+fn a_container_cannot_claim_an_address_on_the_gateway_bridge() {
+    let test = "a_container_cannot_claim_an_address_on_the_gateway_bridge";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = members(&lab, 1);
+    let [guest, vault] = ["guest", "vault"].map(|name| lab.namespace(name));
+    for network in ["shop", "bank"] {
+        daemons[0].create("overlay", network, false);
+    }
+    daemons[0].attach("shop", "guest", &guest);
+    daemons[0].publish("bank", "vault", &vault, &["8443:80"]).unwrap();
+    serve_as(&vault, "[::]:80", "vault");
+    let host = &lab.hosts[0];
+    let is_served = || {
+        [&host.v4, &host.v6].iter().all(|at| {
+            let call =
+                Call::to(&lab.hosts[1].namespace, (at.parse::<IpAddr>().unwrap(), 8443).into());
+            call.is_ok_and(|call| call.hello.starts_with("vault"))
+        })
+    };
+    until("the port answers", is_served);
+    let (mac, claimed) = attacks::on_gateway(&vault).unwrap();
+    assert_eq!(claimed.len(), 2, "one address of each IP version");
+    attacks::claim(&guest, &claimed).unwrap();
+    drain_all();
+    let sent = attacks::sent_to(&host.namespace, mac);
+    assert!(claimed.iter().all(|address| sent.contains(address)), "{sent:?}");
+    assert!(is_served());
 }

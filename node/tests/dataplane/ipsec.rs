@@ -9,8 +9,9 @@ use netnode_api::{endpoints::Endpoint, networks::CreateNetwork};
 use netnode_plan::records::Family;
 
 use crate::{
+    attacks::{HIGH, LOW},
     daemon::{Daemon, addresses, members, members_over, until, until_known},
-    frames::{Forgery, HIGH, LOW},
+    frames::Forgery,
     lab::{Lab, by_hand},
     ping::{HEADERS_V4, answers, assert_no_loss_during},
     silence::is_silent,

@@ -8,6 +8,7 @@
 )]
 
 mod aliases;
+mod attacks;
 mod balance;
 mod bandwidth;
 mod bridge;

@@ -231,6 +231,8 @@ impl Evaluation<'_> {
                 let kind = if self.at.is_here { LOCAL } else { REMOTE };
                 registers.put(*into, &kind.to_ne_bytes());
             }
+            // Simulated packets have no forged sources.
+            Expr::ReversePath(into) => registers.put(*into, &1_u32.to_ne_bytes()),
             Expr::Payload { base, offset, length, into } => {
                 let all = header(*base, packet);
                 let (from, length) = (*offset as usize, *length as usize);

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The port at which each place listens for datagrams.
-const PORT: u16 = 7000;
+pub(super) const PORT: u16 = 7000;
 /// Requests to each service: enough to meet a backend that is not one.
 const REQUESTS: usize = 4;
 
@@ -41,7 +41,7 @@ impl Received {
     }
 
     /// The socket is read here, because a thread that reads it in the background could lag behind.
-    fn has(&self, number: u64) -> bool {
+    pub(super) fn has(&self, number: u64) -> bool {
         let (mut numbers, mut buffer) = (self.numbers.lock().unwrap(), [0; 8]);
         while self.socket.recv(&mut buffer).is_ok() {
             numbers.insert(u64::from_be_bytes(buffer));

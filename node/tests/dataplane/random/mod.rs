@@ -5,11 +5,13 @@
 //! | --- | --- |
 //! | `steps` | what can happen, and the steps of a seed |
 //! | `site` | the hosts, the containers, and how a step is taken |
+//! | `intruder` | attacks that must fail after every step |
 //! | `laws` | what must hold when all is quiet |
 //!
 //! `NETDB_SEED=N` runs the steps of that seed alone, `NETDB_STEPS=N` that many of them. What happens between two
 //! processes differs from run to run, so a failure may need several.
 
+mod intruder;
 mod laws;
 mod site;
 mod steps;
@@ -35,8 +37,10 @@ fn run(test: &str, told: &str, steps: &[Step], at_once: usize) {
     site.log(told);
     for (nth, step) in (1..).zip(steps) {
         site.take(step);
+        site.assert_attacks_fail();
         if nth % at_once == 0 || nth == steps.len() {
             site.until_lawful();
+            site.assert_attacks_fail();
         }
     }
 }

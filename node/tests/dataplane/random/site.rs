@@ -15,6 +15,7 @@ use netnode_api::{
 };
 
 use super::{
+    intruder,
     laws::{self, Received},
     steps::{HOSTS, How, Member, Net, Step},
 };
@@ -107,6 +108,8 @@ impl Site {
                 let namespace = lab.hosts[place.0].namespace.clone();
                 // As on each host with Docker.
                 by_hand(&namespace, "sysctl -q -w net.ipv4.ip_forward=1");
+                let [_, second] = intruder::host_addresses(place.0);
+                by_hand(&namespace, &format!("ip address add {second}/24 dev eth0"));
                 namespace
             } else {
                 let sandbox = lab.namespace(&place.name());
@@ -275,6 +278,11 @@ impl Site {
         self.log(format!("  service {name}: {ended:?}"));
         let may_fail = self.cut_off.is_some();
         assert!(ended.is_ok() || may_fail, "a request was refused:\n{}", self.told.join("\n"));
+    }
+
+    pub(super) fn assert_attacks_fail(&self) {
+        let succeeded = intruder::attack(self).join("\n");
+        assert!(succeeded.is_empty(), "BROKEN:\n{succeeded}\nafter\n{}", self.told.join("\n"));
     }
 
     /// Waits until every law holds.

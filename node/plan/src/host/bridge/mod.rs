@@ -58,6 +58,10 @@ impl Endpoint {
     fn is_led_to(&self) -> bool {
         self.shares_ports || !self.published.is_empty()
     }
+
+    fn neighbours(&self) -> impl Iterator<Item = (IpAddr, Mac)> {
+        self.interface.addresses.iter().map(|net| (net.addr(), self.interface.mac))
+    }
 }
 
 /// The name of a network's bridge, as Docker makes it: `br-` and the first twelve digits of the id.
@@ -77,7 +81,12 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
         return desired;
     };
     let publishes = endpoints.iter().any(|endpoint| endpoint.is_led_to());
-    desired.add_link(Netns::Host, name.clone(), bridge(network, publishes));
+    let mut link = bridge(network, publishes);
+    if network.isolates() {
+        // Otherwise a container could claim the address of another network's container by ARP or neighbour discovery.
+        link.neighbours = endpoints.iter().flat_map(|endpoint| endpoint.neighbours()).collect();
+    }
+    desired.add_link(Netns::Host, name.clone(), link);
     desired.firewalls.insert(Netns::Host, firewall(network, name, endpoints, publishes));
     desired
 }

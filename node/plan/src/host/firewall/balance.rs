@@ -125,6 +125,10 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || before.own_links != now.own_links
         || before.published != now.published
         || before.tunnels != now.tunnels
+        || before.frames != now.frames
+        || before.vnis != now.vnis
+        || before.lacks_hosts != now.lacks_hosts
+        || before.wireguard != now.wireguard
         || before.sealed != now.sealed
         || before.limits != now.limits
         || before.mesh != now.mesh

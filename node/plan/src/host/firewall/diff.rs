@@ -12,8 +12,8 @@ use alloc::{
 };
 
 use super::{
-    Base, Chain, Elements, Firewall, Layer, Other, Rule, Scope, SeenFirewall, Set, Table, Tables,
-    USER, engine,
+    Base, Chain, Elements, Firewall, Layer, Rule, Scope, SeenFirewall, Set, Table, Tables, USER,
+    engine, frames,
 };
 use crate::{collect::CollectSmall, host::links::SeenLink, records::LinkName};
 
@@ -64,7 +64,7 @@ pub fn edits(
     links: &BTreeMap<LinkName, SeenLink>,
 ) -> Edits {
     let pass = engine::edits(wanted, &there.others);
-    let mut wanted = tables(wanted, &there.others, links);
+    let mut wanted = tables(wanted, there, links);
     let layers: BTreeSet<Layer> = wanted.keys().chain(there.ours.keys()).copied().collect_small();
     let edits = |layer| (layer, of_table(wanted.remove(&layer), there.ours.get(&layer)));
     let edits: Edits =
@@ -76,10 +76,13 @@ pub fn edits(
     edits
 }
 
-fn tables(wanted: &Firewall, others: &[Other], links: &BTreeMap<LinkName, SeenLink>) -> Tables {
+fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
     let mut tables = wanted.tables(links);
     if let Some(table) = tables.get_mut(&Layer::Packets) {
-        engine::render(wanted, others, table);
+        engine::render(wanted, &there.others, table);
+        if let Some(there) = there.ours.get(&Layer::Packets).filter(|_| wanted.lacks_hosts) {
+            frames::keep_hosts(there, table);
+        }
     }
     tables
 }

@@ -16,7 +16,7 @@ use alloc::{collections::BTreeSet, vec, vec::Vec};
 
 use super::{
     Chain, Edit, Egress, Expr, Field, Firewall, Hook, Kind, Meta, Other, Rule, Set, Table, Target,
-    Verdict,
+    Verdict, frames,
     render::{FILTER, FIRST, chain, known, link},
 };
 use crate::{collect::CollectSmall, records::LinkName, wireguard};
@@ -100,18 +100,25 @@ pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
     edits
 }
 
-/// Adds the marking to our table where there is an engine.
+/// Adds the marking to our table where there is an engine, and the check of VXLAN packets from the engine's containers.
 pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
-    let ours = passing(wanted);
-    if ours.is_empty() || others.iter().all(|other| other.user.is_none()) {
+    if others.iter().all(|other| other.user.is_none()) {
         return;
     }
     let set = |names: &BTreeSet<LinkName>| {
         let elements = names.iter().map(|name| (link(name), Vec::new())).collect_small();
         Set { elements, ..Set::new(&[Field::Link], &[]) }
     };
-    table.sets.insert(OURS.into(), set(&ours));
+    let ours = passing(wanted);
+    if ours.is_empty() && wanted.frames.is_empty() {
+        return;
+    }
     table.sets.insert(LINKS.into(), set(&links(others)));
+    frames::guard_links(wanted, LINKS, table);
+    if ours.is_empty() {
+        return;
+    }
+    table.sets.insert(OURS.into(), set(&ours));
     let bits = ENGINE_PASS.to_ne_bytes();
     let marked =
         |change| vec![Expr::Meta(Meta::Mark, FIRST), change, Expr::Put(Target::Mark, FIRST)];

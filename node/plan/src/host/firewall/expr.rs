@@ -23,6 +23,8 @@ pub enum Expr {
     States(u32),
     /// Loads the type that the routing tables give the destination address (`RTN_LOCAL` and so on).
     DestinationType(Register),
+    /// Loads the index of the input interface if the source address is routed by it, and 0 otherwise (`fib saddr . iif oif`).
+    ReversePath(Register),
     /// Loads bytes of the packet.
     Payload {
         /// The header that the offset counts from.

@@ -1,24 +1,26 @@
-//! Frames of overlays come from hosts that are on them, and from nobody else: neither from users and containers of these
-//! hosts, nor from others on the underlay.
+//! Accepts VXLAN packets of an overlay only from the hosts that are on it: not from users and containers of these hosts, and
+//! not from other machines on the underlay.
 //!
 //! | set or chain | hook, priority | purpose |
 //! | --- | --- | --- |
 //! | `frames` | – | the networks of this host, by VNI |
+//! | `frames-all` | – | the networks of the cluster |
 //! | `frames-v4`, `frames-v6` | – | the hosts of each |
-//! | `frames-in` | prerouting, raw + 5 | drops what comes from elsewhere, for this host or for another one of them |
+//! | `frames-in` | prerouting, raw + 5 | accepts packets of a network's hosts, and drops those of containers and strangers |
 //! | `frames-out` | output, raw + 5 | drops what this host sends and no tunnel does |
+//!
+//! The destination doesn't matter, because a host may have addresses that the others don't know.
 //!
 //! Packets of tunnels have no socket of a user, or one in a container. Only where the host itself is on a network its own
 //! sockets show. So tunnels send from ports that users can't have, and what comes from these passes as well. Tunnels of earlier
 //! releases have other ports, and stay. Those of others, such as Docker swarm's, have other VNIs.
 
-use alloc::{collections::BTreeSet, format, string::String, vec, vec::Vec};
-use core::net::IpAddr;
+use alloc::{format, string::String, vec, vec::Vec};
 
 use super::{
     Expr, Family, Field, Firewall, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
     render::{
-        FIRST, RAW, address, address_field, after, chain, family, for_port, for_this_host, load,
+        BRIDGES, FIRST, RAW, address, address_field, after, chain, equals, family, for_port, known,
         sender,
     },
 };
@@ -29,31 +31,58 @@ pub const SOURCE_PORTS: (u16, u16) = (768, 1023);
 pub const SOURCE_MASK: u16 = 0xff00;
 
 const FRAMES: &str = "frames";
+const ALL: &str = "frames-all";
+const ARRIVING: &str = "frames-in";
 /// Offset of the VNI in a datagram: after the headers of UDP and the flags of VXLAN (RFC 7348, section 5).
 const VNI: u32 = 12;
 
 /// Adds sets and chains to a table.
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
-    let mut networks = Set::new(&[Field::Mark], &[]);
-    networks.elements.extend(firewall.frames.keys().map(|vni| (key(*vni), Vec::new())));
-    table.sets.insert(FRAMES.into(), networks);
+    table.sets.insert(FRAMES.into(), set_of(firewall.frames.keys()));
     let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
     let ports = || firewall.tunnels.iter().copied();
     table.chains.insert("frames-out".into(), filter(Hook::Output, ports().map(sent).collect()));
-    // Until all hosts are known, none can be told from a stranger.
-    let hosts: Option<Vec<(u32, &BTreeSet<IpAddr>)>> =
-        firewall.frames.iter().map(|(vni, hosts)| Some((*vni, hosts.as_ref()?))).collect();
-    let Some(hosts) = hosts else { return };
     for family in Family::BOTH {
         let mut set = Set::new(&[address_field(family), Field::Mark], &[]);
-        for (vni, hosts) in &hosts {
+        for (vni, hosts) in &firewall.frames {
             let hosts = hosts.iter().filter(|host| Family::of(**host) == family);
             set.elements.extend(hosts.map(|host| ([address(*host), key(*vni)].concat(), vec![])));
         }
         table.sets.insert(of_hosts(family), set);
     }
     let rules = ports().flat_map(arriving).collect();
-    table.chains.insert("frames-in".into(), filter(Hook::Prerouting, rules));
+    table.chains.insert(ARRIVING.into(), filter(Hook::Prerouting, rules));
+}
+
+/// Checks the VXLAN packets that come from this host's own bridges.
+pub(super) fn guard_own_bridges(firewall: &Firewall, table: &mut Table) {
+    guard_links(firewall, BRIDGES, table);
+}
+
+/// Drops VXLAN packets from a set of links with containers if they have one of the cluster's VNIs, or a source that is not
+/// routed there. The rules for hosts come between the two, because an engine's bridge may be the uplink too.
+pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
+    let Some(port) = firewall.vxlan_port else { return };
+    table.sets.insert(ALL.into(), set_of(&firewall.vnis));
+    let drop = |matches: [Expr; 2]| {
+        let verdict = vec![Expr::Verdict(Verdict::Drop)];
+        [for_port(port), known(Meta::InLink, links), matches.into(), verdict].concat()
+    };
+    let empty = || chain(Kind::Filter, Hook::Prerouting, RAW, Vec::new());
+    let rules = &mut table.chains.entry(ARRIVING.into()).or_insert_with(empty).rules;
+    rules.insert(0, drop([Expr::ReversePath(FIRST), equals(vec![0; 4])]));
+    rules.push(drop(has_vni_in(ALL)));
+}
+
+/// Adds the hosts that the kernel's table already accepts to the wanted one. Their rows may not have arrived yet.
+pub(super) fn keep_hosts(there: &Table, wanted: &mut Table) {
+    for name in Family::BOTH.map(of_hosts) {
+        if let (Some(there), Some(wanted)) = (there.sets.get(&name), wanted.sets.get_mut(&name))
+            && wanted.is_like(there)
+        {
+            wanted.elements.extend(there.elements.clone());
+        }
+    }
 }
 
 fn of_hosts(family: Family) -> String {
@@ -72,8 +101,14 @@ fn vni(into: Register) -> Expr {
     Expr::Payload { base: Header::Transport, offset: VNI, length: 4, into }
 }
 
-fn of_ours() -> [Expr; 2] {
-    [vni(FIRST), Expr::Lookup { set: FRAMES.into(), key: FIRST, into: None }]
+fn set_of<'a>(vnis: impl IntoIterator<Item = &'a u32>) -> Set {
+    let mut set = Set::new(&[Field::Mark], &[]);
+    set.elements.extend(vnis.into_iter().map(|vni| (key(*vni), Vec::new())));
+    set
+}
+
+fn has_vni_in(set: &str) -> [Expr; 2] {
+    [vni(FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
 }
 
 /// Drops frames that a program of this host has made.
@@ -87,39 +122,39 @@ fn sent(port: u16) -> Rule {
         Expr::Mask(FIRST, SOURCE_MASK.to_be_bytes().into()),
         Expr::Compare { from: FIRST, equal: false, value: first.to_be_bytes().into() },
     ]);
-    rule.extend(of_ours());
+    rule.extend(has_vni_in(FRAMES));
     rule.push(Expr::Verdict(Verdict::Drop));
     rule
 }
 
-/// Lets frames of hosts pass, and drops all others that are for a host.
+/// Lets frames of hosts pass, and drops all others.
 fn arriving(port: u16) -> Vec<Rule> {
-    let of_host = |of: Family, address, verdict| {
+    let from_host = |of: Family| {
         let vni = vni(after(FIRST, address_field(of)));
         let known = Expr::Lookup { set: of_hosts(of), key: FIRST, into: None };
-        let matches = vec![address, vni, known, Expr::Verdict(verdict)];
+        let matches = vec![sender(of), vni, known, Expr::Verdict(Verdict::Accept)];
         [family(of), for_port(port), matches].concat()
     };
-    let from = |of| of_host(of, sender(of), Verdict::Accept);
-    let to = |of| of_host(of, load(address_field(of), FIRST), Verdict::Drop);
-    let for_us = [for_port(port), of_ours().into(), for_this_host()].concat();
-    let for_us = [for_us, vec![Expr::Verdict(Verdict::Drop)]].concat();
-    vec![from(Family::V4), from(Family::V6), to(Family::V4), to(Family::V6), for_us]
+    let others =
+        [for_port(port), has_vni_in(FRAMES).into(), vec![Expr::Verdict(Verdict::Drop)]].concat();
+    vec![from_host(Family::V4), from_host(Family::V6), others]
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use alloc::collections::BTreeMap;
 
-    fn firewall(hosts: Option<&[&str]>) -> Firewall {
-        let hosts = hosts.map(|hosts| hosts.iter().map(|host| host.parse().unwrap()).collect());
-        let frames = [(4096, hosts)].into();
+    use super::*;
+    use crate::host::firewall::{Layer, SeenFirewall, edits};
+
+    fn firewall(hosts: &[&str]) -> Firewall {
+        let frames = [(4096, hosts.iter().map(|host| host.parse().unwrap()).collect())].into();
         Firewall { tunnels: [4789].into(), frames, ..Firewall::default() }
     }
 
     #[test]
     fn each_network_has_its_hosts() {
-        let table = firewall(Some(&["192.0.2.2", "2001:db8::2"])).table().unwrap();
+        let table = firewall(&["192.0.2.2", "2001:db8::2"]).table().unwrap();
         let elements = |set: &str| table.sets[set].elements.keys().cloned().collect::<Vec<_>>();
         assert_eq!(elements("frames"), [[0, 16, 0, 0]]);
         assert_eq!(elements("frames-v4"), [[192, 0, 2, 2, 0, 16, 0, 0]]);
@@ -127,9 +162,20 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_a_stranger_before_all_are_known() {
-        let table = firewall(None).table().unwrap();
-        assert_eq!(table.chains.keys().collect::<Vec<_>>(), ["frames-out"]);
+    fn hosts_of_the_last_run_stay_until_all_are_known() {
+        let mut kernel = SeenFirewall::default();
+        let mut apply = |hosts, lacks_hosts| {
+            let edits =
+                edits(&Firewall { lacks_hosts, ..firewall(hosts) }, &kernel, &BTreeMap::new());
+            kernel = kernel.edited(kernel.generation, &edits).unwrap();
+            let table = &kernel.ours[&Layer::Packets];
+            assert!(table.chains.contains_key(ARRIVING));
+            table.sets["frames-v4"].elements.keys().map(|key| key[3]).collect::<Vec<_>>()
+        };
+        assert_eq!(apply(&[], true), []);
+        assert_eq!(apply(&["192.0.2.2"], false), [2]);
+        assert_eq!(apply(&["192.0.2.3"], true), [2, 3]);
+        assert_eq!(apply(&["192.0.2.3"], false), [3]);
     }
 
     #[test]

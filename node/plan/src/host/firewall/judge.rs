@@ -244,6 +244,7 @@ impl Registers {
             Expr::Meta(Meta::Mark, into)
             | Expr::Ct(Ct::Mark, into)
             | Expr::DestinationType(into)
+            | Expr::ReversePath(into)
             | Expr::Random { into, .. } => {
                 self.put(*into, &[(0, 0); 4]);
             }

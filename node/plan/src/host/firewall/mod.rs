@@ -112,8 +112,14 @@ pub struct Firewall {
     /// UDP ports of tunnels, which are not tracked. Conntrack has no use for them: each direction has ports of its
     /// own (RFC 7348, section 5), and the connections inside are none of the host's.
     pub tunnels: BTreeSet<u16>,
-    /// The overlays of this host, by VNI, and the tunnel addresses of the other hosts on them; `None` until all are known.
-    pub frames: BTreeMap<u32, Option<BTreeSet<IpAddr>>>,
+    /// The overlays of this host, by VNI, and the tunnel addresses of the other hosts on them.
+    pub frames: BTreeMap<u32, BTreeSet<IpAddr>>,
+    /// Whether `frames` may be incomplete, as after a start. Hosts that the kernel already accepts then stay.
+    pub lacks_hosts: bool,
+    /// The cluster's UDP port for VXLAN. Containers can't send to it from a forged address.
+    pub vxlan_port: Option<u16>,
+    /// The VNIs of all networks of the cluster. Containers can't send packets with them.
+    pub vnis: BTreeSet<u32>,
     /// UDP ports on which packets are neither sent nor accepted without IPsec.
     pub sealed: BTreeSet<u16>,
     /// Virtual addresses and their backends, for each network with an endpoint here.
@@ -307,6 +313,9 @@ impl Firewall {
         self.tunnels.extend(other.tunnels);
         self.sealed.extend(other.sealed);
         self.frames.extend(other.frames);
+        self.lacks_hosts |= other.lacks_hosts;
+        self.vxlan_port = self.vxlan_port.or(other.vxlan_port);
+        self.vnis.extend(other.vnis);
         self.away.subnets.extend(other.away.subnets);
         self.away.leads.extend(other.away.leads);
         for (network, balance) in other.balances {

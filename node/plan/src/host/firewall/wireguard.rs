@@ -2,21 +2,22 @@
 //!
 //! | chain | hook, priority | purpose |
 //! | --- | --- | --- |
-//! | `wireguard-in` | prerouting, raw + 5 | drops packets with its addresses that come by another link |
+//! | `wireguard-in` | prerouting, raw + 5 | drops packets with its addresses that come by another link, and packets on it for other addresses |
 //! | `wireguard-out` | postrouting, filter + 5 | drops those that would leave by another link, in clear |
 //! | `wireguard-forward` | forward, filter + 5 | lets packets between members and published ports pass, and nothing else |
 //!
 //! Connections through published ports are the exception: containers and the routing mesh see such addresses as those of
-//! their clients.
+//! their clients. So are ICMP errors, because routers of Amazon's EC2 send theirs from this range.
 
 use alloc::{vec, vec::Vec};
 
 use ipnet::IpNet;
 
 use super::{
-    Ct, Expr, Family, Field, Hook, Kind, Mesh, Meta, Rule, Table, Verdict,
+    Ct, Expr, Family, Field, Header, Hook, Kind, Mesh, Meta, Rule, Table, Verdict,
     render::{
-        FILTER, FIRST, RAW, address_in, chain, ct_has, equals, family, link_called, load, source,
+        FILTER, FIRST, RAW, address_in, chain, ct_has, equals, family, link_called, load, protocol,
+        source,
     },
     status,
 };
@@ -24,6 +25,10 @@ use crate::{
     host::links::LOOPBACK,
     wireguard::{CLUSTER_RANGE, LINK, RANGE},
 };
+
+/// The number of ICMP, and its types "destination unreachable" and "time exceeded" (RFC 792).
+const ICMP: u8 = 1;
+const ICMP_ERRORS: [u8; 2] = [3, 11];
 
 /// Adds the chains to a table.
 pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
@@ -34,15 +39,21 @@ pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
     let (all, members) = (IpNet::V4(RANGE), IpNet::V4(CLUSTER_RANGE));
     let to = |range| address_in(range, load(Field::V4, FIRST));
     let (v4, published) = (|| family(Family::V4), || ct_has(Ct::Status, status::DNAT));
-    let own = |meta| [LINK, LOOPBACK].map(|name| then(&[on(meta, name)], Verdict::Accept));
     let forged = then(&[v4(), source(&all)], Verdict::Drop);
     let of_mesh = mesh.map(|mesh| then(&[on(Meta::InLink, mesh.link.as_str())], Verdict::Accept));
-    let arriving =
-        [own(Meta::InLink).into(), Vec::from_iter(of_mesh), vec![forged.clone()]].concat();
-    let astray =
-        vec![then(&[published()], Verdict::Accept), forged, then(&[v4(), to(&all)], Verdict::Drop)];
-    let leaving = [own(Meta::OutLink).into(), astray].concat();
     let (from, into) = (|| on(Meta::InLink, LINK), || on(Meta::OutLink, LINK));
+    let errors = ICMP_ERRORS.map(|kind| then(&[v4(), icmp(kind)], Verdict::Accept));
+    let mut arriving = vec![
+        then(&[from(), v4(), to(&all)], Verdict::Accept),
+        then(&[from()], Verdict::Drop),
+        then(&[on(Meta::InLink, LOOPBACK)], Verdict::Accept),
+    ];
+    arriving.extend(of_mesh.into_iter().chain(errors.clone()).chain([forged.clone()]));
+    let mut astray =
+        vec![then(&[published()], Verdict::Accept), then(&[v4(), to(&all)], Verdict::Drop)];
+    astray.extend(errors.into_iter().chain([forged]));
+    let own = [LINK, LOOPBACK].map(|name| then(&[on(Meta::OutLink, name)], Verdict::Accept));
+    let leaving = [own.into(), astray].concat();
     let forward = vec![
         then(&[from(), into(), v4(), source(&members), to(&members)], Verdict::Accept),
         then(&[published()], Verdict::Accept),
@@ -54,4 +65,10 @@ pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
         ("wireguard-out".into(), chain(Kind::Filter, Hook::Postrouting, FILTER, leaving)),
         ("wireguard-forward".into(), chain(Kind::Filter, Hook::Forward, FILTER, forward)),
     ]);
+}
+
+/// Matches ICMP messages of one type.
+fn icmp(kind: u8) -> Vec<Expr> {
+    let loaded = Expr::Payload { base: Header::Transport, offset: 0, length: 1, into: FIRST };
+    vec![protocol(FIRST), equals(vec![ICMP]), loaded, equals(vec![kind])]
 }

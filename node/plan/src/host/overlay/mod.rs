@@ -165,9 +165,10 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     outcome.wanted.links.insert(place, links);
     let tunnels = [port].into();
     let sealed = encrypted.then_some(port).into_iter().collect_small();
-    let frames = [(vni, network.heard.then(|| hosts(network)))].into();
-    let own_links = own_links(network);
-    let firewall = Firewall { own_links, tunnels, frames, sealed, ..Firewall::default() };
+    let frames = [(vni, hosts(network))].into();
+    let (own_links, lacks_hosts) = (own_links(network), !network.heard);
+    let firewall =
+        Firewall { own_links, tunnels, frames, lacks_hosts, sealed, ..Firewall::default() };
     outcome.wanted.firewalls.insert(Netns::Host, firewall);
     outcome
 }

@@ -38,6 +38,8 @@ impl Planner {
         wanted.routing = fit.routing.clone();
         wanted.firewalls.update(Netns::Host, |host| {
             (host.uplinks, host.wireguard) = (fit.uplinks.clone(), has_wireguard);
+            host.vxlan_port = Some(self.host.vxlan_port);
+            host.vnis = self.catalog.iter().filter_map(|(_, it)| it.record.options.vni).collect();
         });
         plan.fit = Arc::new(fit);
     }

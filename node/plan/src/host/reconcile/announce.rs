@@ -4,11 +4,7 @@
 //! An interface announces its own addresses, and its bridge floods that to all other ports: Linux reports a conflict when
 //! it hears of its own address. Those of endpoints elsewhere the bridge announces.
 
-use alloc::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
-    vec::Vec,
-};
+use alloc::{borrow::Cow, collections::BTreeMap, vec::Vec};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -53,10 +49,11 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
     // On a new bridge nobody has a stale entry: the sandboxes are plugged in with it or later.
     let bridges =
         kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
-    let bridges: BTreeSet<_> = bridges.map(|(at, name, ..)| (*at, *name)).collect_small();
+    let bridges: BTreeMap<_, _> =
+        bridges.map(|(at, name, link, _)| ((*at, *name), &link.neighbours)).collect_small();
     let ports = kept.iter().filter_map(|(at, _, link, _)| match (&link.kind, &link.port_of) {
         (Kind::Veth { peer_at, peer }, Some((bridge, port))) => {
-            bridges.contains(&(*at, bridge)).then_some(((peer_at, peer), (*at, bridge, port)))
+            Some(((peer_at, peer), (*at, bridge, port, *bridges.get(&(*at, bridge))?)))
         }
         _ => None,
     });
@@ -84,9 +81,13 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
                 }
             }
             (Kind::VethEnd, _) => {
-                let Some((bridge_at, bridge, port)) = ports.get(&(*at, *name)) else { continue };
+                let Some((bridge_at, bridge, port, fixed)) = ports.get(&(*at, *name)) else {
+                    continue;
+                };
                 let own = own(link, changes);
-                for (address, mac) in own.iter().filter(|_| **bridge_at == Netns::Host) {
+                // A correction would turn a permanent entry into one that the host learns.
+                let learnt = own.iter().filter(|(address, _)| !fixed.contains_key(address));
+                for (address, mac) in learnt.filter(|_| **bridge_at == Netns::Host) {
                     tell(bridge_at, bridge, LinkChange::CorrectNeighbour(*address, *mac));
                 }
                 if !port.isolated && !own.is_empty() {

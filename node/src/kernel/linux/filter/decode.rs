@@ -135,11 +135,11 @@ fn expression(name: &str, read: Read<'_>) -> Option<Expr> {
     Some(match name {
         "meta" => meta(read)?,
         "ct" => connection(read)?,
-        "fib" => {
-            let what = (read.number(expr::FIB_RESULT)?, read.number(expr::FIB_FLAGS)?);
-            let ours = what == (expr::ADDRTYPE, expr::DADDR);
-            Expr::DestinationType(at(expr::FIB_DREG).filter(|_| ours)?)
-        }
+        "fib" => match (read.number(expr::FIB_RESULT)?, read.number(expr::FIB_FLAGS)?) {
+            (expr::ADDRTYPE, expr::DADDR) => Expr::DestinationType(at(expr::FIB_DREG)?),
+            (expr::RESULT_OIF, expr::SADDR_AND_IIF) => Expr::ReversePath(at(expr::FIB_DREG)?),
+            _ => return None,
+        },
         "payload" => payload(read)?,
         "bitwise" => mask(read)?,
         "limit" => over_rate(read)?,

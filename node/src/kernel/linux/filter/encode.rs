@@ -207,13 +207,8 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             new().number(expr::META_KEY, meta_key(*meta)).number(expr::META_DREG, register(*into)),
         ),
         Expr::Ct(what, into) => ("ct", ct_key(*what).number(expr::CT_DREG, register(*into))),
-        Expr::DestinationType(into) => {
-            let result = new().number(expr::FIB_RESULT, expr::ADDRTYPE);
-            (
-                "fib",
-                result.number(expr::FIB_FLAGS, expr::DADDR).number(expr::FIB_DREG, register(*into)),
-            )
-        }
+        Expr::DestinationType(into) => ("fib", route(expr::ADDRTYPE, expr::DADDR, *into)),
+        Expr::ReversePath(into) => ("fib", route(expr::RESULT_OIF, expr::SADDR_AND_IIF, *into)),
         Expr::Payload { base, offset, length, into } => {
             let bytes = payload(*base, *offset, *length);
             ("payload", bytes.number(expr::PAYLOAD_DREG, register(*into)))
@@ -269,6 +264,11 @@ fn write(bytes: Attributes, from: Register, summed: bool) -> Attributes {
     let written = bytes.number(expr::PAYLOAD_SREG, register(from));
     let flags = if summed { expr::PSEUDO_HEADER } else { 0 };
     written.number(expr::PAYLOAD_CSUM_TYPE, 0).number(expr::PAYLOAD_CSUM_FLAGS, flags)
+}
+
+fn route(result: u32, flags: u32, into: Register) -> Attributes {
+    let result = Attributes::default().number(expr::FIB_RESULT, result);
+    result.number(expr::FIB_FLAGS, flags).number(expr::FIB_DREG, register(into))
 }
 
 fn over_rate(bytes_per_s: u64) -> Attributes {

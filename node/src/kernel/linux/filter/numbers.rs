@@ -159,6 +159,9 @@ pub(super) mod expr {
     pub(in super::super) const FIB_DREG: u16 = 1;
     pub(in super::super) const FIB_RESULT: u16 = 2;
     pub(in super::super) const FIB_FLAGS: u16 = 3;
+    pub(in super::super) const RESULT_OIF: u32 = 1;
+    /// `NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF`
+    pub(in super::super) const SADDR_AND_IIF: u32 = 1 | 8;
     pub(in super::super) const ADDRTYPE: u32 = 3;
     pub(in super::super) const DADDR: u32 = 2;
     pub(in super::super) const PAYLOAD_DREG: u16 = 1;

@@ -60,8 +60,9 @@ fn firewall() -> Firewall {
     let bridges = [(name("br1"), bridge)].into();
     let sealed = [4790].into();
     let others = ["192.0.2.2", "2001:db8::2"].map(|host| host.parse().unwrap());
-    let frames = [(4096, Some(others.into()))].into();
-    Firewall { bridges, published, tunnels, frames, sealed, balances, mesh, ..Firewall::default() }
+    let frames = [(4096, others.into())].into();
+    let others = Firewall { vxlan_port: Some(4789), wireguard: true, ..Firewall::default() };
+    Firewall { bridges, published, tunnels, frames, sealed, balances, mesh, ..others }
 }
 
 #[test]
