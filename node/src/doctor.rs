@@ -161,7 +161,7 @@ pub(crate) fn fault(cause: Cause, what: impl Into<String>) -> Finding {
     Finding { cause, is_fault, what, command: None, place: None, is_safe: false }
 }
 
-fn warning(cause: Cause, what: impl Into<String>) -> Finding {
+pub(crate) fn warning(cause: Cause, what: impl Into<String>) -> Finding {
     Finding { is_fault: false, ..fault(cause, what) }
 }
 

@@ -17,6 +17,15 @@ pub struct Diagnosis {
     pub paths: usize,
 }
 
+/// Warnings that a plugin has about its own configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PluginWarnings {
+    /// The configuration that they are about.
+    pub source: String,
+    /// All warnings of that source. An empty list withdraws the earlier ones.
+    pub messages: Vec<String>,
+}
+
 /// Something that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Finding {

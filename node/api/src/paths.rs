@@ -54,6 +54,8 @@ pub const SERVICE: &str = "/v1/services/{service}";
 pub const DNS_QUERY: &str = "/v1/dns/query";
 /// `GET`: the [`Diagnosis`](crate::doctor::Diagnosis) of this host, after some seconds.
 pub const DOCTOR: &str = "/v1/doctor";
+/// `POST`: [`PluginWarnings`](crate::doctor::PluginWarnings), which `doctor` shows for a day.
+pub const DOCTOR_WARNINGS: &str = "/v1/doctor/warnings";
 /// `GET` with an [`LbQuery`](crate::lb::LbQuery): [`VirtualAddress`](crate::lb::VirtualAddress)es.
 pub const LB: &str = "/v1/lb";
 /// `GET` with a [`UsageQuery`](crate::ipam::UsageQuery): [`Usage`](crate::ipam::Usage).

@@ -104,7 +104,7 @@ pub(super) async fn doctor(
     let of_containers = async {
         let of_endpoints = doctor::endpoints::examine(|| endpoints::all(&control));
         let (of_endpoints, of_docker) = tokio::join!(of_endpoints, docker::findings(&control));
-        [of_endpoints, of_docker].concat()
+        [of_endpoints, of_docker, control.plugin_warnings.findings()].concat()
     };
     let Control { db, networks, endpoints, wireguard, .. } = &*control;
     Ok(Json(examine(db, (networks, endpoints, wireguard), of_containers).await?))

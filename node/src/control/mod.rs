@@ -27,6 +27,7 @@ mod metrics;
 mod names;
 mod networks;
 mod openapi;
+mod plugin_warnings;
 mod problem;
 mod rejoin;
 mod removal;
@@ -115,6 +116,7 @@ pub(crate) struct Control {
     contacts: Contacts,
     docker: Option<netnode_docker::Config>,
     journal: Journal,
+    plugin_warnings: plugin_warnings::Board,
     examination: dashboard::report::Examination,
     /// When a row was last written to see how it spreads.
     wrote: Arc<Mutex<Option<Instant>>>,
@@ -146,6 +148,7 @@ impl Control {
             contacts,
             docker,
             journal,
+            plugin_warnings: plugin_warnings::Board::default(),
             examination: dashboard::report::Examination::default(),
             wrote: Arc::default(),
             loads: Arc::new(Semaphore::new(load::MAX_LOADS)),

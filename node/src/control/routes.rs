@@ -120,6 +120,7 @@ pub(super) fn routes() -> Vec<Route> {
     let mut all = node_routes();
     all.extend(key_routes());
     all.extend(cluster::wireguard_routes());
+    all.extend(doctor_routes());
     all.extend(eviction_routes());
     all.extend(network_routes());
     all.extend(service_routes());
@@ -166,13 +167,6 @@ fn node_routes() -> Vec<Route> {
             inside::debug,
         )
         .json::<debug::Debug>(),
-        Route::new(
-            GET,
-            paths::DOCTOR,
-            ("doctor", "Diagnose why this host or its containers can't reach others"),
-            admin::doctor,
-        )
-        .json::<api_doctor::Diagnosis>(),
         Route::new(GET, paths::DIFF, ("diff", "In what two members differ"), diff::diff)
             .query::<differences::DiffQuery>()
             .json::<differences::Diff>(),
@@ -199,6 +193,26 @@ fn node_routes() -> Vec<Route> {
         .json::<node::Left>(),
         Route::new(GET, paths::OPENAPI, ("openapi", "This description"), openapi::serve)
             .text("application/json"),
+    ]
+}
+
+fn doctor_routes() -> Vec<Route> {
+    vec![
+        Route::new(
+            GET,
+            paths::DOCTOR,
+            ("doctor", "Diagnose why this host or its containers can't reach others"),
+            admin::doctor,
+        )
+        .json::<api_doctor::Diagnosis>(),
+        Route::new(
+            POST,
+            paths::DOCTOR_WARNINGS,
+            ("set_warnings", "Report a plugin's warnings about its configuration"),
+            super::plugin_warnings::set,
+        )
+        .body::<api_doctor::PluginWarnings>()
+        .json::<api_doctor::PluginWarnings>(),
     ]
 }
 

@@ -119,6 +119,35 @@ async fn call(machine: &Machine, command: &str, netns: &str, more: &Value) -> (E
 }
 
 #[tokio::test]
+async fn a_misplaced_field_creates_no_network_and_stops_no_container() {
+    let test = "a_misplaced_field_creates_no_network_and_stops_no_container";
+    let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
+    machine.install_cni(node).unwrap();
+    machine.run(&["ip", "netns", "add", "c"]).await.unwrap();
+    let add = async |more: Value| call(machine, "ADD", "/run/netns/c", &more).await;
+    let warnings = async || {
+        let findings = node.client().doctor().await.unwrap().findings.into_iter();
+        findings.map(|it| it.what).filter(|it| it.starts_with("CNI")).collect::<Vec<_>>().join("\n")
+    };
+    let (_, refusal) = add(json!({ "encrypted": true })).await;
+    assert!(refusal["msg"].as_str().unwrap().contains(r#""encrypted" has no effect"#), "{refusal}");
+    assert!(node.client().network("shop").await.is_err());
+    add(json!({})).await.0.succeeded().unwrap();
+
+    let wrong = json!({ "encrypted": true, "Internal": true });
+    add(wrong.clone()).await.0.succeeded().unwrap();
+    let shown = warnings().await;
+    assert!(
+        shown.contains("no effect") && shown.contains("internal is false, not true"),
+        "{shown}"
+    );
+    call(machine, "DEL", "", &wrong).await.0.succeeded().unwrap();
+    add(json!({})).await.0.succeeded().unwrap();
+    assert_eq!(warnings().await, "");
+}
+
+#[tokio::test]
 async fn calls_may_come_twice_and_late() {
     let test = "calls_may_come_twice_and_late";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };

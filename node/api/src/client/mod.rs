@@ -1,6 +1,7 @@
 //! A small client: one connection per request, every answer bounded in size and time.
 
 mod cluster;
+mod doctor;
 mod lines;
 mod load;
 mod networks;
@@ -27,7 +28,6 @@ use crate::{
     debug::Debug,
     diff::{Diff, DiffQuery},
     dns::DnsAnswer,
-    doctor::Diagnosis,
     endpoints::{AttachEndpoint, ChangeBackend, ChangeEndpoint, Endpoint},
     error::{ErrorBody, Problem},
     evict::{
@@ -435,11 +435,6 @@ impl Client {
     /// In what two members differ.
     pub async fn diff(&self, query: &DiffQuery) -> Result<Diff, ClientError> {
         self.get(&paths::with_query(paths::DIFF, &query.parameters())).await
-    }
-
-    /// Diagnoses why the host or its containers can't reach others.
-    pub async fn doctor(&self) -> Result<Diagnosis, ClientError> {
-        self.get(paths::DOCTOR).await
     }
 
     /// The insides of the node.

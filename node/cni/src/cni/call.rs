@@ -126,6 +126,9 @@ impl Call {
 
     /// The request for the interface.
     pub(super) fn attachment(&self) -> Result<Attachment, Failure> {
+        if let Some(why) = &self.config.invalid {
+            return Err(Failure::new(Kind::Decoding, why.clone()));
+        }
         if let Some(kind) = self.config.ipam.get("type") {
             let told =
                 format!("ipam.type {kind}: netnode gives addresses itself, leave out `ipam`");

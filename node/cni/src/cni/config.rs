@@ -12,9 +12,12 @@ use netnode_api::{
     networks::{CreateNetwork, Network},
 };
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use super::VERSIONS;
+use super::{
+    VERSIONS,
+    fields::{self, Review},
+};
 use crate::{
     failure::{Failure, Kind},
     names,
@@ -27,6 +30,8 @@ const HOST: &str = "cni-host";
 const VALID: &str = "cni.dev/valid-attachments";
 /// Its name in the first text of version 1.1.0 of the specification.
 const VALID_AT_FIRST: &str = "cni.dev/attachments";
+/// The fields without which no command can find its endpoints.
+const NEEDED: [&str; 4] = ["cniVersion", "name", "socket", VALID];
 
 #[allow(clippy::struct_excessive_bools, reason = "fields of a file, each on its own")]
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -60,6 +65,11 @@ pub(super) struct Config {
     pub(super) prev_result: Option<Map<String, Value>>,
     #[serde(rename = "cni.dev/valid-attachments")]
     valid_attachments: Option<Vec<ValidAttachment>>,
+    #[serde(skip)]
+    pub(super) review: Review,
+    /// Why a field was left out. That fails ADD, but must not keep a runtime from removing its containers.
+    #[serde(skip)]
+    pub(super) invalid: Option<String>,
 }
 
 /// Resolvers that somebody chose for the containers.
@@ -162,7 +172,23 @@ impl Config {
         if let Some(facts) = json.get_mut("runtimeConfig") {
             lower_keys(facts);
         }
-        serde_json::from_value(json).map_err(undecodable)
+        let (mut review, mut invalid) = (Review::default(), None);
+        if let Some(fields) = json.as_object_mut() {
+            review = fields::normalize(fields, |name, value| Self::fault(name, value).is_none());
+            fields.retain(|name, value| {
+                let fault = Self::fault(name, value).filter(|_| !NEEDED.contains(&name.as_str()));
+                let stays = fault.is_none();
+                invalid = invalid.take().or(fault);
+                stays
+            });
+        }
+        Ok(Self { review, invalid, ..serde_json::from_value(json).map_err(undecodable)? })
+    }
+
+    /// What is wrong with the value of one field.
+    fn fault(name: &str, value: &Value) -> Option<String> {
+        let error = Self::deserialize(&json!({ name: value })).err()?;
+        Some(format!("the field {name:?} of the network configuration can't be read: {error}"))
     }
 
     /// The version of the specification that the runtime asks for, if it is spoken here.

@@ -2,6 +2,7 @@
 
 mod call;
 mod config;
+mod fields;
 mod result;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -10,6 +11,7 @@ use call::{Call, Command};
 use config::Config;
 use netnode_api::{
     client::{Client, ClientError},
+    doctor::PluginWarnings,
     endpoints::{AttachEndpoint, Endpoint, EndpointState},
     error::Code,
     networks::Network,
@@ -50,7 +52,9 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
     match call.command {
         Command::Version => return Ok(Some(result::versions(&call.config.cni_version))),
         Command::Add => {
-            let attached = call.attachment()?.attach(&client).await?;
+            let mut attachment = call.attachment()?;
+            review(&call.config, &mut attachment, &client).await?;
+            let attached = attachment.attach(&client).await?;
             if let Some(key) = call.config.host_key(&attached.network) {
                 attach_host(&client, &attached.network, key).await?;
             }
@@ -62,6 +66,32 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
         Command::Status => status(&call.config, &client).await?,
     }
     Ok(None)
+}
+
+/// Refuses to create a network from a configuration with ignored fields. If the network exists, containers keep starting, and
+/// `netdbctl doctor` gets the warnings.
+async fn review(config: &Config, wanted: &mut Attachment, client: &Client) -> Result<(), Failure> {
+    let mut messages = config.review.ignored.clone();
+    if wanted.create.is_some() && (config.review.is_respelled || !messages.is_empty()) {
+        match find_network(&client.networks().await?, &wanted.network) {
+            Some(found) if config.review.is_respelled => {
+                let differences = wanted.create.take().map(|wanted| wanted.differences(found));
+                let remedy = "remove the network and let the next container create it";
+                let describe = |it| format!("in network {}, {it}: {remedy}", found.name);
+                messages.extend(differences.into_iter().flatten().map(describe));
+            }
+            None if !messages.is_empty() => {
+                let why = messages.join("; ");
+                let message = format!("network {} was not created, because {why}", wanted.network);
+                return Err(Failure::new(Kind::Config, message));
+            }
+            _ => {}
+        }
+    }
+    let source = format!("CNI configuration {}", config.name);
+    // An empty list withdraws earlier warnings. A netnode of an earlier release doesn't have this route.
+    let _ = client.set_warnings(&PluginWarnings { source, messages }).await;
+    Ok(())
 }
 
 /// Makes sure that the host itself is on the network, called as its node.

@@ -54,6 +54,52 @@ fn podmans_container_keeps_its_names_ports_and_addresses() {
     assert_eq!(request.mac.as_deref(), Some("02:42:de:ad:be:ef"));
 }
 
+fn config(fields: &str) -> Config {
+    let text = format!(r#"{{"cniVersion": "1.0.0", "name": "shop", "create": true, {fields}}}"#);
+    Config::read(text.as_bytes()).unwrap()
+}
+
+#[test]
+fn fields_are_read_as_go_plugins_read_them() {
+    let config = config(r#""Internal": true, "OPTIONS": {"MTU": 1400, "encrypted": true}"#);
+    let wanted = config.creation().unwrap();
+    assert!(wanted.internal && config.review.is_respelled && config.review.ignored.is_empty());
+    assert_eq!(json!(wanted.options), json!({ "mtu": "1400", "encrypted": "true" }));
+}
+
+#[test]
+fn fields_without_an_effect_are_named() {
+    for (fields, advice) in [
+        (r#""encrypted": true"#, r#""encrypted" has no effect: move it into "options""#),
+        (r#""options": {"internal": true}"#, r#"move "internal" out of "options""#),
+        (r#""driver_opts": {"encrypted": ""}"#, r#"is called "options""#),
+        (r#""egress_rate": 1000"#, r#"is called "egressRate""#),
+        (r#""ipam": {"subnet": "10.1.0.0/24"}"#, r#""ipam.subnet""#),
+        (r#""Internal": true, "internal": false"#, "has another value"),
+        (r#""Internal": "yes""#, "wrong type"),
+    ] {
+        let ignored = config(fields).review.ignored;
+        assert!(matches!(&ignored[..], [only] if only.contains(advice)), "{fields}: {ignored:?}");
+    }
+    for of in ["podman", "containerd"] {
+        let mut call = recorded(of);
+        // The administrator of the recording wrote this field. What runtimes add causes no warning.
+        call.stdin["vni"].take();
+        assert_eq!(read(&call).unwrap().config.review.ignored, [""; 0]);
+    }
+}
+
+#[test]
+fn a_value_of_the_wrong_type_fails_add_but_not_del() {
+    let [add, del] = ["containerd", "containerd removes a pod"].map(|of| {
+        let mut call = recorded(of);
+        call.stdin["internal"] = json!("yes");
+        read(&call).unwrap()
+    });
+    assert!(add.attachment().unwrap_err().message.contains(r#"the field "internal""#));
+    assert_eq!(del.key(), add.key());
+}
+
 #[test]
 fn a_pod_is_found_again_without_namespace_and_result() {
     let call = read(&recorded("containerd")).unwrap();

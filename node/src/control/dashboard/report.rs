@@ -153,8 +153,12 @@ impl Control {
         let of_endpoints = doctor::endpoints::examine(|| endpoints::all(&self));
         let (of_endpoints, of_docker) = tokio::join!(of_endpoints, docker::findings(&self));
         let parts = (&self.networks, &self.endpoints, &self.wireguard);
-        let found =
-            doctor::passive::examine(&self.db, parts, [of_endpoints, of_docker].concat()).await;
+        let found = doctor::passive::examine(
+            &self.db,
+            parts,
+            [of_endpoints, of_docker, self.plugin_warnings.findings()].concat(),
+        )
+        .await;
         let mut found = found.ok();
         let mut reached = self.examined().reached.filter(|at| at.elapsed() < REACHED);
         // A rule that is missing here explains it already.

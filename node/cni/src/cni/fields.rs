@@ -1,0 +1,110 @@
+//! Reads field names as Go plugins do, in any letter case, and finds fields that look like ours but would have no effect.
+
+use serde_json::{Map, Value};
+
+/// The top-level fields that an administrator writes.
+const SETTINGS: [&str; 14] = [
+    "network",
+    "socket",
+    "create",
+    "host",
+    "driver",
+    "scope",
+    "subnet",
+    "subnets",
+    "ipv6",
+    "internal",
+    "options",
+    "ingressRate",
+    "egressRate",
+    "dns",
+];
+/// The options of drivers.
+const OPTIONS: [&str; 6] = ["encrypted", "masquerade", "mtu", "vni", "parent", "macvlan_mode"];
+/// What other tools call `options`.
+const OPTIONS_ELSEWHERE: [&str; 4] = ["opt", "opts", "option", "driver_opts"];
+/// Where other plugins expect subnets, below `ipam`.
+const IPAM_SUBNETS: [&str; 3] = ["subnet", "subnets", "ranges"];
+
+/// What was unusual about a configuration.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Review {
+    /// A sentence for each field that has no effect.
+    pub(crate) ignored: Vec<String>,
+    /// Whether a field has a spelling that earlier releases ignored. They may have created the network without it.
+    pub(crate) is_respelled: bool,
+}
+
+/// Rewrites the fields to the spelling that `Config` expects. `is_valid` checks the type of one field's value.
+pub(super) fn normalize(
+    fields: &mut Map<String, Value>,
+    is_valid: impl Fn(&str, &Value) -> bool,
+) -> Review {
+    let mut review = Review::default();
+    for (key, mut value) in fields.clone() {
+        if key.eq_ignore_ascii_case("options") {
+            review.options(&mut value);
+        } else if key.eq_ignore_ascii_case("ipam") {
+            review.ipam(&value);
+        }
+        let Some(name) = resembled(&SETTINGS, &key) else {
+            review.foreign(&key);
+            continue;
+        };
+        if key == name {
+            fields.insert(key, value);
+        } else if !key.eq_ignore_ascii_case(name) {
+            review.ignore(&key, &format!("the field is called {name:?}"));
+        } else if fields.get(name).is_some_and(|other| *other != value) {
+            review.ignore(&key, &format!("{name:?} has another value"));
+        } else if is_valid(name, &value) {
+            fields.insert(name.to_owned(), value);
+            review.is_respelled = true;
+        } else {
+            review.ignore(&key, "its value has the wrong type");
+        }
+    }
+    review
+}
+
+impl Review {
+    fn options(&mut self, options: &mut Value) {
+        let Some(options) = options.as_object_mut() else { return };
+        for (key, value) in std::mem::take(options) {
+            if let Some(name) = resembled(&SETTINGS, &key) {
+                self.ignore(&key, &format!("move {name:?} out of \"options\""));
+                continue;
+            }
+            let value = match value {
+                Value::Bool(_) | Value::Number(_) => value.to_string().into(),
+                value => value,
+            };
+            options.insert(key.to_ascii_lowercase(), value);
+        }
+    }
+
+    fn ipam(&mut self, ipam: &Value) {
+        let keys = ipam.as_object().into_iter().flat_map(Map::keys);
+        for key in keys.filter(|key| resembled(&IPAM_SUBNETS, key).is_some()) {
+            self.ignore(&format!("ipam.{key}"), "write \"subnet\" or \"subnets\" beside \"type\"");
+        }
+    }
+
+    fn foreign(&mut self, key: &str) {
+        if let Some(name) = resembled(&OPTIONS, key) {
+            self.ignore(key, &format!("move it into \"options\": {{{name:?}: …}}"));
+        } else if resembled(&OPTIONS_ELSEWHERE, key).is_some() {
+            self.ignore(key, "the field is called \"options\"");
+        }
+    }
+
+    fn ignore(&mut self, key: &str, advice: &str) {
+        self.ignored.push(format!("the field {key:?} has no effect: {advice}"));
+    }
+}
+
+/// The name that differs from a key only in letter case, dashes and underscores.
+fn resembled(names: &[&'static str], key: &str) -> Option<&'static str> {
+    let letters = |text: &str| text.replace(['-', '_'], "").to_ascii_lowercase();
+    names.iter().copied().find(|name| letters(name) == letters(key))
+}

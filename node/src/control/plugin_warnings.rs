@@ -1,0 +1,86 @@
+//! Warnings that plugins have about their configuration, kept in memory for `doctor`. A plugin exits after each call, and
+//! runtimes show nothing of a call that succeeds.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use axum::{
+    Json,
+    body::Bytes,
+    extract::{State, rejection::BytesRejection},
+};
+use netnode_api::doctor::{Cause, Finding, PluginWarnings};
+
+use super::{
+    Control,
+    problem::{Refused, body},
+};
+use crate::doctor::warning;
+
+/// The most sources; a further one replaces the oldest.
+const MAX_SOURCES: usize = 16;
+/// The most messages of a source, and characters of a text. The rest is cut off.
+const MAX_MESSAGES: usize = 8;
+const MAX_CHARACTERS: usize = 400;
+/// How long a warning is shown after it was last reported. Its configuration may have been deleted.
+const LIFETIME: Duration = Duration::from_hours(24);
+
+/// The warnings of each source, the oldest first. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Board(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
+
+pub(super) async fn set(
+    State(control): State<Arc<Control>>,
+    asked: Result<Bytes, BytesRejection>,
+) -> Result<Json<PluginWarnings>, Refused> {
+    Ok(Json(control.plugin_warnings.set(&body(asked)?)))
+}
+
+impl Board {
+    fn set(&self, PluginWarnings { source, messages }: &PluginWarnings) -> PluginWarnings {
+        let cut = |text: &String| text.chars().take(MAX_CHARACTERS).collect::<String>();
+        let messages = messages.iter().take(MAX_MESSAGES).map(cut).collect();
+        let new = PluginWarnings { source: cut(source), messages };
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|(_, old)| old.source != new.source);
+        if !new.messages.is_empty() {
+            all.push_back((Instant::now(), new.clone()));
+        }
+        if all.len() > MAX_SOURCES {
+            all.pop_front();
+        }
+        new
+    }
+
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = all.iter().filter(|(at, _)| at.elapsed() < LIFETIME);
+        let texts = current.flat_map(|(_, PluginWarnings { source, messages })| {
+            messages.iter().map(move |message| format!("{source}: {message}"))
+        });
+        texts.map(|text| warning(Cause::Network, text)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_are_bounded_and_can_be_withdrawn() {
+        let board = Board::default();
+        let set = |source: usize, count| {
+            let messages = vec!["é".repeat(MAX_CHARACTERS + 1); count];
+            board.set(&PluginWarnings { source: source.to_string(), messages })
+        };
+        for source in 0..=MAX_SOURCES {
+            assert_eq!(set(source, MAX_MESSAGES + 1).messages[0].chars().count(), MAX_CHARACTERS);
+        }
+        assert_eq!(board.findings().len(), MAX_SOURCES * MAX_MESSAGES);
+        set(1, 0);
+        assert!(board.findings()[0].what.starts_with("2: "));
+    }
+}
