@@ -11,7 +11,7 @@ use netdb_gossip_core::{
     time::Time,
 };
 use netnode_plan::wireguard::{
-    Announcement, DEFAULT_PORT, Device, Keys, Member, Output, Peers, TICK,
+    Announcement, DEFAULT_PORT, Device, Keys, Member, Options, Output, Peers, TICK,
 };
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
@@ -32,7 +32,8 @@ fuzz_target!(init: seeds::plant(seeds), |bytes: &[u8]| {
     if let Ok(opened) = Announcement::open(CLUSTER, bytes) {
         assert_eq!(opened.node(), own.node(), "only that one was signed");
     }
-    let (mut peers, mut device) = (Peers::new(own.clone(), Device::default()), Device::default());
+    let mut device = Device::default();
+    let mut peers = Peers::new(own.clone(), device.clone(), Options::default());
     let member = |host: &Announcement| Member { announcement: Arc::new(host.clone()), is_live: true, named: Vec::new() };
     peers.handle_members(now, others.iter().map(|host| (host.node(), member(host))).collect());
     for step in bytes.split(|byte| *byte == TICKS) {

@@ -83,7 +83,7 @@ pub(crate) async fn run(
     let socket = ControlSocket::bind(&settings.socket, settings.socket_group.as_deref());
     let socket = socket.await.map_err(Failure::new)?;
     let metrics = bind_metrics(settings.metrics_listen).await?;
-    let db = match disk_reserve::open(wireguard::node_config(settings)?).await {
+    let db = match disk_reserve::open(wireguard::node_config(&resolved)?).await {
         Ok(db) => db,
         Err(OpenError::NotAMember(state_dir)) if service::is_managed() => {
             return waiting::wait(&state_dir, socket, &mut signals).await;

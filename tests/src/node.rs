@@ -56,6 +56,7 @@ pub struct Node {
     flags: Vec<String>,
     variables: Vec<(String, String)>,
     /// The command that starts netnode, such as `prlimit`; empty if netnode is started directly.
+    sets_listen: bool,
     launcher: Vec<String>,
     /// Its host, if another one than that of the tests.
     host: Option<Host>,
@@ -83,6 +84,7 @@ impl Node {
             log: directory.join(format!("{name}.log")),
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
             variables: Vec::new(),
+            sets_listen: true,
             launcher: Vec::new(),
             host: None,
             process: None,
@@ -178,6 +180,11 @@ impl Node {
         wait(line.clone(), child.with_context(|| format!("starting `{line}`"))?).await
     }
 
+    /// Leaves the setting `listen` at netnode's default.
+    pub fn use_default_listen(&mut self) {
+        self.sets_listen = false;
+    }
+
     /// A command of netnode with this node's settings, for the caller to run. Flags in `words` override the settings.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = match self.launcher.split_first() {
@@ -189,9 +196,10 @@ impl Node {
             None => Command::new(&self.binaries.netnode),
         };
         undisturbed(&mut command);
-        let listen = self.address.to_string();
+        let listen = ["--listen", &self.address.to_string()];
         let defaults = [
-            &["--profile", "local", "--name", &self.name, "--listen", &listen],
+            &["--profile", "local", "--name", &self.name][..],
+            if self.sets_listen { &listen[..] } else { &[] },
             TOLERANT_DETECTION,
         ];
         // A flag would override the variable.

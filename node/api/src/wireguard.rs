@@ -1,5 +1,7 @@
 //! WireGuard between the hosts: whether the cluster uses it, and the way to each host.
 
+use std::{collections::BTreeSet, net::SocketAddr};
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +22,25 @@ pub struct WireGuard {
     /// The MTU of its link in bytes, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
+}
+
+impl WireGuard {
+    /// A warning if the node with this id is the only public host, and the others are behind different routers.
+    pub fn leave_warning(&self, node: &str) -> Option<String> {
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.hosts.iter().partition(|host| host.node.id == node);
+        let is_only =
+            own.iter().any(|own| own.is_public) && others.iter().all(|host| !host.is_public);
+        let router =
+            |host: &&WireGuardHost| Some(host.observed.first()?.parse::<SocketAddr>().ok()?.ip());
+        let routers: BTreeSet<_> = others.iter().filter_map(router).collect();
+        (self.on && is_only && routers.len() > 1).then(|| {
+            "this is the only public host of the cluster. Without it, hosts behind different routers lose each other at \
+             their next restart or change of address, or at once if it relays for them. They need another host with a public \
+             address, or `wireguard_endpoint` and a forwarded port on one of them"
+                .to_owned()
+        })
+    }
 }
 
 /// One member.

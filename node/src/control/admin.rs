@@ -272,7 +272,10 @@ fn stopping() -> Problem {
 
 pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, Refused> {
     control.note(Kind::Host, control.db.name().as_str(), None, "leaves the cluster").await;
+    let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();
     control.orders.send(Order::Leave(reply)).await.map_err(|_| stopping())?;
-    Ok(Json(answer.await.map_err(|_| stopping())??))
+    let mut left = answer.await.map_err(|_| stopping())??;
+    left.warnings.extend(wireguard.leave_warning(&control.db.id().to_string()));
+    Ok(Json(left))
 }

@@ -48,13 +48,17 @@ pub(super) async fn examine(
         return Ok(findings);
     }
     let mut reasons: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
+    let all = shown.ways.keys().filter_map(|node| wireguard.announcement(*node));
+    let has_public = all.chain([shown.own.clone()]).any(|host| host.is_public);
     for info in members {
         let node = info.member.id;
         let (Some(way), Some(other)) = (shown.ways.get(&node), wireguard.announcement(node)) else {
             continue;
         };
         let answers = info.state == MemberState::Alive && !down.contains(&node);
-        let reason = reason(&shown, (*way, &other), (info.state, answers), members);
+        let reason = without_public_host(&shown.own, (*way, &other)).filter(|_| !has_public);
+        let reason =
+            reason.or_else(|| self::reason(&shown, (*way, &other), (info.state, answers), members));
         if let Some(reason) = reason {
             reasons.entry(reason).or_default().push(called(info));
         }
@@ -69,6 +73,26 @@ pub(super) async fn examine(
         own.is_public && own.forwards || others.any(|other| other.relays.first() == Some(&node));
     findings.extend(spawn_blocking(move || filters(&own, is_relay)).await.unwrap_or_default());
     Ok(findings)
+}
+
+/// What a cluster without a public host means for a host behind another router, and whether that is a fault.
+fn without_public_host(
+    own: &Announcement,
+    (way, other): (Way, &Announcement),
+) -> Option<(bool, String)> {
+    let is_apart = own.is_behind_nat() && other.is_behind_nat() && !own.shares_router(other);
+    let is_lost = way == Way::None;
+    let effect = if is_lost {
+        "there is no path"
+    } else {
+        "the path may not survive a restart or a new address"
+    };
+    let what = format!(
+        "{effect}, because both hosts are behind NAT and the cluster has no public host. Have one of the routers forward UDP \
+         port {DEFAULT_PORT} and the TCP port for joining, set `wireguard_port = {DEFAULT_PORT}` and `wireguard_endpoint` on \
+         its host, and run `netnode join` with that address on the others"
+    );
+    is_apart.then_some((is_lost, what))
 }
 
 /// Why the way to a host is no better, and whether that is a fault.

@@ -32,6 +32,7 @@ use netdb::{InvalidConfig, Name};
 use netnode_plan::{
     host::{dns::DEFAULT_DOMAIN, overlay},
     numbers::ring,
+    wireguard::{MAX_MTU, MIN_MTU},
 };
 
 pub use endpoint::Endpoint;
@@ -90,6 +91,8 @@ pub struct Settings {
     pub wireguard_port: Option<NonZeroU16>,
     /// The name or address at which other hosts reach this one's WireGuard.
     pub wireguard_endpoint: Option<Endpoint>,
+    /// The MTU of the WireGuard link, in bytes; by default netnode derives it from the uplinks.
+    pub wireguard_mtu: Option<u32>,
     /// Whether this host forwards for hosts without a direct way.
     pub wireguard_relay: Switch,
     /// The node's name, for people.
@@ -149,6 +152,7 @@ impl Settings {
             vxlan_ipsec_port: None,
             wireguard_port: None,
             wireguard_endpoint: None,
+            wireguard_mtu: None,
             wireguard_relay: Switch::On,
             name: None,
             log_format: LogFormat::Human,
@@ -258,6 +262,11 @@ pub struct Resolved {
 }
 
 impl Resolved {
+    /// Whether a setting was set explicitly.
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        self.origins.contains_key(name)
+    }
+
     /// Whether a cluster may be made with them. Its pools stay for ever, so corrected values are refused here.
     ///
     /// # Errors
@@ -425,6 +434,9 @@ fn check(resolved: &Resolved) -> Option<Problem> {
         }
         Ok(()) if settings.vxlan_ipsec_port == Some(settings.vxlan_port) => {
             ("vxlan_ipsec_port", "must differ from vxlan_port".to_owned())
+        }
+        Ok(()) if settings.wireguard_mtu.is_some_and(|mtu| !(MIN_MTU..=MAX_MTU).contains(&mtu)) => {
+            ("wireguard_mtu", format!("must be {MIN_MTU} to {MAX_MTU}"))
         }
         Ok(()) if !whole || !DNS_TTL.contains(&settings.dns_ttl) => {
             ("dns_ttl", "must be 0s to 1h, in whole seconds".to_owned())

@@ -111,6 +111,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!(NODE false "vxlan_ipsec_port" "PORT" vxlan_ipsec_port, "The same for encrypted overlays; `vxlan_port` + 1 by default"),
     setting!(NODE false "wireguard_port" "PORT" wireguard_port, "UDP port of WireGuard; 7941 by default, or a spare one behind a router that changes that port"),
     setting!(NODE false "wireguard_endpoint" "HOST[:PORT]" wireguard_endpoint, "Name or address at which all hosts reach this one's WireGuard, as with a forwarded port or dynamic DNS"),
+    setting!(NODE false "wireguard_mtu" "N" wireguard_mtu, "MTU of the WireGuard link in bytes; by default 80 less than the uplink's"),
     setting!(NODE false "wireguard_relay" "on|off" wireguard_relay, "Whether this host forwards for hosts that have no direct way"),
     setting!(NODE false "name" "NAME" name, "Name of the node; the host's name by default"),
     setting!(NODE false "labels" "LABELS" labels, "Labels of the node, such as `edge,zone=a`; a service can publish its ports on labelled nodes only"),

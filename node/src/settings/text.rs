@@ -266,7 +266,7 @@ macro_rules! unset_if_empty {
         }
     )+};
 }
-unset_if_empty!(NonZeroU16, SocketAddr, MetricsAddress, Name, String, PathBuf, Pool4, Pool6);
+unset_if_empty!(u32, NonZeroU16, SocketAddr, MetricsAddress, Name, String, PathBuf, Pool4, Pool6);
 
 /// A pool, also if bits are set behind its prefix: see [`guessed_pool`].
 fn read_pool(text: &str) -> Result<Pool, ParsePoolError> {

@@ -30,6 +30,8 @@ pub(crate) struct Timings {
     pub(crate) rows_complete_after: Duration,
     /// The interval between two searches for endpoints and services that no Docker container uses.
     pub(crate) docker_cleanup_period: Duration,
+    /// How long an endpoint of WireGuard may take to answer a handshake. It ends just before a tick of half a second.
+    pub(crate) handshake_timeout: Duration,
 }
 
 impl Timings {
@@ -43,6 +45,7 @@ impl Timings {
         alone_after: Duration::from_secs(10),
         rows_complete_after: Duration::from_secs(20),
         docker_cleanup_period: Duration::from_mins(1),
+        handshake_timeout: Duration::from_millis(900),
     };
 
     const LOCAL: Self = Self {
@@ -59,7 +62,10 @@ impl Timings {
     pub(crate) fn of(profile: Profile) -> Self {
         match profile {
             Profile::Local => Self::LOCAL,
-            Profile::Lan | Profile::Wan => Self::DEFAULT,
+            Profile::Lan => Self::DEFAULT,
+            Profile::Wan => {
+                Self { handshake_timeout: Duration::from_millis(1_900), ..Self::DEFAULT }
+            }
         }
     }
 }

@@ -9,8 +9,8 @@ use std::{
 use netnode_plan::{
     host::firewall::blocked_relay,
     wireguard::{
-        Announcement, DEFAULT_PORT, LINK, MAX_LOCAL, MAX_MTU, MIN_MTU, OVERHEAD, RANGE, is_inside,
-        is_public,
+        Announcement, DEFAULT_PORT, LINK, MAX_LOCAL, MAX_MTU, MIN_MTU, OVERHEAD, Options, RANGE,
+        is_inside, is_public,
     },
 };
 use serde::{Deserialize, Serialize};
@@ -72,8 +72,10 @@ pub(crate) struct Host {
     pub(super) listen: SocketAddr,
     /// What the host advertises outside of WireGuard.
     pub(super) advertise: Option<SocketAddr>,
-    pub(super) further: Vec<IpAddr>,
     pub(super) port: Option<u16>,
+    /// The MTU of the link, if it is set.
+    pub(super) mtu: Option<u32>,
+    pub(super) options: Options,
     name: Option<String>,
     forwards: bool,
 }
@@ -94,8 +96,12 @@ impl From<&Settings> for Host {
         Self {
             listen: settings.listen,
             advertise: settings.advertise,
-            further: settings.advertise_further.0.clone(),
             port: settings.wireguard_port.map(NonZeroU16::get),
+            mtu: settings.wireguard_mtu,
+            options: Options {
+                handshake_timeout: settings.timings().handshake_timeout,
+                further: settings.advertise_further.0.clone(),
+            },
             name: settings.wireguard_endpoint.clone().map(|name| name.0),
             forwards: settings.wireguard_relay == Switch::On,
         }
@@ -146,7 +152,7 @@ impl Host {
         let found: Vec<(IpAddr, u32)> =
             own.chain(routes).filter(|(at, _)| !is_inside(*at)).collect();
         let mtu = found.iter().map(|(_, mtu)| mtu.saturating_sub(OVERHEAD)).fold(MAX_MTU, Ord::min);
-        let set = self.further.iter().copied().chain(self.advertise.map(|at| at.ip()));
+        let set = self.options.further.iter().copied().chain(self.advertise.map(|at| at.ip()));
         let mut local = Vec::new();
         for at in set.chain(found.into_iter().map(|(at, _)| at)) {
             local.extend(Some(at).filter(|at| !local.contains(at)));
@@ -154,10 +160,10 @@ impl Host {
         local.truncate(MAX_LOCAL);
         // Most hosts with a public address of IPv6 are behind a firewall.
         let has_public = local.iter().any(|at| at.is_ipv4() && is_public(*at));
-        let is_public = has_public || outside.was_dialled || self.name.is_some();
+        let is_public = has_public || outside.is_dialable(&local) || self.name.is_some();
         let is_filtered =
             is_public && !blocked_relay(&forward_filters().unwrap_or_default()).is_empty();
-        Uplink { local, mtu: mtu.max(MIN_MTU), is_public, is_filtered }
+        Uplink { local, mtu: self.mtu.unwrap_or(mtu.max(MIN_MTU)), is_public, is_filtered }
     }
 
     /// Enters the settings and the uplink into the host's announcement.

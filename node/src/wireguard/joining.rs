@@ -62,7 +62,9 @@ pub(super) async fn serve(wireguard: WireGuard, mut joiners: JoinerQuestions) {
             Ok(Question::Announce { row, dialled }) => {
                 wireguard.outside.send_modify(|outside| {
                     outside.address = outside.address.or(Some(dialled));
-                    outside.was_dialled |= is_public(dialled);
+                    if is_public(dialled) {
+                        outside.note_dialled(&wireguard.shown().own.local);
+                    }
                 });
                 serde_json::to_vec(&announce(&wireguard, &question, &row).await.err())
             }
@@ -118,8 +120,10 @@ pub(crate) async fn prepare(
     };
     let towards = |seen: Uplinks| seen.underlays.into_values().next().map(|route| route.from);
     let look = move || {
-        let outside =
-            Outside { address: uplinks(&[member.ip()]).ok().and_then(towards), was_dialled: false };
+        let outside = Outside {
+            address: uplinks(&[member.ip()]).ok().and_then(towards),
+            ..Outside::default()
+        };
         host.check().map(|()| (host.uplink(outside), outside, host))
     };
     let (uplink, outside, host) =

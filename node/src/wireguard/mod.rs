@@ -7,6 +7,7 @@
 //! | `rows` | the announcements and members of the cluster |
 //! | `names` | host names of other members, and their addresses |
 //! | `link` | the link in the kernel, and the socket for messages |
+//! | `probes` | the sockets that probe other hosts' routers |
 //! | `ways` | the task that finds the ways |
 //! | `publish` | this host's announcement, in the table and on disk |
 //! | `stages` | the steps into WireGuard and back |
@@ -20,6 +21,7 @@ mod host;
 pub(crate) mod joining;
 mod link;
 mod names;
+mod probes;
 mod publish;
 mod rows;
 mod stages;
@@ -28,7 +30,7 @@ mod switch;
 mod ways;
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket},
     path::Path,
     sync::Arc,
 };
@@ -47,7 +49,7 @@ pub(crate) use ways::Shown;
 
 use crate::{
     Failure,
-    settings::{Endpoint, Settings},
+    settings::{Endpoint, Resolved, Settings},
 };
 
 /// The handle of these tasks. They end with the node.
@@ -68,7 +70,8 @@ pub(crate) struct WireGuard {
 }
 
 /// The configuration of the node, with the address that it has to advertise from its first packet on.
-pub(crate) fn node_config(settings: &Settings) -> Result<netdb::Config, Failure> {
+pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure> {
+    let settings = &resolved.settings;
     let mut config = settings.to_node_config();
     // Opening the node says better what is wrong with its directory.
     let Ok(Some(node)) = NetDb::stored_id(&settings.state_dir) else { return Ok(config) };
@@ -77,6 +80,10 @@ pub(crate) fn node_config(settings: &Settings) -> Result<netdb::Config, Failure>
         Host::from(settings).check_listen().map_err(Failure::new)?;
         let address = Addresses::of(node, stored.draw).cluster();
         config.advertise = Some(SocketAddr::new(address.into(), settings.listen.port()));
+        // Hosts join from outside of WireGuard, and one of the two may have IPv6 only.
+        if !resolved.is_set("listen") && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok() {
+            config.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+        }
     }
     Ok(config)
 }
@@ -105,6 +112,13 @@ impl WireGuard {
         }
         let (want, wanted) = watch::channel(stored.stage);
         let (resolve, resolved) = watch::channel(Arc::default());
+        if let Some(own) = known.borrow().directory.get(db.id())
+            && stored.outside.was_dialled
+            && stored.outside.dialled_on.is_none()
+        {
+            // An earlier release has written the file.
+            stored.outside.note_dialled(&own.local);
+        }
         let (outside, seen) = watch::channel(stored.outside);
         let inputs = ways::Inputs { known: known.clone(), wanted, named: resolved, outside: seen };
         let shown = ways::start(&host, &keys, &stored, inputs).await;
@@ -153,7 +167,13 @@ impl WireGuard {
         let own = Some(&shown.own).filter(|own| own.stage == Stage::On)?;
         let mut relays = own.relays.iter().filter_map(|node| Some(&**known.directory.get(*node)?));
         let member = relays.find(|relay| relay.is_public && !own.is_public).unwrap_or(own);
-        let (outside, port) = (member.outside()?, member.gossip_port);
+        let is_its_name = |name: &&Remembered| {
+            name.node == Some(member.node()) && name.host.parse::<IpAddr>().is_err()
+        };
+        // A name outlasts a change of the address.
+        let given = self.names.borrow().iter().find(is_its_name).map(|name| name.host.clone());
+        let outside = member.name.clone().or(given).or_else(|| member.outside())?;
+        let port = member.gossip_port;
         let (host, _) = Endpoint::split(&outside)?;
         Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
     }

@@ -103,7 +103,7 @@ async fn save(
             observed: shown.own.observed.clone(),
             has_spare_port: shown.own.port == shown.own.addresses().spare_port(),
             outside: shown.outside,
-            mtu: Some(shown.mtu),
+            mtu: Some(shown.relays_mtu),
             names: names.borrow_and_update().clone(),
             rows: others.filter_map(|node| known.directory.row(*node).cloned().map(Row)).collect(),
         };

@@ -115,9 +115,9 @@ impl Stages {
             _ => {}
         }
         let further: Vec<IpAddr> = match stage {
-            Stage::Off | Stage::Ready => host.further.clone(),
+            Stage::Off | Stage::Ready => host.options.further.clone(),
             Stage::Both => {
-                iter::once(inside).chain(host.further.clone()).take(MAX_FURTHER).collect()
+                iter::once(inside).chain(host.options.further.clone()).take(MAX_FURTHER).collect()
             }
             Stage::On => Vec::new(),
         };

@@ -30,7 +30,7 @@ pub(crate) struct Stored {
     /// Its router has not kept the default port.
     pub(super) has_spare_port: bool,
     pub(super) outside: Outside,
-    /// The MTU of the link, so that a restart doesn't change it.
+    /// The smallest MTU of its relays, so that a restart doesn't change that of the link.
     pub(super) mtu: Option<u32>,
     /// What `netnode join` was given.
     pub(super) names: Vec<Remembered>,
@@ -46,6 +46,22 @@ pub(super) struct Outside {
     pub(super) address: Option<IpAddr>,
     /// A joiner has reached it at a public address.
     pub(super) was_dialled: bool,
+    /// Its own address at that time. A router forwards to that address, and to no other.
+    pub(super) dialled_on: Option<IpAddr>,
+}
+
+impl Outside {
+    /// Whether a host with these addresses is still where a joiner has reached it. Without any address it has not moved yet.
+    pub(super) fn is_dialable(self, local: &[IpAddr]) -> bool {
+        self.was_dialled && self.dialled_on.is_none_or(|at| local.is_empty() || local.contains(&at))
+    }
+
+    /// Notes that a joiner has reached a host with these addresses.
+    pub(super) fn note_dialled(&mut self, local: &[IpAddr]) {
+        // IPv6 prefixes change while a host stays where it is.
+        let own = local.iter().find(|at| at.is_ipv4()).or(local.first());
+        (self.was_dialled, self.dialled_on) = (true, own.copied());
+    }
 }
 
 /// A host name or address of a member.
@@ -113,5 +129,21 @@ impl Store {
 
     pub(super) fn save(&self, stored: &Stored) -> Result<(), StateFileError> {
         self.0.save(stored)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_was_dialled_is_public_only_where_it_was() {
+        let [home, cafe, v6] =
+            ["192.168.1.2", "10.0.0.7", "2001:db8::2"].map(|at| at.parse().unwrap());
+        let mut outside = Outside::default();
+        assert!(!outside.is_dialable(&[home]));
+        outside.note_dialled(&[v6, home]);
+        assert!(outside.is_dialable(&[home]) && outside.is_dialable(&[]));
+        assert!(!outside.is_dialable(&[cafe, v6]));
     }
 }

@@ -20,6 +20,7 @@ use super::{
     host::{Host, Obstacle, Uplink},
     link::Link,
     names::Named,
+    probes::Probes,
     rows::ClusterView,
     store::{Outside, Stored},
 };
@@ -44,6 +45,7 @@ pub(crate) struct Shown {
     /// It has a direct way to a public host.
     pub(crate) reaches_public: bool,
     pub(super) outside: Outside,
+    pub(super) relays_mtu: u32,
 }
 
 /// What the task follows.
@@ -60,6 +62,7 @@ struct Ways {
     keys: Arc<Keys>,
     inputs: Inputs,
     link: Link,
+    probes: Probes,
     uplink: Uplink,
     /// The smallest MTU of its relays, when it last had some.
     relays_mtu: u32,
@@ -89,9 +92,10 @@ pub(super) async fn start(
         keys: Arc::clone(keys),
         inputs,
         link: Link::default(),
+        probes: Probes::default(),
         uplink: Uplink::default(),
         relays_mtu: stored.mtu.unwrap_or(MAX_MTU),
-        peers: Peers::new(stored.announcement(keys), Device::default()),
+        peers: Peers::new(stored.announcement(keys), Device::default(), host.options.clone()),
         has_link: false,
         obstacle: None,
         has_spare_port: stored.has_spare_port,
@@ -165,7 +169,7 @@ impl Ways {
         }
         let mut own = self.peers.own().clone();
         (own.stage, own.relays, own.more_relays) = (Stage::Off, Vec::new(), Vec::new());
-        self.peers = Peers::new(own, Device::default());
+        self.peers = Peers::new(own, Device::default(), self.host.options.clone());
     }
 
     /// Looks at the uplink, and makes or mends the link.
@@ -195,7 +199,8 @@ impl Ways {
             && obstacle.is_none()
             && let Ok(Some(device)) = self.link.look().await
         {
-            (self.peers, self.has_link) = (Peers::new(self.peers.own().clone(), device), true);
+            self.peers = Peers::new(self.peers.own().clone(), device, self.host.options.clone());
+            self.has_link = true;
             self.follow_members();
         }
     }
@@ -209,7 +214,7 @@ impl Ways {
     }
 
     fn mtu(&self) -> u32 {
-        self.uplink.mtu.min(self.relays_mtu)
+        self.host.mtu.unwrap_or(self.uplink.mtu.min(self.relays_mtu))
     }
 
     async fn tick(&mut self) {
@@ -217,7 +222,9 @@ impl Ways {
         if may_move && self.peers.needs_spare_port() {
             (self.has_spare_port, self.set_up_at) = (true, Instant::now());
         }
-        if let Some(mtu) = self.peers.mtu_of_relays().filter(|mtu| *mtu != self.relays_mtu) {
+        if let Some(mtu) =
+            self.peers.mtu_of_relays().filter(|mtu| self.has_link && *mtu != self.relays_mtu)
+        {
             (self.relays_mtu, self.set_up_at) = (mtu, Instant::now());
         }
         if self.set_up_at <= Instant::now() {
@@ -226,6 +233,9 @@ impl Ways {
         if self.peers.needs_sent() && self.count_at <= Instant::now() {
             self.count_at = Instant::now() + SENT_PERIOD.saturating_sub(TICK / 2);
             self.peers.handle_sent(self.now(), self.link.sent().await.as_ref());
+        }
+        for at in self.probes.refused() {
+            self.peers.handle_refused(at);
         }
         match self.link.look().await {
             Ok(Some(device)) if self.has_link => self.peers.handle_tick(self.now(), device),
@@ -263,6 +273,7 @@ impl Ways {
             match output {
                 Output::Change(change) => changes.push(change),
                 Output::Send(to, message) => messages.push((to, message)),
+                Output::Probe(at) => self.probes.send(at),
             }
         }
         if !changes.is_empty()
@@ -284,6 +295,7 @@ impl Ways {
             has_varying_port: self.peers.has_varying_port(),
             reaches_public: self.peers.reaches_public(),
             outside: *self.inputs.outside.borrow(),
+            relays_mtu: self.relays_mtu,
         }
     }
 }

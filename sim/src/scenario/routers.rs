@@ -37,14 +37,14 @@ pub(super) const IDLE: Scenario = Scenario {
 };
 
 const CHANGES: usize = 6;
-const BEHIND: [Edge; 4] = [Edge::Strict, Edge::Strict, Edge::Random, Edge::Open];
+const BEHIND: [Edge; 4] = [Edge::Strict, Edge::Rejecting, Edge::Random, Edge::Open];
 /// How long a pair may be dark after a change: if one end is public and the other has moved, and otherwise.
 const ROAMING: Duration = Duration::from_secs(5);
 const CHANGE: Duration = Duration::from_secs(15);
 /// The same when ways have to be found anew.
 const ANEW: Duration = Duration::from_mins(1);
 /// How long a direct way may take that is there from the start, and one that was tried in vain for long.
-const PUNCH: Duration = Duration::from_mins(3);
+const PUNCH: Duration = Duration::from_mins(6);
 const RETRIED: Duration = Duration::from_mins(25);
 /// The most pairs that are watched.
 const MOST_PAIRS: usize = 45;
@@ -65,6 +65,8 @@ fn run(world: &mut World) -> Outcome {
         sites.run_for(pause)?;
         change(&mut sites, &watched)?;
     }
+    let host = sites.world.draws.index(places.len());
+    cut_line(&mut sites, &watched, host)?;
     // Packets get lost, too.
     sites.internet()?.loss = MILLION / 10;
     sites.run_for(ANEW)?;
@@ -215,6 +217,23 @@ fn block(sites: &mut Sites<'_>, watched: &[Pair], (from, to): (usize, usize)) ->
     sites.run_for(CHANGE)?;
     sites.internet()?.blocked.clear();
     recover(sites, watched, "it is open again", |_| ANEW)
+}
+
+/// The line of a host's site is down for a while, and its router forgets all flows.
+fn cut_line(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
+    let down = Duration::from_secs(sites.world.draws.between(5, 60));
+    let internet = sites.internet()?;
+    let site = internet.kernels.get(host).map_or(0, |kernel| kernel.site);
+    let others = 0..internet.routers.len();
+    internet.blocked.extend(others.flat_map(|other| [(site, other), (other, site)]));
+    sites.world.note(format_args!("line      of site {site} is down for {down:?}"));
+    sites.run_for(down)?;
+    let internet = sites.internet()?;
+    internet.blocked.clear();
+    if let Some(router) = internet.routers.get_mut(site) {
+        *router = Router::new(router.edge, router.address);
+    }
+    recover(sites, watched, "a line is back", |_| CHANGE)
 }
 
 fn idle(world: &mut World) -> Outcome {

@@ -90,7 +90,7 @@ pub(super) const DATAPLANE: Lane = Lane {
         tools::clients(shell);
         nextest::run(
             shell,
-            "binary(dataplane) - test(/^wireguard::(direct|hole_punching|relayed)::/)",
+            "binary(dataplane) - test(/^wireguard::(direct|exposure|recovery|relayed)::/)",
         )
     },
 };

@@ -59,7 +59,12 @@ const BOOTS: &[Boot] = &[
     Boot {
         size: Size::Long,
         options: "-t 1200",
-        tests: &["wireguard::rejoin", "wireguard::relayed", "wireguard::hole_punching"],
+        tests: &[
+            "wireguard::rejoin",
+            "wireguard::relayed",
+            "wireguard::recovery",
+            "wireguard::exposure",
+        ],
     },
     Boot { size: Size::Long, options: "-t 3000", tests: &["bridge::", "overlay::", "firewall::"] },
 ];

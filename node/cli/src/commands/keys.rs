@@ -1,5 +1,7 @@
 //! Keys, rotation, and the join token.
 
+use std::net::{IpAddr, SocketAddr};
+
 use std::time::Duration;
 
 use netnode_api::{
@@ -172,6 +174,21 @@ pub(super) async fn join(client: &Client, io: &mut Io<'_>, json: bool) -> Result
     writeln!(io.out, "netnode join {} {}", token.text, token.address)?;
     io.out.flush()?;
     writeln!(io.err, "Run this on the new host. Where netnode is a service, that starts it.")?;
+    if let Ok(address) = token.address.parse::<SocketAddr>()
+        && client.wireguard().await.is_ok_and(|wireguard| wireguard.on)
+    {
+        let reach = match address.ip() {
+            IpAddr::V4(ip) if ip.is_private() => {
+                "is private, so hosts elsewhere need the public address, or better"
+            }
+            _ => "may change, so prefer",
+        };
+        writeln!(
+            io.err,
+            "The address {} {reach} a DNS name. Set `wireguard_endpoint` on the public host to have it printed here.",
+            address.ip()
+        )?;
+    }
     let until = token.expires_us.map(|us| writeln!(io.err, "It works until {}.", text::moment(us)));
     Ok(until.unwrap_or(Ok(()))?)
 }

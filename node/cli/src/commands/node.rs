@@ -222,6 +222,12 @@ async fn confirm_leave(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> 
         return Err(Failure::Usage(refused.to_owned()));
     }
     let status = client.status().await?;
+    // A netnode of an earlier release may lack this route.
+    if let Some(warning) =
+        client.wireguard().await.ok().and_then(|it| it.leave_warning(&status.node))
+    {
+        writeln!(io.err, "{} {warning}", Look::Bad.paint("warning:", io.terminal.err_color))?;
+    }
     let question = format!("{} leaves cluster {} for good. Go on?", status.name, status.cluster);
     confirm(io, &question)
 }

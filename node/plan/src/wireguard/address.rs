@@ -16,7 +16,7 @@ pub const CLUSTER_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 
 /// The link addresses.
 pub const LINK_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(246, 0, 0, 0), 7);
 
-/// How many addresses a node can choose from. With more, it could aim at that of another node.
+/// How many addresses a node can choose from. With more, it could aim at that of another node without a new identity.
 pub(super) const DRAWS: u8 = 8;
 /// Addresses in each range, without its first and last.
 const HOSTS: u32 = (1 << 25) - 2;
@@ -59,11 +59,18 @@ impl Addresses {
 
 /// Whether an address can be one of the internet.
 pub fn is_public(address: IpAddr) -> bool {
-    const CARRIER_NAT: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+    /// Carrier NAT (RFC 6598), 464XLAT and DS-Lite (RFC 7335), and benchmarking (RFC 2544), which proxies use for their tunnels.
+    const SPECIAL: [Ipv4Net; 3] = [
+        Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10),
+        Ipv4Net::new_assert(Ipv4Addr::new(192, 0, 0, 0), 24),
+        Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 15),
+    ];
     match address.to_canonical() {
         IpAddr::V4(v4) => {
             let is_local = v4.is_private() || v4.is_loopback() || v4.is_link_local();
-            !is_local && !CARRIER_NAT.contains(&v4) && v4.octets() < [224, 0, 0, 0]
+            !is_local
+                && !SPECIAL.iter().any(|net| net.contains(&v4))
+                && v4.octets() < [224, 0, 0, 0]
         }
         IpAddr::V6(v6) => v6.segments().first().is_some_and(|first| first >> 13 == 1),
     }
@@ -95,6 +102,6 @@ mod tests {
         let public = |text: &str| is_public(text.parse().unwrap());
         assert!(["198.51.100.1", "2001:db8::1", "::ffff:203.0.113.9"].into_iter().all(public));
         let others = ["10.1.2.3", "192.168.0.9", "100.64.0.2", "244.0.0.1", "fd00::1", "fe80::1"];
-        assert!(!others.into_iter().any(public));
+        assert!(!others.into_iter().chain(["192.0.0.2", "198.19.0.1"]).any(public));
     }
 }

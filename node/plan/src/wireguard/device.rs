@@ -71,6 +71,8 @@ pub(super) enum Reset {
     Dial(SocketAddr),
     /// Without an endpoint: it is sent nothing until it dials.
     Listen,
+    /// With this endpoint, and without ending its session.
+    Move(SocketAddr),
 }
 
 impl Device {
@@ -101,8 +103,13 @@ impl Device {
         let is_wanted = |at: &Ipv4Addr| wanted.values().any(|peer| peer.allowed.contains(at));
         for (key, Wanted { keepalive, allowed, reset }) in wanted {
             let mut seen = self.0.get(key);
-            // One without an endpoint has no session, and has begun no handshake.
-            if reset.is_some() && seen.take_if(|seen| seen.endpoint.is_some()).is_some() {
+            let is_removed = |seen: &mut &Peer| match reset {
+                // Even without an endpoint: a keepalive starts a handshake to nowhere, which would block this one.
+                Some(Reset::Dial(_)) => true,
+                Some(Reset::Listen) => seen.endpoint.is_some(),
+                Some(Reset::Move(_)) | None => false,
+            };
+            if seen.take_if(is_removed).is_some() {
                 changes.push(DeviceChange::Remove(*key));
             }
             let has = |at: &Ipv4Addr| seen.is_some_and(|seen| seen.allowed.contains(at));
@@ -112,7 +119,7 @@ impl Device {
             });
             let added = allowed.iter().filter(|at| replaces_allowed || !has(at));
             let endpoint = match reset {
-                Some(Reset::Dial(at)) => Some(*at),
+                Some(Reset::Dial(at) | Reset::Move(at)) => Some(*at),
                 Some(Reset::Listen) | None => None,
             };
             let (keepalive, allowed) = (*keepalive, added.copied().collect::<Vec<_>>());

@@ -11,8 +11,10 @@ use netdb_gossip_core::time::Time;
 
 use super::{
     device::{Peer, Reset},
-    dial::{Dial, Pair, Step},
+    dial::{Dial, Step},
     message::{Direct, Relayed},
+    pair::Pair,
+    upgrade::Upgrade,
 };
 
 /// After so long without an answer to what was sent, pings ask for one.
@@ -46,6 +48,8 @@ pub(super) enum State {
 pub(super) enum Say {
     Direct(Direct),
     Relayed(Relayed),
+    /// A probe of the other host's router.
+    Probe(SocketAddr),
 }
 
 /// Pings that wait for a pong.
@@ -60,6 +64,7 @@ struct Check {
 pub(super) struct Link {
     pub(super) state: State,
     pub(super) dial: Dial,
+    upgrade: Upgrade,
     /// The endpoint at which the other host sees this one.
     pub(super) observed: Option<SocketAddr>,
     /// The other's endpoint: in the kernel, in the last ping, in the last one that was answered, and when the way last worked.
@@ -88,6 +93,7 @@ impl Link {
         Self {
             state: if is_used { State::Up } else { State::Relayed },
             dial: Dial::default(),
+            upgrade: Upgrade::default(),
             observed: None,
             endpoint: None,
             pinged: None,
@@ -126,7 +132,7 @@ impl Link {
         let (received, sent) = mem::replace(&mut self.counted, (peer.received, peer.sent));
         self.endpoint = peer.endpoint;
         if mem::take(&mut self.is_closing) && self.state == State::Relayed {
-            return self.take(Step { reset: Some(Reset::Listen), say: None });
+            return self.take(Step { reset: Some(Reset::Listen), ..Step::default() });
         }
         if peer.received > received {
             self.unanswered = None;
@@ -164,6 +170,11 @@ impl Link {
         let is_lost = self.endpoint.is_none() || unanswered.is_some_and(|span| span >= SILENCE);
         if self.state == State::Up && is_lost {
             (self.state, self.tell) = (State::Silent, Some((now, 0)));
+        }
+        if let (State::Up, Some(present)) = (self.state, self.endpoint)
+            && let Some(next) = self.upgrade.step(now, pair, present)
+        {
+            (self.reset, self.endpoint, self.told) = (Some(Reset::Move(next)), Some(next), None);
         }
         // A ping tells the other end where it is seen, and its pong tells this one.
         let has_news = self.told != self.endpoint || self.observed.is_none();
@@ -208,6 +219,7 @@ impl Link {
             Direct::Pong(observed) => {
                 (self.observed, self.check) = (observed.or(self.observed), None);
                 self.told = self.pinged;
+                self.upgrade.handle_pong();
                 if self.state != State::Up {
                     self.come_up(now);
                 }
@@ -238,6 +250,7 @@ impl Link {
     fn come_up(&mut self, now: Time) {
         (self.state, self.tell, self.unanswered) = (State::Up, None, None);
         (self.dial, self.reset, self.kept_until) = (Dial::default(), None, now + IDLE);
+        self.upgrade = Upgrade::default();
     }
 
     /// Both ends use the relay from now on.
@@ -258,8 +271,8 @@ impl Link {
         self.says.push(Say::Direct(Direct::Ping(self.endpoint)));
     }
 
-    fn take(&mut self, Step { reset, say }: Step) {
-        self.says.extend(say.map(Say::Relayed));
+    fn take(&mut self, Step { reset, say, probe }: Step) {
+        self.says.extend(say.map(Say::Relayed).into_iter().chain(probe.map(Say::Probe)));
         self.reset = reset.or(self.reset);
         if let Some(Reset::Dial(_)) = reset {
             // The kernel holds it back until the handshake is done.
@@ -267,10 +280,12 @@ impl Link {
         }
     }
 
-    /// The reset that is due. The kernel's counters begin at zero after it.
+    /// The reset that is due. The kernel's counters begin at zero after it, unless the peer only moves.
     pub(super) fn take_reset(&mut self) -> Option<Reset> {
         let reset = self.reset.take()?;
-        (self.counted, self.endpoint, self.unanswered) = ((0, 0), None, None);
+        if !matches!(reset, Reset::Move(_)) {
+            (self.counted, self.endpoint, self.unanswered) = ((0, 0), None, None);
+        }
         Some(reset)
     }
 }

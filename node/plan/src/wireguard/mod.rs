@@ -14,7 +14,9 @@
 //! | `device` | the kernel's peers, and the changes that they need |
 //! | `message` | what hosts say to each other at their link addresses |
 //! | `relays` | which host forwards for a pair |
-//! | `dial` | the endpoints that are tried, and when |
+//! | `pair` | the endpoints of another host, and the order of the two hosts |
+//! | `dial` | the attempts to reach them |
+//! | `upgrade` | the move of a working path to a preferred endpoint |
 //! | `link` | whether the direct way to one host works and is used |
 //! | `peers` | all of this for one host |
 
@@ -25,16 +27,19 @@ mod dial;
 mod directory;
 mod link;
 mod message;
+mod pair;
 mod peers;
 mod relays;
 mod stage;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 pub use address::{Addresses, CLUSTER_RANGE, LINK_RANGE, RANGE, is_inside, is_public};
 pub use announcement::{Announcement, Invalid, Keys, MAX_LOCAL, MAX_MTU, MAX_NAME, MIN_MTU};
 pub use device::{Device, DeviceChange, Key, Peer, PeerChange};
 pub use directory::Directory;
+pub use pair::Options;
 pub use peers::{Detour, Member, Output, Peers, SENT_PERIOD, TICK, Way};
 pub use stage::{Other, Stage};
 

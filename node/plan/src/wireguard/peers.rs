@@ -17,12 +17,12 @@ use core::{
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use super::{
-    address::{Addresses, is_inside},
-    announcement::Announcement,
+    address::{Addresses, is_inside, is_public},
+    announcement::{Announcement, MAX_MTU},
     device::{Device, DeviceChange, Key, Wanted},
-    dial::Pair,
     link::{Link, Say, State},
     message::Message,
+    pair::{Options, Pair},
     relays::{self, Relays, SMALL_CLUSTER},
 };
 
@@ -62,6 +62,8 @@ pub enum Output {
     Change(DeviceChange),
     /// Send a message to a link address.
     Send(Ipv4Addr, Vec<u8>),
+    /// Send a datagram from a new UDP port, and call [`Peers::handle_refused`] if the answer is "port unreachable".
+    Probe(SocketAddr),
 }
 
 /// The way to another host.
@@ -104,6 +106,7 @@ struct Host {
 pub struct Peers {
     node: NodeId,
     own: Announcement,
+    options: Options,
     hosts: BTreeMap<NodeId, Host>,
     by_address: BTreeMap<Addresses, NodeId>,
     /// All hosts in the order of their ranks as relays.
@@ -120,10 +123,11 @@ pub struct Peers {
 
 impl Peers {
     /// For a host whose kernel has these peers. Direct ways from before the start stay in use.
-    pub fn new(own: Announcement, device: Device) -> Self {
+    pub fn new(own: Announcement, device: Device, options: Options) -> Self {
         Self {
             node: own.node(),
             own,
+            options,
             hosts: BTreeMap::new(),
             by_address: BTreeMap::new(),
             ranked: Vec::new(),
@@ -224,7 +228,9 @@ impl Peers {
         let (mut waiting, mut dialled, mut told) = (Vec::new(), 0, 0);
         let is_small = !self.needs_sent();
         let mut has_news = self.compare_at <= now || self.device.0.len() != self.hosts.len();
-        let context = Context::of(now, (self.node, &self.own), &self.relays, self.unanchored);
+        let unanchored = self.unanchored.map(|since| now.since(since));
+        let (own, options, relays) = (&self.own, &self.options, &self.relays);
+        let context = Context { node: self.node, own, options, relays, unanchored };
         for (rank, node) in self.ranked.iter().enumerate() {
             let Some(host) = self.hosts.get_mut(node) else { continue };
             let (pair, before) = (context.pair(*node, &host.member), host.link.state);
@@ -279,6 +285,11 @@ impl Peers {
         self.outputs.extend(says.into_iter().filter_map(|say| send(say, (about, to), Some(from))));
     }
 
+    /// Handles that an [`Output::Probe`] was answered with "port unreachable".
+    pub fn handle_refused(&mut self, at: SocketAddr) {
+        self.hosts.values_mut().for_each(|host| host.link.dial.handle_refused(at));
+    }
+
     /// The next thing to do.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
@@ -290,13 +301,16 @@ impl Peers {
     }
 
     /// The smallest MTU that this host's public relays announce: larger packets would be fragmented on their way there.
+    /// `None` while the cluster has public hosts and none is reached.
     pub fn mtu_of_relays(&self) -> Option<u32> {
         let relays = self
             .own
             .relays
             .iter()
             .filter_map(|node| Some(&self.hosts.get(node)?.member.announcement));
-        relays.filter(|relay| relay.is_public).map(|relay| relay.mtu).min()
+        let has_public = self.hosts.values().any(|host| host.member.announcement.is_public);
+        let least = relays.filter(|relay| relay.is_public).map(|relay| relay.mtu).min();
+        least.or((!has_public).then_some(MAX_MTU))
     }
 
     /// Whether the direct way to a public host works.
@@ -324,9 +338,24 @@ impl Peers {
         self.own.observed.iter().any(differs)
     }
 
-    /// Whether this host should take its [spare port](Addresses::spare_port): its router has not kept the present one.
+    /// Whether this host should take its [spare port](Addresses::spare_port): its router has not kept the present one,
+    /// or forwards it to a public host.
     pub fn needs_spare_port(&self) -> bool {
-        !self.own.is_public && self.own.observed.iter().any(|at| at.port() != self.own.port)
+        let is_taken = || self.routers_of_neighbours().any(|at| at.port() == self.own.port);
+        !self.own.is_public
+            && (self.own.observed.iter().any(|at| at.port() != self.own.port) || is_taken())
+    }
+
+    /// The outside endpoints of public hosts that see this one at a private address. These are behind the same router, so they
+    /// can't see this host's outside address.
+    fn routers_of_neighbours(&self) -> impl Iterator<Item = SocketAddr> {
+        let is_neighbour = |Host { member, link, .. }: &&Host| {
+            let is_near = link.observed.is_some_and(|at| !is_public(at.ip()));
+            link.state == State::Up && member.announcement.is_public && is_near
+        };
+        let neighbours = self.hosts.values().filter(is_neighbour).filter(|_| !self.own.is_public);
+        let outside = neighbours.flat_map(|host| &host.member.announcement.observed);
+        outside.copied().filter(|at| is_public(at.ip()))
     }
 
     /// The endpoints at which others see this host, each with whether that other one is public; the best relay's first.
@@ -365,7 +394,13 @@ impl Peers {
     /// This host's translated endpoint of one IP version. The last one stays while no public host can tell.
     fn observed(&self, is_v4: bool) -> Option<SocketAddr> {
         let all = || self.observations().filter(|(at, _)| at.is_ipv4() == is_v4);
-        let translated = all().map(|(at, _)| at).find(|at| !self.own.local.contains(&at.ip()));
+        let translated = || all().map(|(at, _)| at).filter(|at| !self.own.local.contains(&at.ip()));
+        let guessed = || {
+            let router = self.routers_of_neighbours().find(|at| at.is_ipv4() == is_v4)?;
+            Some(SocketAddr::new(router.ip(), self.own.port))
+        };
+        let public = translated().find(|at| is_public(at.ip())).or_else(guessed);
+        let translated = public.or_else(|| translated().next());
         let last = self.own.observed.iter().copied().find(|at| at.is_ipv4() == is_v4);
         let last = last.filter(|at| !self.own.local.contains(&at.ip()));
         translated.or_else(|| last.filter(|_| !all().any(|(_, is_public)| is_public)))
@@ -409,6 +444,7 @@ fn send(say: Say, (node, link): (NodeId, Ipv4Addr), relay: Option<Ipv4Addr>) -> 
     Some(match say {
         Say::Direct(message) => Output::Send(link, Message::Direct(message).encode()),
         Say::Relayed(message) => Output::Send(relay?, Message::To(node, message).encode()),
+        Say::Probe(at) => Output::Probe(at),
     })
 }
 
@@ -421,20 +457,12 @@ fn endpoints(host: &Announcement) -> impl PartialEq + '_ {
 struct Context<'a> {
     node: NodeId,
     own: &'a Announcement,
+    options: &'a Options,
     relays: &'a Relays,
     unanchored: Option<Duration>,
 }
 
 impl<'a> Context<'a> {
-    fn of(
-        now: Time,
-        (node, own): (NodeId, &'a Announcement),
-        relays: &'a Relays,
-        unanchored: Option<Time>,
-    ) -> Self {
-        Self { node, own, relays, unanchored: unanchored.map(|since| now.since(since)) }
-    }
-
     fn pair(&self, node: NodeId, member: &'a Member) -> Pair<'a> {
         let Member { announcement: other, is_live, named } = member;
         Pair {
@@ -445,6 +473,7 @@ impl<'a> Context<'a> {
             is_live: *is_live,
             has_relay: self.relays.to(node, other).is_some(),
             unanchored: self.unanchored,
+            options: self.options,
         }
     }
 

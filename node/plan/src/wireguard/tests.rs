@@ -9,7 +9,8 @@ use netdb_gossip_core::{
 };
 
 use super::{
-    Announcement, DEFAULT_PORT, Device, DeviceChange, Keys, Member, Output, Peers, TICK, Way,
+    Announcement, DEFAULT_PORT, Device, DeviceChange, Keys, Member, Options, Output, Peers, TICK,
+    Way,
     message::{Direct, Message, Relayed},
 };
 
@@ -30,14 +31,19 @@ struct Rig {
     relay: Announcement,
     dialled: Vec<SocketAddr>,
     sent: Vec<Message>,
+    probed: Vec<SocketAddr>,
 }
 
 impl Rig {
     fn new(others: &[Announcement]) -> Self {
+        Self::with(others, Options::default())
+    }
+
+    fn with(others: &[Announcement], options: Options) -> Self {
         let mut relay = host(1);
         relay.is_public = true;
         let (device, now) = (Device::default(), Time(0));
-        let peers = Peers::new(host(0), device.clone());
+        let peers = Peers::new(host(0), device.clone(), options);
         let mut rig = Self {
             peers,
             device,
@@ -45,6 +51,7 @@ impl Rig {
             relay: relay.clone(),
             dialled: Vec::new(),
             sent: Vec::new(),
+            probed: Vec::new(),
         };
         rig.members(others);
         rig.hear(
@@ -115,6 +122,7 @@ impl Rig {
                     self.device.apply(&change);
                 }
                 Output::Send(_, bytes) => self.sent.extend(Message::decode(&bytes)),
+                Output::Probe(at) => self.probed.push(at),
             }
         }
     }
@@ -229,7 +237,7 @@ fn of_two_hosts_with_one_address_the_higher_id_yields_and_others_keep_the_first(
         [(host.node(), Member { announcement, is_live: true, named: Vec::new() })].into()
     };
     for (own, other, yields) in [(&low, &high, false), (&high, &low, true)] {
-        let mut peers = Peers::new(own.clone(), Device::default());
+        let mut peers = Peers::new(own.clone(), Device::default(), Options::default());
         peers.handle_members(Time(0), member(other));
         assert_eq!(peers.own().addresses() != own.addresses(), yields);
     }
@@ -304,8 +312,8 @@ fn each_host_is_first_twice_before_the_pauses_grow() {
         rig.now
     });
     let pauses: Vec<u64> = times.windows(2).map(|two| two[1].since(two[0]).as_secs()).collect();
-    assert!(pauses[..3].iter().all(|pause| (40..45).contains(pause)), "{pauses:?}");
-    assert!(pauses[3] >= 80, "{pauses:?}");
+    assert!(pauses[..3].iter().all(|pause| (100..106).contains(pause)), "{pauses:?}");
+    assert!(pauses[3] >= 200, "{pauses:?}");
 }
 
 #[test]
@@ -337,4 +345,76 @@ fn messages_of_a_session_that_has_ended_keep_no_way_up() {
     assert_eq!(rig.ways()[&other.node()], Way::None);
     assert!(rig.sent.contains(&Message::To(other.node(), Relayed::Lost)));
     assert_eq!(rig.dialled, [(other.local[0], other.port).into()]);
+}
+
+#[test]
+fn the_host_behind_a_router_that_answers_probes_dials_first() {
+    let other = behind_router(false);
+    let mut rig = Rig::new(core::slice::from_ref(&other));
+    rig.ticks(1);
+    assert_eq!(rig.probed, other.observed);
+    rig.peers.handle_refused(other.observed[0]);
+    assert_eq!(rig.until_turn(&other), Relayed::Turn { round: 0, is_last: false });
+    assert_eq!(rig.dialled, []);
+    let turn = Relayed::Turn { round: 0, is_last: true };
+    rig.hear(&rig.relay.clone(), Message::From(other.node(), turn));
+    rig.ticks(1);
+    assert_eq!((&rig.dialled, rig.probed.len()), (&other.observed, 1));
+}
+
+#[test]
+fn a_slow_line_gets_more_time_for_a_handshake() {
+    let mut other = host(2);
+    other.local.push([192, 168, 2, 2].into());
+    let options = Options { handshake_timeout: TICK * 4, ..Options::default() };
+    other.is_public = true;
+    let mut rig = Rig::with(&[other], options);
+    rig.ticks(4);
+    assert_eq!(rig.dialled.len(), 1);
+    rig.ticks(1);
+    assert_eq!(rig.dialled.len(), 2);
+}
+
+#[test]
+fn a_path_moves_to_the_private_network_only_if_that_answers() {
+    let [private, public]: [SocketAddr; 2] =
+        [[10, 9, 0, 2], [203, 0, 113, 2]].map(|at| (at, DEFAULT_PORT).into());
+    let mut other = host(2);
+    (other.is_public, other.local) = (true, [private.ip(), public.ip()].into());
+    let options = Options { further: [[10, 9, 0, 1].into()].into(), ..Options::default() };
+    let mut rig = Rig::with(core::slice::from_ref(&other), options);
+    rig.ticks(1);
+    assert_eq!(rig.dialled, [private]);
+    rig.device.0.get_mut(&other.key()).unwrap().endpoint = Some(public);
+    rig.read(&other, Message::Direct(Direct::Pong(None)));
+    rig.dialled.clear();
+    rig.ticks(5);
+    assert_eq!(rig.dialled, [private, public, private]);
+    rig.read(&other, Message::Direct(Direct::Pong(None)));
+    rig.ticks(100);
+    assert_eq!((rig.ways()[&other.node()], rig.dialled.len()), (Way::Direct(Some(private)), 3));
+}
+
+#[test]
+fn a_neighbour_of_a_public_host_announces_the_shared_router() {
+    let mut rig = Rig::new(&[]);
+    rig.relay.observed.push(([203, 0, 113, 9], DEFAULT_PORT).into());
+    rig.members(&[]);
+    let hairpin = ([192, 168, 1, 254], DEFAULT_PORT).into();
+    rig.hear(&rig.relay.clone(), Message::Direct(Direct::Pong(Some(hairpin))));
+    rig.ticks(2);
+    assert_eq!(rig.peers.own().observed, rig.relay.observed);
+    assert!(rig.peers.needs_spare_port());
+    assert_eq!(rig.dialled.first(), Some(&(rig.relay.local[0], DEFAULT_PORT).into()));
+}
+
+#[test]
+fn the_mtu_of_a_relay_ends_with_the_last_public_host() {
+    let mut rig = Rig::new(&[]);
+    rig.relay.mtu = 1300;
+    rig.members(&[]);
+    assert_eq!(rig.peers.mtu_of_relays(), Some(1300));
+    rig.relay.is_public = false;
+    rig.members(&[]);
+    assert_eq!(rig.peers.mtu_of_relays(), Some(super::MAX_MTU));
 }

@@ -1,18 +1,22 @@
-//! Direct paths that need no hole punching: in one LAN, and to a public host. They recover when a laptop moves, when a link
-//! or a state file is lost, and when the public host's address changes.
+//! Direct paths: in one LAN, to a public host, and through two routers. They recover when a laptop moves, when a link or a
+//! state file is lost, and when the public host's address changes.
+//!
+//! The order of the hosts' ids decides who dials first. `NETDB_SEED=0` to `5` chooses one of the six orders.
 
 use std::{
-    fs,
+    env, fs,
     net::IpAddr,
     path::{Path, PathBuf},
 };
 
+use netdb::NetDb;
 use netnode_api::wireguard::Stage;
 use nix::mount::{MsFlags, mount};
 use tempfile::NamedTempFile;
 
 use super::site::{
-    Router, behind, found, join, lab, outage, plug, renumber, router, until_way, until_well, way,
+    Router, behind, emulated_daemon, found, lab, outage, plug, renumber, router, until_way,
+    until_well, way,
 };
 use crate::{
     daemon::{Daemon, addresses, until, until_known, until_slowly},
@@ -25,32 +29,39 @@ use crate::{
 const CLOUD_NAME: &str = "cloud.example.org";
 
 #[test]
-fn hosts_in_one_lan_talk_directly_and_recover_from_changes() {
-    let test = "hosts_in_one_lan_talk_directly_and_recover_from_changes";
+fn hosts_find_direct_ways_through_routers_and_find_them_again() {
+    let test = "hosts_find_direct_ways_through_routers_and_find_them_again";
     let Some(lab) = lab(test, 3) else { return };
     let (strict, open) = (router(&lab, 1, Router::Strict), router(&lab, 2, Router::Open));
+    let hosts = [(strict, "home", 2), (strict, "laptop", 3), (open, "work", 4)];
+    let hosts = hosts.map(|(router, name, last)| (behind(&lab, router, name, last), name));
     let cloud = Cloud::found(&lab);
-    let (at_home, at_laptop) = (behind(&lab, strict, "home", 2), behind(&lab, strict, "laptop", 3));
-    let mut daemons = [cloud.join(&at_home, "home"), cloud.join(&at_laptop, "laptop")];
+    let mut daemons = hosts.each_ref().map(|(at, name)| emulated_daemon(at, name));
+    cloud.admit_in_order(&mut daemons);
+    daemons.iter_mut().for_each(Daemon::start);
     let containers = Containers::attach(&lab, &daemons);
-    let [home, laptop] = &mut daemons;
+    let [home, laptop, work] = &mut daemons;
     until_way(home, laptop, "direct 192.168.1.");
+    until_way(home, work, "direct 192.0.2.");
+    until_way(laptop, work, "direct 192.0.2.");
     until_well(laptop);
-    containers.survive_move(&at_laptop, strict, open);
-    containers.survive_loss_of_link(&at_home);
-    cloud.readmit_without_state(laptop);
-    cloud.change_address(&lab, &daemons[..1]);
+    assert_eq!(home.ask(home.client.token()).unwrap().address, format!("{CLOUD_NAME}:7117"));
+    containers.survive_move(&hosts[1].0, strict, open);
+    until_way(laptop, work, "direct 192.168.1.");
+    containers.survive_loss_of_link(&hosts[0].0);
+    cloud.readmit_without_state(work);
+    cloud.change_address(&lab, &daemons[..2]);
 }
 
 /// The public host, which founds the cluster and has a host name.
-pub(super) struct Cloud {
+struct Cloud {
     daemon: Daemon,
     token: String,
     hosts_file: NamedTempFile,
 }
 
 impl Cloud {
-    pub(super) fn found(lab: &Lab) -> Self {
+    fn found(lab: &Lab) -> Self {
         // The test's thread has mounts of its own.
         let hosts_file = NamedTempFile::new().unwrap();
         fs::write(&hosts_file, format!("192.0.2.1 {CLOUD_NAME}\n")).unwrap();
@@ -60,15 +71,28 @@ impl Cloud {
         Self { daemon, token, hosts_file }
     }
 
-    pub(super) fn join(&self, host: &Path, name: &str) -> Daemon {
-        join(host, name, &self.token, CLOUD_NAME)
+    /// Admits three hosts, and deals their identities out in the chosen order. By default the third host has the highest id,
+    /// so both other hosts would dial it first.
+    fn admit_in_order(&self, daemons: &mut [Daemon; 3]) {
+        let mut states = daemons.each_ref().map(|daemon| {
+            daemon.once(&["join", &self.token, &format!("{CLOUD_NAME}:7117")]);
+            (NetDb::stored_id(daemon.state_dir()).unwrap(), daemon.state_dir().to_owned())
+        });
+        states.sort();
+        let order: usize = env::var("NETDB_SEED").map_or(0, |seed| seed.parse().unwrap());
+        states[..2].rotate_left(order % 2);
+        states.rotate_left(order / 2 % 3);
+        for (daemon, (_, state)) in daemons.iter_mut().zip(states) {
+            daemon.set_state_dir(state);
+        }
     }
 
     /// Restarts a member without its WireGuard state, and waits until the member is back.
-    pub(super) fn readmit_without_state(&self, member: &mut Daemon) {
+    fn readmit_without_state(&self, member: &mut Daemon) {
         member.kill();
         fs::remove_file(member.state("wireguard.json")).unwrap();
         member.start();
+        until_way(member, &self.daemon, "direct");
         until_slowly("a host without its file is back", || {
             let hosts = self.daemon.ask(self.daemon.client.wireguard()).unwrap().hosts;
             let own = member.ask(member.client.status()).unwrap().address;
@@ -77,7 +101,7 @@ impl Cloud {
     }
 
     /// Changes the public address, and waits until these members have found it by the host name.
-    pub(super) fn change_address(&self, lab: &Lab, members: &[Daemon]) {
+    fn change_address(&self, lab: &Lab, members: &[Daemon]) {
         renumber(lab, 0, 101);
         fs::write(&self.hosts_file, format!("192.0.2.101 {CLOUD_NAME}\n")).unwrap();
         for member in members {
@@ -89,13 +113,13 @@ impl Cloud {
 }
 
 /// A client container on the first host, and a server container on the second.
-pub(super) struct Containers {
+struct Containers {
     client: PathBuf,
     server: IpAddr,
 }
 
 impl Containers {
-    pub(super) fn attach(lab: &Lab, daemons: &[Daemon]) -> Self {
+    fn attach(lab: &Lab, daemons: &[Daemon]) -> Self {
         daemons[0].create("overlay", "web", false);
         until_known(daemons, "web");
         let (client, far) = (lab.namespace("near"), lab.namespace("far"));
@@ -106,7 +130,7 @@ impl Containers {
     }
 
     /// Moves the server's host from port 3 of one router to another router. An open connection must survive.
-    pub(super) fn survive_move(&self, laptop: &Path, from: &Path, to: &Path) {
+    fn survive_move(&self, laptop: &Path, from: &Path, to: &Path) {
         until("the containers reach each other", || answers(&self.client, self.server, 56));
         let mut call = Call::to(&self.client, (self.server, 80).into()).unwrap();
         outage("the laptop has moved", &self.client, self.server, || {
@@ -116,7 +140,7 @@ impl Containers {
         until("the connection goes on", || call.goes_on().is_ok());
     }
 
-    pub(super) fn survive_loss_of_link(&self, host: &Path) {
+    fn survive_loss_of_link(&self, host: &Path) {
         by_hand(host, "ip link del nn-wg");
         until("the link is made again", || answers(&self.client, self.server, 56));
     }

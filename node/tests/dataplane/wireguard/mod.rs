@@ -2,7 +2,8 @@
 //! printed here, and bounded by the simulator's scenario `routers`.
 
 mod direct;
-mod hole_punching;
+mod exposure;
+mod recovery;
 mod rejoin;
 mod relayed;
 mod site;

@@ -117,7 +117,7 @@ pub(super) fn join(namespace: &Path, name: &str, token: &str, member: &str) -> D
 
 /// A daemon for the virtual machine, where a start can take longer than the default `replace_after` of 10 s. The other
 /// hosts would then remove its endpoints before it publishes them again, and packets would be lost.
-fn emulated_daemon(namespace: &Path, name: &str) -> Daemon {
+pub(super) fn emulated_daemon(namespace: &Path, name: &str) -> Daemon {
     let mut daemon = Daemon::anywhere(namespace, name);
     daemon.set("NETNODE_REPLACE_AFTER", "1m");
     daemon
@@ -140,7 +140,7 @@ pub(super) fn way(from: &Daemon, to: &str) -> String {
 /// Waits until the way between two hosts begins like this, at both ends.
 pub(super) fn until_way(one: &Daemon, other: &Daemon, wanted: &str) {
     let what = format!("{} and {} talk {wanted}", one.name, other.name);
-    // Two hosts behind NAT make an attempt every 40 s, and are first in turn: there is time for four.
+    // Two hosts behind NAT make an attempt every 100 s: there is time for two.
     let (began, mut seen) = (Instant::now(), None);
     within(Duration::from_mins(3), Duration::from_millis(300), &what, || {
         let ways = [way(one, &other.name), way(other, &one.name)];

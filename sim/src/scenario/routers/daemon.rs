@@ -16,7 +16,7 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 use netnode_plan::wireguard::{
-    Announcement, Directory, Keys, Member, Output, Peers, SENT_PERIOD, SPACING, TABLE,
+    Announcement, Directory, Keys, Member, Options, Output, Peers, SENT_PERIOD, SPACING, TABLE,
 };
 
 use crate::world::internet::Kernel;
@@ -55,7 +55,8 @@ impl Daemon {
     }
 
     pub(super) fn start(&mut self, kernel: &Kernel) {
-        self.peers = Some(Peers::new(self.announced.clone(), kernel.device().clone()));
+        self.peers =
+            Some(Peers::new(self.announced.clone(), kernel.device().clone(), Options::default()));
         self.told = (Vec::new(), None);
     }
 
@@ -111,16 +112,21 @@ impl Daemon {
         }
     }
 
-    /// Changes the kernel as the state machine wants; returns its messages.
-    pub(super) fn carry_out(&mut self, kernel: &mut Kernel) -> Vec<Message> {
-        let mut messages = Vec::new();
+    /// Changes the kernel as the state machine wants; returns its messages and probes.
+    pub(super) fn carry_out(
+        &mut self,
+        now: Time,
+        kernel: &mut Kernel,
+    ) -> (Vec<Message>, Vec<SocketAddr>) {
+        let (mut messages, mut probes) = (Vec::new(), Vec::new());
         while let Some(output) = self.peers.as_mut().and_then(Peers::poll_output) {
             match output {
-                Output::Change(change) => kernel.apply(&change),
+                Output::Change(change) => kernel.apply(now, &change),
                 Output::Send(to, bytes) => messages.push((to, bytes)),
+                Output::Probe(at) => probes.push(at),
             }
         }
-        messages
+        (messages, probes)
     }
 
     /// The announcement, if it differs from the last one.

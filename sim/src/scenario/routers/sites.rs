@@ -95,7 +95,7 @@ impl<'a> Sites<'a> {
     /// A public address that nobody has had.
     pub(super) fn new_address(&mut self) -> IpAddr {
         self.given += 1;
-        Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 0).to_bits() + self.given).into()
+        Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 0).to_bits() + self.given).into()
     }
 
     pub(super) fn internet(&mut self) -> Outcome<&mut Internet> {
@@ -193,8 +193,14 @@ impl<'a> Sites<'a> {
         else {
             return Err(self.world.broken(NAME, format!("n{host} has no daemon")));
         };
-        let messages = internet.kernels.get_mut(host).map(|kernel| daemon.carry_out(kernel));
-        for (to, bytes) in messages.into_iter().flatten() {
+        let outputs = internet.kernels.get_mut(host).map(|kernel| daemon.carry_out(now, kernel));
+        let (messages, probes) = outputs.unwrap_or_default();
+        for at in probes {
+            if let Some(peers) = daemon.peers.as_mut().filter(|_| internet.is_refused(host, at)) {
+                peers.handle_refused(at);
+            }
+        }
+        for (to, bytes) in messages {
             let receiver = internet.send(now, host, to, bytes.len());
             self.messages
                 .extend(receiver.map(|to| (to, daemon.announced.addresses().link(), bytes)));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use netdb_gossip_core::time::Time;
-use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key};
+use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, Peer, PeerChange};
 
 /// `REKEY_TIMEOUT`, `KEEPALIVE_TIMEOUT`, `REKEY_ATTEMPT_TIME`, `REKEY_AFTER_TIME` and `REJECT_AFTER_TIME`.
 const RETRY: Duration = Duration::from_secs(5);
@@ -106,15 +106,24 @@ impl Kernel {
     }
 
     /// Changes a peer.
-    pub fn apply(&mut self, change: &DeviceChange) {
+    pub fn apply(&mut self, now: Time, change: &DeviceChange) {
+        let (DeviceChange::Remove(key) | DeviceChange::Set(PeerChange { key, .. })) = change;
+        let had_keepalive = self.device.0.get(key).is_some_and(|peer| peer.keepalive > 0);
         self.device.apply(change);
+        let has_nowhere_to_send = |peer: &Peer| peer.keepalive > 0 && peer.endpoint.is_none();
+        let sends_nowhere =
+            !had_keepalive && self.device.0.get(key).is_some_and(has_nowhere_to_send);
         match change {
             DeviceChange::Remove(key) => {
                 self.timers.remove(key);
                 self.routes.retain(|_, of| of != key);
             }
             DeviceChange::Set(change) => {
-                self.timers.entry(change.key).or_default();
+                let timers = self.timers.entry(change.key).or_default();
+                // Linux sends a keepalive as soon as one is set, and that starts a handshake even without an endpoint.
+                if sends_nowhere {
+                    (timers.handshake, timers.wanted_since) = (Some(now), Some(now));
+                }
                 if change.replaces_allowed {
                     self.routes.retain(|_, of| *of != change.key);
                 }

@@ -89,6 +89,16 @@ impl Internet {
         None
     }
 
+    /// Sends a datagram from a new port of a host; returns whether a router answers that nothing listens there.
+    pub fn is_refused(&mut self, from: usize, to: SocketAddr) -> bool {
+        let (Some(kernel), Some(&far)) = (self.kernels.get(from), self.sites.get(&to.ip())) else {
+            return false;
+        };
+        let ways = [(kernel.site, far), (far, kernel.site)];
+        self.routers.get(far).is_some_and(|router| router.edge.answers())
+            && !ways.iter().any(|way| self.blocked.contains(way) || self.draws.chance(self.loss))
+    }
+
     /// Runs the timers of a host's kernel.
     pub fn tick(&mut self, now: Time, host: usize) {
         let Some(kernel) = self.kernels.get_mut(host) else { return };
@@ -170,6 +180,10 @@ impl Internet {
             (peer.endpoint?, SocketAddr::new(kernel.local, kernel.port), kernel.site);
         peer.sent += length;
         kernel.bytes.0 += length + HEADERS as u64;
+        if to.ip() == Ipv4Addr::BROADCAST {
+            let is_peer = |other: &&Kernel| (other.site, other.key) == (site, key);
+            to.set_ip(self.kernels.iter().find(is_peer)?.local);
+        }
         if !self.hosts.contains_key(&(site, to.ip())) {
             from = self.routers.get_mut(site)?.leave(now, from, to);
             // No router leads a packet from inside back in.

@@ -11,6 +11,8 @@ use netdb_gossip_core::time::Time;
 /// How long a flow is remembered without an answer, and with one (`nf_conntrack_udp_timeout`, `…_stream`).
 const UNANSWERED: Duration = Duration::from_secs(30);
 const ANSWERED: Duration = Duration::from_mins(2);
+/// The longest time between two collections of expired flows (`GC_SCAN_INTERVAL_MAX`).
+const COLLECTION: Duration = Duration::from_mins(1);
 /// The first of the ports that are given where a host can't keep its own.
 const SPARE: u16 = 32_768;
 
@@ -23,7 +25,9 @@ pub enum Edge {
     Forwarded,
     /// A router that keeps ports, and drops what nobody asked for.
     Strict,
-    /// The same, but each destination gets another port.
+    /// The same, but it answers with "port unreachable", as `OpenWrt` does.
+    Rejecting,
+    /// As `Strict`, but each destination gets another port.
     Random,
     /// A router that keeps ports, and takes what nobody asked for itself: that port is then in use.
     Open,
@@ -34,6 +38,11 @@ impl Edge {
     pub fn is_dialable(self) -> bool {
         matches!(self, Self::Public | Self::Forwarded)
     }
+
+    /// Whether it answers a datagram that nobody asked for.
+    pub(super) fn answers(self) -> bool {
+        matches!(self, Self::Rejecting | Self::Open)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +50,7 @@ struct Flow {
     /// The socket behind the router; `None` if the flow is the router's own.
     inside: Option<SocketAddr>,
     is_answered: bool,
+    created: Time,
     until: Time,
 }
 
@@ -60,12 +70,14 @@ pub struct Router {
     /// By remote socket and own port.
     flows: BTreeMap<(SocketAddr, u16), Flow>,
     given: u16,
+    /// When expired flows are collected next.
+    collect_at: Time,
 }
 
 impl Router {
     /// One without flows.
     pub fn new(edge: Edge, address: IpAddr) -> Self {
-        Self { edge, address, flows: BTreeMap::new(), given: 0 }
+        Self { edge, address, flows: BTreeMap::new(), given: 0, collect_at: Time(0) }
     }
 
     /// The source of a packet that leaves.
@@ -73,20 +85,31 @@ impl Router {
         if self.edge.is_dialable() {
             return SocketAddr::new(self.address, from.port());
         }
+        if self.collect_at <= now {
+            let last = Time(now.0 - now.0 % u64::try_from(COLLECTION.as_micros()).unwrap_or(1));
+            self.flows.retain(|_, flow| flow.until > last);
+            self.collect_at = last + COLLECTION;
+        }
         let with_remote = (to, 0)..=(to, u16::MAX);
         self.flows.extract_if(with_remote.clone(), |_, flow| flow.until <= now).for_each(drop);
         let known = self.flows.range(with_remote).find(|(_, flow)| flow.inside == Some(from));
-        let keeps = self.edge != Edge::Random && !self.flows.contains_key(&(to, from.port()));
-        let port = known
-            .map(|((_, port), _)| *port)
-            .or(keeps.then_some(from.port()))
-            .unwrap_or_else(|| {
-                self.given = (self.given + 1) % SPARE;
-                SPARE + self.given
-            });
-        let new = Flow { inside: Some(from), is_answered: false, until: now };
+        let port = known.map(|((_, port), _)| *port);
+        let port = port.unwrap_or_else(|| self.new_port(from, to));
+        let new = Flow { inside: Some(from), is_answered: false, created: now, until: now };
         self.flows.entry((to, port)).or_insert(new).refresh(now);
         SocketAddr::new(self.address, port)
+    }
+
+    /// A new flow inherits the port of its socket's latest flow, even of one that has expired (`find_appropriate_src`).
+    fn new_port(&mut self, from: SocketAddr, to: SocketAddr) -> u16 {
+        let of_socket = self.flows.iter().filter(|(_, flow)| flow.inside == Some(from));
+        let inherited = of_socket.max_by_key(|(_, flow)| flow.created).map(|((_, port), _)| *port);
+        let mut wanted = inherited.into_iter().chain([from.port()]);
+        let free = wanted.find(|port| !self.flows.contains_key(&(to, *port)));
+        free.filter(|_| self.edge != Edge::Random).unwrap_or_else(|| {
+            self.given = (self.given + 1) % SPARE;
+            SPARE + self.given
+        })
     }
 
     /// The socket that a packet from outside is for, behind a router; `None` if it gets no further.
@@ -99,7 +122,7 @@ impl Router {
         if self.edge == Edge::Open {
             self.flows.insert(
                 (from, port),
-                Flow { inside: None, is_answered: false, until: now + UNANSWERED },
+                Flow { inside: None, is_answered: false, created: now, until: now + UNANSWERED },
             );
         }
         None
@@ -119,6 +142,21 @@ mod tests {
         assert_eq!(other.enter(Time(0), from, 7941), None);
         let from = other.leave(Time(1), inside, (one.address, 7941).into());
         one.enter(Time(1), from, 7941) == Some(inside)
+    }
+
+    /// As in trials with netfilter.
+    #[test]
+    fn a_changed_port_is_inherited_until_its_flow_is_collected() {
+        let inside: SocketAddr = ([192, 168, 1, 2], 7941).into();
+        let mut router = Router::new(Edge::Open, [198, 51, 100, 1].into());
+        let remote = |port| SocketAddr::from(([198, 51, 100, 2], port));
+        router.enter(Time(0), remote(1), 7941);
+        let mut port = |seconds, to| {
+            router.leave(Time(0) + Duration::from_secs(seconds), inside, remote(to)).port()
+        };
+        let changed = port(1, 1);
+        assert_ne!(changed, 7941);
+        assert_eq!((port(41, 2), port(141, 3)), (changed, 7941));
     }
 
     /// As in trials with netfilter.

@@ -1,0 +1,171 @@
+//! What follows from the announcements of two hosts: the endpoints to dial, which host dials first, and the pauses.
+
+use alloc::vec::Vec;
+use core::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use ipnet::IpNet;
+use netdb_gossip_core::{address::may_name, identity::NodeId};
+
+use super::{
+    address::{is_inside, is_public},
+    announcement::Announcement,
+};
+
+/// The most endpoints in one attempt.
+const MAX_ENDPOINTS: usize = 8;
+/// The shortest pause between two attempts of hosts behind NAT. A Linux router that has changed a port reuses that port for
+/// new flows until the old flow has expired (30 s) and has been collected (up to 60 s later).
+const FORGOTTEN_S: u64 = 100;
+
+/// The settings of this host that affect dialling.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// How long an endpoint may take to answer a handshake.
+    pub handshake_timeout: Duration,
+    /// This host's addresses in networks that it prefers to the internet (`advertise_further`).
+    pub further: Vec<IpAddr>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { handshake_timeout: Duration::from_millis(900), further: Vec::new() }
+    }
+}
+
+/// What is known of two hosts.
+#[derive(Clone, Copy)]
+pub(super) struct Pair<'a> {
+    /// This node, and the other one.
+    pub(super) nodes: (NodeId, NodeId),
+    pub(super) own: &'a Announcement,
+    pub(super) other: &'a Announcement,
+    /// What the other's names lead to.
+    pub(super) named: &'a [SocketAddr],
+    /// The other node is alive.
+    pub(super) is_live: bool,
+    /// Both announce one relay.
+    pub(super) has_relay: bool,
+    /// For how long this host has had no direct way to a public one.
+    pub(super) unanchored: Option<Duration>,
+    pub(super) options: &'a Options,
+}
+
+impl Pair<'_> {
+    /// Whether the two can take turns.
+    pub(super) fn can_talk(&self) -> bool {
+        self.is_live && self.has_relay
+    }
+
+    fn is_dialable(&self) -> bool {
+        self.other.is_public || !self.named.is_empty()
+    }
+
+    /// Whether the other host may be behind a router that it has not announced yet, so that this one can't dial it.
+    pub(super) fn lacks_router(&self) -> bool {
+        self.own.is_behind_nat() && self.other.observed.is_empty() && !self.is_dialable()
+    }
+
+    /// Whether this host dials first in a round.
+    pub(super) fn is_first(&self, round: u8) -> bool {
+        if self.is_dialable() == self.own.is_public {
+            (self.nodes.0 < self.nodes.1) == round.is_multiple_of(2)
+        } else {
+            self.is_dialable()
+        }
+    }
+
+    /// The other host's router, if a hole has to be punched through it.
+    pub(super) fn router(&self) -> Option<SocketAddr> {
+        let Self { own, other, .. } = self;
+        let is_apart = !self.is_dialable() && !own.is_public && !own.shares_router(other);
+        other.observed.iter().copied().find(|at| is_apart && self.may_dial(*at))
+    }
+
+    /// The endpoints that are better than any other: in a private network that this host names, or in the LAN that it shares
+    /// with a public host.
+    pub(super) fn preferred(&self) -> impl Iterator<Item = SocketAddr> {
+        let is_in_lan = self.other.is_public && self.own.shares_router(self.other);
+        let is_preferred = move |at: &&IpAddr| {
+            is_in_lan && !is_public(**at)
+                || self.options.further.iter().any(|own| is_one_site(*own, **at))
+        };
+        let local = self.other.local.iter().filter(is_preferred);
+        local.map(|at| SocketAddr::new(*at, self.other.port)).filter(|at| self.may_dial(*at))
+    }
+
+    /// The LAN's broadcast address, if nobody can tell this host where the other one is. Only the host with the right key answers
+    /// a handshake.
+    fn broadcast(&self) -> Option<SocketAddr> {
+        let is_in_lan = |host: &Announcement| {
+            !host.is_public && host.local.iter().any(|at| at.is_ipv4() && !is_public(*at))
+        };
+        let is_lost = self.unanchored.is_some() && !self.can_talk();
+        (is_lost && is_in_lan(self.own) && is_in_lan(self.other))
+            .then(|| (Ipv4Addr::BROADCAST, self.other.port).into())
+    }
+
+    /// The endpoints to try, the likeliest first. `last` is the one that worked before.
+    pub(super) fn endpoints(&self, last: Option<SocketAddr>) -> Vec<SocketAddr> {
+        /// For so long a host waits for a relay before it dials routers out of turn.
+        const PATIENCE: Duration = Duration::from_secs(10);
+        let Self { own, other, .. } = self;
+        let is_apart = !own.shares_router(other) && !other.observed.is_empty();
+        let is_far = |at: &SocketAddr| !is_public(at.ip()) && (is_apart || other.is_public);
+        let local = other.local.iter().map(|at| SocketAddr::new(*at, other.port));
+        let (far, near): (Vec<_>, Vec<_>) = local.partition(is_far);
+        let is_alone = self.unanchored.is_some_and(|span| span >= PATIENCE);
+        let dials_router = self.can_talk() || self.is_dialable() || is_alone;
+        // A router that has changed the port for a relay may keep it for this host, or forward it.
+        let observed = other.observed.iter().filter(|_| dials_router);
+        let observed = observed.flat_map(|at| [*at, SocketAddr::new(at.ip(), other.port)]);
+        let named = self.named.iter().copied();
+        let mut all = Vec::new();
+        let known = last.into_iter().chain(self.preferred()).chain(named);
+        for at in known.chain(near).chain(observed).chain(far) {
+            if self.may_dial(at) && !all.contains(&at) {
+                all.push(at);
+            }
+        }
+        all.truncate(MAX_ENDPOINTS);
+        all.extend(self.broadcast());
+        all
+    }
+
+    fn may_dial(&self, at: SocketAddr) -> bool {
+        let has_version = |own: &&IpAddr| own.is_ipv4() == at.is_ipv4();
+        let is_own = self.own.local.contains(&at.ip()) && self.own.port == at.port();
+        let own = self.own.local.iter().find(has_version);
+        own.is_some_and(|own| may_name(*own, at.ip()))
+            && !is_own
+            && !is_inside(at.ip())
+            && at.port() != 0
+    }
+
+    /// The time until the next attempt.
+    pub(super) fn pause(&self, round: u8) -> Duration {
+        let has_open_end = self.is_dialable() || self.own.is_public;
+        let (first, most) = match (self.can_talk(), self.unanchored.is_some()) {
+            (true, _) if has_open_end => (2, 300),
+            // The pauses grow only after four attempts: one lost packet spoils an attempt.
+            (true, _) => (FORGOTTEN_S / 4, 600),
+            (false, true) if self.is_dialable() => (1, 1),
+            (false, true) => (2, 16),
+            (false, false) if self.is_dialable() => (2, 16),
+            (false, false) => (2, 120),
+        };
+        let least = if self.can_talk() && !has_open_end { FORGOTTEN_S } else { 1 };
+        // Two handshakes that cross each other both fail: the two ends must not stay in step.
+        let ([own, ..], [other, ..]) = (self.nodes.0.0, self.nodes.1.0);
+        let is_late = (self.nodes.0 < self.nodes.1) == (own ^ other ^ round).is_multiple_of(2);
+        let jitter = Duration::from_millis(u64::from(is_late) * 1_000);
+        Duration::from_secs((first << round.min(8)).clamp(least, most)) + jitter
+    }
+}
+
+/// Whether two addresses are likely to be in one private network. The other host's prefix length is not announced.
+fn is_one_site(own: IpAddr, other: IpAddr) -> bool {
+    IpNet::new(own, if own.is_ipv4() { 16 } else { 48 }).is_ok_and(|site| site.contains(&other))
+}

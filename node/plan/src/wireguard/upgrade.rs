@@ -1,0 +1,51 @@
+//! Moves a working path to a preferred endpoint, such as one in a private network.
+//!
+//! A peer has one endpoint, so the only test is to set it and send a ping. Without a pong it is set back at the next tick. Any
+//! packet of the other host sets it back sooner, so a failed attempt loses few packets.
+
+use core::{net::SocketAddr, time::Duration};
+
+use netdb_gossip_core::time::Time;
+
+use super::pair::Pair;
+
+/// The pause after the first attempts. Packets that cross the ping can undo one.
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+/// The pause doubles after every second attempt, up to this.
+const MAX_PAUSE: Duration = Duration::from_mins(15);
+
+/// The attempts for one host.
+#[derive(Debug, Default)]
+pub(super) struct Upgrade {
+    attempts: u16,
+    due: Time,
+    /// The endpoint that is being tried, and the one that worked before.
+    trial: Option<(SocketAddr, SocketAddr)>,
+}
+
+impl Upgrade {
+    /// The endpoint to set at this tick, given the present one.
+    pub(super) fn step(
+        &mut self,
+        now: Time,
+        pair: &Pair<'_>,
+        present: SocketAddr,
+    ) -> Option<SocketAddr> {
+        if let Some((tried, before)) = self.trial.take() {
+            return (present == tried).then_some(before);
+        }
+        if now < self.due || pair.preferred().any(|at| at == present) {
+            return None;
+        }
+        let place = usize::from(self.attempts).checked_rem(pair.preferred().count())?;
+        let tried = pair.preferred().nth(place)?;
+        self.due = now + (FIRST_PAUSE * (1 << (self.attempts / 2).min(16))).min(MAX_PAUSE);
+        (self.attempts, self.trial) = (self.attempts.wrapping_add(1), Some((tried, present)));
+        Some(tried)
+    }
+
+    /// Handles a pong: the endpoint that it came from works.
+    pub(super) fn handle_pong(&mut self) {
+        self.trial = None;
+    }
+}

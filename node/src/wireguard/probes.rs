@@ -1,0 +1,42 @@
+//! Probes of other hosts' routers: one datagram from a new port, which a router may answer with "port unreachable".
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// How long a socket waits for the answer.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The probes that wait. Only a few hosts are dialled at a time, so there are few.
+#[derive(Default)]
+pub(super) struct Probes(Vec<(SocketAddr, UdpSocket, Instant)>);
+
+impl Probes {
+    /// Sends a probe. One that can't be sent gets no answer.
+    pub(super) fn send(&mut self, to: SocketAddr) {
+        self.0.extend(open(to).ok().map(|socket| (to, socket, Instant::now())));
+    }
+
+    /// The destinations that have answered since the last call.
+    pub(super) fn refused(&mut self) -> Vec<SocketAddr> {
+        let is_refused = |socket: &UdpSocket| matches!(socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
+        let refused = self.0.extract_if(.., |(_, socket, _)| is_refused(socket));
+        let refused = refused.map(|(to, ..)| to).collect();
+        self.0.retain(|(.., sent)| sent.elapsed() < TIMEOUT);
+        refused
+    }
+}
+
+fn open(to: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr =
+        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.set_nonblocking(true)?;
+    socket.connect(to)?;
+    socket.send(&[0])?;
+    Ok(socket)
+}
