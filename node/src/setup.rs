@@ -4,6 +4,7 @@ use std::{
     fmt::Write as _,
     fs,
     io::{self, Read, Write},
+    net::SocketAddr,
     num::NonZeroU16,
     path::Path,
     pin::pin,
@@ -245,7 +246,11 @@ pub(crate) async fn join(
     let config = resolved.settings.to_node_config();
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
     let (given, warnings) = contacts::resolve_all(peers).await?;
-    let newcomer = match Joiner::new(&config, &token).await {
+    let mut dual_stack = config.clone();
+    if given.iter().flat_map(|(_, addresses)| addresses).any(SocketAddr::is_ipv6) {
+        dual_stack.listen = crate::wireguard::listen_address(resolved);
+    }
+    let mut newcomer = match Joiner::new(&dual_stack, &token).await {
         Err(error @ JoinError::AlreadyMember(_)) if replaces.is_none() => {
             return rejoin(resolved, Rejoin::new(token, peers.to_vec()), error, out).await;
         }
@@ -254,6 +259,11 @@ pub(crate) async fn join(
     note_warnings(&warnings);
     let (addresses, stored) =
         joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
+    if stored.is_none() && dual_stack.listen != config.listen {
+        // Without WireGuard, the host will listen as its settings say.
+        drop(newcomer);
+        newcomer = Joiner::new(&config, &token).await?;
+    }
     let (dir, peers) = (config.state_dir.clone(), peers.to_vec());
     let prepare = move |old| {
         Stored::prepare(stored.as_ref(), &dir)?;

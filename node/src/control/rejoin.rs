@@ -13,6 +13,7 @@ use netnode_api::{
     hosts::Kind,
     node::{Rejoin, Rejoined},
 };
+use netnode_plan::wireguard::is_inside;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -56,6 +57,11 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
         if unheard(db, [member].into_iter()).await.is_empty() && db.name_of(member).await?.is_some()
         {
             return Ok(true);
+        }
+        // Inside of WireGuard the path comes up after the join, and failed members are called only now and then.
+        let known = db.members().await?.into_iter().find(|info| info.member.id == member);
+        if let Some(info) = known.filter(|info| is_inside(info.member.addr.ip())) {
+            db.search(info.member.addr).await?;
         }
         sleep(CONNECT_PERIOD).await;
     }

@@ -80,12 +80,18 @@ pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure>
         Host::from(settings).check_listen().map_err(Failure::new)?;
         let address = Addresses::of(node, stored.draw).cluster();
         config.advertise = Some(SocketAddr::new(address.into(), settings.listen.port()));
-        // Hosts join from outside of WireGuard, and one of the two may have IPv6 only.
-        if !resolved.is_set("listen") && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok() {
-            config.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
-        }
+        config.listen = listen_address(resolved);
     }
     Ok(config)
+}
+
+/// Where a host inside of WireGuard listens. Hosts join from outside, and one of the two may have IPv6 only.
+pub(crate) fn listen_address(resolved: &Resolved) -> SocketAddr {
+    let listen = resolved.settings.listen;
+    if resolved.is_set("listen") || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_err() {
+        return listen;
+    }
+    (Ipv6Addr::UNSPECIFIED, listen.port()).into()
 }
 
 fn load(state_dir: &Path) -> Result<Stored, Failure> {
