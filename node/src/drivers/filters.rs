@@ -172,7 +172,8 @@ fn whole(at: &Netns, firewall: &Firewall, found: &firewall::SeenFirewall, seen: 
     gone.retain(|address| balances().all(|balance| balance.get(*address).is_none()));
     let ends = balances().any(|balance| !balance.is_empty() || !gone.is_empty());
     let none = BTreeMap::new();
-    let edits = firewall::edits(firewall, found, seen.get(at).unwrap_or(&none));
+    let edits =
+        firewall::edits(&firewall.with_tunnel_hosts(seen), found, seen.get(at).unwrap_or(&none));
     let wanted = (firewall, limited(firewall, seen, at));
     step(at, wanted, found.generation, edits, ends.then_some(gone))
 }

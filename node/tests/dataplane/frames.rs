@@ -161,6 +161,18 @@ fn a_container_sends_no_frames_whatever_addresses_it_uses() {
             );
         }
     }
+    // An engine creates a bridge that netnode has not seen, and may not use the packet filter at all.
+    let (host, guest) = (&lab.hosts[1].namespace, lab.namespace("foreign"));
+    by_hand(
+        host,
+        &format!("ip link add docker0 up type veth peer name eth0 netns {}", guest.display()),
+    );
+    by_hand(host, "ip address add 172.31.0.1/24 dev docker0");
+    by_hand(&guest, "ip address add 172.31.0.2/24 dev eth0");
+    by_hand(&guest, "ip link set eth0 up");
+    let gateway = Ipv4Addr::new(172, 31, 0, 1);
+    until("the engine's bridge works", || answers(&guest, gateway.into(), 56));
+    assert!(!forgery.arrives_by(&guest, |frame| attacks::send_as(member, frame, gateway)));
     let guest = lab.namespace("own");
     daemons[0].attach("shop", "own", &guest);
     let inbox = inside(outside, || UdpSocket::bind(("0.0.0.0", VXLAN_PORT)).unwrap());
@@ -179,6 +191,7 @@ fn the_filter_for_frames_stays_while_a_host_restarts_alone() {
     for daemon in &mut daemons {
         daemon.kill();
     }
+    by_hand(&lab.hosts[1].namespace, "nft flush ruleset");
     daemons[1].start();
     // The new run has written its packet filter when this returns.
     daemons[1].attach_slowly("bank", "late", &lab.namespace("late"));

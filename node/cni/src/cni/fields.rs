@@ -93,6 +93,8 @@ impl Review {
     fn foreign(&mut self, key: &str) {
         if let Some(name) = resembled(&OPTIONS, key) {
             self.ignore(key, &format!("move it into \"options\": {{{name:?}: …}}"));
+        } else if resembled(&["encrypt", "encryption"], key).is_some() {
+            self.ignore(key, "write \"options\": {\"encrypted\": true}");
         } else if resembled(&OPTIONS_ELSEWHERE, key).is_some() {
             self.ignore(key, "the field is called \"options\"");
         }

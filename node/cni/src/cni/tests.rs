@@ -73,6 +73,7 @@ fn fields_without_an_effect_are_named() {
         (r#""encrypted": true"#, r#""encrypted" has no effect: move it into "options""#),
         (r#""options": {"internal": true}"#, r#"move "internal" out of "options""#),
         (r#""driver_opts": {"encrypted": ""}"#, r#"is called "options""#),
+        (r#""encrypt": true"#, r#"{"encrypted": true}"#),
         (r#""egress_rate": 1000"#, r#"is called "egressRate""#),
         (r#""ipam": {"subnet": "10.1.0.0/24"}"#, r#""ipam.subnet""#),
         (r#""Internal": true, "internal": false"#, "has another value"),

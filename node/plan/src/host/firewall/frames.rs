@@ -15,7 +15,7 @@
 //! sockets show. So tunnels send from ports that users can't have, and what comes from these passes as well. Tunnels of earlier
 //! releases have other ports, and stay. Those of others, such as Docker swarm's, have other VNIs.
 
-use alloc::{format, string::String, vec, vec::Vec};
+use alloc::{borrow::Cow, collections::BTreeMap, format, string::String, vec, vec::Vec};
 
 use super::{
     Expr, Family, Field, Firewall, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
@@ -24,6 +24,7 @@ use super::{
         sender,
     },
 };
+use crate::host::links;
 
 /// The source ports of tunnels, which users can't bind. Some kernels use the last one, others stop before it.
 pub const SOURCE_PORTS: (u16, u16) = (768, 1023);
@@ -33,6 +34,8 @@ pub const SOURCE_MASK: u16 = 0xff00;
 const FRAMES: &str = "frames";
 const ALL: &str = "frames-all";
 const ARRIVING: &str = "frames-in";
+/// How the names of engines' bridges begin. Unlike a list of names, these cover a bridge from the moment that it is created.
+const ENGINE_PREFIXES: [&str; 4] = ["br-", "docker", "podman", "cni"];
 /// Offset of the VNI in a datagram: after the headers of UDP and the flags of VXLAN (RFC 7348, section 5).
 const VNI: u32 = 12;
 
@@ -54,9 +57,24 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     table.chains.insert(ARRIVING.into(), filter(Hook::Prerouting, rules));
 }
 
-/// Checks the VXLAN packets that come from this host's own bridges.
-pub(super) fn guard_own_bridges(firewall: &Firewall, table: &mut Table) {
-    guard_links(firewall, BRIDGES, table);
+/// Checks the VXLAN packets that come from this host's own bridges, and the source of those from bridges of container engines.
+pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
+    if firewall.guards() {
+        guard_links(firewall, BRIDGES, table);
+    }
+    let (Some(port), Some(chain)) = (firewall.vxlan_port, table.chains.get_mut(ARRIVING)) else {
+        return;
+    };
+    let forged = ENGINE_PREFIXES.map(|prefix| {
+        let is_engines = vec![Expr::Meta(Meta::InLink, FIRST), equals(prefix.into())];
+        [is_engines, for_port(port), is_forged().into(), vec![Expr::Verdict(Verdict::Drop)]]
+            .concat()
+    });
+    chain.rules.splice(..0, forged);
+}
+
+fn is_forged() -> [Expr; 2] {
+    [Expr::ReversePath(FIRST), equals(vec![0; 4])]
 }
 
 /// Drops VXLAN packets from a set of links with containers if they have one of the cluster's VNIs, or a source that is not
@@ -70,7 +88,7 @@ pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
     };
     let empty = || chain(Kind::Filter, Hook::Prerouting, RAW, Vec::new());
     let rules = &mut table.chains.entry(ARRIVING.into()).or_insert_with(empty).rules;
-    rules.insert(0, drop([Expr::ReversePath(FIRST), equals(vec![0; 4])]));
+    rules.insert(0, drop(is_forged()));
     rules.push(drop(has_vni_in(ALL)));
 }
 
@@ -82,6 +100,23 @@ pub(super) fn keep_hosts(there: &Table, wanted: &mut Table) {
         {
             wanted.elements.extend(there.elements.clone());
         }
+    }
+}
+
+impl Firewall {
+    /// This filter, with the hosts that the kernel's tunnels send to while not all hosts are known. The table that accepted
+    /// them may have been flushed.
+    pub fn with_tunnel_hosts(&self, seen: &links::Seen) -> Cow<'_, Self> {
+        let mut firewall = Cow::Borrowed(self);
+        let all = seen.values().filter(|_| self.lacks_hosts).flat_map(BTreeMap::values);
+        for link in all.filter(|link| link.mark.is_some()) {
+            if let Some(links::Kind::Vxlan { vni, .. }) = &link.kind
+                && let Some(hosts) = firewall.to_mut().frames.get_mut(vni)
+            {
+                hosts.extend(link.fdb_remote.values().map(|(host, _)| *host));
+            }
+        }
+        firewall
     }
 }
 
@@ -142,8 +177,6 @@ fn arriving(port: u16) -> Vec<Rule> {
 
 #[cfg(test)]
 mod tests {
-    use alloc::collections::BTreeMap;
-
     use super::*;
     use crate::host::firewall::{Layer, SeenFirewall, edits};
 

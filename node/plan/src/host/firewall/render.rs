@@ -70,9 +70,7 @@ impl Firewall {
         if !self.frames.is_empty() {
             frames::render(self, &mut table);
         }
-        if self.guards() {
-            frames::guard_own_bridges(self, &mut table);
-        }
+        frames::guard_containers(self, &mut table);
         if let Some(mesh) = &self.mesh {
             mesh::render(mesh, &mut table);
         }

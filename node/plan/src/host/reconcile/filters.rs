@@ -15,7 +15,8 @@ pub fn plan_filters(wanted: &Wanted, seen: &Seen, links: &links::Seen) -> Vec<Ac
     let none = BTreeMap::new();
     for (at, firewall) in wanted {
         let Some(there) = seen.get(at) else { continue };
-        let edits = edits(firewall, there, links.get(at).unwrap_or(&none));
+        let edits =
+            edits(&firewall.with_tunnel_hosts(links), there, links.get(at).unwrap_or(&none));
         if !edits.is_empty() {
             let (at, generation) = (at.clone(), there.generation);
             actions.push(Action::Filter { at, generation, edits });
