@@ -161,7 +161,10 @@ impl Pair<'_> {
         let ([own, ..], [other, ..]) = (self.nodes.0.0, self.nodes.1.0);
         let is_late = (self.nodes.0 < self.nodes.1) == (own ^ other ^ round).is_multiple_of(2);
         let jitter = Duration::from_millis(u64::from(is_late) * 1_000);
-        Duration::from_secs((first << round.min(8)).clamp(least, most)) + jitter
+        let pause = Duration::from_secs((first << round.min(8)).clamp(least, most));
+        // A failed attempt with one host can spoil the port for another. If the pairs stayed in step, that would never end.
+        let share = if least == FORGOTTEN_S && round >= 3 { own ^ other } else { 0 };
+        pause + jitter + pause * u32::from(share) / 1024
     }
 }
 

@@ -42,7 +42,14 @@ fn has_relay(internet: &Internet, (one, other): Pair) -> bool {
 
 /// Whether two hosts can punch holes into their routers.
 fn can_punch(internet: &Internet, pair: Pair) -> bool {
-    let allow = |edges: [Edge; 2]| !edges.contains(&Edge::Random) && edges != [Edge::Open; 2];
+    // Each attempt between two open routers changes a port, which other flows inherit. A pair that needs a second attempt
+    // then succeeds only by chance.
+    let is_spoiled = internet.routers.iter().filter(|router| router.edge == Edge::Open).count() > 1;
+    let allow = |edges: [Edge; 2]| {
+        let is_unlikely =
+            is_spoiled && edges.contains(&Edge::Open) && edges.contains(&Edge::Rejecting);
+        !edges.contains(&Edge::Random) && edges != [Edge::Open; 2] && !is_unlikely
+    };
     edges(internet, pair).is_some_and(|(edges, _)| allow(edges)) && has_relay(internet, pair)
 }
 
