@@ -208,7 +208,7 @@ fn doctor_routes() -> Vec<Route> {
         Route::new(
             POST,
             paths::DOCTOR_WARNINGS,
-            ("set_warnings", "Report a plugin's warnings about its configuration"),
+            ("setWarnings", "Report a plugin's warnings about its configuration"),
             super::plugin_warnings::set,
         )
         .body::<api_doctor::PluginWarnings>()

@@ -103,6 +103,7 @@ fn example(operation: &str) -> (&'static str, String) {
         "evict" => ("", json!({ "nodes": ["b"], "check": true }).to_string()),
         "exportAuthority" => ("", json!({ "passphrase": "x" }).to_string()),
         "trustAuthority" => ("", json!({ "id": "" }).to_string()),
+        "setWarnings" => ("", json!({ "source": "a", "messages": ["b"] }).to_string()),
         "importAuthority" => ("", json!({ "text": "", "passphrase": "" }).to_string()),
         "rotateToken" => ("", json!({ "expires_after_secs": 3600 }).to_string()),
         "dnsQuery" => ("?endpoint=e&name=web", String::new()),
