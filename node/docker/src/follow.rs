@@ -133,7 +133,7 @@ impl Plugin {
         Ok(true)
     }
 
-    /// Removes a network of the engine that the cluster has no more. One that containers name is kept: it comes back to
+    /// Removes a network of the engine that the cluster has no more, or a duplicate. One that containers name is kept: it comes back to
     /// the cluster when one of them starts.
     async fn remove_unused(&self, id: &str) -> Result<bool, CallError> {
         if !self.is_synced().await? || !self.engine.containers_on(id).await?.is_empty() {

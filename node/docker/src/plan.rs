@@ -11,7 +11,7 @@ use crate::{
         LABEL, PROVISIONAL, cluster_name, differences, for_older_engine, is_for_all, repeatable,
         spec_of,
     },
-    state::Stored,
+    state::{Stored, StoredNetwork},
 };
 
 /// How long a network may be without a claim: the engine that made it has not told its name yet.
@@ -54,7 +54,7 @@ pub(crate) enum Step {
     Claim { network: String, spec: Spec },
     /// The engine lacks it.
     Create { network: String, spec: Spec },
-    /// The cluster has it no more.
+    /// The cluster has it no more, or the engine has it twice.
     Remove { id: String },
     /// No engine has it any more.
     Drop { network: String },
@@ -74,6 +74,9 @@ pub(crate) fn steps(seen: &Seen<'_>) -> Vec<Step> {
         match &known.network {
             None => steps.push(Step::Settle { id: id.clone() }),
             Some(network) if !in_cluster(network) => steps.push(Step::Remove { id: id.clone() }),
+            Some(_) if is_surplus(seen, known, there) => {
+                steps.push(Step::Remove { id: id.clone() });
+            }
             Some(network) => {
                 let is_own = |claim: &Claim| claim.network == *network && claim.node == seen.own;
                 if !known.followed && !seen.claims.iter().any(is_own) {
@@ -85,6 +88,17 @@ pub(crate) fn steps(seen: &Seen<'_>) -> Vec<Step> {
     }
     steps.extend(seen.cluster.iter().filter_map(|network| create_or_drop(seen, network)));
     steps
+}
+
+/// Whether netnode created this network on the engine just when the user did. Older engines don't lock the name, and then
+/// refuse to start containers because it is ambiguous.
+fn is_surplus(seen: &Seen<'_>, known: &StoredNetwork, there: &EngineNetwork) -> bool {
+    let is_users = |other: &EngineNetwork| {
+        let stored = seen.stored.networks.get(&other.id);
+        other.spec.name == there.spec.name
+            && stored.is_some_and(|stored| !stored.followed && stored.network == known.network)
+    };
+    known.followed && seen.engine.iter().any(is_users)
 }
 
 fn create_or_drop(seen: &Seen<'_>, network: &Network) -> Option<Step> {

@@ -213,6 +213,11 @@ async fn engines_that_create_one_network_at_once_have_it_together() {
             let told = done.err().map_or_else(String::new, |told| format!("{told:#}"));
             assert!(told.is_empty() || told.contains("already exists"), "{told}");
         }
+        // An old engine may accept both its user's request and netnode's, and netnode then removes its own network.
+        for engine in [a, b] {
+            let inspect = async || engine.docker(&["network", "inspect", name]).await;
+            until("the name is unambiguous", inspect).await.unwrap();
+        }
         let (on_a, on_b) = (format!("a-{name}"), format!("b-{name}"));
         a.container(&on_a, &["--network", name], &[]).await.unwrap();
         b.container(&on_b, &["--network", name], &[]).await.unwrap();

@@ -245,3 +245,27 @@ fn networks_of_other_drivers_keep_their_names() {
     cluster.settle();
     assert_eq!(cluster.hosts["a"].engine.len(), 1);
 }
+
+#[test]
+fn a_network_that_was_created_beside_the_users_is_removed() {
+    let (mut stored, mut engine) = (Stored::default(), Vec::<EngineNetwork>::new());
+    for (id, followed) in [("ours", true), ("users", false)] {
+        let network = Some("ab".to_owned());
+        stored
+            .networks
+            .insert(id.into(), StoredNetwork { network, followed, ..Default::default() });
+        let there = serde_json::json!({ "Id": id, "Name": "web", "Driver": "netnode" });
+        engine.push(serde_json::from_value(there).unwrap());
+    }
+    let network = serde_json::json!({
+        "id": "ab", "name": "web", "driver": "overlay", "scope": "cluster", "options": {}, "subnets": [],
+        "internal": false, "attachable": true, "labels": {}, "created_us": 1, "conflicts": [],
+    });
+    let cluster = &[serde_json::from_value(network).unwrap()];
+    let (engine, stored) = (&engine, &stored);
+    let seen =
+        Seen { cluster, claims: &[], engine, stored, driver: "netnode", own: "a", now_us: 1 };
+    let mut removals = steps(&seen);
+    removals.retain(|step| matches!(step, Step::Remove { .. }));
+    assert_eq!(removals, [Step::Remove { id: "ours".into() }]);
+}
