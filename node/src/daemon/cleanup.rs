@@ -122,7 +122,11 @@ fn sweep_kernel(
     }
     let mut kernel = Linux::new(folder, held).map_err(|error| error.to_string())?;
     for _ in 0..LOOKS {
-        let report = reconcile(&mut kernel, &wanted).map_err(|error| error.to_string())?;
+        let report = match reconcile(&mut kernel, &wanted) {
+            // A daemon without privileges has only served tables, and has created nothing in the kernel.
+            Err(denied) if denied.is_denied() && sandboxes.is_empty() => return Ok(()),
+            report => report.map_err(|error| error.to_string())?,
+        };
         if report.steps == 0 && report.is_settled() {
             return sweep_ipsec().map_err(|error| format!("IPsec: {error}"));
         }

@@ -105,6 +105,11 @@ impl KernelError {
     fn new(what: impl Into<String>, error: impl Into<io::Error>) -> Self {
         Self { what: what.into(), error: error.into() }
     }
+
+    /// Whether this process lacks the privileges for the request.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.error.kind() == io::ErrorKind::PermissionDenied
+    }
 }
 
 /// An action that failed. The next comparison plans it again.
