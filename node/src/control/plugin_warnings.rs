@@ -22,7 +22,7 @@ use crate::doctor::warning;
 
 /// The most sources; a further one replaces the oldest.
 const MAX_SOURCES: usize = 16;
-/// The most messages of a source, and characters of a text. The rest is cut off.
+/// The most messages of a source, and characters of a text. An ellipsis marks a cut.
 const MAX_MESSAGES: usize = 8;
 const MAX_CHARACTERS: usize = 400;
 /// How long a warning is shown after it was last reported. Its configuration may have been deleted.
@@ -41,8 +41,11 @@ pub(super) async fn set(
 
 impl Board {
     fn set(&self, PluginWarnings { source, messages }: &PluginWarnings) -> PluginWarnings {
-        let cut = |text: &String| text.chars().take(MAX_CHARACTERS).collect::<String>();
-        let messages = messages.iter().take(MAX_MESSAGES).map(cut).collect();
+        let more = messages.len().saturating_sub(MAX_MESSAGES - 1);
+        let mut messages: Vec<String> = messages.iter().take(MAX_MESSAGES).map(cut).collect();
+        if let Some(last) = messages.last_mut().filter(|_| more > 1) {
+            *last = format!("… and {more} more warnings, which are shown when these are fixed");
+        }
         let new = PluginWarnings { source: cut(source), messages };
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|(_, old)| old.source != new.source);
@@ -65,6 +68,14 @@ impl Board {
     }
 }
 
+fn cut(text: impl AsRef<str>) -> String {
+    let text = text.as_ref();
+    if text.chars().count() <= MAX_CHARACTERS {
+        return text.to_owned();
+    }
+    text.chars().take(MAX_CHARACTERS - 1).chain(['…']).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -80,6 +91,7 @@ mod tests {
             assert_eq!(set(source, MAX_MESSAGES + 1).messages[0].chars().count(), MAX_CHARACTERS);
         }
         assert_eq!(board.findings().len(), MAX_SOURCES * MAX_MESSAGES);
+        assert!(board.findings()[MAX_MESSAGES - 1].what.contains("and 2 more warnings"));
         set(1, 0);
         assert!(board.findings()[0].what.starts_with("2: "));
     }
