@@ -75,7 +75,7 @@ pub(super) async fn examine(
     Ok(findings)
 }
 
-/// What a cluster without a public host means for a host behind another router, and whether that is a fault.
+/// The effect of a cluster without a public host on a host behind another router, and whether that is a fault.
 fn without_public_host(
     own: &Announcement,
     (way, other): (Way, &Announcement),
@@ -161,7 +161,7 @@ fn no_direct_way(shown: &Shown, other: &Announcement) -> String {
     }
 }
 
-/// What this host's own packet filters drop of WireGuard. Blocks.
+/// Findings about WireGuard traffic that this host's own packet filters drop. This function blocks.
 fn filters(own: &Announcement, is_relay: bool) -> Vec<Finding> {
     let links = uplinks(&[]).map(|seen| seen.foreign).unwrap_or_default().into_keys();
     let (inside, outside): (Vec<LinkName>, _) = links.partition(|link| link.as_str() == LINK);

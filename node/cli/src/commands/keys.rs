@@ -1,8 +1,9 @@
 //! Keys, rotation, and the join token.
 
-use std::net::{IpAddr, SocketAddr};
-
-use std::time::Duration;
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use netnode_api::{
     client::Client,

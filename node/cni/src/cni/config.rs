@@ -185,7 +185,7 @@ impl Config {
         Ok(Self { review, invalid, ..serde_json::from_value(json).map_err(undecodable)? })
     }
 
-    /// What is wrong with the value of one field.
+    /// The reason why the value of one field is invalid.
     fn fault(name: &str, value: &Value) -> Option<String> {
         let error = Self::deserialize(&json!({ name: value })).err()?;
         Some(format!("the field {name:?} of the network configuration can't be read: {error}"))

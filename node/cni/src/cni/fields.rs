@@ -21,12 +21,12 @@ const SETTINGS: [&str; 14] = [
 ];
 /// The options of drivers.
 const OPTIONS: [&str; 6] = ["encrypted", "masquerade", "mtu", "vni", "parent", "macvlan_mode"];
-/// What other tools call `options`.
+/// The names that other tools use for `options`.
 const OPTIONS_ELSEWHERE: [&str; 4] = ["opt", "opts", "option", "driver_opts"];
 /// Where other plugins expect subnets, below `ipam`.
 const IPAM_SUBNETS: [&str; 3] = ["subnet", "subnets", "ranges"];
 
-/// What was unusual about a configuration.
+/// The ignored and respelled fields of a configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Review {
     /// A sentence for each field that has no effect.

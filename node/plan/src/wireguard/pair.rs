@@ -35,14 +35,14 @@ impl Default for Options {
     }
 }
 
-/// What is known of two hosts.
+/// The known state of two hosts.
 #[derive(Clone, Copy)]
 pub(super) struct Pair<'a> {
     /// This node, and the other one.
     pub(super) nodes: (NodeId, NodeId),
     pub(super) own: &'a Announcement,
     pub(super) other: &'a Announcement,
-    /// What the other's names lead to.
+    /// The addresses that the other host's names resolve to.
     pub(super) named: &'a [SocketAddr],
     /// The other node is alive.
     pub(super) is_live: bool,
