@@ -29,6 +29,7 @@ mod firewall;
 mod frames;
 mod gone_clients;
 mod hairpin;
+mod half_closed;
 mod handed_over;
 mod host_nets;
 mod host_ports;

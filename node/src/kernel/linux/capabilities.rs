@@ -10,7 +10,7 @@ use std::{
 
 use netnode_plan::{
     host::{
-        firewall::{Base, Edit, Hook, Kind as ChainKind, Layer},
+        firewall::{Base, Edit, Expr, Hook, Kind as ChainKind, Layer},
         links::{Kind, Link, Mark, Netns},
         reconcile::Action,
     },
@@ -103,6 +103,11 @@ const SCTP: MissingFeature = MissingFeature {
     option: "CONFIG_NF_CT_PROTO_SCTP",
     without: "published SCTP ports do not work",
 };
+const TIMEOUTS: MissingFeature = MissingFeature {
+    what: "timeout policies for connection tracking",
+    option: "CONFIG_NF_CONNTRACK_TIMEOUT",
+    without: "half-closed connections to services and published ports hang after 60 s of silence",
+};
 const V6: MissingFeature = MissingFeature {
     what: "IPv6",
     option: "CONFIG_IPV6",
@@ -150,6 +155,11 @@ pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
 /// Whether this kernel has tables of the family `bridge`.
 pub(super) fn has_bridge_tables() -> bool {
     set_apart(|own| has_chains(&own, Layer::Bridges, Hook::Forward)).unwrap_or(false)
+}
+
+/// Whether this kernel can give single connections other conntrack timeouts.
+pub(super) fn has_timeout_policies() -> bool {
+    set_apart(|own| has_timeouts(&own)).unwrap_or(false)
 }
 
 fn set_apart<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Result<T> {
@@ -203,6 +213,9 @@ fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
             missing.push(feature);
         }
     }
+    if filter.is_none() && !has_timeouts(&namespaces.open(&Netns::Host)?)? {
+        missing.push(TIMEOUTS);
+    }
     missing.extend((!has_v6()).then_some(V6));
     let has_ipsec = can_encrypt(namespaces.open(&Netns::Host)?, Family::V4);
     missing.extend((!has_ipsec).then_some(IPSEC));
@@ -212,11 +225,20 @@ fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
 /// Tries to make a chain at a hook.
 fn has_chains(own: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
     let base = Base { kind: ChainKind::Filter, hook, priority: 0, drops: false };
-    let edits = vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))];
+    accepts(own, layer, vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))])
+}
+
+/// Tries to create a rule with a timeout policy.
+fn has_timeouts(own: &File) -> io::Result<bool> {
+    let rule = Edit::SetRules("trial".into(), vec![vec![Expr::KeepHalfClosed]]);
+    accepts(own, Layer::Packets, vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule])
+}
+
+/// Whether the kernel supports everything that these edits need.
+fn accepts(own: &File, layer: Layer, edits: Vec<Edit>) -> io::Result<bool> {
     let mut socket = inside(own, Socket::netfilter)??;
     let generation = filter::generation(&mut socket)?;
     let tried = filter::edit(&mut socket, generation, &[(layer, edits)].into());
-    // The kernel has no such chains, or not even their family.
     let unknown = [Errno::EOPNOTSUPP, Errno::ENOENT].map(|code| Some(code as i32));
     Ok(!tried.is_err_and(|error| unknown.contains(&error.raw_os_error())))
 }

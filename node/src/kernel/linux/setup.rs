@@ -14,8 +14,12 @@ use netnode_plan::{
 };
 
 use super::{
-    KernelError, PROTOCOL, capabilities::has_bridge_tables, forwarding::read_number, nets,
-    policy::family_of, socket::Socket,
+    KernelError, PROTOCOL,
+    capabilities::{has_bridge_tables, has_timeout_policies},
+    forwarding::read_number,
+    nets,
+    policy::family_of,
+    socket::Socket,
 };
 
 /// Reads the setup.
@@ -23,11 +27,13 @@ use super::{
 /// # Errors
 /// The kernel can't be read.
 pub fn host_setup() -> Result<HostSetup, KernelError> {
+    static HAS_TIMEOUTS: OnceLock<bool> = OnceLock::new();
     let read = || -> io::Result<HostSetup> {
         let mut socket = Socket::route()?;
         let addresses = nets::addresses(&mut socket)?.into_iter().map(|(_, net)| net).collect();
         let rules = Family::BOTH.into_iter().flat_map(|of| rules(&mut socket, of)).collect();
-        Ok(HostSetup { addresses, rules, filters_bridges: filters_bridges() })
+        let lacks_timeouts = !*HAS_TIMEOUTS.get_or_init(has_timeout_policies);
+        Ok(HostSetup { addresses, rules, filters_bridges: filters_bridges(), lacks_timeouts })
     };
     read().map_err(|error| KernelError::new("reading the host's addresses and rules", error))
 }

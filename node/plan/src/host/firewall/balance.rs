@@ -129,6 +129,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || before.vnis != now.vnis
         || before.lacks_hosts != now.lacks_hosts
         || before.wireguard != now.wireguard
+        || before.lacks_timeouts != now.lacks_timeouts
         || before.sealed != now.sealed
         || before.limits != now.limits
         || before.mesh != now.mesh

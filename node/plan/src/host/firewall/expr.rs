@@ -98,6 +98,8 @@ pub enum Expr {
     OverRate(u64),
     /// Exempts the packet from connection tracking.
     Untracked,
+    /// Gives a new TCP connection the timeout policy [`HALF_CLOSED`](super::HALF_CLOSED). The policy is created with the rule.
+    KeepHalfClosed,
     /// Decides about the packet.
     Verdict(Verdict),
     /// Counters and logs, which neither match nor decide.

@@ -184,6 +184,7 @@ fn decide(table: &Table, rule: &Rule, packet: &Packet<'_>) -> Option<Decision> {
             | Expr::Put(..)
             | Expr::Write { .. }
             | Expr::Untracked
+            | Expr::KeepHalfClosed
             | Expr::Masquerade
             | Expr::SnatV4(_)
             | Expr::WriteV4 { .. }

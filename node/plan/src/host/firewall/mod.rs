@@ -19,6 +19,7 @@ mod expr;
 mod flow;
 mod flush;
 mod frames;
+mod half_closed;
 mod input;
 mod invalid;
 mod isolation;
@@ -55,6 +56,7 @@ pub use expr::{
 pub use flow::Flow;
 pub use flush::{ConntrackFlush, PortBackend, RemoteBackends};
 pub use frames::{SOURCE_MASK, SOURCE_PORTS};
+pub use half_closed::{HALF_CLOSED, HALF_CLOSED_TIMEOUT_S};
 pub use input::{Barrier, MAX_BARRIERS, Opening};
 pub use mesh::{Mesh, has_entrances, mark};
 pub use names::{ROUTED_QUERIES, routers};
@@ -134,6 +136,8 @@ pub struct Firewall {
     pub limits: BTreeMap<LinkName, Limited>,
     /// Whether the host has our WireGuard link.
     pub wireguard: bool,
+    /// Whether the kernel lacks timeout policies for conntrack.
+    pub lacks_timeouts: bool,
 }
 
 /// A bridge with endpoints behind it.
@@ -325,6 +329,7 @@ impl Firewall {
         self.localhost_via = self.localhost_via.or(other.localhost_via);
         self.limits.extend(other.limits);
         self.wireguard |= other.wireguard;
+        self.lacks_timeouts |= other.lacks_timeouts;
         self.yielded.extend(other.yielded);
         self.own_addresses.extend(other.own_addresses);
         for (router, at) in other.names {

@@ -14,7 +14,8 @@
 //! | `postrouting` | postrouting, srcnat + 5 | masquerades what leaves a network |
 //!
 //! Other files have chains of their own: frames of overlays (`frames.rs`), load balancing (`balance.rs`), the routing
-//! mesh (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`) and invalid packets (`invalid.rs`).
+//! mesh (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`), invalid packets (`invalid.rs`) and
+//! half-closed connections (`half_closed.rs`).
 //! `bandwidth.rs` has limits, `ports.rs` the backends of published ports, `uplinks.rs` marks for their replies, and
 //! `wireguard.rs` the guards of that link.
 //!
@@ -29,7 +30,7 @@ use ipnet::IpNet;
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
     Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::LOCAL, frames,
-    invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
+    half_closed, invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
 };
 use crate::{
     collect::CollectSmall,
@@ -82,6 +83,9 @@ impl Firewall {
         }
         if self.wireguard {
             wireguard::render(self.mesh.as_ref(), &mut table);
+        }
+        if !self.lacks_timeouts {
+            half_closed::render(self, &mut table);
         }
         bandwidth::render_ingress(self, &mut table);
         Some(table)

@@ -162,7 +162,8 @@ impl Planner {
     /// An endpoint's part of its container's packet filter: the services of its network, its bandwidth limits, and the
     /// routers that are asked for names.
     fn firewall(&self, local: &Local) -> Firewall {
-        let mut firewall = Firewall::default();
+        let mut firewall =
+            Firewall { lacks_timeouts: self.setup.lacks_timeouts, ..Firewall::default() };
         firewall.balances.insert(local.network, self.balances.of(local.network));
         if !local.bandwidth.is_unlimited() {
             let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());

@@ -17,7 +17,8 @@ use crate::{
 impl Planner {
     /// The host is set up like this from now on.
     pub fn handle_setup(&mut self, setup: HostSetup) {
-        self.outdated.all |= self.setup.filters_bridges != setup.filters_bridges;
+        self.outdated.all |= self.setup.filters_bridges != setup.filters_bridges
+            || self.setup.lacks_timeouts != setup.lacks_timeouts;
         self.stale |= *self.setup != setup;
         self.setup = Arc::new(setup);
     }
@@ -38,6 +39,7 @@ impl Planner {
         wanted.routing = fit.routing.clone();
         wanted.firewalls.update(Netns::Host, |host| {
             (host.uplinks, host.wireguard) = (fit.uplinks.clone(), has_wireguard);
+            host.lacks_timeouts = self.setup.lacks_timeouts;
             host.vxlan_port = Some(self.host.vxlan_port);
             host.vnis = self.catalog.iter().filter_map(|(_, it)| it.record.options.vni).collect();
         });

@@ -200,7 +200,7 @@ mod tests {
 
     fn fit(addresses: u32, rules: Vec<ForeignRule>) -> Fit {
         let addresses = (1..=addresses).map(|n| format!("192.0.2.{n}/24").parse().unwrap());
-        let setup = HostSetup { addresses: addresses.collect(), rules, filters_bridges: false };
+        let setup = HostSetup { addresses: addresses.collect(), rules, ..HostSetup::default() };
         Fit::new(&setup, &["10.1.0.0/24".parse().unwrap()].into())
     }
 

@@ -19,6 +19,8 @@ pub struct HostSetup {
     pub rules: Vec<ForeignRule>,
     /// Whether `br_netfilter` is on, in a kernel that has tables of the family `bridge`.
     pub filters_bridges: bool,
+    /// Whether the kernel lacks timeout policies for conntrack.
+    pub lacks_timeouts: bool,
 }
 
 impl HostSetup {

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use netnode_plan::{
     host::firewall::{
-        Base, Ct, Elements, Expr, Field, Header, Hook, Kind, Meta, Refusal, Register, Rule, Set,
-        Target, Verdict,
+        Base, Ct, Elements, Expr, Field, HALF_CLOSED, Header, Hook, Kind, Meta, Refusal, Register,
+        Rule, Set, Target, Verdict,
     },
     records::{Family, LinkName},
 };
 
 use super::{
     encode::{length_of, number_of, type_of},
-    numbers::{LIST_ELEM, NETDEV, chain, data, expr, rule, set, verdict},
+    numbers::{LIST_ELEM, NETDEV, chain, data, expr, object, rule, set, verdict},
 };
 use crate::kernel::linux::attributes::Read;
 
@@ -270,6 +270,7 @@ fn decision(name: &str, read: Read<'_>) -> Option<Expr> {
             plain.then_some(Expr::Masquerade)?
         }
         "notrack" => Expr::Untracked,
+        "objref" if read.text(object::REF_NAME) == Some(HALF_CLOSED) => Expr::KeepHalfClosed,
         "immediate" => {
             let inner = read.nested(expr::IMMEDIATE_DATA)?;
             match read.number(expr::IMMEDIATE_DREG)? {

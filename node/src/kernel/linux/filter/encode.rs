@@ -3,8 +3,9 @@
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
     host::firewall::{
-        Base, Ct, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, Edit, Elements, Expr, Field, Header,
-        Hook, Kind, Layer, Meta, Refusal, Register, Rule, Scope, Set, TABLE, Target, Verdict,
+        Base, Ct, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, Edit, Elements, Expr, Field, HALF_CLOSED,
+        HALF_CLOSED_TIMEOUT_S, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Rule,
+        Scope, Set, TABLE, Target, Verdict,
     },
     records::Family,
 };
@@ -12,8 +13,8 @@ use netnode_plan::{
 use super::{
     family, foreign, message,
     numbers::{
-        DELCHAIN, DELRULE, DELSET, DELSETELEM, DELTABLE, LIST_ELEM, NEWCHAIN, NEWRULE, NEWSET,
-        NEWSETELEM, NEWTABLE, chain, data, expr, rule, set, table, verdict,
+        DELCHAIN, DELRULE, DELSET, DELSETELEM, DELTABLE, LIST_ELEM, NEWCHAIN, NEWOBJ, NEWRULE,
+        NEWSET, NEWSETELEM, NEWTABLE, chain, data, expr, object, rule, set, table, verdict,
     },
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Raw};
@@ -36,6 +37,10 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<Raw> {
         Edit::SetRules(name, rules) => {
             // Without a handle the message deletes all rules of the chain.
             let mut messages = one(DELRULE, 0, start(rule::TABLE).text(rule::CHAIN, name));
+            if rules.iter().flatten().any(|expr| *expr == Expr::KeepHalfClosed) {
+                // An existing policy stays as it is.
+                messages.extend(one(NEWOBJ, NLM_F_CREATE, add_timeout_policy()));
+            }
             let add = |rule| one(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, add_rule(name, rule));
             messages.extend(rules.iter().flat_map(add));
             messages
@@ -85,6 +90,18 @@ fn add_pass(scope: Scope, before: Option<u64>) -> Raw {
 
 fn of_engine() -> Attributes {
     Attributes::default().text(rule::TABLE, ENGINE_TABLE).text(rule::CHAIN, ENGINE_USER)
+}
+
+/// States that the policy doesn't name get the current defaults of the namespace.
+fn add_timeout_policy() -> Attributes {
+    let timeouts = Attributes::default().number(object::TCP_CLOSE_WAIT, HALF_CLOSED_TIMEOUT_S);
+    let policy = Attributes::default()
+        .bytes(object::TIMEOUT_L4PROTO, &[Protocol::Tcp.number()])
+        .nest(object::TIMEOUT_DATA, timeouts);
+    start(object::TABLE)
+        .text(object::NAME, HALF_CLOSED)
+        .number(object::TYPE, object::CT_TIMEOUT)
+        .nest(object::DATA, policy)
 }
 
 fn add_set(name: &str, set: &Set) -> Attributes {
@@ -234,6 +251,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::OverRate(rate) => ("limit", over_rate(*rate)),
         Expr::Masquerade => ("masq", new()),
         Expr::Untracked => ("notrack", new()),
+        Expr::KeepHalfClosed => ("objref", timeout_policy()),
         Expr::Verdict(what) => {
             let inner = new().nest(data::VERDICT, verdict(what));
             ("immediate", new().number(expr::IMMEDIATE_DREG, 0).nest(expr::IMMEDIATE_DATA, inner))
@@ -258,6 +276,11 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::States(_) => ("match", new()),
         Expr::Aside(name) | Expr::Other(name) => (name, new()),
     }
+}
+
+fn timeout_policy() -> Attributes {
+    let kind = Attributes::default().number(object::REF_TYPE, object::CT_TIMEOUT);
+    kind.text(object::REF_NAME, HALF_CLOSED)
 }
 
 fn write(bytes: Attributes, from: Register, summed: bool) -> Attributes {

@@ -30,6 +30,7 @@ pub(super) const GETSETELEM: u16 = 13;
 pub(super) const DELSETELEM: u16 = 14;
 pub(super) const NEWGEN: u16 = 15;
 pub(super) const GETGEN: u16 = 16;
+pub(super) const NEWOBJ: u16 = 18;
 
 pub(super) const GEN_ID: u16 = 1;
 /// An item of any list.
@@ -64,6 +65,23 @@ pub(super) mod rule {
     pub(in super::super) const EXPRESSIONS: u16 = 4;
     pub(in super::super) const POSITION: u16 = 6;
     pub(in super::super) const USERDATA: u16 = 7;
+}
+
+/// Named objects, of which we use conntrack timeout policies.
+pub(super) mod object {
+    pub(in super::super) const TABLE: u16 = 1;
+    pub(in super::super) const NAME: u16 = 2;
+    pub(in super::super) const TYPE: u16 = 3;
+    pub(in super::super) const DATA: u16 = 4;
+    /// `NFT_OBJECT_CT_TIMEOUT`.
+    pub(in super::super) const CT_TIMEOUT: u32 = 7;
+    pub(in super::super) const TIMEOUT_L4PROTO: u16 = 2;
+    pub(in super::super) const TIMEOUT_DATA: u16 = 3;
+    /// `CTA_TIMEOUT_TCP_CLOSE_WAIT`: one side has sent a FIN, and the other side has acknowledged it.
+    pub(in super::super) const TCP_CLOSE_WAIT: u16 = 5;
+    /// The attributes of the expression `objref`.
+    pub(in super::super) const REF_TYPE: u16 = 1;
+    pub(in super::super) const REF_NAME: u16 = 2;
 }
 
 pub(super) mod set {

@@ -1,0 +1,41 @@
+//! Keeps the address translation of half-closed TCP connections.
+//!
+//! A client may close its sending side and then wait for the reply, as `nc -N` and `socat` do. By default, conntrack
+//! forgets such a connection after 60 s. The reply is then no longer translated, and the client hangs.
+//!
+//! | chain | hook, priority | purpose |
+//! | --- | --- | --- |
+//! | `half-closed` | postrouting, srcnat - 5 | gives translated connections the timeout policy of the same name |
+//!
+//! A `nat` chain sees only the first packet of a connection, and only until an earlier chain has translated its source.
+
+use alloc::vec;
+
+use super::{
+    Ct, Expr, Firewall, Hook, Kind, Meta, Table,
+    render::{BRIDGES, chain, ct_has, known},
+    status,
+};
+use crate::host::lb::Balance;
+
+/// The name of the chain and of the conntrack timeout policy.
+pub const HALF_CLOSED: &str = "half-closed";
+/// The time for which a half-closed connection may be idle. The kernel's default for open connections is five days.
+pub const HALF_CLOSED_TIMEOUT_S: u32 = 24 * 60 * 60;
+/// Just before the priority at which other programs masquerade.
+const BEFORE_SRCNAT: i32 = 95;
+
+/// Adds the chain if the table translates destinations.
+pub(super) fn render(firewall: &Firewall, table: &mut Table) {
+    let ours = if firewall.guards() {
+        // Other programs publish ports on the host too.
+        known(Meta::OutLink, BRIDGES)
+    } else if firewall.balances.values().all(Balance::is_empty) {
+        return;
+    } else {
+        vec![]
+    };
+    let rule = [ct_has(Ct::Status, status::DNAT), ours, vec![Expr::KeepHalfClosed]].concat();
+    let keep = chain(Kind::Nat, Hook::Postrouting, BEFORE_SRCNAT, vec![rule]);
+    table.chains.insert(HALF_CLOSED.into(), keep);
+}
