@@ -20,5 +20,5 @@ pub mod wire;
 pub use counters::Stats;
 pub use forward::{Forwarder, OpenSocket, Settings, resolv_conf};
 pub use lookup::{Answered, LookupError};
-pub use names::{Family, Names, Verdict};
+pub use names::{Certainty, Family, Names, Verdict};
 pub use server::Client;

@@ -30,6 +30,17 @@ pub enum Verdict {
     NotOurs,
 }
 
+/// Whether the tables know which names a sandbox's container engine must answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Certainty {
+    /// An answer from the tables is final.
+    Final,
+    /// The engine is about to describe the container.
+    Pending,
+    /// The engine's API is unavailable, so only its resolver can tell.
+    Unknown,
+}
+
 /// The names visible to one sandbox, according to the current tables.
 ///
 /// Called while answering a batch of queries, so it must be quick and must not wait.
@@ -50,4 +61,14 @@ pub trait Names: Send + Sync + 'static {
     /// Whether other names may be forwarded to the host's resolvers: not if all networks of the sandbox
     /// are internal.
     fn may_forward(&self) -> bool;
+
+    /// Whether answers from the tables are final.
+    fn certainty(&self) -> Certainty {
+        Certainty::Final
+    }
+
+    /// Whether the addresses that the engine's resolver has for a name replace an answer that is not final.
+    fn prefers_engine(&self, _name: &str, _addresses: &[IpAddr]) -> bool {
+        false
+    }
 }

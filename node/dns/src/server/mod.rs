@@ -4,6 +4,7 @@
 //! make a query that the tables or the cache answer wait for a forwarded one.
 
 mod batch;
+mod provisional;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use crate::{
     forward::{Engine, ForwardedQuery, Forwarder, OpenSocket, Permit, Quota},
     limits::{BACKLOG, RECEIVE_BUFFER},
     local::{self, Outcome, Scratch},
-    names::Names,
+    names::{Certainty, Names},
     wire::{Via, ede, rcode, reply},
 };
 
@@ -53,8 +54,17 @@ enum Step {
 struct Waiting {
     asked: ForwardedQuery,
     permit: Permit,
-    /// The answer if the host's resolvers must not be asked.
-    denial: Option<Vec<u8>>,
+    fallback: Fallback,
+}
+
+/// The source of the answer if the container engine's resolver doesn't provide it.
+enum Fallback {
+    /// The host's resolvers.
+    Upstream,
+    /// This denial, because the host's resolvers must not be asked.
+    Denial(Vec<u8>),
+    /// The tables, which are asked this query again.
+    Tables(Vec<u8>, Via),
 }
 
 impl Client {
@@ -111,8 +121,16 @@ impl Client {
     fn step(&self, query: &[u8], via: Via, scratch: &mut Scratch, out: &mut Vec<u8>) -> Step {
         let counters = self.forwarder.counters();
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
-        let (asked, denial) = match local::answer(self.names.as_ref(), query, via, scratch, out) {
-            Outcome::Denied(asked) if has_engine => (asked, Some(std::mem::take(out))),
+        // Read first: the description may arrive just after the tables were asked.
+        let is_final = !has_engine || self.names.certainty() == Certainty::Final;
+        let (asked, fallback) = match local::answer(self.names.as_ref(), query, via, scratch, out) {
+            Outcome::Denied(asked) if has_engine => (asked, Fallback::Denial(std::mem::take(out))),
+            Outcome::Answered
+                if !is_final && let Some(asked) = provisional::forwarded(query, via) =>
+            {
+                out.clear();
+                (asked, Fallback::Tables(query.to_vec(), via))
+            }
             Outcome::Answered | Outcome::Denied(_) => {
                 counters.answered_here.add(1);
                 return Step::Answered;
@@ -121,7 +139,7 @@ impl Client {
                 counters.dropped_queries.add(1);
                 return Step::Dropped;
             }
-            Outcome::Forward(asked) => (asked, None),
+            Outcome::Forward(asked) => (asked, Fallback::Upstream),
         };
         if !has_engine && self.forwarder.answer_from_cache(&asked, out) {
             counters.answered_from_cache.add(1);
@@ -131,17 +149,35 @@ impl Client {
             self.refuse(&asked, out);
             return Step::Answered;
         };
-        Step::Wait(Waiting { asked, permit, denial })
+        Step::Wait(Waiting { asked, permit, fallback })
     }
 
     /// Asks the container engine's resolver, then those of the host.
-    async fn ask_others(&self, Waiting { asked, permit, denial }: Waiting) -> Vec<u8> {
+    async fn ask_others(&self, Waiting { asked, permit, fallback }: Waiting) -> Vec<u8> {
         let Some(_turn) = permit.turn().await else {
             let mut out = Vec::new();
             self.refuse(&asked, &mut out);
             return out;
         };
-        // Both futures are boxed, so that a query in the queue takes little memory.
+        // The futures are boxed, so that a query in the queue takes little memory.
+        let denial = match fallback {
+            Fallback::Upstream => None,
+            Fallback::Denial(denial) => Some(denial),
+            Fallback::Tables(query, via) => {
+                if let Some(answer) = Box::pin(self.engine_override(&asked)).await {
+                    return answer;
+                }
+                let (names, mut out) = (self.names.as_ref(), Vec::new());
+                match local::answer(names, &query, via, &mut Scratch::default(), &mut out) {
+                    Outcome::Answered => {
+                        self.forwarder.counters().answered_here.add(1);
+                        return out;
+                    }
+                    Outcome::Denied(_) => Some(out),
+                    Outcome::Forward(_) | Outcome::Dropped => None,
+                }
+            }
+        };
         if let Some(engine) = &self.engine
             && engine.may_answer()
             && let Some(answer) = Box::pin(engine.ask(&asked)).await

@@ -1,0 +1,91 @@
+//! Answers from the tables that are not final, because the container engine has not described the container yet.
+//!
+//! The container may be on a network of the engine that has the same name and takes precedence. The description normally
+//! arrives within milliseconds of the container's start. After a reboot, Docker starts containers before its API answers.
+
+use std::{net::IpAddr, time::Duration};
+
+use hickory_proto::{
+    op::{Message, ResponseCode},
+    rr::{RData, Record, RecordType},
+};
+use tokio::time::{Instant, sleep};
+
+use super::Client;
+use crate::{
+    forward::ForwardedQuery,
+    local::{self, Outcome, Scratch},
+    names::{Certainty, Family, Names, Verdict},
+    wire::{Via, text},
+};
+
+/// The longest wait for a pending description, and the interval between two checks.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+/// The TTL of Docker's own records. Its resolver also passes on the records of upstream resolvers.
+const ENGINE_TTL_S: u32 = 600;
+
+/// Tables without any name.
+struct NoNames;
+
+impl Names for NoNames {
+    fn addresses(&self, _: &str, _: Family, _: &mut Vec<IpAddr>) -> Verdict {
+        Verdict::NotOurs
+    }
+
+    fn pointers(&self, _: IpAddr, _: &mut Vec<String>) -> Verdict {
+        Verdict::NoName
+    }
+
+    fn ttl(&self) -> u32 {
+        0
+    }
+
+    fn may_forward(&self) -> bool {
+        true
+    }
+}
+
+/// The query in the form for another resolver; `None` if it is invalid or a reverse lookup.
+pub(super) fn forwarded(query: &[u8], via: Via) -> Option<ForwardedQuery> {
+    match local::answer(&NoNames, query, via, &mut Scratch::default(), &mut Vec::new()) {
+        Outcome::Forward(asked) => Some(asked),
+        Outcome::Answered | Outcome::Dropped | Outcome::Denied(_) => None,
+    }
+}
+
+impl Client {
+    /// Waits briefly for the description. Without it, returns the engine's answer if that takes precedence.
+    pub(super) async fn engine_override(&self, asked: &ForwardedQuery) -> Option<Vec<u8>> {
+        let deadline = Instant::now() + DESCRIPTION_TIMEOUT;
+        while self.names.certainty() == Certainty::Pending && Instant::now() < deadline {
+            sleep(CHECK_INTERVAL).await;
+        }
+        if self.names.certainty() == Certainty::Final {
+            return None;
+        }
+        let answer = self.engine.as_ref()?.ask(asked).await?;
+        let (name, addresses) = own_records(&Message::from_vec(&answer).ok()?)?;
+        self.names.prefers_engine(&name, &addresses).then_some(answer)
+    }
+}
+
+/// The name and its addresses, if the engine has answered from its own records.
+fn own_records(answer: &Message) -> Option<(String, Vec<IpAddr>)> {
+    let query = answer.queries.first()?;
+    let address = |record: &Record| match &record.data {
+        _ if record.ttl != ENGINE_TTL_S => None,
+        RData::A(address) => Some(IpAddr::V4(address.0)),
+        RData::AAAA(address) => Some(IpAddr::V6(address.0)),
+        _ => None,
+    };
+    let addresses: Vec<IpAddr> = answer.answers.iter().map(address).collect::<Option<_>>()?;
+    // For a container without IPv6, Docker returns no record at all. An upstream resolver would add an SOA record.
+    let lacks_v6 = query.query_type == RecordType::AAAA
+        && answer.metadata.response_code == ResponseCode::NoError
+        && answer.authorities.is_empty();
+    (!addresses.is_empty() || lacks_v6).then(|| (text::of_labels(query.name.iter()), addresses))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! A container that its engine has not described yet, beside a resolver that answers as Docker's does.
+
+use std::{
+    net::UdpSocket,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+};
+
+use hickory_proto::op::OpCode;
+
+use super::*;
+use crate::{Forwarder, Settings};
+
+/// Tables in which every name is 10.0.0.1. The engine's networks are outside of 10.0.0.0/8.
+struct Tables(Mutex<Certainty>);
+
+impl Names for Tables {
+    fn addresses(&self, _: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
+        out.push(if family == Family::V4 { "10.0.0.1" } else { "fd00::1" }.parse().unwrap());
+        Verdict::Found
+    }
+
+    fn pointers(&self, _: IpAddr, _: &mut Vec<String>) -> Verdict {
+        Verdict::NotOurs
+    }
+
+    fn ttl(&self) -> u32 {
+        5
+    }
+
+    fn may_forward(&self) -> bool {
+        true
+    }
+
+    fn certainty(&self) -> Certainty {
+        *self.0.lock().unwrap()
+    }
+
+    fn prefers_engine(&self, _: &str, addresses: &[IpAddr]) -> bool {
+        !addresses.iter().any(|address| address.to_string().starts_with("10."))
+    }
+}
+
+fn reply(query: &Message) -> Message {
+    let mut reply = Message::response(query.metadata.id, OpCode::Query);
+    let question = query.queries[0].clone();
+    let record = match question.name.to_ascii().as_str() {
+        "redis." => Some(("172.18.0.2", ENGINE_TTL_S)),
+        "web." => Some(("10.0.0.7", ENGINE_TTL_S)),
+        "www.example.com." => Some(("192.0.2.1", 300)),
+        _ => None,
+    };
+    match record {
+        Some((address, ttl)) if question.query_type == RecordType::A => {
+            let data = RData::A(address.parse().unwrap());
+            reply.answers.push(Record::from_rdata(question.name.clone(), ttl, data));
+        }
+        Some(_) => {}
+        None => reply.metadata.response_code = ResponseCode::NXDomain,
+    }
+    reply.add_query(question);
+    reply
+}
+
+/// A sandbox, its tables, and the number of queries that the engine's resolver has received.
+fn sandbox(certainty: Certainty) -> (Client, Arc<Tables>, Arc<AtomicUsize>) {
+    let (tables, count) = (Arc::new(Tables(Mutex::new(certainty))), Arc::<AtomicUsize>::default());
+    let engine = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let (address, received) = (engine.local_addr().unwrap(), Arc::clone(&count));
+    thread::spawn(move || {
+        let mut buffer = [0; 512];
+        while let Ok((length, from)) = engine.recv_from(&mut buffer) {
+            received.fetch_add(1, Ordering::SeqCst);
+            let reply = reply(&Message::from_vec(&buffer[..length]).unwrap());
+            engine.send_to(&reply.to_vec().unwrap(), from).unwrap();
+        }
+    });
+    let open = move |_| {
+        let socket = UdpSocket::bind("127.0.0.1:0")?;
+        socket.connect(address)?;
+        socket.set_nonblocking(true)?;
+        Ok(socket.into())
+    };
+    let client = Client::new(Arc::clone(&tables) as _, Forwarder::new(Settings::default()));
+    (client.with_engine(Arc::new(open)), tables, count)
+}
+
+async fn resolve(client: &Client, name: &str, kind: &str) -> String {
+    let records = client.look_up(name, kind).await.unwrap().records;
+    records.iter().map(|record| record.rsplit(' ').next().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn only_the_engines_own_networks_override_the_tables() {
+    let (client, ..) = sandbox(Certainty::Unknown);
+    assert_eq!(resolve(&client, "redis", "A").await, "172.18.0.2");
+    assert_eq!(resolve(&client, "redis", "AAAA").await, "");
+    for name in ["web", "www.example.com", "remote"] {
+        assert_eq!(resolve(&client, name, "A").await, "10.0.0.1", "{name}");
+    }
+    assert_eq!(resolve(&client, "remote", "AAAA").await, "fd00::1");
+}
+
+#[tokio::test]
+async fn a_query_waits_for_a_pending_description_instead_of_asking_the_engine() {
+    let (client, tables, count) = sandbox(Certainty::Pending);
+    let describe = async {
+        tokio::task::yield_now().await;
+        *tables.0.lock().unwrap() = Certainty::Final;
+    };
+    let (answer, ()) = tokio::join!(resolve(&client, "redis", "A"), describe);
+    assert_eq!((answer.as_str(), count.load(Ordering::SeqCst)), ("10.0.0.1", 0));
+}
+
+#[tokio::test]
+async fn the_engine_is_asked_if_the_description_stays_pending() {
+    let (client, ..) = sandbox(Certainty::Pending);
+    assert_eq!(resolve(&client, "redis", "A").await, "172.18.0.2");
+}
