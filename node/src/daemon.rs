@@ -188,7 +188,11 @@ async fn start_parts(
     let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, further).await;
     let endpoints =
         endpoints.map_err(|error| Failure::new(format!("endpoints can't be started: {error}")))?;
-    let dns = Dns::start(db, &networks, &endpoints, settings);
+    let inventory = docker.as_ref().map(|docker| docker.inventory.clone());
+    if let Some(inventory) = inventory.clone() {
+        endpoints.leave_ports_to_docker(inventory);
+    }
+    let dns = Dns::start(db, &networks, &endpoints, settings, inventory.unwrap_or_default());
     let dns = dns.map_err(|error| Failure::new(format!("DNS can't be started: {error}")))?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
     Ok(Parts { networks, services, endpoints, dns, wireguard, contacts, docker })

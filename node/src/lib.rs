@@ -240,6 +240,7 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
         state: settings.state_dir.join("docker.json"),
         cleanup_period: settings.timings().docker_cleanup_period,
         notes: netnode_docker::Notes::default(),
+        inventory: netnode_docker::Inventory::default(),
     })
 }
 

@@ -2,14 +2,14 @@
 
 use netnode_api::{
     endpoints::{ChangeEndpoint, Endpoint},
-    services::Service,
+    services::{Service, UpdateService},
 };
 
 use crate::{
     CallError, Plugin,
     driver::ignore_unknown,
     health::Health,
-    names::{PUBLISH, Serves},
+    names::{PREFER_LOCAL, PUBLISH, Serves},
     notes::Note,
     ports,
     publish::Evict,
@@ -108,20 +108,30 @@ impl Plugin {
                 plug.noting(&format!("the label {PUBLISH} is not applied"), published).and(outcome);
         }
         for (service, _, plug) in services.into_iter().filter(|(_, is_new, _)| *is_new) {
-            let enlisted = self.enlist(&plug.key, service, health).await;
+            let enlisted = self.enlist(plug, (service, serves), health).await;
             outcome = plug.noting(&unserved, enlisted).and(outcome);
         }
         self.containers_changed.notify_one();
         outcome
     }
 
-    /// Makes an endpoint a backend, unless it is still starting and others are ready.
-    async fn enlist(&self, key: &str, service: Service, health: Health) -> Result<(), CallError> {
-        if health != Health::Well && service.backends.is_none_or(|backends| backends.ready > 0) {
-            return Ok(());
+    /// Makes an endpoint a backend.
+    async fn enlist(
+        &self,
+        plug: &mut Plug,
+        (service, serves): (Service, &Serves),
+        health: Health,
+    ) -> Result<(), CallError> {
+        if let Some(change) = with_preference(&service, serves.prefer_local) {
+            self.node.update_service(&service.id, &change).await?;
         }
-        let change = ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() };
-        ignore_unknown(self.node.change_endpoint(key, &change).await.map(|_| ()))
+        let change = if health == Health::Starting {
+            self.as_starting(&plug.endpoint, service.name).await?
+        } else {
+            ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() }
+        };
+        let changed = self.node.change_endpoint(&plug.key, &change).await;
+        ignore_unknown(changed.map(|endpoint| plug.endpoint = endpoint))
     }
 
     /// The service that an endpoint serves, or is to serve now.
@@ -157,6 +167,22 @@ impl Plugin {
         }
         Ok(())
     }
+}
+
+/// The change for a service whose latest container has another label [`PREFER_LOCAL`]. The service remembers the label, so
+/// that a preference that was set with `netdbctl` stays.
+fn with_preference(service: &Service, label: Option<bool>) -> Option<UpdateService> {
+    let text = label.map(|label| label.to_string());
+    if !is_of_engines(service) || service.labels.get(PREFER_LOCAL) == text.as_ref() {
+        return None;
+    }
+    let mut change =
+        UpdateService { prefer_local: label.or(Some(false)), ..UpdateService::default() };
+    match text {
+        Some(text) => change.label.extend([(PREFER_LOCAL.to_owned(), text)]),
+        None => change.unlabel.push(PREFER_LOCAL.to_owned()),
+    }
+    Some(change)
 }
 
 /// A note if a label names ports that a service of `netdbctl` lacks: labels don't change those.

@@ -10,8 +10,10 @@ use crate::{
     driver::{HOST, ignore_unknown, key_of},
     engine::{Container, ContainerNetwork, is_unknown},
     health::{Health, Stop, health},
+    inventory::{Described, docker_ports},
     looks::News,
     names::{Called, called, label_notes, serves},
+    ports::published_twice,
 };
 
 impl Plugin {
@@ -23,9 +25,14 @@ impl Plugin {
             tracing::debug!(container = id, %error, "a container has no name yet");
         }
         let container = match self.engine.container(id).await {
-            Err(error) if error.is_unknown() => return Ok(()),
+            Err(error) if error.is_unknown() => {
+                self.inventory.put(id, None);
+                self.deploy_labels.forget(id);
+                return Ok(());
+            }
             container => container?,
         };
+        self.inventory.put(id, Some(self.described(&container).await?));
         let mut plugs = self.plugs(&container).await?;
         if plugs.is_empty() {
             return Ok(());
@@ -43,16 +50,40 @@ impl Plugin {
             self.remember_stop(id, stop, now);
         }
         let name = container.name.trim_start_matches('/');
-        if let Some(serves) = serves(name, &container.config.labels) {
+        let (labels, mut notes) = (&container.config.labels, Vec::new());
+        if let Some(serves) = serves(name, labels) {
             looked = self.serve(&serves, &mut plugs, (health, news.has_failed)).await.and(looked);
+            notes.extend(published_twice(&serves.publish, &docker_ports(&container)));
         }
+        for plug in &mut plugs {
+            let weighed = self.weigh(id, plug, health).await;
+            looked = plug.noting("its weight is not set", weighed).and(looked);
+        }
+        notes.extend(label_notes(name, labels));
+        notes.extend(self.deploy_labels.notes(id, labels).await);
         if let Some(first) = plugs.first_mut() {
-            first.notes.extend(label_notes(name, &container.config.labels));
+            first.notes.extend(notes);
         }
         for plug in plugs {
             self.notes.set(&plug.key, name, plug.notes);
         }
         looked
+    }
+
+    /// Records the ports of a new container. It may join a network of Docker's own first, and bind them there.
+    pub(crate) async fn add_created(&self, id: &str) -> Result<(), CallError> {
+        let container = self.engine.container(id).await?;
+        self.inventory.add(id, self.described(&container).await?);
+        Ok(())
+    }
+
+    async fn described(&self, container: &Container) -> Result<Described, CallError> {
+        let is_ours = |id: &str| self.state.network(id).is_some();
+        let joined = &container.network_settings.networks;
+        let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
+        let networks = if needs_order { self.engine.networks().await? } else { Vec::new() };
+        let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
+        Ok(Described::of(container, is_ours, is_internal))
     }
 
     /// Names a container that is starting, before its first instruction. The engine tells its aliases only afterwards.
@@ -69,16 +100,15 @@ impl Plugin {
     async fn plugs(&self, container: &Container) -> Result<Vec<Plug>, CallError> {
         let mut plugs = Vec::new();
         let networks = container.network_settings.networks.values();
-        for ContainerNetwork { network_id, endpoint_id, aliases } in
-            networks.filter(|_| container.state.running)
-        {
+        for on in networks.filter(|_| container.state.running) {
+            let ContainerNetwork { network_id, endpoint_id, .. } = on;
             let Some(known) = self.state.network(network_id) else { continue };
             let key = key_of(endpoint_id);
             let endpoint = match self.node.endpoint(&key).await {
                 Err(error) if is_unknown(&error) => continue,
                 endpoint => endpoint?,
             };
-            let (aliases, notes) = (aliases.clone(), Vec::new());
+            let (aliases, notes) = (on.names(), Vec::new());
             let (is_internal, is_local) = (known.wish.internal, known.is_local());
             plugs.push(Plug { key, endpoint, aliases, is_internal, is_local, notes });
         }
@@ -106,6 +136,7 @@ impl Plugin {
         if wanted.name == endpoint.name && wanted.aliases == aliases {
             return Ok(());
         }
+        endpoint.name.clone_from(&wanted.name);
         self.call(key, wanted).await
     }
 

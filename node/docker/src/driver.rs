@@ -14,6 +14,7 @@ use netnode_api::{
     endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
     error::Code,
     networks::CreateNetwork,
+    services::PublishedPort,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -22,7 +23,8 @@ use crate::{
     CallError, Plugin,
     engine::is_unknown,
     networks::{MACVLAN, asked_for, bare, cluster_name, wish, with_subnet},
-    protocol::{self, Interface},
+    ports,
+    protocol::{self, Interface, PortMapping},
     state::StoredNetwork,
 };
 
@@ -42,7 +44,7 @@ pub(crate) fn key_of(endpoint: &str) -> String {
 }
 
 /// How the keys of the engine's endpoints begin.
-pub(crate) const KEY: &str = "docker:";
+pub const KEY: &str = "docker:";
 
 /// The name of an endpoint until its container is known.
 fn name_of(endpoint: &str) -> String {
@@ -210,7 +212,7 @@ impl Plugin {
     }
 
     pub(crate) async fn join(self: Arc<Self>, asked: protocol::Join) -> Result<Value, CallError> {
-        let protocol::Join { network_id, endpoint_id, sandbox_key } = asked;
+        let protocol::Join { network_id, endpoint_id, sandbox_key, options } = asked;
         let key = key_of(&endpoint_id);
         let endpoint = self.node.endpoint(&key).await?;
         let is_new = self.state.change(|all| {
@@ -221,6 +223,8 @@ impl Plugin {
             self.changed.notify_one();
         }
         let known = self.state.network(&network_id);
+        let ports = options.ports.into_iter().filter_map(fixed_port).collect();
+        self.inventory.join(&key, &endpoint.network, ports).await;
         self.hand_over(key, sandbox_key);
         if known.is_some_and(|known| known.wish.driver == MACVLAN) {
             // netnode plugs the sandbox itself, and its egress is the wire's.
@@ -272,6 +276,8 @@ impl Plugin {
         let key = key_of(endpoint);
         self.stop_joining(&key);
         self.notes.forget(&key);
+        self.starting.forget(&key);
+        self.inventory.leave(&key);
         ignore_unknown(self.node.remove_endpoint(&key).await)
     }
 
@@ -288,11 +294,23 @@ impl Plugin {
     }
 }
 
+/// The port of the host in a mapping, unless Docker chooses it.
+fn fixed_port(mapping: PortMapping) -> Option<PublishedPort> {
+    let protocol = match mapping.proto {
+        _ if mapping.host_port_end > mapping.host_port => return None,
+        6 => "tcp",
+        17 => "udp",
+        _ => return None,
+    };
+    ports::single(protocol, mapping.host_port, mapping.port)
+}
+
 /// The error for a network that the cluster has already, with other subnets than netnode chose for it.
 fn chosen_in_vain(name: &str) -> String {
     format!(
-        "the cluster has a network {name} already, and Docker asked for a subnet without naming it: create it here with \
-         `--ipam-opt netnode.network={name}`, or with `--ipam-driver null`"
+        "the cluster has a network {name} already, and Docker chose another subnet for it. In a Compose file, write \
+         `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next `up`. With `docker network create`, use \
+         `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
     )
 }
 

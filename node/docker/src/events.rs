@@ -15,7 +15,7 @@ use tokio::{
 use crate::{
     CallError, Plugin,
     driver::{KEY, ignore_unknown, key_of},
-    engine::{Event, Events},
+    engine::{Event, Events, Listed},
     follow::SERVICES,
     health::STOPPING,
     ipam::RESERVED,
@@ -33,6 +33,8 @@ const LIST_PERIOD: Duration = Duration::from_mins(5);
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 /// Pause after a review: events come in bursts.
 const REVIEW_PAUSE: Duration = Duration::from_secs(1);
+/// With this many tasks, new containers are described only when they start.
+const MAX_TASKS: usize = 256;
 
 /// The result of a task.
 enum Done {
@@ -40,7 +42,9 @@ enum Done {
     Looked(String, Option<News>),
     /// Containers to look at.
     Wanted(Vec<(String, News)>),
-    Cleaned,
+    /// Starting containers that need another weight.
+    Outweighed(Vec<String>),
+    Finished,
 }
 
 impl Plugin {
@@ -52,10 +56,12 @@ impl Plugin {
                     tracing::info!("connected to Docker's engine");
                     // Networks may have changed before the events began.
                     self.changed.notify_one();
+                    self.inventory.set_connected(true);
                     tokio::select! {
                         () = self.clone().follow_events(events) => {}
                         () = self.follow_services() => {}
                     }
+                    self.inventory.set_connected(false);
                     self.notes.keys().iter().for_each(|key| self.notes.forget(key));
                     self.notes.set_others(Vec::new());
                     self.engine.note_end();
@@ -94,6 +100,7 @@ impl Plugin {
     async fn follow_events(self: Arc<Self>, mut events: Events) {
         let (mut looks, mut work) = (Looks::default(), JoinSet::new());
         work.spawn(self.clone().missed_signals());
+        work.spawn(self.clone().watch_starting());
         let [mut to_list, mut to_clean] = [LIST_PERIOD, self.cleanup_period].map(interval);
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -107,13 +114,24 @@ impl Plugin {
                 Some(done) = work.join_next() => match done {
                     Ok(Done::Looked(id, again)) => looks.done(id, again, Instant::now().into_std()),
                     Ok(Done::Wanted(all)) => all.into_iter().for_each(|(id, news)| looks.want(id, news)),
-                    Ok(Done::Cleaned) => {}
+                    Ok(Done::Outweighed(all)) => {
+                        for id in all {
+                            looks.want(id, News::default());
+                        }
+                        work.spawn(self.clone().watch_starting());
+                    }
+                    Ok(Done::Finished) => {}
                     Err(_) => looks.lost(),
                 },
                 _ = to_list.tick() => drop(work.spawn(self.clone().list())),
                 _ = to_clean.tick() => drop(work.spawn(self.clone().clean())),
                 event = events.next(), if looks.has_room() => match event {
-                    Ok(event) => self.handle(event, &mut looks),
+                    Ok(event) => {
+                        if (&*event.kind, &*event.action) == ("container", "create") && work.len() < MAX_TASKS {
+                            work.spawn(self.clone().created(event.actor.id.clone()));
+                        }
+                        self.handle(event, &mut looks);
+                    }
                     Err(error) => {
                         tracing::info!(%error, "Docker's engine is gone");
                         return;
@@ -132,22 +150,43 @@ impl Plugin {
         Done::Looked(id, looked.err().map(|error| News { has_failed: has_failed(error), ..news }))
     }
 
+    /// This is not a look: it blocks if the container starts at once, and would delay the container's early name.
+    async fn created(self: Arc<Self>, id: String) -> Done {
+        if let Err(error) = self.add_created(&id).await {
+            tracing::debug!(container = id, %error, "a new container can't be inspected");
+        }
+        Done::Finished
+    }
+
+    async fn watch_starting(self: Arc<Self>) -> Done {
+        Done::Outweighed(self.containers_to_weigh().await)
+    }
+
     fn handle(&self, event: Event, looks: &mut Looks) {
         let Event { kind, action, actor, .. } = &event;
         // Labels are among the attributes of a container's event.
         let has_labels = names::serves("", &actor.attributes).is_some()
             || names::ours(&actor.attributes).next().is_some();
         match (kind.as_str(), action.as_str()) {
-            ("network", "connect" | "disconnect") if self.state.network(&actor.id).is_some() => {
+            ("network", "connect" | "disconnect") => {
+                let is_ours = self.state.network(&actor.id).is_some();
                 if let Some(container) = actor.attributes.get("container") {
-                    let connects_to = Some(actor.id.clone()).filter(|_| action == "connect");
+                    let connects_to =
+                        Some(actor.id.clone()).filter(|_| is_ours && action == "connect");
                     looks.want(container.clone(), News { connects_to, ..News::default() });
                 }
-                self.containers_changed.notify_one();
+                if is_ours {
+                    self.containers_changed.notify_one();
+                }
             }
             ("network", "create" | "destroy") => self.changed.notify_one(),
-            ("container", "create" | "start" | "die" | "destroy") if has_labels => {
-                self.containers_changed.notify_one();
+            ("container", "create" | "start" | "die" | "destroy") => {
+                if has_labels {
+                    self.containers_changed.notify_one();
+                }
+                if action == "destroy" {
+                    looks.want(event.actor.id, News::default());
+                }
             }
             ("container", "kill") => looks.want(actor.id.clone(), signalled(&event)),
             ("container", "pause" | "unpause" | "rename") => {
@@ -173,11 +212,18 @@ impl Plugin {
 
     /// All containers: events may have been missed, or names have become free.
     async fn list(self: Arc<Self>) -> Done {
-        let known = self.known_by_engine().await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "containers can't be listed");
-            Default::default()
-        });
-        Done::Wanted(known.0.into_iter().map(|id| (id, News::default())).collect())
+        let all = loop {
+            match self.engine.containers().await {
+                Ok(all) => break all,
+                Err(error) => tracing::debug!(%error, "containers can't be listed"),
+            }
+            sleep(RECONNECT).await;
+        };
+        let has_service = |one: &Listed| names::serves(one.name(), &one.labels).is_some();
+        let (running, stopped): (Vec<_>, Vec<_>) = all.into_iter().partition(Listed::runs);
+        let mut wanted = self.inventory.expect(running.into_iter().map(|one| one.id).collect());
+        wanted.extend(stopped.into_iter().filter(has_service).map(|one| one.id));
+        Done::Wanted(wanted.into_iter().map(|id| (id, News::default())).collect())
     }
 
     /// Removes endpoints that the engine has forgotten: it gives up on requests that fail for long, and after a crash.
@@ -197,7 +243,7 @@ impl Plugin {
         if let Err(error) = removed.await {
             tracing::debug!(%error, "endpoints can't be compared with Docker's");
         }
-        Done::Cleaned
+        Done::Finished
     }
 
     /// Keys of endpoints that the engine doesn't know.
@@ -209,27 +255,21 @@ impl Plugin {
         if ours.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let (_, endpoints) = self.known_by_engine().await?;
+        let endpoints = self.known_by_engine().await?;
         Ok(ours.into_iter().filter(|key| !endpoints.contains(key)).collect())
     }
 
-    /// Containers and keys of endpoints that are on our networks, as the engine knows them.
-    async fn known_by_engine(&self) -> Result<(BTreeSet<String>, BTreeSet<String>), CallError> {
-        let (mut containers, mut endpoints) = (BTreeSet::new(), BTreeSet::new());
+    /// The keys of the endpoints that the engine has on our networks.
+    async fn known_by_engine(&self) -> Result<BTreeSet<String>, CallError> {
+        let mut endpoints = BTreeSet::new();
         for network in self.state.now().networks.keys() {
             let there = match self.engine.network(network).await {
                 Err(error) if error.is_unknown() => continue,
                 there => there?,
             };
-            for (container, endpoint) in there.containers {
-                endpoints.insert(key_of(&endpoint.endpoint_id));
-                // Without a sandbox it is listed under a name of its own.
-                if !container.starts_with("ep-") {
-                    containers.insert(container);
-                }
-            }
+            endpoints.extend(there.containers.values().map(|it| key_of(&it.endpoint_id)));
         }
-        Ok((containers, endpoints))
+        Ok(endpoints)
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) type Signals = BTreeMap<i32, SystemTime>;
 pub(crate) enum Health {
     /// It was found well, or is not checked.
     Well,
-    /// It was not checked yet. It gets connections only while no other backend is ready.
+    /// No check has succeeded yet. It gets connections only while no other backend is ready.
     Starting,
     /// It is to get no new connections.
     Unwell,

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::{
     CallError, Plugin,
     driver::{HOST, ignore_unknown},
-    networks::{LABEL, PROVISIONAL, bare, named_by, with_subnet},
+    networks::{LABEL, PROVISIONAL, bare, is_null, named_by, with_subnet},
     protocol::{self, MAC_ADDRESS, text},
 };
 
@@ -59,8 +59,12 @@ impl Plugin {
     ) -> Result<Value, CallError> {
         let protocol::RequestPool { pool, sub_pool: range, options, v6 } = asked;
         let name = named_by(&options).to_owned();
-        let is_offer = pool.is_empty();
-        let (pool, held) = if is_offer { self.choose_pool(&name, v6).await? } else { (pool, None) };
+        let is_offer = is_null(&pool);
+        let (pool, held) = match pool.parse::<IpNet>() {
+            Ok(any) if is_offer => self.choose_sized_pool(&name, any).await?,
+            _ if is_offer => self.choose_pool(&name, v6).await?,
+            _ => (pool, None),
+        };
         let surplus = {
             let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
             let mut offers = pools.remove(&pool).map(|asked| asked.offers).unwrap_or_default();
@@ -88,6 +92,28 @@ impl Plugin {
         }
         let network = self.hold(self.provisional(&self.node.networks().await?).await?, v6).await?;
         Ok((subnet_of(&network, v6)?, Some(network.id)))
+    }
+
+    /// The same for a request such as `0.0.0.0/24`: the first subnet of that size in a free one.
+    async fn choose_sized_pool(
+        &self,
+        name: &str,
+        any: IpNet,
+    ) -> Result<(String, Option<String>), CallError> {
+        let v6 = any.addr().is_ipv6();
+        if let Some(known) = self.node.networks().await?.iter().find(|known| known.name == name) {
+            return Ok((subnet_of(known, v6)?, None));
+        }
+        let (free, held) = self.choose_pool("", v6).await?;
+        let fitting =
+            free.parse::<IpNet>().ok().and_then(|free| free.subnets(any.prefix_len()).ok()?.next());
+        if let Some(pool) = fitting {
+            return Ok((pool.to_string(), held));
+        }
+        if let Some(held) = held {
+            ignore_unknown(self.node.remove_network(&held).await)?;
+        }
+        Err(format!("the cluster allocates subnets such as {free}, and {any} is larger. Name the subnet, or ask for a smaller one").into())
     }
 
     fn check_offers(&self) -> Result<(), String> {

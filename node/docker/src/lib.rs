@@ -16,6 +16,10 @@
 //! | `events` | what the engine tells of its containers; endpoints without a container |
 //! | `looks` | which container to look at, and when: decides only |
 //! | `containers` | names and health of containers |
+//! | `inventory` | the containers of the engine, shared with netnode's resolver and its published ports |
+//! | `starting` | the weights of containers that are not healthy yet |
+//! | `deploy_labels` | labels that Compose does not pass on |
+//! | `volumes` | which mounts hold data |
 //! | `backends` | containers as backends, on each of their networks |
 //! | `services` | the services that they serve |
 //! | `publish` | the ports of these services |
@@ -36,12 +40,14 @@
 
 mod backends;
 mod containers;
+mod deploy_labels;
 mod differences;
 mod driver;
 mod engine;
 mod events;
 mod follow;
 mod health;
+mod inventory;
 mod ipam;
 mod looks;
 mod names;
@@ -54,9 +60,11 @@ mod publish;
 mod review;
 mod services;
 mod socket;
+mod starting;
 mod state;
 mod tables;
 mod usage;
+mod volumes;
 
 use std::{
     collections::BTreeMap,
@@ -77,8 +85,10 @@ use tokio::{
 };
 
 pub use differences::{Difference, differences};
+pub use driver::KEY;
 use engine::{Engine, EngineError};
 pub use events::FORGOTTEN_AFTER;
+pub use inventory::{DockerPort, Index, Inventory, PortOwner, Resolution, Resolver};
 pub use notes::{Note, Notes};
 use protocol::{failed, read};
 use socket::PluginSocket;
@@ -105,6 +115,8 @@ pub struct Config {
     pub cleanup_period: Duration,
     /// Where the plugin notes what containers don't get.
     pub notes: Notes,
+    /// Where the plugin describes the containers of the engine.
+    pub inventory: Inventory,
 }
 
 impl Config {
@@ -233,6 +245,9 @@ struct Plugin {
     containers_changed: Notify,
     cleanup_period: Duration,
     notes: Notes,
+    inventory: Inventory,
+    starting: starting::Starting,
+    deploy_labels: deploy_labels::DeployLabels,
 }
 
 impl Plugin {
@@ -252,6 +267,9 @@ impl Plugin {
             containers_changed: Notify::new(),
             cleanup_period: config.cleanup_period,
             notes: config.notes.clone(),
+            inventory: config.inventory.clone(),
+            starting: starting::Starting::default(),
+            deploy_labels: deploy_labels::DeployLabels::default(),
         }
     }
 

@@ -15,6 +15,12 @@ const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 pub(crate) const SERVICE: &str = "netnode.service";
 /// The label that names ports which every host opens for the service of a container.
 pub(crate) const PUBLISH: &str = "netnode.publish";
+/// The label that makes clients use the containers on their own host.
+pub(crate) const PREFER_LOCAL: &str = "netnode.prefer-local";
+/// The label that says that writable volumes on several hosts are intended, and its values.
+const VOLUMES: &str = "netnode.volumes";
+const INTENDED_VOLUMES: [&str; 2] = ["per-host", "shared"];
+pub(crate) const KNOWN_LABELS: [&str; 4] = [PREFER_LOCAL, PUBLISH, SERVICE, VOLUMES];
 
 /// Limits of names in DNS, and of netnode.
 const MAX_NAME: usize = 64;
@@ -93,6 +99,8 @@ pub(crate) struct Serves {
     pub(crate) alias: Option<String>,
     /// The ports that every host opens for it, as its label has them.
     pub(crate) publish: String,
+    /// The value of the label [`PREFER_LOCAL`], if it has a valid one.
+    pub(crate) prefer_local: Option<bool>,
     /// Compose has made it, perhaps in the place of another one.
     pub(crate) by_compose: bool,
 }
@@ -120,15 +128,27 @@ pub(crate) fn serves(name: &str, labels: &Labels) -> Option<Serves> {
     let wanted = wanted.filter(|name| !name.is_empty())?;
     let service = fitted(&wanted);
     let alias = of_compose.filter(|alias| is_name(alias) && **alias != service).cloned();
-    Some(Serves { service, wanted, alias, publish, by_compose: of_compose.is_some() })
+    let prefer_local = labels.get(PREFER_LOCAL).and_then(|value| boolean(value));
+    Some(Serves { service, wanted, alias, publish, prefer_local, by_compose: of_compose.is_some() })
 }
 
 /// Labels of a container on our networks that have no effect, or another one than they say.
 pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
-    let is_known = |label: &&String| [SERVICE, PUBLISH].contains(&label.as_str());
+    let is_known = |label: &&String| KNOWN_LABELS.contains(&label.as_str());
     let unknown = ours(labels).map(|(label, _)| label).filter(|label| !is_known(label));
     let unknown = unknown.map(|label| {
-        Note::warning(format!("the label {label} is not known: there are {PUBLISH} and {SERVICE}"))
+        Note::warning(format!(
+            "the label {label} is not known: there are {}",
+            KNOWN_LABELS.join(", ")
+        ))
+    });
+    let invalid = ours(labels).filter_map(|(label, value)| {
+        let expected = match label.as_str() {
+            PREFER_LOCAL if boolean(value).is_none() => "true or false".to_owned(),
+            VOLUMES if !intends_volumes(labels) => INTENDED_VOLUMES.join(" or "),
+            _ => return None,
+        };
+        Some(Note::warning(format!("the label {label} has no effect: set it to {expected}")))
     });
     let publishes = labels.get(PUBLISH).is_some_and(|ports| !ports.is_empty());
     let of_service = match serves(name, labels) {
@@ -140,7 +160,25 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
         ))),
         _ => None,
     };
-    unknown.chain(of_service).collect()
+    unknown.chain(invalid).chain(of_service).collect()
+}
+
+/// Whether a container's labels say that writable volumes on several hosts are intended.
+pub(crate) fn intends_volumes(labels: &Labels) -> bool {
+    labels.get(VOLUMES).is_some_and(|value| INTENDED_VOLUMES.contains(&value.as_str()))
+}
+
+fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "1" => Some(true),
+        "false" | "no" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// The name of a container's service in its Compose file.
+pub(crate) fn compose_service(labels: &Labels) -> Option<&String> {
+    of_compose(labels, COMPOSE_SERVICE)
 }
 
 /// The labels for netnode that ask for something.
@@ -255,5 +293,8 @@ mod tests {
         assert_eq!(told(&[(PUBLISH, "80"), (SERVICE, "web"), ("other", "x")]), None);
         assert!(told(&[("netnode.ports", "80")]).unwrap().contains("netnode.ports is not known"));
         assert!(told(&[(PUBLISH, "80"), (SERVICE, "")]).unwrap().contains("opens no port"));
+        assert_eq!(told(&[(PREFER_LOCAL, "True"), (VOLUMES, "per-host")]), None);
+        assert!(told(&[(PREFER_LOCAL, "local")]).unwrap().ends_with("true or false"));
+        assert!(told(&[(VOLUMES, "yes")]).unwrap().ends_with("per-host or shared"));
     }
 }

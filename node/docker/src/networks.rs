@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ipnet::IpNet;
 use netnode_api::networks::{CreateNetwork, Network};
 
 use crate::{
@@ -27,8 +28,6 @@ const OF_ENGINE: [&str; 2] = ["LocalDefault", "GlobalDefault"];
 const NULL: &str = "null";
 /// Characters that are kept of a name that the cluster can't have.
 const MAX_KEPT: usize = 32;
-/// The pools of that driver.
-const ALL: [&str; 2] = ["0.0.0.0/0", "::/0"];
 
 /// What a new network of the engine is to be in the cluster. It has no name if the user said none: the engine tells its
 /// own name only afterwards. `driver` is what the engine calls this plugin.
@@ -36,8 +35,9 @@ pub(crate) fn wish(asked: &protocol::CreateNetwork, driver: &str) -> Result<Crea
     let pools = || asked.v4.iter().chain(&asked.v6);
     if pools().any(|pool| OF_ENGINE.contains(&pool.address_space.as_str())) {
         return Err(format!(
-            "addresses of the engine's own IPAM are not unique in the cluster: add `--ipam-driver {driver}`, in a \
-             compose file `ipam: {{ driver: {driver} }}`"
+            "Docker's default IPAM driver would assign the same addresses on several hosts. In a Compose file, add \
+             `ipam: {{ driver: \"null\" }}` to the network; if the network sets its own subnet, add `driver: {driver}` \
+             under its `ipam:` instead. With `docker network create`, add `--ipam-driver {driver}`"
         ));
     }
     let flag = |name: &str| asked.options.get(name).and_then(serde_json::Value::as_bool);
@@ -174,8 +174,17 @@ pub(crate) fn named_by(options: &Options) -> &str {
     text(options, NETWORK)
 }
 
-fn is_null(pool: &str) -> bool {
-    pool.is_empty() || ALL.contains(&pool)
+/// Whether a pool names no subnet: the null driver's `0.0.0.0/0`, or `0.0.0.0/24` for any subnet of that size.
+pub(crate) fn is_null(pool: &str) -> bool {
+    pool.is_empty() || pool.parse().is_ok_and(|pool: IpNet| pool.addr().is_unspecified())
+}
+
+/// Replaces a request for any subnet with the subnets of the network, so that another engine gets the same ones.
+pub(crate) fn with_subnets(mut spec: Spec, network: &Network, driver: &str) -> Spec {
+    if spec.ipam.config.iter().any(|config| is_null(&config.subnet)) {
+        spec.ipam.config = spec_of(network, driver).ipam.config;
+    }
+    spec
 }
 
 /// An address without the length of its prefix.
@@ -254,6 +263,7 @@ mod tests {
     fn with_dockers_own_ipam_the_line_to_type_is_told() {
         let told = wished(OWN_IPAM).unwrap_err();
         assert!(told.contains("`--ipam-driver netnode`"), "{told}");
+        assert!(told.contains(r#"`ipam: { driver: "null" }`"#), "{told}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::{
     engine::{EngineNetwork, Spec},
     networks::{
         LABEL, PROVISIONAL, cluster_name, differences, for_older_engine, is_for_all, repeatable,
-        spec_of,
+        spec_of, with_subnets,
     },
     state::{Stored, StoredNetwork},
 };
@@ -119,7 +119,8 @@ fn create_or_drop(seen: &Seen<'_>, network: &Network) -> Option<Step> {
     }
     // An engine may say of a network what the cluster's is not. That is not repeated on others.
     let claim = claims.find(|claim| differences(&claim.spec, network, seen.driver).is_empty());
-    let spec = claim.map_or_else(|| spec_of(network, seen.driver), |claim| claim.spec.clone());
+    let spec = claim.map(|claim| with_subnets(claim.spec.clone(), network, seen.driver));
+    let spec = spec.unwrap_or_else(|| spec_of(network, seen.driver));
     let is_older = seen.engine.iter().all(|there| there.spec.enable_v4.is_none());
     let spec = if is_older { for_older_engine(spec) } else { spec };
     let mut known = seen.stored.networks.iter();

@@ -4,8 +4,14 @@ use std::collections::BTreeSet;
 
 use netnode_api::services::{PublishedPort, Service, TargetPort, UpdateService};
 
-use crate::names::{Labels, PUBLISH};
+use crate::{
+    names::{Labels, PUBLISH},
+    notes::Note,
+};
 
+const INGRESS: &str = "ingress";
+const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
+const EXPECTED: &str = "PORT:PORT[/udp][@host] is expected, such as 8080:80";
 /// The most bytes of a service's label. A longer one of a container is kept in several.
 const MAX_PART: usize = 256;
 /// The most of these parts: room for more ports than a service can have.
@@ -25,13 +31,39 @@ pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
 }
 
 fn port(text: &str) -> Result<PublishedPort, String> {
+    let text = text.to_ascii_lowercase();
+    let (text, mode) = text.split_once('@').unwrap_or((&text, INGRESS));
     let alone = text.split('/').next().filter(|ports| !ports.contains(':'));
     let both = alone.map_or_else(|| text.to_owned(), |port| format!("{port}:{text}"));
-    let port: PublishedPort = both.to_ascii_lowercase().parse()?;
-    if port.bind.is_some() || !matches!(port.protocol.as_str(), "tcp" | "udp") {
-        return Err("PORT:PORT or PORT:PORT/udp is expected, such as 8080:80".to_owned());
+    if both.contains('=') {
+        return Err(EXPECTED.to_owned());
     }
-    Ok(port)
+    let port: PublishedPort = both.parse()?;
+    if port.bind.is_some()
+        || !PROTOCOLS.contains(&&*port.protocol)
+        || ![INGRESS, "host"].contains(&mode)
+    {
+        return Err(EXPECTED.to_owned());
+    }
+    Ok(PublishedPort { mode: mode.to_owned(), ..port })
+}
+
+/// One port of the host, if a service could publish it too.
+pub(crate) fn single(protocol: &str, published: u16, target: u16) -> Option<PublishedPort> {
+    let (protocol, mode) = (protocol.to_owned(), INGRESS.to_owned());
+    let port = PublishedPort { protocol, published, target, mode, bind: None, count: None };
+    Some(port).filter(|port| published != 0 && PROTOCOLS.contains(&&*port.protocol))
+}
+
+/// A warning if Docker publishes a port that a container's label names too.
+pub(crate) fn published_twice(label: &str, by_docker: &[PublishedPort]) -> Option<Note> {
+    let (of_label, _) = parse(label);
+    let twice = by_docker.iter().find(|port| of_label.iter().any(|other| other.overlaps(port)))?;
+    Some(Note::warning(format!(
+        "port {} is in both `ports:` and the label {PUBLISH}. On this host it reaches this container only, whatever its \
+         health. Remove it from `ports:`",
+        twice.published
+    )))
 }
 
 /// The label that a service has from its latest container.
@@ -132,9 +164,13 @@ mod tests {
         let shown = ports.iter().map(|port| (port.published, port.target, port.protocol.as_str()));
         assert!(shown.eq([(8080, 80, "tcp"), (53, 53, "udp"), (443, 443, "tcp")]));
         assert!(wrong.len() == 1 && wrong[0].contains("30005:3o005"), "{wrong:?}");
-        for slip in ["web", "0:80", "80:80/sctp", "1:2:3", "70000:80"] {
+        for slip in ["web", "0:80", "80:80/sctp", "1:2:3", "70000:80", "80@node", "mode=host"] {
             assert!(parse(slip).1[0].contains(slip), "{slip}");
         }
+        assert_eq!(
+            parse("53/udp@host").0,
+            ["mode=host,published=53,target=53,protocol=udp".parse().unwrap()]
+        );
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::{
     names::{self, Labels, SERVICE, hash},
     networks::LABEL,
     notes::Note,
+    volumes::holds_data,
 };
 
 /// The table in the cluster's own scope. The key is `SERVICE/NODE`; hosts of earlier releases pass it on unread.
@@ -34,6 +35,9 @@ pub(crate) struct OnNetwork {
     commands: BTreeSet<u16>,
     /// Ports that the service does not get, and why.
     closed: Vec<String>,
+    /// The path of a writable volume in a running container, unless a label says that it is intended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volume: Option<String>,
 }
 
 impl OnNetwork {
@@ -67,6 +71,9 @@ pub(crate) fn rows(containers: &[Listed], ids: &ClusterIds) -> BTreeMap<String, 
                 on.images.insert(cut(short_image(&container.image)));
                 let [low, high, ..] = hash(&container.command).to_le_bytes();
                 on.commands.insert(u16::from_le_bytes([low, high]));
+                let data = container.mounts.iter().filter(|mount| holds_data(mount));
+                let data = data.filter(|_| !names::intends_volumes(&container.labels));
+                on.volume = data.map(|mount| cut(&mount.destination)).chain(on.volume.take()).min();
             }
         }
     }
@@ -139,13 +146,25 @@ impl Usages {
             running.filter_map(|(node, on)| Some((host(node)?, on))).collect();
         let closed: BTreeSet<_> = running.values().flat_map(|on| &on.closed).collect();
         let closed = closed.into_iter().take(MAX_LISTED).map(|what| Note::fault(cut(what)));
-        closed.chain(strangers(&running)).collect()
+        closed.chain(split_data(&running)).chain(strangers(&running)).collect()
     }
 
     fn on(&self, service: &str, network: &str) -> impl Iterator<Item = (&String, &OnNetwork)> {
         let rows = self.0.get(service).into_iter().flatten();
         rows.filter_map(move |(node, usage)| Some((node, usage.get(network)?)))
     }
+}
+
+/// A note if several hosts keep data for one service, as they do when a file with a database is started on all of them.
+fn split_data(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
+    let with_volume =
+        hosts.iter().filter_map(|(host, on)| Some((host.as_str(), on.volume.as_deref()?)));
+    let (hosts, volumes): (Vec<&str>, Vec<&str>) = with_volume.take(MAX_LISTED).unzip();
+    let (volume, hosts) = (cut(volumes.first().filter(|_| hosts.len() > 1)?), hosts.join(", "));
+    Some(Note::warning(format!(
+        "it has a separate writable volume ({volume}) on each of the hosts {hosts}, so its clients see different data by \
+         turns. Run it on one host only. If this is intended, add the label `netnode.volumes: per-host`"
+    )))
 }
 
 /// A note if hosts run different programs under one name, as unrelated Compose projects in folders of one name do.
@@ -226,6 +245,25 @@ mod tests {
         assert!(told(running, ("pg", "other")).unwrap().contains("other commands on a than on b"));
         assert_eq!(told(("b", "exited"), ("mysql", "")), None);
         assert_eq!(told(("down", "running"), ("mysql", "")), None);
+    }
+
+    #[test]
+    fn writable_volumes_on_two_hosts_are_noted_unless_they_are_intended() {
+        let note = |hosts: &[&str], label: &str| {
+            let (ids, mut table) =
+                ([("app".to_owned(), "n1".to_owned())].into(), Usages::default());
+            let mut db = container("running", ("pg", ""), &json!({ "app": { "NetworkID": "" } }));
+            let mounts = json!([{ "Type": "volume", "Driver": "local", "Destination": "/data", "RW": true }]);
+            db.mounts = serde_json::from_value(mounts).unwrap();
+            db.labels.insert("netnode.volumes".into(), label.into());
+            let row = serde_json::to_vec(&rows(&[db.clone(), db], &ids)["db"]).unwrap();
+            for host in hosts {
+                table.add(format!("db/{host}").as_bytes(), &row);
+            }
+            table.notes("db", "n1", |node| Some(node.to_owned())).pop().map(|note| note.what)
+        };
+        assert!(note(&["a", "b"], "").unwrap().contains("(/data) on each of the hosts a, b"));
+        assert_eq!((note(&["a"], ""), note(&["a", "b"], "per-host")), (None, None));
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! Warnings and faults of Docker's networks and containers, for `service ls`, `endpoint ls` and `doctor`.
 
 use netdb::{CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, Stopped};
-use netnode_api::doctor::{Cause, Finding};
-use netnode_docker::{Difference, Note, USAGE, Usages, listed_as};
-use netnode_plan::records::ServiceRecord;
+use netnode_api::{
+    doctor::{Cause, Finding},
+    services::PublishedPort,
+};
+use netnode_docker::{Difference, Inventory, Note, USAGE, Usages, listed_as};
+use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
 use super::{Control, names::Names, networks};
 use crate::doctor::fault;
@@ -50,6 +53,7 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     // An error means that the node is stopping, and the examination ends by that.
     let mut notes = notes_of_own_services(control).await.unwrap_or_default();
     notes.extend(docker.notes.all());
+    notes.extend(blocked_containers(control, &docker.inventory));
     notes.sort_by_key(|note| !note.is_fault);
     if let Some(more @ 1..) = notes.len().checked_sub(MAX_FINDINGS) {
         notes.truncate(MAX_FINDINGS);
@@ -59,6 +63,29 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     }
     let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
     differences.into_iter().map(of_difference).chain(notes.into_iter().map(of_note)).collect()
+}
+
+/// Warnings about new containers that can't start, because another service has their port on this host.
+fn blocked_containers(control: &Control, inventory: &Inventory) -> Vec<Note> {
+    let (services, shown) = (control.services.all(), control.endpoints.watch().borrow().clone());
+    let open = services.iter().flat_map(|(_, listed)| {
+        let ports = listed.record.ports.iter().filter(|port| shown.mesh.open.contains(port));
+        ports.map(|port| (&listed.record, Published::from(*port).front))
+    });
+    let open: Vec<_> = open.filter(|(_, front)| !front.is_range()).collect();
+    let blocked = |(container, service, port): (&str, Option<&str>, &PublishedPort)| {
+        let (holder, _) = open.iter().find(|(record, front)| {
+            (front.port, front.protocol.to_string()) == (port.published, port.protocol.clone())
+                && service != Some(name_of(record))
+        })?;
+        let what = format!(
+            "container {container} can't publish port {}, because service {} has that port on every host. Give one of \
+             them another port",
+            port.published, holder.name
+        );
+        Some(Note { what, is_fault: false })
+    };
+    inventory.read().unstarted_ports().filter_map(blocked).collect()
 }
 
 async fn notes_of_own_services(control: &Control) -> Result<Vec<Note>, Stopped> {

@@ -163,6 +163,7 @@ impl Follower {
             return;
         }
         let there = locals.filtered(|_, local| !local.is_waiting() && paths.contains(&local.netns));
+        self.listed.set_containers(&paths, &there);
         let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for local in there.values() {
             attached.entry(&local.netns).or_default().push((local.network, local.gw_priority));

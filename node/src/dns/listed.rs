@@ -1,24 +1,37 @@
 //! The names of all networks that this node takes part in, and what one sandbox sees of them.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{
         Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use ipnet::IpNet;
-use netnode_dns::{Family, Names, Verdict};
+use netnode_dns::{Certainty, Family, Names, Verdict};
+use netnode_docker::{Inventory, Resolution};
 use netnode_plan::{
-    host::dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
+    host::{
+        dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
+        planner::Locals,
+    },
     records::{self, NetworkId},
     tables::catalog::Catalog,
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::{Settings, query::SeenNetwork};
+use super::{
+    Settings,
+    docker::{self, Container, Described},
+    query::SeenNetwork,
+};
+
+/// Queries of a new sandbox wait for its description during this time. The engine never describes some, such as those of builds.
+const DESCRIBED_WITHIN: Duration = Duration::from_secs(5);
 
 /// One network.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +55,8 @@ struct NameData {
     searched: Vec<String>,
     /// The host names of sandboxes, by their paths.
     hostnames: BTreeMap<String, Hostname>,
+    /// The sandboxes of Docker's plugin, by their paths.
+    containers: BTreeMap<String, Container>,
 }
 
 /// All networks. It is written to for one row at a time, and read for one question at a time.
@@ -50,9 +65,27 @@ pub(super) struct Listed {
     known: RwLock<NameData>,
     /// Those whose rows are all here.
     synced: watch::Sender<BTreeSet<NetworkId>>,
+    inventory: Inventory,
 }
 
 impl Listed {
+    pub(super) fn new(inventory: Inventory) -> Self {
+        Self { inventory, ..Self::default() }
+    }
+
+    /// Records which of these sandboxes belong to Docker's plugin. `locals` are all their endpoints.
+    pub(super) fn set_containers(&self, sandboxes: &BTreeSet<String>, locals: &Locals) {
+        let containers = &mut self.write().containers;
+        for path in sandboxes {
+            containers.remove(path);
+        }
+        for local in locals.values() {
+            if let Some(key) = Container::key_of(local) {
+                containers.entry(local.netns.clone()).or_default().add(key, local);
+            }
+        }
+    }
+
     /// Changes names.
     pub(super) fn change(&self, change: impl FnOnce(&mut Zones)) {
         change(&mut self.write().zones);
@@ -138,6 +171,23 @@ pub(super) struct Sandbox {
     order: AtomicU64,
 }
 
+/// The names that one sandbox can resolve at one moment.
+pub(super) struct Scope<'a> {
+    pub(super) view: View<'a>,
+    pub(super) hostname: Option<&'a Hostname>,
+    container: Option<&'a Container>,
+    described: Option<Described<'a>>,
+    zones: &'a Zones,
+}
+
+impl Scope<'_> {
+    /// Applies Docker's rules to a name if the sandbox is a container of Docker's plugin.
+    pub(super) fn resolve<'n>(&self, name: &'n str) -> Resolution<'n> {
+        let by_docker = self.described.map(|described| described.resolve(self.zones, name));
+        by_docker.unwrap_or(Resolution::Cluster(name.into()))
+    }
+}
+
 impl Sandbox {
     /// One on these networks. Its first answer has the order that `order` makes, each further one another.
     pub(super) fn new(
@@ -158,22 +208,37 @@ impl Sandbox {
         *own = networks.into_iter().map(|id| (id, !own.contains(&(id, false)))).collect();
     }
 
-    /// Looks with its eyes.
-    pub(super) fn see<T>(&self, look: impl FnOnce(View<'_>, Option<&Hostname>) -> T) -> T {
+    /// Calls a function with the names that the sandbox can resolve.
+    pub(super) fn see<T>(&self, look: impl FnOnce(Scope<'_>) -> T) -> T {
         let (nameless, empty) = (Network::default(), Zone::default());
         let known = self.listed.read();
         let synced = self.listed.synced.borrow();
-        let own = self.networks();
+        let container = known.containers.get(&self.path);
+        let index = container.map(|_| self.listed.inventory.read());
+        let described = container.zip(index.as_deref()).and_then(|(it, index)| it.described(index));
+        let networks = self.networks();
+        let mut own = Cow::Borrowed(networks.as_slice());
+        // An added network comes last until its rows are here, so that names in use don't fail meanwhile.
+        let position = |(id, is_added): &(NetworkId, bool)| {
+            (*is_added && !synced.contains(id), described.map(|described| described.rank(*id)))
+        };
+        if own.len() > 1 && !own.is_sorted_by_key(position) {
+            own.to_mut().sort_by_key(position);
+        }
         let seat = |(id, _): &(NetworkId, bool)| {
             let Network { name, subnets, .. } = known.networks.get(id).unwrap_or(&nameless);
             let zone = known.zones.get(*id).unwrap_or(&empty);
             Seat { network: name, subnets, zone, synced: synced.contains(id) }
         };
-        // An added network comes last until its rows are here, so that names in use don't fail meanwhile.
-        let is_late = |(id, is_added): &&(NetworkId, bool)| *is_added && !synced.contains(id);
-        let ordered = own.iter().filter(|on| !is_late(on)).chain(own.iter().filter(is_late));
-        let seats: Vec<Seat<'_>> = ordered.map(seat).collect();
-        look(View { seats: &seats, domain: &self.settings.domain }, known.hostnames.get(&self.path))
+        let seats: Vec<Seat<'_>> = own.iter().map(seat).collect();
+        let view = View { seats: &seats, domain: &self.settings.domain };
+        look(Scope {
+            view,
+            hostname: known.hostnames.get(&self.path),
+            container,
+            described,
+            zones: &known.zones,
+        })
     }
 
     /// What people are told of its networks.
@@ -200,9 +265,12 @@ impl Names for Sandbox {
             Family::V6 => records::Family::V6,
         };
         let order = self.order.fetch_add(1, Ordering::Relaxed);
-        let found = self.see(|view, hostname| match hostname {
-            Some(own) => own.addresses(&view, (name, family), order, out),
-            None => view.addresses(name, family, order, out),
+        let found = self.see(|scope| match (scope.resolve(name), scope.hostname) {
+            (Resolution::Addresses(all), _) => docker::answer(&all, family, order, out),
+            (Resolution::Cluster(name), Some(own)) => {
+                own.addresses(&scope.view, (&name, family), order, out)
+            }
+            (Resolution::Cluster(name), None) => scope.view.addresses(&name, family, order, out),
         });
         let known = self.listed.read();
         if known.searched.is_empty() {
@@ -215,7 +283,7 @@ impl Names for Sandbox {
     }
 
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
-        verdict(self.see(|view, _| view.pointers(address, out)))
+        verdict(self.see(|scope| scope.view.pointers(address, out)))
     }
 
     fn ttl(&self) -> u32 {
@@ -225,6 +293,25 @@ impl Names for Sandbox {
     fn may_forward(&self) -> bool {
         let known = self.listed.read();
         self.networks().iter().any(|(id, _)| known.networks.get(id).is_none_or(|on| !on.internal))
+    }
+
+    fn certainty(&self) -> Certainty {
+        let known = self.listed.read();
+        let Some(container) = known.containers.get(&self.path) else { return Certainty::Final };
+        let index = self.listed.inventory.read();
+        match container.described(&index) {
+            Some(described) if described.resolver.is_complete() => Certainty::Final,
+            _ if index.is_connected() && self.began.elapsed() < DESCRIBED_WITHIN => {
+                Certainty::Pending
+            }
+            _ => Certainty::Unknown,
+        }
+    }
+
+    fn prefers_engine(&self, name: &str, addresses: &[IpAddr]) -> bool {
+        self.see(|scope| {
+            scope.container.is_some_and(|it| it.prefers_engine(&scope.view, name, addresses))
+        })
     }
 }
 

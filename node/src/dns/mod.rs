@@ -2,6 +2,7 @@
 //!
 //! | module | what it owns |
 //! | --- | --- |
+//! | `docker` | lookups of Docker's containers, which may be on Docker's own networks too |
 //! | `follow` | the task that takes rows, networks and sandboxes as they change |
 //! | `hostnames` | the host names of sandboxes |
 //! | `left` | sockets that stay open over a restart |
@@ -13,6 +14,7 @@
 //!
 //! [`netnode_plan::host::dns`] resolves names; `netnode_dns` parses and builds packets.
 
+mod docker;
 mod follow;
 mod hostnames;
 mod left;
@@ -26,6 +28,7 @@ use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc, 
 
 use netdb::{NetDb, Stopped};
 use netnode_dns::{Forwarder, Stats, resolv_conf};
+use netnode_docker::Inventory;
 use netnode_plan::records::NetworkId;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -116,9 +119,10 @@ impl Dns {
         networks: &Networks,
         endpoints: &Endpoints,
         settings: &settings::Settings,
+        inventory: Inventory,
     ) -> Result<Self, StartError> {
         let settings = Arc::new(Settings::from(settings));
-        let listed = Arc::new(Listed::default());
+        let listed = Arc::new(Listed::new(inventory));
         let forwarder = upstreams::forwarder(&settings, &listed);
         let (tell, statuses) = watch::channel(ServerStatuses::new());
         let (stop, stopping) = mpsc::channel(1);

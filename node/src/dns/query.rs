@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use netnode_dns::{Answered, Client, LookupError};
+use netnode_docker::Resolution;
 use netnode_plan::{host::dns::Part, records::NetworkId};
 
 use super::{Dns, listed::Sandbox};
@@ -38,9 +39,12 @@ impl Dns {
         let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
         let answered = client.look_up(name, kind).await?;
         let asked = name.trim_end_matches('.').to_ascii_lowercase();
-        let parts = names.see(|view, hostname| {
-            let is_own = hostname.is_some_and(|own| own.is(&asked, view.domain));
-            if is_own { Vec::new() } else { view.parts(&asked) }
+        let parts = names.see(|scope| {
+            let is_own = scope.hostname.is_some_and(|own| own.is(&asked, scope.view.domain));
+            match scope.resolve(&asked) {
+                Resolution::Cluster(name) if !is_own => scope.view.parts(&name),
+                _ => Vec::new(),
+            }
         });
         let may_forward = netnode_dns::Names::may_forward(&*names);
         let resolvers = if may_forward { self.forwarder.upstreams() } else { Vec::new() };

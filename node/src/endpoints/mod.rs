@@ -7,6 +7,7 @@
 //! | `change` | changes to an endpoint that works |
 //! | `detach` | detaching, in an order that loses nothing |
 //! | `ended` | endpoints of sandboxes that have ended |
+//! | `docker_ports` | ports of services that Docker publishes on this host |
 //! | `external` | requests of network drivers that are programs outside of netnode |
 //! | `flows` | who talks to whom, counted while somebody asks |
 //! | `gateway` | links of containers on the host's gateway, for egress from overlays |
@@ -28,6 +29,7 @@ mod aliases;
 mod attach;
 mod change;
 mod detach;
+mod docker_ports;
 mod ended;
 mod external;
 mod flows;

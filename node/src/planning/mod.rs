@@ -43,6 +43,7 @@ use netnode_plan::{
     host::{
         lb::Explained,
         planner::{Busy, ETHERNET_MTU, Host, Locals, OwnRow},
+        publish::Published,
         tunnels::Tunnels,
     },
     records::ServiceId,
@@ -81,6 +82,8 @@ pub(crate) enum Command {
     ShutIn(BTreeMap<String, String>),
     /// The rows of this host that differ from what it has.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
+    /// Docker publishes these ports of services on this host, so they must not be held.
+    DockerPorts { ports: BTreeSet<Published>, released: oneshot::Sender<()> },
     /// From now on the kernel is changed.
     Begin,
     /// The host is like this.

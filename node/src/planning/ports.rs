@@ -144,6 +144,16 @@ impl Planning {
         self.try_ports() != self.ports.busy
     }
 
+    /// Treats these ports as those of a program, for as long as Docker publishes them.
+    pub(super) fn leave_to_docker(&mut self, ports: BTreeSet<Published>) {
+        self.ports.of_programs.set_dockers(ports);
+        let (busy, services) = (self.try_ports(), self.tables.services.borrow().clone());
+        self.ports.of_programs.update(&busy, &services);
+        self.hold_ports(true);
+        let program_ports = self.ports.of_programs.except_dockers();
+        self.shown.send_modify(|shown| Arc::make_mut(shown).program_ports = program_ports);
+    }
+
     /// Holds the ports that the kernel leads to endpoints, if they are new ones or some were released.
     pub(super) fn hold_ports(&self, are_new: bool) {
         let wanted = self.reconciler.wants.borrow();

@@ -35,6 +35,8 @@ struct Content {
 pub(super) struct ProgramPorts {
     file: StateFile,
     content: Content,
+    /// The ports that Docker publishes for containers of their own service.
+    of_docker: BTreeSet<Published>,
     /// Saving failed, and is tried again.
     is_unsaved: bool,
 }
@@ -46,11 +48,24 @@ impl ProgramPorts {
             tracing::warn!("ports of programs that don't run now are forgotten: {error}");
             Content::default()
         });
-        Self { file, content, is_unsaved: false }
+        Self { file, content, of_docker: BTreeSet::new(), is_unsaved: false }
     }
 
     pub(super) fn all(&self) -> &BTreeSet<Published> {
         &self.content.ports
+    }
+
+    /// The ports that `doctor` warns of. Docker's plugin has its own note for the others.
+    pub(super) fn except_dockers(&self) -> BTreeSet<Published> {
+        self.all() - &self.of_docker
+    }
+
+    /// Replaces Docker's ports, and forgets those that Docker no longer publishes. [`Self::update`] applies and saves this.
+    pub(super) fn set_dockers(&mut self, ports: BTreeSet<Published>) {
+        for withdrawn in self.of_docker.difference(&ports) {
+            self.is_unsaved |= self.content.ports.remove(withdrawn);
+        }
+        self.of_docker = ports;
     }
 
     /// Adds the ports that were found in use, and drops those that no service publishes.
@@ -58,7 +73,7 @@ impl ProgramPorts {
         let in_use = busy.iter().filter(|(_, why)| **why != Hindrance::NoAddress { is_free: true });
         let (ranges, mut known): (Vec<_>, Vec<_>) =
             in_use.map(|(port, _)| port.clone()).partition(|port| port.front.is_range());
-        known.extend(self.all().iter().cloned());
+        known.extend(self.all().iter().chain(&self.of_docker).cloned());
         known.extend(ranges.iter().flat_map(|range| used_ports(range).take(MAX_OF_RANGE)));
         if known.is_empty() && !self.is_unsaved {
             return;

@@ -167,6 +167,10 @@ impl Planning {
                 self.replan();
                 let _ = planned.send(());
             }
+            Command::DockerPorts { ports, released } => {
+                self.leave_to_docker(ports);
+                let _ = released.send(());
+            }
             Command::CompareRows { tunnels, reply } => {
                 let _ = reply.send(self.planner.differing_rows(&tunnels));
             }
@@ -256,7 +260,7 @@ impl Planning {
             moved: plan.moved.clone(),
             namesakes: self.planner.namesakes(),
             hosted: plan.ports.given.clone(),
-            program_ports: self.ports.of_programs.all().clone(),
+            program_ports: self.ports.of_programs.except_dockers(),
             mesh: plan.mesh.clone(),
             states: BTreeMap::new(),
             entrances: IngressPorts::new(),

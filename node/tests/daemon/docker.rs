@@ -75,6 +75,29 @@ fn docker_gets_an_answer_with_wrong_settings() {
 }
 
 #[test]
+fn a_request_for_any_subnet_of_a_size_gets_a_free_one() {
+    let mut host = Host::bare("a");
+    host.init();
+    let plugin = host.path("netnode.sock");
+    host.start(&["--docker-plugin", plugin.to_str().unwrap()]);
+    let request = |pool: &str| {
+        let body = json!({ "Pool": pool, "V6": pool.contains(':') });
+        ask(&plugin, "IpamDriver.RequestPool", &body.to_string())
+    };
+    let subnets = ["0.0.0.0/24", "0.0.0.0/24", "::/64"].map(|any| {
+        let subnet: ipnet::IpNet = request(any)["Pool"].as_str().unwrap().parse().unwrap();
+        assert!(
+            !subnet.addr().is_unspecified() && any.ends_with(&subnet.prefix_len().to_string()),
+            "{subnet}"
+        );
+        subnet
+    });
+    assert_ne!(subnets[0], subnets[1]);
+    let refusal = request("0.0.0.0/16");
+    assert!(refusal["Error"].as_str().unwrap().contains("0.0.0.0/16 is larger"), "{refusal}");
+}
+
+#[test]
 fn requests_that_make_no_sense_are_refused_and_nothing_ends() {
     let mut host = Host::bare("a");
     host.init();

@@ -1,6 +1,6 @@
 //! Networks, containers and events as the engine's API has them. Fields that are not needed here pass unseen.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +88,21 @@ pub(crate) struct Listed {
     pub(crate) host_config: HostConfig,
     #[serde(deserialize_with = "or_default")]
     pub(crate) network_settings: NetworkSettings,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) mounts: Vec<Mount>,
+}
+
+/// A volume or a path of the host in a container.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Mount {
+    #[serde(rename = "Type")]
+    pub(crate) kind: String,
+    pub(crate) driver: String,
+    pub(crate) source: String,
+    pub(crate) destination: String,
+    #[serde(rename = "RW")]
+    pub(crate) is_writable: bool,
 }
 
 impl Listed {
@@ -106,6 +121,16 @@ impl Listed {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct HostConfig {
     pub(crate) network_mode: String,
+    /// The ports that Docker publishes, by `PORT/PROTOCOL` of the container.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct PortBinding {
+    /// Empty or a range if Docker chooses a free port.
+    pub(crate) host_port: String,
 }
 
 /// A container.
@@ -116,12 +141,15 @@ pub(crate) struct Container {
     pub(crate) name: String,
     pub(crate) state: ContainerState,
     pub(crate) config: ContainerConfig,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) host_config: HostConfig,
     pub(crate) network_settings: NetworkSettings,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerState {
+    pub(crate) status: String,
     pub(crate) running: bool,
     pub(crate) paused: bool,
     /// As in RFC 3339.
@@ -138,6 +166,7 @@ pub(crate) struct Health {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerConfig {
+    pub(crate) hostname: String,
     #[serde(deserialize_with = "or_default")]
     pub(crate) labels: BTreeMap<String, String>,
     /// As the image or its user wrote it; empty if nobody did.
@@ -163,7 +192,29 @@ pub(crate) struct ContainerNetwork {
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
     #[serde(deserialize_with = "or_default")]
-    pub(crate) aliases: Vec<String>,
+    aliases: Vec<String>,
+    /// Since Docker 25, the host name is in this list only.
+    #[serde(rename = "DNSNames", deserialize_with = "or_default")]
+    dns_names: Vec<String>,
+    /// Each is `CONTAINER:ALIAS`.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) links: Vec<String>,
+    pub(crate) gw_priority: i64,
+    #[serde(rename = "IPAddress")]
+    address_v4: String,
+    #[serde(rename = "GlobalIPv6Address")]
+    address_v6: String,
+}
+
+impl ContainerNetwork {
+    /// The names that Docker gives the container on this network. A name may appear twice.
+    pub(crate) fn names(&self) -> Vec<String> {
+        [&self.aliases[..], &self.dns_names].concat()
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+        [&self.address_v4, &self.address_v6].iter().filter_map(|text| text.parse().ok()).collect()
+    }
 }
 
 /// Something that happened to a container or a network.

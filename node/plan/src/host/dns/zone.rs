@@ -379,6 +379,13 @@ impl Zone {
         self.names.contains_key(name) || self.name_of_service(name).is_some()
     }
 
+    /// Whether a name leads to endpoints, even if only on failed nodes, and is not an alias of several services.
+    pub fn has_endpoints(&self, name: &str) -> bool {
+        let service = self.name_of_service(name);
+        let meant = self.names.get(service.as_deref().unwrap_or(name));
+        meant.is_some_and(Meant::has_endpoints) && !self.is_contested(name)
+    }
+
     /// Whether there is a service of this name, or backends of it.
     pub(super) fn has_service(&self, name: &str) -> bool {
         self.aliases.contains_key(name)

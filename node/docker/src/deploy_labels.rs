@@ -1,0 +1,155 @@
+//! Warns of netnode's labels under `deploy.labels`, where swarm users put them.
+//!
+//! Compose doesn't pass these labels to the engine, so they are read from the Compose files that a container's labels name.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::Read,
+    os::unix::fs::OpenOptionsExt,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use nix::fcntl::OFlag;
+use saphyr_parser::{Event, Parser};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use crate::{
+    names::{KNOWN_LABELS, Labels, compose_service},
+    notes::Note,
+};
+
+/// The label with the paths of a container's Compose files, separated by commas.
+const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
+/// The most files of a project, and bytes of a file, that are read.
+const MAX_FILES: usize = 8;
+const MAX_BYTES: u64 = 1 << 20;
+/// The time limit for reading them: they may be on a network file system.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The misplaced labels of each container. The files are read once for a container.
+#[derive(Debug, Default)]
+pub(crate) struct DeployLabels(Mutex<BTreeMap<String, BTreeSet<&'static str>>>);
+
+impl DeployLabels {
+    /// A note for each label that a container has under `deploy.labels` only.
+    pub(crate) async fn notes(&self, container: &str, labels: &Labels) -> Vec<Note> {
+        let Some((service, files)) = compose_service(labels).zip(labels.get(CONFIG_FILES)) else {
+            return Vec::new();
+        };
+        if !self.lock().contains_key(container) {
+            let (service, files) = (service.clone(), files.clone());
+            let reading = spawn_blocking(move || {
+                let texts = files.split(',').take(MAX_FILES).filter_map(read);
+                texts.flat_map(|text| misplaced(&text, &service)).collect()
+            });
+            let found = timeout(READ_TIMEOUT, reading).await.ok().and_then(Result::ok);
+            self.lock().insert(container.to_owned(), found.unwrap_or_default());
+        }
+        let found = self.lock().get(container).cloned().unwrap_or_default();
+        let note = |label| {
+            Note::fault(format!(
+                "the label {label} has no effect under `deploy.labels`, which only swarm reads. Move it to the `labels:` of the service"
+            ))
+        };
+        found.into_iter().filter(|label| !labels.contains_key(*label)).map(note).collect()
+    }
+
+    pub(crate) fn forget(&self, container: &str) {
+        self.lock().remove(container);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<&'static str>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The text of a regular file. The file is missing if Compose ran on another machine or in a container.
+fn read(path: &str) -> Option<String> {
+    let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
+    std::fs::metadata(path).ok().filter(|file| file.is_file() && path.starts_with('/'))?;
+    let file = File::options().read(true).custom_flags(flags.bits()).open(path).ok()?;
+    let mut bytes = Vec::new();
+    file.take(MAX_BYTES).read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// An open mapping or sequence.
+struct Collection {
+    is_mapping: bool,
+    /// The key whose value is being read.
+    key: Option<String>,
+}
+
+/// netnode's labels under `services.SERVICE.deploy.labels`, as a mapping or a list. Aliases are not followed.
+fn misplaced(text: &str, service: &str) -> BTreeSet<&'static str> {
+    let (mut open, mut found) = (Vec::<Collection>::new(), BTreeSet::new());
+    let path = ["services", service, "deploy", "labels"].map(Some);
+    for (event, _) in
+        Parser::new_from_str(text.trim_start_matches('\u{feff}')).map_while(Result::ok)
+    {
+        let scalar = match event {
+            Event::MappingStart(..) | Event::SequenceStart(..) => {
+                open.push(Collection {
+                    is_mapping: matches!(event, Event::MappingStart(..)),
+                    key: None,
+                });
+                continue;
+            }
+            Event::MappingEnd | Event::SequenceEnd => {
+                open.pop();
+                String::new()
+            }
+            Event::Scalar(text, ..) => text.into_owned(),
+            Event::Alias(_) => String::new(),
+            _ => continue,
+        };
+        let Some((innermost, outer)) = open.split_last_mut() else { continue };
+        if innermost.key.take().is_some() {
+            continue;
+        }
+        if outer.iter().map(|collection| collection.key.as_deref()).eq(path) {
+            let name = scalar.split('=').next();
+            found.extend(KNOWN_LABELS.into_iter().filter(|label| name == Some(label)));
+        }
+        innermost.key = Some(scalar).filter(|_| innermost.is_mapping);
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_are_found_in_mappings_and_lists_of_the_right_service() {
+        let file = "\u{feff}x-base: &base { restart: always }\r
+services:\r
+  web:\r
+    <<: *base\r
+    labels: { netnode.service: site }\r
+    deploy:\r
+      placement: { constraints: [a, b] }\r
+      labels:\r
+        note: netnode.volumes\r
+        netnode.publish: '80:80'\r
+  api: { deploy: { labels: [a=b, netnode.service=x, netnode.volumes] } }\r
+";
+        assert!(misplaced(file, "web").into_iter().eq(["netnode.publish"]));
+        assert!(misplaced(file, "api").into_iter().eq(["netnode.service", "netnode.volumes"]));
+        for other in [file, "", "}{", &"[".repeat(100_000), &"- ".repeat(100_000)] {
+            assert!(misplaced(other, "db").is_empty());
+        }
+    }
+
+    #[test]
+    fn only_regular_files_are_read() {
+        let folder = tempfile::tempdir().unwrap();
+        let pipe = folder.path().join("pipe");
+        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        for path in [pipe.to_str().unwrap(), "/dev/zero", "Cargo.toml", "-"] {
+            assert_eq!(read(path), None, "{path}");
+        }
+    }
+}

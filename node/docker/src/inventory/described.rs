@@ -1,0 +1,121 @@
+//! The names, networks and ports of one container, from the engine's description. This module does no I/O.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use netnode_api::services::PublishedPort;
+
+use crate::{
+    driver::key_of,
+    engine::{Container, ContainerNetwork},
+    names::{compose_service, serves},
+    ports,
+};
+
+/// Docker's default network, on which containers have no names.
+const DEFAULT_BRIDGE: &str = "bridge";
+
+/// One container. All DNS names are in lower case.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Described {
+    pub(super) name: String,
+    /// The name of its service in the cluster.
+    pub(super) service: Option<String>,
+    /// The names that resolve to the container itself when it asks for them.
+    pub(super) own_names: BTreeSet<String>,
+    /// The target container of each alias from `links:`.
+    pub(super) links: BTreeMap<String, String>,
+    /// Its networks in lookup order; none unless it runs.
+    pub(super) networks: Vec<Attachment>,
+    pub(super) ports: Vec<PublishedPort>,
+    pub(super) is_unstarted: bool,
+}
+
+/// A container on one network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Attachment {
+    pub(super) network_id: String,
+    pub(super) network_name: String,
+    /// The key of its endpoint if the network is netnode's.
+    pub(super) endpoint_key: Option<String>,
+    /// Its names if the network is Docker's own.
+    pub(super) names: BTreeSet<String>,
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+impl Described {
+    /// Describes a container. The two functions classify a network by the engine's id.
+    pub(crate) fn of(
+        container: &Container,
+        is_ours: impl Fn(&str) -> bool,
+        is_internal: impl Fn(&str) -> bool,
+    ) -> Self {
+        let (name, labels) = (container.name.trim_start_matches('/'), &container.config.labels);
+        let joined = container.network_settings.networks.iter();
+        let mut joined: Vec<_> = joined
+            .filter(|(_, on)| container.state.running && !on.endpoint_id.is_empty())
+            .collect();
+        // Docker's order if all networks were bridges: only networks that are not internal have gateways, one for each family.
+        joined.sort_by_key(|(network, on)| {
+            let gateways = if is_internal(&on.network_id) { 0 } else { on.addresses().len() };
+            (Reverse(on.gw_priority), Reverse(gateways), *network)
+        });
+        let attachment = |(network, on): &(&String, &ContainerNetwork)| {
+            let endpoint_key = is_ours(&on.network_id).then(|| key_of(&on.endpoint_id));
+            let has_names = endpoint_key.is_none() && *network != DEFAULT_BRIDGE;
+            let names = on.names().into_iter().chain([name.to_owned()]).filter(|_| has_names);
+            Attachment {
+                network_id: on.network_id.clone(),
+                network_name: network.to_ascii_lowercase(),
+                names: names.map(|name| name.to_ascii_lowercase()).collect(),
+                addresses: on.addresses(),
+                endpoint_key,
+            }
+        };
+        let links = joined.iter().flat_map(|(_, on)| &on.links).filter_map(|link| {
+            let (target, alias) = link.trim_start_matches('/').split_once(':')?;
+            Some((alias.rsplit('/').next()?.to_ascii_lowercase(), target.to_ascii_lowercase()))
+        });
+        let service = serves(name, labels).map(|serves| serves.service);
+        Self {
+            name: name.to_ascii_lowercase(),
+            own_names: own_names(container, service.is_some()),
+            links: links.collect(),
+            networks: joined.iter().map(attachment).collect(),
+            ports: docker_ports(container),
+            is_unstarted: container.state.status == "created",
+            service,
+        }
+    }
+}
+
+/// The container's name and host name, which may exist on other hosts too, and the name of its Compose service. Without a
+/// service in the cluster, that last name resolves to all containers, because they use it to find each other.
+fn own_names(container: &Container, has_service: bool) -> BTreeSet<String> {
+    let own = [container.name.trim_start_matches('/'), &container.config.hostname];
+    let mut names: BTreeSet<String> = own.map(str::to_ascii_lowercase).into();
+    names.remove("");
+    match compose_service(&container.config.labels).map(|name| name.to_ascii_lowercase()) {
+        Some(service) if has_service => names.insert(service),
+        Some(service) => names.remove(&service),
+        None => false,
+    };
+    names
+}
+
+/// The ports that Docker publishes for a container, except for those that Docker chooses.
+pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
+    let mut all = Vec::new();
+    for (port, bindings) in &container.host_config.port_bindings {
+        let (target, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+        let published = bindings.iter().flatten().filter_map(|to| to.host_port.parse().ok());
+        let both = published.filter_map(|published| Some((published, target.parse().ok()?)));
+        all.extend(
+            both.filter_map(|(published, target)| ports::single(protocol, published, target)),
+        );
+    }
+    all
+}

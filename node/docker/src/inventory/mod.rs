@@ -1,0 +1,206 @@
+//! The containers of this host's engine, shared in memory with netnode's resolver and its published ports.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `described` | the names, networks and ports of one container |
+//! | `resolve` | resolves a name in the order that Docker uses |
+
+mod described;
+mod resolve;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
+    time::Duration,
+};
+
+pub(crate) use described::{Described, docker_ports};
+use netnode_api::services::PublishedPort;
+pub use resolve::{Resolution, Resolver};
+use tokio::{sync::watch, time::timeout};
+
+/// The longest time that a starting container waits for netnode to release its ports.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The containers of the engine. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Inventory(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    index: RwLock<Index>,
+    /// Counts the changes of Docker's ports.
+    ports_version: watch::Sender<u64>,
+    /// The latest of these versions for which netnode has released ports.
+    released_version: watch::Sender<u64>,
+}
+
+/// A consistent view of the inventory.
+#[derive(Debug, Default)]
+pub struct Index {
+    containers: BTreeMap<String, Described>,
+    /// The container of each endpoint key.
+    by_endpoint: BTreeMap<String, String>,
+    /// The containers that have a name on a network of Docker's own.
+    by_name: BTreeMap<String, BTreeSet<String>>,
+    /// Docker's ports by endpoint key. The engine sends them before it can describe the container.
+    joined: BTreeMap<String, Vec<DockerPort>>,
+    is_connected: bool,
+    /// Running containers that are not described yet; `None` until the engine has listed its containers.
+    missing: Option<BTreeSet<String>>,
+}
+
+/// A port that Docker publishes for a container, with `ports:` or `-p`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DockerPort {
+    /// The port.
+    pub port: PublishedPort,
+    /// Its container, as far as that is known.
+    pub owner: PortOwner,
+}
+
+/// The container of a [`DockerPort`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PortOwner {
+    /// A container of the service with this name.
+    Service(String),
+    /// A container that has joined the cluster's network with this id.
+    Network(String),
+}
+
+impl Inventory {
+    /// Locks the inventory for reading.
+    pub fn read(&self) -> RwLockReadGuard<'_, Index> {
+        self.0.index.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A number that grows whenever [`Index::ports`] changes.
+    pub fn ports_version(&self) -> watch::Receiver<u64> {
+        self.0.ports_version.subscribe()
+    }
+
+    /// Reports that netnode no longer holds the ports that Docker needs in this version.
+    pub fn set_released(&self, version: u64) {
+        self.0.released_version.send_replace(version);
+    }
+
+    /// Replaces the description of a container; `None` removes it.
+    pub(crate) fn put(&self, id: &str, described: Option<Described>) {
+        self.change(|index| index.put(id, described));
+    }
+
+    /// Adds a container that was just created, unless a later description has arrived first.
+    pub(crate) fn add(&self, id: &str, described: Described) {
+        self.change(|index| !index.containers.contains_key(id) && index.put(id, Some(described)));
+    }
+
+    /// Records the ports of a container that joins a network, and waits until Docker can bind them.
+    pub(crate) async fn join(&self, key: &str, network: &str, ports: Vec<PublishedPort>) {
+        if ports.is_empty() {
+            return;
+        }
+        let owner = PortOwner::Network(network.to_owned());
+        self.change(|index| {
+            // If the container was described when it was created, its service is known.
+            let stopped = index.containers.values().filter(|it| it.networks.is_empty());
+            let known: Vec<_> = stopped.flat_map(|container| &container.ports).collect();
+            let unknown = ports.into_iter().filter(|port| !known.contains(&port));
+            let unknown = unknown.map(|port| DockerPort { port, owner: owner.clone() }).collect();
+            index.joined.insert(key.to_owned(), unknown).is_none()
+        });
+        let version = *self.0.ports_version.borrow();
+        let mut released = self.0.released_version.subscribe();
+        // After the timeout, Docker reports a port that is still in use.
+        let _ = timeout(RELEASE_TIMEOUT, released.wait_for(|released| *released >= version)).await;
+    }
+
+    pub(crate) fn leave(&self, key: &str) {
+        self.change(|index| index.joined.remove(key).is_some());
+    }
+
+    /// Records whether the engine's events arrive. The descriptions stay, because containers may outlive the engine.
+    pub(crate) fn set_connected(&self, is_connected: bool) {
+        self.change(|index| {
+            (index.is_connected, index.missing) = (is_connected, None);
+            false
+        });
+    }
+
+    /// Records the containers that run. Returns the containers to describe again, which include removed ones.
+    pub(crate) fn expect(&self, running: BTreeSet<String>) -> BTreeSet<String> {
+        let mut all = BTreeSet::new();
+        self.change(|index| {
+            all = running.iter().chain(index.containers.keys()).cloned().collect();
+            index.missing.get_or_insert(running);
+            false
+        });
+        all
+    }
+
+    /// Applies a change, which returns whether Docker's ports have changed.
+    fn change(&self, change: impl FnOnce(&mut Index) -> bool) {
+        if change(&mut self.0.index.write().unwrap_or_else(PoisonError::into_inner)) {
+            self.0.ports_version.send_modify(|version| *version += 1);
+        }
+    }
+}
+
+impl Index {
+    /// Whether the engine's API is available, so that a new container will be described soon.
+    pub fn is_connected(&self) -> bool {
+        self.is_connected
+    }
+
+    /// The resolver of the container that has an endpoint with one of these keys; `None` until it is described.
+    pub fn resolver<'k>(&self, mut keys: impl Iterator<Item = &'k str>) -> Option<Resolver<'_>> {
+        let container = keys.find_map(|key| self.containers.get(self.by_endpoint.get(key)?))?;
+        Some(Resolver { index: self, container })
+    }
+
+    /// The ports that Docker publishes for containers of services, also for stopped ones.
+    pub fn ports(&self) -> Vec<DockerPort> {
+        let mut all: Vec<DockerPort> = self.joined.values().flatten().cloned().collect();
+        for container in self.containers.values() {
+            let Some(owner) = container.service.clone().map(PortOwner::Service) else { continue };
+            let ports = container.ports.iter().cloned();
+            all.extend(ports.map(|port| DockerPort { port, owner: owner.clone() }));
+        }
+        all
+    }
+
+    /// The ports of containers that have never started, each with the container's name and service.
+    pub fn unstarted_ports(&self) -> impl Iterator<Item = (&str, Option<&str>, &PublishedPort)> {
+        let unstarted = self.containers.values().filter(|container| container.is_unstarted);
+        unstarted.flat_map(|Described { name, service, ports, .. }| {
+            ports.iter().map(|port| (name.as_str(), service.as_deref(), port))
+        })
+    }
+
+    /// Returns whether Docker's ports have changed.
+    fn put(&mut self, id: &str, described: Option<Described>) -> bool {
+        if let Some(missing) = &mut self.missing {
+            missing.remove(id);
+        }
+        let before = self.containers.remove(id);
+        for attachment in before.iter().flat_map(|before| &before.networks) {
+            attachment.endpoint_key.iter().for_each(|key| drop(self.by_endpoint.remove(key)));
+            for name in &attachment.names {
+                if self.by_name.get_mut(name).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
+                    self.by_name.remove(name);
+                }
+            }
+        }
+        for attachment in described.iter().flat_map(|described| &described.networks) {
+            self.by_endpoint.extend(attachment.endpoint_key.clone().zip(Some(id.to_owned())));
+            for name in &attachment.names {
+                self.by_name.entry(name.clone()).or_default().insert(id.to_owned());
+            }
+        }
+        let has_ports = |container: &Described| !container.ports.is_empty();
+        let ports_changed = before.iter().chain(&described).any(has_ports);
+        self.containers.extend(described.map(|described| (id.to_owned(), described)));
+        ports_changed
+    }
+}

@@ -1,0 +1,133 @@
+//! Lookups and ports of containers, as Docker 28 describes them.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Networks with these names are netnode's.
+const OURS: [&str; 2] = ["a_shared", "z_shared"];
+
+/// A container of the project `app` with one address on each network. `more` adds to the settings of its first network.
+fn container(service: &str, number: u8, networks: &[&str], more: &Value) -> Value {
+    let name = format!("app-{service}-{number}");
+    let mut all = serde_json::Map::new();
+    for (network, subnet) in networks.iter().zip(1..) {
+        let mut on = json!({
+            "NetworkID": network, "EndpointID": format!("{name}@{network}"), "Aliases": [service],
+            "DNSNames": [name, "Host-Name"], "IPAddress": format!("10.0.{subnet}.{number}"),
+        });
+        let more = more.as_object().filter(|_| subnet == 1).cloned().unwrap_or_default();
+        on.as_object_mut().unwrap().extend(more);
+        all.insert((*network).to_owned(), on);
+    }
+    json!({
+        "Name": format!("/{name}"), "State": { "Running": true }, "NetworkSettings": { "Networks": all },
+        "Config": { "Hostname": "Host-Name", "Labels": {
+            "com.docker.compose.project": "app", "com.docker.compose.service": service, "com.docker.compose.oneoff": "False",
+        }},
+    })
+}
+
+fn put(inventory: &Inventory, container: Value) {
+    let container: crate::engine::Container = serde_json::from_value(container).unwrap();
+    let described = Described::of(&container, |id| OURS.contains(&id), |id| id == "b_internal");
+    inventory.put(&container.name, Some(described));
+}
+
+/// The answer for the first container of the service `worker`. Every network of the cluster has every name.
+fn resolve(inventory: &Inventory, name: &str) -> String {
+    let (index, keys) = (inventory.read(), OURS.map(|on| format!("docker:app-worker-1@{on}")));
+    let resolver = index.resolver(keys.iter().map(String::as_str)).unwrap();
+    match resolver.resolve(name, |_, _| true) {
+        Resolution::Addresses(all) => format!("{all:?}"),
+        Resolution::Cluster(name) => format!("cluster {name}"),
+    }
+}
+
+#[test]
+fn networks_answer_by_priority_then_gateways_then_name() {
+    let (priority, v6) = (json!({ "GwPriority": 1 }), json!({ "GlobalIPv6Address": "fd00::1" }));
+    for (networks, more, is_own) in [
+        (["default", "z_shared"], &json!({}), true),
+        (["default", "a_shared"], &json!({}), false),
+        (["default", "a_shared"], &priority, true),
+        (["z_shared", "default"], &priority, false),
+        (["default", "a_shared"], &v6, true),
+        (["b_internal", "z_shared"], &json!({}), false),
+        (["bridge", "z_shared"], &json!({}), false),
+    ] {
+        let inventory = Inventory::default();
+        let dockers: Vec<&str> = networks.into_iter().filter(|on| !OURS.contains(on)).collect();
+        put(&inventory, container("redis", 7, &dockers, &json!({})));
+        put(&inventory, container("redis", 8, &["unrelated"], &json!({})));
+        put(&inventory, container("worker", 1, &networks, more));
+        let expected = if is_own { "[10.0.1.7]" } else { "cluster redis" };
+        assert_eq!(resolve(&inventory, "redis"), expected, "{networks:?} {more}");
+        inventory.put("/app-redis-7", None);
+        assert_eq!(resolve(&inventory, "redis"), "cluster redis");
+    }
+}
+
+#[test]
+fn a_backend_resolves_its_own_names_to_itself() {
+    let inventory = Inventory::default();
+    let mut worker = container("worker", 1, &OURS, &json!({}));
+    put(&inventory, worker.clone());
+    for name in ["worker", "app-worker-1", "host-name"] {
+        assert_eq!(resolve(&inventory, name), "[10.0.1.1]", "{name}");
+    }
+    assert_eq!(resolve(&inventory, "worker.z_shared"), "[10.0.2.1]");
+    for name in ["app_worker", "tasks.worker"] {
+        assert_eq!(resolve(&inventory, name), format!("cluster {name}"));
+    }
+    worker["Config"]["Hostname"] = "worker".into();
+    for (label, value) in [("netnode.service", ""), ("com.docker.compose.oneoff", "True")] {
+        let mut worker = worker.clone();
+        worker["Config"]["Labels"][label] = value.into();
+        put(&inventory, worker);
+        assert_eq!(resolve(&inventory, "worker"), "cluster worker", "{label}");
+    }
+}
+
+#[test]
+fn a_link_stands_for_the_service_of_its_target() {
+    let inventory = Inventory::default();
+    let links =
+        json!({ "Links": ["app-postgres-2:DB", "/app-redis-3:/app-worker-1/cache", "gone:old"] });
+    put(&inventory, container("worker", 1, &["default", "z_shared"], &links));
+    put(&inventory, container("postgres", 2, &["z_shared"], &json!({})));
+    put(&inventory, container("redis", 3, &["default"], &json!({})));
+    let answers = ["db", "cache", "old"].map(|name| resolve(&inventory, name));
+    assert_eq!(answers, ["cluster app_postgres", "[10.0.1.3]", "cluster gone"]);
+}
+
+#[test]
+fn lookups_on_dockers_networks_are_incomplete_until_all_containers_are_described() {
+    let inventory = Inventory::default();
+    let is_complete = || {
+        let key = "docker:app-worker-1@z_shared";
+        inventory.read().resolver([key].into_iter()).unwrap().is_complete()
+    };
+    put(&inventory, container("worker", 1, &["z_shared"], &json!({})));
+    assert!(is_complete());
+    put(&inventory, container("worker", 1, &["default", "z_shared"], &json!({})));
+    assert!(!is_complete());
+    assert_eq!(inventory.expect(["/app-redis-2".to_owned()].into()).len(), 2);
+    assert!(!is_complete());
+    put(&inventory, container("redis", 2, &["default"], &json!({})));
+    assert!(is_complete());
+    inventory.set_connected(false);
+    assert!(!is_complete());
+}
+
+#[test]
+fn only_fixed_ports_are_listed() {
+    let (inventory, mut web) = (Inventory::default(), container("web", 1, &[], &json!({})));
+    web["HostConfig"] = json!({ "PortBindings": {
+        "80/tcp": [{ "HostPort": "8100" }, { "HostPort": "" }, { "HostPort": "0" }], "53/udp": [{ "HostPort": "50-60" }], "9/tcp": null,
+    }});
+    put(&inventory, web);
+    let (port, owner) = ("8100:80".parse().unwrap(), PortOwner::Service("app_web".into()));
+    assert_eq!(inventory.read().ports(), [DockerPort { port, owner }]);
+    assert_eq!(*inventory.ports_version().borrow(), 1);
+}

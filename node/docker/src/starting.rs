@@ -1,0 +1,129 @@
+//! Containers whose health check has not succeeded yet. They get connections only while their service has no other ready
+//! backend: that is how they behave on Docker's own networks, and some need connections to become healthy.
+//!
+//! A backend's record has no such state, and its format is fixed by the protocol. So the task name marks a starting
+//! container, and its host sets its weight to 0 while the service has a ready backend without that mark.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use netnode_api::{
+    endpoints::{ChangeEndpoint, Endpoint},
+    rows::RowState,
+    services::Backend,
+};
+use tokio::{sync::Notify, time::sleep};
+
+use crate::{CallError, Plugin, backends::Plug, driver::ignore_unknown, health::Health};
+
+/// The prefix of the task names of starting containers.
+const STARTING: &str = "starting-";
+/// The interval between two checks of the other backends.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The starting backends of this host, by endpoint key.
+#[derive(Debug, Default)]
+pub(crate) struct Starting {
+    backends: Mutex<BTreeMap<String, Watched>>,
+    added: Notify,
+}
+
+#[derive(Clone, Debug)]
+struct Watched {
+    container: String,
+    service: String,
+    weight: u16,
+}
+
+impl Starting {
+    pub(crate) fn forget(&self, key: &str) {
+        self.lock().remove(key);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Watched>> {
+        self.backends.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Plugin {
+    /// The change that adds an endpoint to a service as a starting backend.
+    pub(crate) async fn as_starting(
+        &self,
+        endpoint: &Endpoint,
+        service: String,
+    ) -> Result<ChangeEndpoint, CallError> {
+        let task = format!("{STARTING}{}", endpoint.id.get(..12).unwrap_or_default());
+        let (task, weight) = (Some(task), Some(self.starting_weight(&service).await?));
+        Ok(ChangeEndpoint { service: Some(service), task, weight, ..ChangeEndpoint::default() })
+    }
+
+    /// Sets the weight of a starting backend, or makes it an ordinary one when it has become healthy.
+    pub(crate) async fn weigh(
+        &self,
+        container: &str,
+        plug: &Plug,
+        health: Health,
+    ) -> Result<(), CallError> {
+        let Plug { key, endpoint, .. } = plug;
+        self.starting.forget(key);
+        let backend = endpoint.backend.as_ref().filter(|it| it.task.starts_with(STARTING));
+        let change = match (backend, health) {
+            (Some(_), Health::Well) => ChangeEndpoint {
+                task: Some(endpoint.name.clone()),
+                weight: Some(1),
+                ..ChangeEndpoint::default()
+            },
+            (Some(backend), Health::Starting) => {
+                let weight = self.starting_weight(&backend.service).await?;
+                let (container, service) = (container.to_owned(), backend.service.clone());
+                self.starting.lock().insert(key.clone(), Watched { container, service, weight });
+                self.starting.added.notify_one();
+                if weight == backend.weight {
+                    return Ok(());
+                }
+                ChangeEndpoint { weight: Some(weight), ..ChangeEndpoint::default() }
+            }
+            _ => return Ok(()),
+        };
+        ignore_unknown(self.node.change_endpoint(key, &change).await.map(|_| ()))
+    }
+
+    /// Waits until starting containers need another weight, and returns them.
+    pub(crate) async fn containers_to_weigh(self: Arc<Self>) -> Vec<String> {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let watched = self.starting.lock().clone();
+            if watched.is_empty() {
+                self.starting.added.notified().await;
+            }
+            let (mut weights, mut outdated) = (BTreeMap::new(), Vec::new());
+            for (key, Watched { container, service, weight }) in watched {
+                if !weights.contains_key(&service) {
+                    weights.insert(service.clone(), self.starting_weight(&service).await.ok());
+                }
+                if weights.get(&service).is_some_and(|now| now.is_some_and(|now| now != weight)) {
+                    self.starting.forget(&key);
+                    outdated.push(container);
+                }
+            }
+            if !outdated.is_empty() {
+                return outdated;
+            }
+        }
+    }
+
+    async fn starting_weight(&self, service: &str) -> Result<u16, CallError> {
+        let backends = self.node.service(service).await?.backends.unwrap_or_default();
+        Ok(u16::from(!backends.iter().any(has_started)))
+    }
+}
+
+/// Whether a backend accepts connections and is not a starting container.
+fn has_started(backend: &Backend) -> bool {
+    let Backend { task, node_state, weight, health, state, .. } = backend;
+    let is_ready = *weight > 0 && health == "healthy" && state == "ready";
+    is_ready && *node_state != RowState::Failed && !task.starts_with(STARTING)
+}

@@ -1,0 +1,84 @@
+//! Lookups of containers that Docker's plugin has attached. Such a container may be on networks of Docker's own too.
+
+use std::net::IpAddr;
+
+use netnode_docker::{Index, KEY, Resolution, Resolver};
+use netnode_plan::{
+    host::{
+        dns::{Part, Verdict, View, Zones},
+        planner::Local,
+    },
+    records::{Family, NetworkId},
+};
+
+/// The endpoints that the plugin has attached to one sandbox.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Container(Vec<Endpoint>);
+
+#[derive(Clone, Debug)]
+struct Endpoint {
+    key: String,
+    network: NetworkId,
+    addresses: Vec<IpAddr>,
+}
+
+impl Container {
+    /// The key of an endpoint, if the plugin has attached it.
+    pub(super) fn key_of(local: &Local) -> Option<&str> {
+        local.key.as_deref().filter(|key| key.starts_with(KEY))
+    }
+
+    pub(super) fn add(&mut self, key: &str, local: &Local) {
+        let addresses = local.addresses.iter().map(ipnet::IpNet::addr).collect();
+        self.0.push(Endpoint { key: key.to_owned(), network: local.network, addresses });
+    }
+
+    /// Its resolver; `None` until the engine has described the container.
+    pub(super) fn described<'a>(&'a self, index: &'a Index) -> Option<Described<'a>> {
+        let resolver = index.resolver(self.0.iter().map(|endpoint| endpoint.key.as_str()))?;
+        Some(Described { container: self, resolver })
+    }
+
+    /// Whether the answer of Docker's resolver takes precedence while the container is not described. That is so if the name
+    /// is on a network of Docker's own, or is the name of the container's own service.
+    pub(super) fn prefers_engine(&self, view: &View<'_>, name: &str, answer: &[IpAddr]) -> bool {
+        let subnets = || view.seats.iter().flat_map(|seat| seat.subnets);
+        let is_ours = |address: &IpAddr| subnets().any(|subnet| subnet.contains(address));
+        let is_own = |address: &IpAddr| self.0.iter().any(|on| on.addresses.contains(address));
+        let is_service = |(_, part): &(String, Part)| matches!(part, Part::Service { .. });
+        !answer.iter().any(is_ours)
+            || (answer.iter().any(is_own) && view.parts(name).iter().any(is_service))
+    }
+}
+
+/// A container that the engine has described.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Described<'a> {
+    container: &'a Container,
+    pub(super) resolver: Resolver<'a>,
+}
+
+impl Described<'_> {
+    /// The position of a network in the lookup order.
+    pub(super) fn rank(&self, network: NetworkId) -> usize {
+        let endpoint = self.container.0.iter().find(|endpoint| endpoint.network == network);
+        endpoint.map_or(usize::MAX, |endpoint| self.resolver.rank(&endpoint.key))
+    }
+
+    pub(super) fn resolve<'n>(&self, zones: &Zones, name: &'n str) -> Resolution<'n> {
+        self.resolver.resolve(name, |key, name| {
+            let endpoint = self.container.0.iter().find(|endpoint| endpoint.key == key);
+            endpoint
+                .and_then(|it| zones.get(it.network))
+                .is_some_and(|zone| zone.has_endpoints(name))
+        })
+    }
+}
+
+/// Writes the addresses of one family to `out`. Their order changes with `order`.
+pub(super) fn answer(all: &[IpAddr], family: Family, order: u64, out: &mut Vec<IpAddr>) -> Verdict {
+    out.extend(all.iter().filter(|address| Family::of(**address) == family));
+    let Some(first) = order.checked_rem(out.len() as u64) else { return Verdict::NoData };
+    out.rotate_left(usize::try_from(first).unwrap_or_default());
+    Verdict::Found
+}
