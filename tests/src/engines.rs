@@ -24,6 +24,8 @@ use crate::{binaries::Binaries, cluster::Cluster, hosts::Hosts, namespaces::set_
 
 /// The image that every engine has: busybox. Its containers sleep, and serve `/www` if told to.
 pub const IMAGE: &str = "bb";
+/// The environment variable that names a folder with the programs `caddy` and `traefik`.
+pub const PROXIES: &str = "NETDB_PROXIES";
 /// The programs that engines and their hosts need.
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];

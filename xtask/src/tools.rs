@@ -5,6 +5,7 @@
 //! were skipped.
 
 pub(crate) mod debian_root;
+pub(crate) mod proxies;
 
 use std::{
     env,

@@ -154,11 +154,27 @@ impl Machine {
         });
         answers.await.flatten().with_context(|| self.log(DOCKERD))?;
         if self.docker(&["images", "--quiet", IMAGE]).await?.is_empty() {
-            let packed = self.folder.with_file_name("image.tar").display().to_string();
-            self.docker(&["import", "--change", r#"CMD ["sleep", "3600"]"#, &packed, IMAGE])
-                .await?;
+            self.import(IMAGE, &[r#"CMD ["sleep", "3600"]"#]).await?;
         }
         Ok(())
+    }
+
+    /// Creates an image with the files of [`IMAGE`] and these Dockerfile instructions.
+    pub async fn import(&self, image: &str, instructions: &[&str]) -> Result<()> {
+        let packed = self.folder.with_file_name("image.tar").display().to_string();
+        let changes = instructions.iter().flat_map(|instruction| ["--change", instruction]);
+        let words: Vec<&str> =
+            ["import"].into_iter().chain(changes).chain([&*packed, image]).collect();
+        self.docker(&words).await.map(drop)
+    }
+
+    /// Runs a shell line in the host's folder, with the engine's client first on the path; returns its output.
+    pub async fn shell(&self, line: &str) -> Result<String> {
+        let mut command = self.docker_client("sh");
+        let script = format!("PATH=/usr/bin:$PATH; cd \"$0\" && {{ {line}\n}}");
+        command.args(["-c", &script]).arg(&self.folder);
+        let ended = run(&mut command.into()).await?.succeeded()?;
+        Ok(ended.stdout.trim().to_owned())
     }
 
     /// Runs Docker's client against the engine; returns its output.

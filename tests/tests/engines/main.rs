@@ -39,6 +39,10 @@ macro_rules! on_old_and_new_docker {
 
 mod beside;
 mod cni;
+mod compose_guide;
+mod compose_names;
+mod compose_services;
+mod differential;
 mod docker;
 mod docker_compose;
 mod docker_edits;

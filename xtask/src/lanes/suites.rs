@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use netdb_tests::engines::Debian;
+use netdb_tests::engines::{Debian, PROXIES};
 
 use super::{Lane, Size, Verdict, nextest};
 use crate::{
@@ -138,6 +138,15 @@ fn engines(shell: &Shell) -> Result<Verdict> {
                     "NO DEBIAN {}, so none of its engines is tested: {why:#}",
                     debian.number()
                 );
+                test.env_remove("NETDB_SKIPS_NOTHING")
+            }
+        };
+    }
+    if shell.long() {
+        match tools::proxies::folder(shell) {
+            Ok(folder) => test.env(PROXIES, folder),
+            Err(why) => {
+                println!("NO CADDY AND TRAEFIK, so the Compose guide is not tested: {why:#}");
                 test.env_remove("NETDB_SKIPS_NOTHING")
             }
         };

@@ -1,0 +1,294 @@
+//! The same Compose files on Docker's bridge and on netnode: every container gets its answers from the same services.
+//!
+//! The files in `stacks` copy the networking of popular applications. Their images are stand-ins that answer HTTP with the
+//! id of their container. A file has one project in each YAML document, and these comments:
+//!
+//! | comment | meaning |
+//! | --- | --- |
+//! | `netnode:`, `netnode with subnet:` | the networks that get `driver: netnode` |
+//! | `external:` | a shared network, which is netnode's too |
+//! | `second host:` | the services, or the numbers of projects, that run on another host with netnode |
+//! | `ask:` | targets beside the names that Docker lists |
+//! | `docker 28 only` | older engines can't run the file |
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    net::UdpSocket,
+    path::Path,
+    thread,
+};
+
+use anyhow::{Result, ensure};
+use netdb_tests::{
+    engines::{Debian, Engines, Machine},
+    namespaces::inside,
+    wait::until,
+};
+use serde_json::{Value, json};
+
+use crate::docker::{CREATE, wait_network};
+
+/// The files of a run that is not long.
+const SAMPLE: [&str; 2] = ["paperless", "rabbitmq"];
+/// The command of all images. Containers that share a network namespace share their host name too.
+const SERVE: &str =
+    r#"CMD ["sh", "-c", "hostname > /www/index.html; exec httpd -f -h /www -p ${LISTEN:-80}"]"#;
+/// Prints `TARGET ANSWER` for each target and for each address of its name, all targets at once.
+const ASK: &str = r#"for target; do (
+  name=${target%:*}; port=${target#$name}
+  addresses=$(nslookup -type=a $name. 127.0.0.11 2>&1 | awk '/^Name/ { found = 1 } found && /^Address/ { print $2 }')
+  for to in $name $addresses; do echo "$target $(timeout 10 wget -qO- http://$to$port/ 2>/dev/null)"; done
+) & done; wait"#;
+
+/// The services that answer, by the asking service and its target.
+type Answers = BTreeMap<(String, String), BTreeSet<String>>;
+
+struct Stack {
+    name: String,
+    text: String,
+}
+
+/// A container, the host that it runs on, and its description.
+struct Running<'a>(&'a Machine, Value);
+
+#[tokio::test]
+async fn stacks_answer_as_on_dockers_bridge() {
+    compare_all(None).await;
+}
+
+#[tokio::test]
+async fn stacks_answer_as_on_dockers_bridge_with_compose_2() {
+    compare_all(Some(Debian::Forky)).await;
+}
+
+/// `$NETDB_STACK` selects one file.
+async fn compare_all(system: Option<Debian>) {
+    let Some(engines) = Engines::start_on("differential", &[system; 2]).await.unwrap() else {
+        return;
+    };
+    engines.machines.iter().for_each(deny_outside_names);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/engines/stacks");
+    let files = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
+    let mut count = 0;
+    for file in files.collect::<BTreeSet<_>>() {
+        let name = file.file_stem().unwrap().to_str().unwrap().to_owned();
+        let stack = Stack { name, text: fs::read_to_string(file).unwrap() };
+        let is_selected = match env::var("NETDB_STACK") {
+            Ok(only) => only == stack.name,
+            Err(_) => env::var_os("NETDB_LONG").is_some() || SAMPLE.contains(&stack.name.as_str()),
+        };
+        if is_selected && (system.is_some() || !stack.text.contains("# docker 28 only")) {
+            Box::pin(compare(&stack, &engines.machines)).await;
+            count += 1;
+        }
+    }
+    assert!(count > 0, "no file was selected");
+}
+
+/// Gives a host an upstream resolver that answers NXDOMAIN. Without one, each unknown name takes seconds.
+fn deny_outside_names(machine: &Machine) {
+    let socket =
+        inside(&machine.host.namespace, || UdpSocket::bind("127.0.0.53:53")).unwrap().unwrap();
+    fs::write(machine.folder().join("resolv.conf"), "nameserver 127.0.0.53\n").unwrap();
+    thread::spawn(move || {
+        let mut message = [0; 512];
+        while let Ok((length, from)) = socket.recv_from(&mut message) {
+            // The flags of a response with that code.
+            message[2..4].copy_from_slice(&[0x81, 0x83]);
+            drop(socket.send_to(&message[..length], from));
+        }
+    });
+}
+
+async fn compare(stack: &Stack, machines: &[Machine]) {
+    for machine in machines {
+        stack.import_images(machine).await.unwrap();
+    }
+    let bridge = &machines[..1];
+    stack.up(bridge, false).await.unwrap();
+    let containers = running(bridge).await.unwrap();
+    let targets = stack.targets(&containers);
+    let expected = ask(&containers, &targets).await.unwrap();
+    let answered = expected.values().filter(|by| !by.is_empty()).count();
+    assert!(answered > containers.len(), "{}: {expected:?}", stack.name);
+    stack.down(bridge).await.unwrap();
+
+    stack.up(machines, true).await.unwrap();
+    let containers = running(machines).await.unwrap();
+    let what = format!("{} answers as on Docker's bridge", stack.name);
+    let same = until(&what, async || {
+        let found = ask(&containers, &targets).await?;
+        let differing = expected.iter().filter(|(question, by)| found.get(*question) != Some(*by));
+        let describe =
+            |(question, by)| format!("{question:?}: {:?}, not {by:?}", found.get(question));
+        let differing: Vec<String> = differing.map(describe).collect();
+        ensure!(differing.is_empty(), "{}", differing.join("\n"));
+        Ok(())
+    });
+    same.await.unwrap();
+    println!("{}: {} questions, {answered} with an answer", stack.name, expected.len());
+    stack.down(machines).await.unwrap();
+}
+
+impl Stack {
+    /// The words of a comment.
+    fn words(&self, comment: &str) -> Vec<&str> {
+        let prefix = format!("# {comment}:");
+        let lines = self.text.lines().filter_map(|line| line.strip_prefix(&prefix));
+        lines.flat_map(str::split_whitespace).collect()
+    }
+
+    async fn import_images(&self, machine: &Machine) -> Result<()> {
+        if machine.docker(&["images", "--quiet", "stand-in"]).await?.is_empty() {
+            machine.import("stand-in", &[SERVE]).await?;
+        }
+        let images = self.text.split("image: ").skip(1);
+        for image in images.filter_map(|rest| rest.split([',', ' ', '\n']).next()) {
+            machine.docker(&["tag", "stand-in", image]).await?;
+        }
+        Ok(())
+    }
+
+    /// The additions to the file that move its networks to netnode.
+    fn with_netnode(&self) -> String {
+        let network = |comment, ipam| {
+            let settings = json!({ "driver": "netnode", "ipam": { "driver": ipam } });
+            self.words(comment).into_iter().map(move |name| (name, settings.clone()))
+        };
+        let all: BTreeMap<_, _> =
+            network("netnode", "null").chain(network("netnode with subnet", "netnode")).collect();
+        json!({ "version": "3.9", "networks": all }).to_string()
+    }
+
+    /// Starts all projects. Their names come after `proxy` and before `traefik`.
+    async fn up(&self, machines: &[Machine], on_netnode: bool) -> Result<()> {
+        for network in self.words("external") {
+            let create =
+                if on_netnode { [&CREATE[..], &["null"]].concat() } else { CREATE[..2].to_vec() };
+            machines[0].docker(&[&create[..], &[network]].concat()).await?;
+            for machine in machines {
+                wait_network(machine, network, true).await;
+            }
+        }
+        let (additions, moved) = (self.with_netnode(), self.words("second host"));
+        for (file, number) in self.text.split("---\n").zip(1..) {
+            let (number, project) = (format!("{number}"), format!("stack{number}"));
+            let files = if on_netnode { vec![file, &additions] } else { vec![file] };
+            let is_moved = |service: &&str| {
+                on_netnode && (moved.contains(service) || moved.contains(&&*number))
+            };
+            let (second, first): (Vec<_>, Vec<_>) = services(file).partition(is_moved);
+            for (machine, services) in
+                machines.iter().zip([first, second]).filter(|(_, it)| !it.is_empty())
+            {
+                let spread = (on_netnode && !moved.is_empty()).then_some("--no-deps");
+                let words: Vec<_> =
+                    ["up", "--detach"].into_iter().chain(spread).chain(services).collect();
+                machine.compose(&files, &[("COMPOSE_PROJECT_NAME", &project)], &words).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn down(&self, machines: &[Machine]) -> Result<()> {
+        for machine in machines {
+            let remove = "docker ps --all --quiet | xargs -r docker rm --force";
+            machine.shell(remove).await?;
+        }
+        until("no network is left", async || {
+            for machine in machines {
+                machine.docker(&["network", "prune", "--force"]).await?;
+            }
+            for machine in machines {
+                let left =
+                    machine.docker(&["network", "ls", "--quiet", "--filter=type=custom"]).await?;
+                ensure!(left.is_empty(), "{left}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Every name of every container, also in upper case and with its network.
+    fn targets(&self, containers: &[Running<'_>]) -> BTreeSet<String> {
+        let mut targets: BTreeSet<String> =
+            self.words("ask").into_iter().map(String::from).collect();
+        for Running(_, container) in containers {
+            let id = container["Id"].as_str().unwrap();
+            let own = [&container["Name"], &container["Config"]["Hostname"]];
+            for (network, on) in container["NetworkSettings"]["Networks"].as_object().unwrap() {
+                let names = on["Aliases"].as_array().into_iter().flatten().chain(own);
+                let names = names.map(|name| name.as_str().unwrap().trim_start_matches('/'));
+                for name in names.filter(|name| !id.starts_with(name) && network != "host") {
+                    targets.extend([
+                        name.to_owned(),
+                        name.to_uppercase(),
+                        format!("{name}.{network}"),
+                    ]);
+                }
+            }
+        }
+        targets
+    }
+}
+
+/// The names of the services in a file.
+fn services(file: &str) -> impl Iterator<Item = &str> {
+    let lines = file.lines().skip_while(|line| *line != "services:").skip(1);
+    let lines =
+        lines.map_while(|line| line.strip_prefix("  ")).filter(|line| !line.starts_with(' '));
+    lines.filter_map(|line| line.split(':').next())
+}
+
+/// All containers, once each of them listens.
+async fn running(machines: &[Machine]) -> Result<Vec<Running<'_>>> {
+    let mut all = Vec::new();
+    for machine in machines {
+        for id in machine.docker(&["ps", "--all", "--quiet"]).await?.lines() {
+            let listens =
+                r#"grep -q httpd /proc/1/comm && netstat -ltn | grep -q ":${LISTEN:-80} ""#;
+            until("it listens", async || machine.docker(&["exec", id, "sh", "-c", listens]).await)
+                .await?;
+            let [container]: [Value; 1] =
+                serde_json::from_str(&machine.docker(&["inspect", id]).await?)?;
+            all.push(Running(machine, container));
+        }
+    }
+    Ok(all)
+}
+
+/// Asks for all targets from every container, and for the published ports of each from its host.
+async fn ask(containers: &[Running<'_>], targets: &BTreeSet<String>) -> Result<Answers> {
+    let service = |container: &Value| {
+        let label = |name| {
+            container["Config"]["Labels"][format!("com.docker.compose.{name}")]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        };
+        format!("{}/{}", label("project"), label("service"))
+    };
+    let services_of = |hostname: &str| -> Vec<String> {
+        let found = containers.iter().filter(|Running(_, it)| it["Config"]["Hostname"] == hostname);
+        found.map(|Running(_, it)| service(it)).collect()
+    };
+    let mut answers = Answers::new();
+    for Running(machine, container) in containers {
+        let exec = ["exec", container["Id"].as_str().unwrap(), "sh", "-c", ASK, "sh"];
+        let words: Vec<&str> = exec.into_iter().chain(targets.iter().map(String::as_str)).collect();
+        let mut lines = machine.docker(&words).await?;
+        let bindings = container["HostConfig"]["PortBindings"].as_object().into_iter().flatten();
+        for port in bindings.map(|(_, to)| to[0]["HostPort"].as_str().unwrap()) {
+            let page =
+                machine.run(&["curl", "--silent", &format!("http://127.0.0.1:{port}/")]).await?;
+            lines = format!("{lines}\nhost:{port} {page}");
+        }
+        for line in lines.lines() {
+            let (target, hostname) = line.split_once(' ').unwrap_or((line, ""));
+            let by = answers.entry((service(container), target.to_owned())).or_default();
+            by.extend(services_of(hostname));
+        }
+    }
+    Ok(answers)
+}

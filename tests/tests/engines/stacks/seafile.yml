@@ -1,0 +1,13 @@
+# Seafile, whose link must win over another stack's service of the same name on the shared network.
+# external: proxy
+# second host: 2
+services:
+  seafile: { image: seafile, links: ["mariadb:db"], networks: [proxy] }
+  mariadb: { image: mariadb, networks: [proxy] }
+networks:
+  proxy: { external: true }
+---
+services:
+  db: { image: postgres, networks: [proxy] }
+networks:
+  proxy: { external: true }
