@@ -19,6 +19,7 @@
 //! | `inventory` | the containers of the engine, shared with netnode's resolver and its published ports |
 //! | `starting` | the weights of containers that are not healthy yet |
 //! | `deploy_labels` | labels that Compose does not pass on |
+//! | `vips` | virtual addresses that containers are unlikely to ask for |
 //! | `volumes` | which mounts hold data |
 //! | `backends` | containers as backends, on each of their networks |
 //! | `services` | the services that they serve |
@@ -64,6 +65,7 @@ mod starting;
 mod state;
 mod tables;
 mod usage;
+mod vips;
 mod volumes;
 
 use std::{
@@ -237,6 +239,8 @@ struct Plugin {
     settling: tokio::sync::Mutex<()>,
     /// Held while ports of a service are published.
     publishing: tokio::sync::Mutex<()>,
+    /// Held while a service is created with chosen virtual addresses.
+    choosing_vips: tokio::sync::Mutex<()>,
     /// The engine is being asked for a network that the cluster has already.
     is_following: AtomicBool,
     /// Networks of the engine or of the cluster may have changed.
@@ -262,6 +266,7 @@ impl Plugin {
             joining: Mutex::default(),
             settling: tokio::sync::Mutex::default(),
             publishing: tokio::sync::Mutex::default(),
+            choosing_vips: tokio::sync::Mutex::default(),
             is_following: AtomicBool::new(false),
             changed: Notify::new(),
             containers_changed: Notify::new(),

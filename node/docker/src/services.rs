@@ -17,7 +17,7 @@ use crate::{
     engine::is_unknown,
     names::{SERVICE, Serves},
     networks::LABEL,
-    ports,
+    ports, vips,
 };
 
 /// Tries to find a service that another node is creating.
@@ -59,7 +59,7 @@ impl Plugin {
                 }
             }
             create.network.clone_from(&endpoint.network);
-            match self.node.create_service(&create).await {
+            match self.create_service(create).await {
                 // Another node creates it just now.
                 Err(ClientError::Refused(why)) if why.code == Code::Exists && tries < TRIES => {
                     sleep(RETRY).await;
@@ -68,6 +68,27 @@ impl Plugin {
             }
             tries += 1;
         }
+    }
+
+    /// Creates a service, if possible with virtual addresses that no container will ask for.
+    async fn create_service(&self, create: CreateService) -> Result<Service, ClientError> {
+        let mut known = self.state.now().networks.into_values();
+        let wish =
+            known.find(|known| known.network.as_ref() == Some(&create.network)).map(|it| it.wish);
+        // Containers can't ask for addresses without a subnet, and a range keeps theirs apart already.
+        if let Some(wish) =
+            wish.filter(|wish| !wish.subnets.is_empty() && wish.ip_ranges.is_empty())
+        {
+            // The services of a stack start together, and each would choose the same addresses.
+            let _choosing = self.choosing_vips.lock().await;
+            let vips = vips::unlikely(&wish.subnets, &self.node.services().await?);
+            if let Ok(created) =
+                self.node.create_service(&CreateService { vips, ..create.clone() }).await
+            {
+                return Ok(created);
+            }
+        }
+        self.node.create_service(&create).await
     }
 
     /// The service of exactly this name.

@@ -1,0 +1,48 @@
+//! Chooses virtual addresses on networks where containers may ask for fixed addresses. This module does no I/O.
+//!
+//! The allocator would give a service the address after that of its first container, which the next container of a Compose
+//! file often wants. People choose the first and last addresses of a subnet and round numbers, so these are avoided.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+use netnode_api::services::Service;
+
+/// Only this many addresses at the start of a subnet are considered.
+const MAX_SIZE_BITS: u8 = 12;
+
+/// An address for each IP version of these subnets that no service has, or none if there is no such address.
+pub(crate) fn unlikely(subnets: &[String], services: &[Service]) -> Vec<String> {
+    let used: Vec<IpAddr> =
+        services.iter().flat_map(|it| &it.vips).filter_map(|vip| vip.parse().ok()).collect();
+    let subnets = || subnets.iter().filter_map(|subnet| subnet.parse::<IpNet>().ok());
+    let first = |is_v4| subnets().find(|subnet| subnet.addr().is_ipv4() == is_v4);
+    let chosen = [true, false].into_iter().filter_map(first);
+    let chosen = chosen.filter_map(|subnet| candidates(subnet).find(|vip| !used.contains(vip)));
+    chosen.map(|vip| vip.to_string()).collect()
+}
+
+/// The addresses from seven eighths of a subnet down to its middle, without multiples of five.
+fn candidates(subnet: IpNet) -> impl Iterator<Item = IpAddr> {
+    let size = 1_u32 << (subnet.max_prefix_len() - subnet.prefix_len()).min(MAX_SIZE_BITS);
+    let addresses = (size / 2..size / 8 * 7).rev().map(move |offset| match subnet.network() {
+        IpAddr::V4(first) => IpAddr::V4(Ipv4Addr::from_bits(first.to_bits() | offset)),
+        IpAddr::V6(first) => IpAddr::V6(Ipv6Addr::from_bits(first.to_bits() | u128::from(offset))),
+    });
+    addresses.filter(|address| !matches!(address, IpAddr::V4(v4) if v4.octets()[3] % 5 == 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_avoid_the_ends_of_a_subnet_and_round_numbers() {
+        let first =
+            |subnet: &str| candidates(subnet.parse().unwrap()).take(4).map(|it| it.to_string());
+        assert!(first("10.9.0.0/24").eq(["10.9.0.223", "10.9.0.222", "10.9.0.221", "10.9.0.219"]));
+        assert_eq!(first("10.9.0.0/30").count(), 0);
+        let both = ["fd00::/64", "172.20.0.0/16", "10.9.0.0/24"].map(String::from);
+        assert_eq!(unlikely(&both, &[]), ["172.20.13.254", "fd00::dff"]);
+    }
+}
