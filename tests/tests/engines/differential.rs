@@ -5,10 +5,11 @@
 //!
 //! | comment | meaning |
 //! | --- | --- |
-//! | `netnode:`, `netnode with subnet:` | the networks that get `driver: netnode` |
+//! | `netnode:` | the networks that get `driver: netnode` |
 //! | `external:` | a shared network, which is netnode's too |
 //! | `second host:` | the services, or the numbers of projects, that run on another host with netnode |
 //! | `ask:` | targets beside the names that Docker lists |
+//! | `differs:` | targets that are left out because of a documented difference |
 //! | `docker 28 only` | older engines can't run the file |
 
 use std::{
@@ -25,7 +26,7 @@ use netdb_tests::{
     namespaces::inside,
     wait::until,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::docker::{CREATE, wait_network};
 
@@ -116,6 +117,9 @@ async fn compare(stack: &Stack, machines: &[Machine]) {
 
     stack.up(machines, true).await.unwrap();
     let containers = running(machines).await.unwrap();
+    let ours = machines[0].docker(&["network", "ls", "--quiet", "--filter=driver=netnode"]).await;
+    let wanted = stack.words("netnode").len() + stack.words("external").len();
+    assert!(ours.unwrap().lines().count() >= wanted.max(1), "{} is not on netnode", stack.name);
     let what = format!("{} answers as on Docker's bridge", stack.name);
     let same = until(&what, async || {
         let found = ask(&containers, &targets).await?;
@@ -150,15 +154,24 @@ impl Stack {
         Ok(())
     }
 
-    /// The additions to the file that move its networks to netnode.
-    fn with_netnode(&self) -> String {
-        let network = |comment, ipam| {
-            let settings = json!({ "driver": "netnode", "ipam": { "driver": ipam } });
-            self.words(comment).into_iter().map(move |name| (name, settings.clone()))
-        };
-        let all: BTreeMap<_, _> =
-            network("netnode", "null").chain(network("netnode with subnet", "netnode")).collect();
-        json!({ "version": "3.9", "networks": all }).to_string()
+    /// A project after the edit that the manual asks for.
+    fn with_netnode(&self, file: &str) -> String {
+        let (services, networks) =
+            file.split_once("\nnetworks:\n").unwrap_or((file, "  default: {}\n"));
+        let mut networks = networks.to_owned();
+        for name in self.words("netnode") {
+            let start = format!("  {name}: {{");
+            let has_subnet = networks.contains(&format!("{start} ipam: {{"));
+            networks = if has_subnet {
+                networks.replace("ipam: {", "driver: netnode, ipam: { driver: netnode,")
+            } else {
+                networks.replace(
+                    &start,
+                    &format!(r#"{start} driver: netnode, ipam: {{ driver: "null" }},"#),
+                )
+            };
+        }
+        format!("{services}\nnetworks:\n{networks}")
     }
 
     /// Starts all projects. Their names come after `proxy` and before `traefik`.
@@ -171,10 +184,11 @@ impl Stack {
                 wait_network(machine, network, true).await;
             }
         }
-        let (additions, moved) = (self.with_netnode(), self.words("second host"));
+        let moved = self.words("second host");
         for (file, number) in self.text.split("---\n").zip(1..) {
             let (number, project) = (format!("{number}"), format!("stack{number}"));
-            let files = if on_netnode { vec![file, &additions] } else { vec![file] };
+            let edited = self.with_netnode(file);
+            let files = [if on_netnode { &edited } else { file }];
             let is_moved = |service: &&str| {
                 on_netnode && (moved.contains(service) || moved.contains(&&*number))
             };
@@ -229,6 +243,7 @@ impl Stack {
                 }
             }
         }
+        targets.retain(|target| !self.words("differs").contains(&target.as_str()));
         targets
     }
 }

@@ -43,11 +43,20 @@ impl Resolver<'_> {
         name: &'n str,
         has_name: impl Fn(&str, &str) -> bool,
     ) -> Resolution<'n> {
-        let link = self.container.links.get(name);
-        if link.is_none()
-            && let Some(own) = self.own(name)
-        {
-            return Resolution::Addresses(own.addresses.clone());
+        let (short, network) = self.split(name);
+        let link = self.container.links.get(short);
+        if link.is_none() && self.container.own_names.contains(short) {
+            let has_names = |on: &&Attachment| on.endpoint_key.is_some() || !on.names.is_empty();
+            if let Some(own) = network.or_else(|| self.container.networks.iter().find(has_names)) {
+                return Resolution::Addresses(own.addresses.clone());
+            }
+        }
+        if let Some(network) = network {
+            // Docker's resolver answers for its own networks.
+            let target = link.filter(|_| network.endpoint_key.is_some());
+            let target =
+                target.map(|it| format!("{}.{}", self.service_of(it), network.network_name));
+            return Resolution::Cluster(target.map_or(name.into(), Cow::Owned));
         }
         let in_docker = link.map_or(name, String::as_str);
         let in_cluster = link.map_or(Cow::Borrowed(name), |target| self.service_of(target).into());
@@ -68,18 +77,14 @@ impl Resolver<'_> {
         Resolution::Cluster(in_cluster)
     }
 
-    /// The network on which one of the container's own names resolves: the first one, or the one in `NAME.NETWORK`.
-    fn own(&self, name: &str) -> Option<&Attachment> {
-        let Described { own_names, networks, .. } = self.container;
-        let mut named =
-            networks.iter().filter(|on| on.endpoint_key.is_some() || !on.names.is_empty());
-        if own_names.contains(name) {
-            return named.next();
-        }
-        named.find(|on| {
-            let short = name.strip_suffix(&on.network_name).and_then(|rest| rest.strip_suffix('.'));
-            short.is_some_and(|short| own_names.contains(short))
-        })
+    /// Splits `NAME.NETWORK` if `NAME` is one of the container's own names or link aliases.
+    fn split<'n>(&self, name: &'n str) -> (&'n str, Option<&Attachment>) {
+        let Described { own_names, links, networks, .. } = self.container;
+        let split = networks.iter().find_map(|on| {
+            let short = name.strip_suffix(&on.network_name)?.strip_suffix('.')?;
+            (own_names.contains(short) || links.contains_key(short)).then_some((short, Some(on)))
+        });
+        split.unwrap_or((name, None))
     }
 
     /// The cluster's name for the target of a link.

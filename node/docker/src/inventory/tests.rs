@@ -99,6 +99,7 @@ fn a_link_stands_for_the_service_of_its_target() {
     put(&inventory, container("redis", 3, &["default"], &json!({})));
     let answers = ["db", "cache", "old"].map(|name| resolve(&inventory, name));
     assert_eq!(answers, ["cluster app_postgres", "[10.0.1.3]", "cluster gone"]);
+    assert_eq!(resolve(&inventory, "db.z_shared"), "cluster app_postgres.z_shared");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 # Pi-hole and Unbound with fixed addresses.
-# netnode with subnet: dns
+# netnode: dns
 # second host: unbound
 # ask: 10.99.0.2 10.99.0.3 upstream
 services:
