@@ -70,11 +70,13 @@ impl Plugin {
         looked
     }
 
-    /// Records the ports of a new container. It may join a network of Docker's own first, and bind them there.
-    pub(crate) async fn add_created(&self, id: &str) -> Result<(), CallError> {
-        let container = self.engine.container(id).await?;
-        self.inventory.add(id, self.described(&container).await?);
-        Ok(())
+    /// Records the ports of a new container.
+    pub(crate) async fn add_created(&self, id: &str) {
+        let described = async { self.described(&self.engine.container(id).await?).await }.await;
+        if let Err(error) = &described {
+            tracing::debug!(container = id, %error, "a new container can't be inspected");
+        }
+        self.inventory.add(id, described.ok());
     }
 
     async fn described(&self, container: &Container) -> Result<Described, CallError> {

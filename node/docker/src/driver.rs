@@ -14,7 +14,6 @@ use netnode_api::{
     endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
     error::Code,
     networks::CreateNetwork,
-    services::PublishedPort,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -23,8 +22,7 @@ use crate::{
     CallError, Plugin,
     engine::is_unknown,
     networks::{MACVLAN, asked_for, bare, cluster_name, wish, with_subnet},
-    ports,
-    protocol::{self, Interface, PortMapping},
+    protocol::{self, Interface},
     state::StoredNetwork,
 };
 
@@ -212,7 +210,7 @@ impl Plugin {
     }
 
     pub(crate) async fn join(self: Arc<Self>, asked: protocol::Join) -> Result<Value, CallError> {
-        let protocol::Join { network_id, endpoint_id, sandbox_key, options } = asked;
+        let protocol::Join { network_id, endpoint_id, sandbox_key } = asked;
         let key = key_of(&endpoint_id);
         let endpoint = self.node.endpoint(&key).await?;
         let is_new = self.state.change(|all| {
@@ -223,8 +221,8 @@ impl Plugin {
             self.changed.notify_one();
         }
         let known = self.state.network(&network_id);
-        let ports = options.ports.into_iter().filter_map(fixed_port).collect();
-        self.inventory.join(&key, &endpoint.network, ports).await;
+        // Docker binds the ports of the container next.
+        self.inventory.ports_released().await;
         self.hand_over(key, sandbox_key);
         if known.is_some_and(|known| known.wish.driver == MACVLAN) {
             // netnode plugs the sandbox itself, and its egress is the wire's.
@@ -277,7 +275,6 @@ impl Plugin {
         self.stop_joining(&key);
         self.notes.forget(&key);
         self.starting.forget(&key);
-        self.inventory.leave(&key);
         ignore_unknown(self.node.remove_endpoint(&key).await)
     }
 
@@ -292,17 +289,6 @@ impl Plugin {
             joining.abort();
         }
     }
-}
-
-/// The port of the host in a mapping, unless Docker chooses it.
-fn fixed_port(mapping: PortMapping) -> Option<PublishedPort> {
-    let protocol = match mapping.proto {
-        _ if mapping.host_port_end > mapping.host_port => return None,
-        6 => "tcp",
-        17 => "udp",
-        _ => return None,
-    };
-    ports::single(protocol, mapping.host_port, mapping.port)
 }
 
 /// The error for a network that the cluster has already, with other subnets than netnode chose for it.

@@ -15,7 +15,7 @@ use tokio::{
 use crate::{
     CallError, Plugin,
     driver::{KEY, ignore_unknown, key_of},
-    engine::{Event, Events, Listed},
+    engine::{Actor, Event, Events, Listed},
     follow::SERVICES,
     health::STOPPING,
     ipam::RESERVED,
@@ -128,7 +128,7 @@ impl Plugin {
                 event = events.next(), if looks.has_room() => match event {
                     Ok(event) => {
                         if (&*event.kind, &*event.action) == ("container", "create") && work.len() < MAX_TASKS {
-                            work.spawn(self.clone().created(event.actor.id.clone()));
+                            work.spawn(self.clone().created(event.actor.clone()));
                         }
                         self.handle(event, &mut looks);
                     }
@@ -151,11 +151,15 @@ impl Plugin {
     }
 
     /// This is not a look: it blocks if the container starts at once, and would delay the container's early name.
-    async fn created(self: Arc<Self>, id: String) -> Done {
-        if let Err(error) = self.add_created(&id).await {
-            tracing::debug!(container = id, %error, "a new container can't be inspected");
+    fn created(self: Arc<Self>, Actor { id, attributes }: Actor) -> impl Future<Output = Done> {
+        let name = attributes.get("name").map_or("", String::as_str);
+        if let Some(serves) = names::serves(name, &attributes) {
+            self.inventory.announce(&id, serves.service);
         }
-        Done::Finished
+        async move {
+            self.add_created(&id).await;
+            Done::Finished
+        }
     }
 
     async fn watch_starting(self: Arc<Self>) -> Done {
@@ -221,7 +225,7 @@ impl Plugin {
         };
         let has_service = |one: &Listed| names::serves(one.name(), &one.labels).is_some();
         let (running, stopped): (Vec<_>, Vec<_>) = all.into_iter().partition(Listed::runs);
-        let mut wanted = self.inventory.expect(running.into_iter().map(|one| one.id).collect());
+        let mut wanted = self.inventory.expect(&running.into_iter().map(|one| one.id).collect());
         wanted.extend(stopped.into_iter().filter(has_service).map(|one| one.id));
         Done::Wanted(wanted.into_iter().map(|id| (id, News::default())).collect())
     }

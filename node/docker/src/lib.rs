@@ -90,7 +90,7 @@ pub use differences::{Difference, differences};
 pub use driver::KEY;
 use engine::{Engine, EngineError};
 pub use events::FORGOTTEN_AFTER;
-pub use inventory::{DockerPort, Index, Inventory, PortOwner, Resolution, Resolver};
+pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use notes::{Note, Notes};
 use protocol::{failed, read};
 use socket::PluginSocket;
@@ -99,6 +99,8 @@ pub use usage::{USAGE, Usages, listed_as};
 
 /// Pause before the socket is tried again.
 const BIND_RETRY: Duration = Duration::from_secs(10);
+/// The file with the inventory, beside the state.
+const DESCRIPTIONS: &str = "docker-containers.json";
 /// What the engine calls a plugin whose socket has no name.
 const DEFAULT_DRIVER: &str = "netnode";
 
@@ -133,6 +135,8 @@ impl Config {
 pub async fn run(config: Config) -> Infallible {
     let socket = bound(&config.plugin).await;
     let plugin = Arc::new(Plugin::new(&config));
+    let descriptions = config.state.with_file_name(DESCRIPTIONS);
+    config.inventory.load(&descriptions);
     let called = plugin.clone();
     let answer = move |method: String, body: Bytes| {
         let plugin = called.clone();
@@ -141,7 +145,8 @@ pub async fn run(config: Config) -> Infallible {
     tokio::join!(
         socket.serve(answer),
         plugin.clone().follow_networks(),
-        plugin.follow_containers()
+        plugin.follow_containers(),
+        config.inventory.keep_saved(&descriptions)
     );
     std::future::pending().await
 }

@@ -60,8 +60,8 @@ pub(crate) fn published_twice(label: &str, by_docker: &[PublishedPort]) -> Optio
     let (of_label, _) = parse(label);
     let twice = by_docker.iter().find(|port| of_label.iter().any(|other| other.overlaps(port)))?;
     Some(Note::warning(format!(
-        "port {} is in both `ports:` and the label {PUBLISH}. On this host it reaches this container only, whatever its \
-         health. Remove it from `ports:`",
+        "port {} is in both `ports:` and the label {PUBLISH}. On this host only `ports:` applies, so connections are \
+         not balanced. Remove the port from `ports:`",
         twice.published
     )))
 }

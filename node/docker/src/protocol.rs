@@ -79,27 +79,6 @@ pub(crate) struct Join {
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
     pub(crate) sandbox_key: String,
-    #[serde(default, deserialize_with = "or_default")]
-    pub(crate) options: JoinOptions,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct JoinOptions {
-    /// The ports that Docker is about to publish for the container.
-    #[serde(rename = "com.docker.network.portmap", deserialize_with = "or_default")]
-    pub(crate) ports: Vec<PortMapping>,
-}
-
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct PortMapping {
-    /// The IP protocol number.
-    pub(crate) proto: u8,
-    pub(crate) port: u16,
-    /// Docker chooses a free port if this is 0, or if `host_port_end` is higher.
-    pub(crate) host_port: u16,
-    pub(crate) host_port_end: u16,
 }
 
 /// `Leave` and `DeleteEndpoint`.

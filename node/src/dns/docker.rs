@@ -39,15 +39,17 @@ impl Container {
         Some(Described { container: self, resolver })
     }
 
-    /// Whether the answer of Docker's resolver takes precedence while the container is not described. That is so if the name
-    /// is on a network of Docker's own, or is the name of the container's own service.
+    /// Whether the answer of Docker's resolver takes precedence while the container is not described. That is so if it is from
+    /// another network than ours, because Docker knows the order, or if the name is that of the container's own service.
     pub(super) fn prefers_engine(&self, view: &View<'_>, name: &str, answer: &[IpAddr]) -> bool {
-        let subnets = || view.seats.iter().flat_map(|seat| seat.subnets);
-        let is_ours = |address: &IpAddr| subnets().any(|subnet| subnet.contains(address));
+        let parts = view.parts(name);
+        let answering =
+            view.seats.iter().filter(|seat| parts.iter().any(|(on, _)| on == seat.network));
+        let mut subnets = answering.flat_map(|seat| seat.subnets);
         let is_own = |address: &IpAddr| self.0.iter().any(|on| on.addresses.contains(address));
-        let is_service = |(_, part): &(String, Part)| matches!(part, Part::Service { .. });
-        !answer.iter().any(is_ours)
-            || (answer.iter().any(is_own) && view.parts(name).iter().any(is_service))
+        !subnets.any(|subnet| answer.iter().any(|address| subnet.contains(address)))
+            || (answer.iter().any(is_own)
+                && parts.iter().any(|(_, part)| matches!(part, Part::Service { .. })))
     }
 }
 
@@ -81,4 +83,36 @@ pub(super) fn answer(all: &[IpAddr], family: Family, order: u64, out: &mut Vec<I
     let Some(first) = order.checked_rem(out.len() as u64) else { return Verdict::NoData };
     out.rotate_left(usize::try_from(first).unwrap_or_default());
     Verdict::Found
+}
+
+#[cfg(test)]
+mod tests {
+    use netdb::Name;
+    use netnode_plan::{
+        host::dns::{Seat, Zone},
+        records::{ServiceId, ServiceMode, ServiceRecord},
+    };
+
+    use super::*;
+
+    #[test]
+    fn docker_decides_between_networks_until_the_container_is_described() {
+        let (network, mut zone) = (NetworkId([1; 16]), Zone::default());
+        let record = ServiceRecord::new(Name::new("redis").unwrap(), network, ServiceMode::Vip);
+        zone.put_service(ServiceId([1; 16]), Some(&record));
+        let subnets = ["10.1.0.0/24", "10.2.0.0/24"].map(|subnet| [subnet.parse().unwrap()]);
+        let seat = |network, subnets| Seat { network, subnets, zone: &zone, synced: true };
+        let seats = [seat("shared", &subnets[0]), seat("stack", &subnets[1])];
+        let addresses = vec!["10.1.0.9".parse().unwrap()];
+        let container = Container(vec![Endpoint { key: String::new(), network, addresses }]);
+        let prefers = |address: &str| {
+            let view = View { seats: &seats, domain: "netnode.internal" };
+            container.prefers_engine(&view, "redis", &[address.parse().unwrap()])
+        };
+        assert!(
+            !prefers("10.1.0.2"),
+            "a backend of the service must not replace its virtual address"
+        );
+        assert!(prefers("10.1.0.9") && prefers("10.2.0.2") && prefers("172.18.0.2"));
+    }
 }

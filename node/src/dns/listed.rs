@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
     sync::{
         Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -169,6 +169,8 @@ pub(super) struct Sandbox {
     began: Instant,
     /// The order of the next answer.
     order: AtomicU64,
+    /// Answers no longer depend on whether the engine is available. This saves each query two locks.
+    is_final: AtomicBool,
 }
 
 /// The names that one sandbox can resolve at one moment.
@@ -199,7 +201,16 @@ impl Sandbox {
         let (listed, settings) = (Arc::clone(listed), Arc::clone(settings));
         let networks = RwLock::new(networks.into_iter().map(|id| (id, false)).collect());
         let (searches, began) = (Mutex::default(), Instant::now());
-        Self { listed, settings, path, networks, searches, began, order: AtomicU64::new(order) }
+        Self {
+            listed,
+            settings,
+            path,
+            networks,
+            searches,
+            began,
+            order: AtomicU64::new(order),
+            is_final: AtomicBool::new(false),
+        }
     }
 
     /// From now on it is on these networks.
@@ -296,11 +307,17 @@ impl Names for Sandbox {
     }
 
     fn certainty(&self) -> Certainty {
+        if self.is_final.load(Ordering::Relaxed) {
+            return Certainty::Final;
+        }
         let known = self.listed.read();
         let Some(container) = known.containers.get(&self.path) else { return Certainty::Final };
         let index = self.listed.inventory.read();
         match container.described(&index) {
-            Some(described) if described.resolver.is_complete() => Certainty::Final,
+            Some(Described { resolver, .. }) if resolver.is_complete() => {
+                self.is_final.store(!resolver.sees_dockers_names(), Ordering::Relaxed);
+                Certainty::Final
+            }
             _ if index.is_connected() && self.began.elapsed() < DESCRIBED_WITHIN => {
                 Certainty::Pending
             }

@@ -43,7 +43,6 @@ use netnode_plan::{
     host::{
         lb::Explained,
         planner::{Busy, ETHERNET_MTU, Host, Locals, OwnRow},
-        publish::Published,
         tunnels::Tunnels,
     },
     records::ServiceId,
@@ -53,7 +52,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub(crate) use edits::{AddError, Edit, Removed, Stored};
 use entrances::EntranceStore;
 use path_tests::PathTests;
-use ports::{HeldPorts, Ports};
+use ports::{DockerPorts, HeldPorts, Ports};
 use program_ports::ProgramPorts;
 pub(crate) use programs::Programs;
 use protection::Protection;
@@ -83,7 +82,7 @@ pub(crate) enum Command {
     /// The rows of this host that differ from what it has.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Docker publishes these ports of services on this host, so they must not be held.
-    DockerPorts { ports: BTreeSet<Published>, released: oneshot::Sender<()> },
+    DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
     /// From now on the kernel is changed.
     Begin,
     /// The host is like this.
@@ -152,7 +151,13 @@ pub(crate) async fn start(
         protection: Protection::start(db).await?,
         programs: programs.subscribe(),
         paths: PathTests::start(db, settings, sandboxes).await?,
-        ports: Ports { held: ports.clone(), busy: Busy::new(), of_programs, entrances },
+        ports: Ports {
+            held: ports.clone(),
+            busy: Busy::new(),
+            of_programs,
+            possibly_dockers: BTreeSet::new(),
+            entrances,
+        },
         logged: Logged::default(),
     };
     tokio::spawn(planning.run());

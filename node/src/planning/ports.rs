@@ -117,7 +117,18 @@ pub(super) struct Ports {
     /// Ports that can't be had at the moment.
     pub(super) busy: Busy,
     pub(super) of_programs: ProgramPorts,
+    /// See [`DockerPorts::possible`].
+    pub(super) possibly_dockers: BTreeSet<Published>,
     pub(super) entrances: EntranceStore,
+}
+
+/// The ports of services that are left to Docker on this host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DockerPorts {
+    /// Docker publishes them for a container of their service.
+    pub(crate) published: BTreeSet<Published>,
+    /// Their service has a new container whose ports are not known yet.
+    pub(crate) possible: BTreeSet<Published>,
 }
 
 impl Planning {
@@ -145,8 +156,11 @@ impl Planning {
     }
 
     /// Treats these ports as those of a program, for as long as Docker publishes them.
-    pub(super) fn leave_to_docker(&mut self, ports: BTreeSet<Published>) {
-        self.ports.of_programs.set_dockers(ports);
+    pub(super) fn leave_to_docker(&mut self, DockerPorts { published, possible }: DockerPorts) {
+        // Docker may be about to bind them, and saving takes a while.
+        self.ports.held.release(published.iter().chain(&possible));
+        self.ports.possibly_dockers = possible;
+        self.ports.of_programs.set_dockers(published);
         let (busy, services) = (self.try_ports(), self.tables.services.borrow().clone());
         self.ports.of_programs.update(&busy, &services);
         self.hold_ports(true);
@@ -162,8 +176,8 @@ impl Planning {
         {
             // Nobody else gets to those on the link of the mesh.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
-            let left: BTreeSet<_> =
-                self.ports.of_programs.all().iter().map(|port| number(&port.front)).collect();
+            let left = self.ports.of_programs.all().iter().chain(&self.ports.possibly_dockers);
+            let left: BTreeSet<_> = left.map(|port| number(&port.front)).collect();
             self.ports.held.settle(open.filter(|(front, _)| !left.contains(&number(front))));
         }
     }

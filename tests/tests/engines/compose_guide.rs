@@ -37,15 +37,15 @@ async fn the_guide_works_with_compose_2() {
     import_images(a, b, &proxies).await.unwrap();
     let mut updates = 0;
     for block in GUIDE.split("```").skip(1).step_by(2) {
-        let (language, text) = block.split_once('\n').unwrap();
+        let (language, content) = block.split_once('\n').unwrap();
         if language != "console" {
-            let name = text.lines().next().unwrap().strip_prefix("# ").unwrap();
+            let name = content.lines().next().unwrap().strip_prefix("# ").unwrap();
             for machine in [a, b] {
-                fs::write(machine.folder().join(name), text).unwrap();
+                fs::write(machine.folder().join(name), content).unwrap();
             }
-        } else if text.contains("VERSION=") {
+        } else if content.contains("VERSION=") {
             let update = async {
-                follow([a, b], text).await;
+                follow([a, b], content).await;
                 fs::write(a.folder().join("stop"), "").unwrap();
             };
             let (statuses, ()) = tokio::join!(a.shell(LOAD), update);
@@ -57,7 +57,7 @@ async fn the_guide_works_with_compose_2() {
             println!("{all} requests during the update, none lost");
             updates += 1;
         } else {
-            follow([a, b], text).await;
+            follow([a, b], content).await;
         }
     }
     assert_eq!(updates, 2);

@@ -1,5 +1,7 @@
 //! Compose services on two hosts: starting containers, volumes, ports and labels.
 
+use std::fs;
+
 use anyhow::ensure;
 use netdb_tests::{engines::Engines, node::Node, wait::until};
 use netnode_api::doctor::Cause;
@@ -50,11 +52,13 @@ async fn starting_containers_volumes_and_ports_behave_as_documented(engines: Eng
 
     // A container of another service can't take the port.
     until("netnode holds the port again", async || {
-        b.shell("docker rm -f other; docker create --name other --net net -p 8100:80 bb && ! docker start other")
-            .await
+        let left = fs::read_to_string(n2.state_dir().join("program-ports.json"))?;
+        ensure!(!left.contains("8100"), "{left}");
+        Ok(())
     })
     .await
     .unwrap();
+    b.container("other", &["--network=net", "--publish=8100:80"], &[]).await.unwrap_err();
     let warning = "container other can't publish port 8100, because service shop_web";
     until("doctor names the port", async || {
         let all = findings(n2, Cause::Container).await.concat();

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tokio::{net::UnixStream, time::timeout};
 
 pub(crate) use objects::{
-    Container, ContainerNetwork, EngineNetwork, Event, Ipam, IpamConfig, Listed, Mount, Spec,
+    Actor, Container, ContainerNetwork, EngineNetwork, Event, Ipam, IpamConfig, Listed, Mount, Spec,
 };
 
 /// How long an answer may take: the engine inspects a container only once it has started.

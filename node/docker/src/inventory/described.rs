@@ -7,6 +7,7 @@ use std::{
 };
 
 use netnode_api::services::PublishedPort;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     driver::key_of,
@@ -19,7 +20,7 @@ use crate::{
 const DEFAULT_BRIDGE: &str = "bridge";
 
 /// One container. All DNS names are in lower case.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Described {
     pub(super) name: String,
     /// The name of its service in the cluster.
@@ -35,7 +36,7 @@ pub(crate) struct Described {
 }
 
 /// A container on one network.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Attachment {
     pub(super) network_id: String,
     pub(super) network_name: String,

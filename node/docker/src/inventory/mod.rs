@@ -3,9 +3,11 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `described` | the names, networks and ports of one container |
+//! | `file` | keeps the descriptions over a restart of netnode |
 //! | `resolve` | resolves a name in the order that Docker uses |
 
 mod described;
+mod file;
 mod resolve;
 #[cfg(test)]
 mod tests;
@@ -19,7 +21,10 @@ use std::{
 pub(crate) use described::{Described, docker_ports};
 use netnode_api::services::PublishedPort;
 pub use resolve::{Resolution, Resolver};
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
 /// The longest time that a starting container waits for netnode to release its ports.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,6 +36,8 @@ pub struct Inventory(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     index: RwLock<Index>,
+    /// The descriptions have changed since they were saved.
+    unsaved: Notify,
     /// Counts the changes of Docker's ports.
     ports_version: watch::Sender<u64>,
     /// The latest of these versions for which netnode has released ports.
@@ -45,29 +52,20 @@ pub struct Index {
     by_endpoint: BTreeMap<String, String>,
     /// The containers that have a name on a network of Docker's own.
     by_name: BTreeMap<String, BTreeSet<String>>,
-    /// Docker's ports by endpoint key. The engine sends them before it can describe the container.
-    joined: BTreeMap<String, Vec<DockerPort>>,
+    /// The services of new containers that are not described yet. The engine blocks that request while a container starts.
+    created: BTreeMap<String, String>,
     is_connected: bool,
-    /// Running containers that are not described yet; `None` until the engine has listed its containers.
+    /// Containers that were not described since the engine connected; `None` until the engine has listed its containers.
     missing: Option<BTreeSet<String>>,
 }
 
 /// A port that Docker publishes for a container, with `ports:` or `-p`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DockerPort {
-    /// The port.
-    pub port: PublishedPort,
-    /// Its container, as far as that is known.
-    pub owner: PortOwner,
-}
-
-/// The container of a [`DockerPort`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PortOwner {
-    /// A container of the service with this name.
-    Service(String),
-    /// A container that has joined the cluster's network with this id.
-    Network(String),
+    /// The name of the container's service.
+    pub service: String,
+    /// The port; `None` for a new container that may publish any port.
+    pub port: Option<PublishedPort>,
 }
 
 impl Inventory {
@@ -91,49 +89,41 @@ impl Inventory {
         self.change(|index| index.put(id, described));
     }
 
-    /// Adds a container that was just created, unless a later description has arrived first.
-    pub(crate) fn add(&self, id: &str, described: Described) {
-        self.change(|index| !index.containers.contains_key(id) && index.put(id, Some(described)));
+    /// Records that the engine has created a container of a service.
+    pub(crate) fn announce(&self, id: &str, service: String) {
+        self.change(|index| index.created.insert(id.to_owned(), service).is_none());
     }
 
-    /// Records the ports of a container that joins a network, and waits until Docker can bind them.
-    pub(crate) async fn join(&self, key: &str, network: &str, ports: Vec<PublishedPort>) {
-        if ports.is_empty() {
-            return;
-        }
-        let owner = PortOwner::Network(network.to_owned());
+    /// Adds the description of a new container, if there is one and no later description has arrived first.
+    pub(crate) fn add(&self, id: &str, described: Option<Described>) {
         self.change(|index| {
-            // If the container was described when it was created, its service is known.
-            let stopped = index.containers.values().filter(|it| it.networks.is_empty());
-            let known: Vec<_> = stopped.flat_map(|container| &container.ports).collect();
-            let unknown = ports.into_iter().filter(|port| !known.contains(&port));
-            let unknown = unknown.map(|port| DockerPort { port, owner: owner.clone() }).collect();
-            index.joined.insert(key.to_owned(), unknown).is_none()
+            let was_announced = index.created.remove(id).is_some();
+            (!index.containers.contains_key(id) && index.put(id, described)) || was_announced
         });
+    }
+
+    /// Waits until netnode has released the ports that Docker may need.
+    pub(crate) async fn ports_released(&self) {
         let version = *self.0.ports_version.borrow();
         let mut released = self.0.released_version.subscribe();
         // After the timeout, Docker reports a port that is still in use.
         let _ = timeout(RELEASE_TIMEOUT, released.wait_for(|released| *released >= version)).await;
     }
 
-    pub(crate) fn leave(&self, key: &str) {
-        self.change(|index| index.joined.remove(key).is_some());
-    }
-
     /// Records whether the engine's events arrive. The descriptions stay, because containers may outlive the engine.
     pub(crate) fn set_connected(&self, is_connected: bool) {
         self.change(|index| {
             (index.is_connected, index.missing) = (is_connected, None);
-            false
+            !std::mem::take(&mut index.created).is_empty()
         });
     }
 
     /// Records the containers that run. Returns the containers to describe again, which include removed ones.
-    pub(crate) fn expect(&self, running: BTreeSet<String>) -> BTreeSet<String> {
+    pub(crate) fn expect(&self, running: &BTreeSet<String>) -> BTreeSet<String> {
         let mut all = BTreeSet::new();
         self.change(|index| {
             all = running.iter().chain(index.containers.keys()).cloned().collect();
-            index.missing.get_or_insert(running);
+            index.missing.get_or_insert_with(|| all.clone());
             false
         });
         all
@@ -144,6 +134,7 @@ impl Inventory {
         if change(&mut self.0.index.write().unwrap_or_else(PoisonError::into_inner)) {
             self.0.ports_version.send_modify(|version| *version += 1);
         }
+        self.0.unsaved.notify_one();
     }
 }
 
@@ -161,13 +152,16 @@ impl Index {
 
     /// The ports that Docker publishes for containers of services, also for stopped ones.
     pub fn ports(&self) -> Vec<DockerPort> {
-        let mut all: Vec<DockerPort> = self.joined.values().flatten().cloned().collect();
-        for container in self.containers.values() {
-            let Some(owner) = container.service.clone().map(PortOwner::Service) else { continue };
-            let ports = container.ports.iter().cloned();
-            all.extend(ports.map(|port| DockerPort { port, owner: owner.clone() }));
-        }
-        all
+        let any = self
+            .created
+            .values()
+            .map(|service| DockerPort { service: service.clone(), port: None });
+        let known = self.containers.values().flat_map(|Described { service, ports, .. }| {
+            ports.iter().filter_map(|port| {
+                Some(DockerPort { service: service.clone()?, port: Some(port.clone()) })
+            })
+        });
+        any.chain(known).collect()
     }
 
     /// The ports of containers that have never started, each with the container's name and service.

@@ -27,8 +27,12 @@ pub enum Resolution<'a> {
 impl Resolver<'_> {
     /// Whether all containers that this one can see are described.
     pub fn is_complete(&self) -> bool {
-        self.index.missing.as_ref().is_some_and(BTreeSet::is_empty)
-            || self.container.networks.iter().all(|on| on.names.is_empty())
+        self.index.missing.as_ref().is_some_and(BTreeSet::is_empty) || !self.sees_dockers_names()
+    }
+
+    /// Whether the container is on a network of Docker's own that has names.
+    pub fn sees_dockers_names(&self) -> bool {
+        self.container.networks.iter().any(|on| !on.names.is_empty())
     }
 
     /// The position of an endpoint's network in the lookup order. An unknown endpoint comes last.
@@ -55,11 +59,12 @@ impl Resolver<'_> {
             // Docker's resolver answers for its own networks.
             let target = link.filter(|_| network.endpoint_key.is_some());
             let target =
-                target.map(|it| format!("{}.{}", self.service_of(it), network.network_name));
+                target.map(|it| format!("{}.{}", self.in_cluster(short, it), network.network_name));
             return Resolution::Cluster(target.map_or(name.into(), Cow::Owned));
         }
         let in_docker = link.map_or(name, String::as_str);
-        let in_cluster = link.map_or(Cow::Borrowed(name), |target| self.service_of(target).into());
+        let in_cluster =
+            link.map_or(Cow::Borrowed(name), |target| self.in_cluster(name, target).into());
         let holders = self.index.by_name.get(in_docker).into_iter().flatten();
         let holders: Vec<_> = holders.filter_map(|id| self.index.containers.get(id)).collect();
         for on in self.container.networks.iter().filter(|_| !holders.is_empty()) {
@@ -88,7 +93,11 @@ impl Resolver<'_> {
     }
 
     /// The cluster's name for the target of a link.
-    fn service_of(&self, target: &str) -> String {
+    fn in_cluster(&self, alias: &str, target: &str) -> String {
+        // Compose adds aliases for each replica, such as `web-1` and `shop-web-1`.
+        if target.ends_with(alias) && alias.ends_with(|last: char| last.is_ascii_digit()) {
+            return target.to_owned();
+        }
         let found = self.index.containers.values().find(|container| container.name == target);
         found.and_then(|found| found.service.as_deref()).unwrap_or(target).to_ascii_lowercase()
     }

@@ -92,13 +92,13 @@ fn a_backend_resolves_its_own_names_to_itself() {
 #[test]
 fn a_link_stands_for_the_service_of_its_target() {
     let inventory = Inventory::default();
-    let links =
-        json!({ "Links": ["app-postgres-2:DB", "/app-redis-3:/app-worker-1/cache", "gone:old"] });
+    let links = json!({ "Links": ["app-postgres-2:DB", "/app-redis-3:/app-worker-1/cache", "gone:old", "app-postgres-2:postgres-2"] });
     put(&inventory, container("worker", 1, &["default", "z_shared"], &links));
     put(&inventory, container("postgres", 2, &["z_shared"], &json!({})));
     put(&inventory, container("redis", 3, &["default"], &json!({})));
     let answers = ["db", "cache", "old"].map(|name| resolve(&inventory, name));
     assert_eq!(answers, ["cluster app_postgres", "[10.0.1.3]", "cluster gone"]);
+    assert_eq!(resolve(&inventory, "postgres-2"), "cluster app-postgres-2");
     assert_eq!(resolve(&inventory, "db.z_shared"), "cluster app_postgres.z_shared");
 }
 
@@ -113,22 +113,46 @@ fn lookups_on_dockers_networks_are_incomplete_until_all_containers_are_described
     assert!(is_complete());
     put(&inventory, container("worker", 1, &["default", "z_shared"], &json!({})));
     assert!(!is_complete());
-    assert_eq!(inventory.expect(["/app-redis-2".to_owned()].into()).len(), 2);
+    assert_eq!(inventory.expect(&["/app-redis-2".to_owned()].into()).len(), 2);
     assert!(!is_complete());
     put(&inventory, container("redis", 2, &["default"], &json!({})));
+    put(&inventory, container("worker", 1, &["default", "z_shared"], &json!({})));
     assert!(is_complete());
     inventory.set_connected(false);
     assert!(!is_complete());
 }
 
 #[test]
-fn only_fixed_ports_are_listed() {
+fn a_new_container_may_need_any_port_until_its_fixed_ports_are_known() {
     let (inventory, mut web) = (Inventory::default(), container("web", 1, &[], &json!({})));
     web["HostConfig"] = json!({ "PortBindings": {
         "80/tcp": [{ "HostPort": "8100" }, { "HostPort": "" }, { "HostPort": "0" }], "53/udp": [{ "HostPort": "50-60" }], "9/tcp": null,
     }});
+    let of_web = |port| [DockerPort { service: "app_web".into(), port }];
+    inventory.announce("/app-web-1", "app_web".into());
+    assert_eq!(inventory.read().ports(), of_web(None));
     put(&inventory, web);
-    let (port, owner) = ("8100:80".parse().unwrap(), PortOwner::Service("app_web".into()));
-    assert_eq!(inventory.read().ports(), [DockerPort { port, owner }]);
-    assert_eq!(*inventory.ports_version().borrow(), 1);
+    inventory.add("/app-web-1", None);
+    assert_eq!(inventory.read().ports(), of_web("8100:80".parse().ok()));
+    assert_eq!(*inventory.ports_version().borrow(), 3);
+}
+
+#[tokio::test]
+async fn descriptions_outlive_netnode() {
+    let folder = tempfile::tempdir().unwrap();
+    let (path, before, after) =
+        (folder.path().join("cache.json"), Inventory::default(), Inventory::default());
+    put(&before, container("worker", 1, &["default", "z_shared"], &json!({})));
+    put(&before, container("redis", 7, &["default"], &json!({})));
+    let saved = async {
+        while !path.exists() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        () = before.keep_saved(&path) => {}
+        () = saved => {}
+    }
+    after.load(&path);
+    assert_eq!(resolve(&after, "redis"), "[10.0.1.7]");
 }
