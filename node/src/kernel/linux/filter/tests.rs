@@ -85,7 +85,7 @@ fn is_read_as_written(layer: Layer, table: Table) {
         let messages = encode::edit(layer, &Edit::SetRules(name.clone(), chain.rules.clone()));
         let read = messages
             .iter()
-            .skip(1)
+            .filter(|message| message.kind & 0xff == super::numbers::NEWRULE)
             .filter_map(|message| body(&message.body).and_then(decode::rule));
         let written: Vec<_> = chain.rules.into_iter().map(|rule| (name.clone(), rule)).collect();
         assert_eq!(read.collect::<Vec<_>>(), written);
