@@ -3,18 +3,22 @@
 pub(crate) mod back;
 mod cut_off;
 pub(crate) mod endpoints;
-mod firewall;
+pub(crate) mod firewall;
+pub(crate) mod founder;
 mod host;
 mod identity;
 pub(crate) mod keys;
+pub(crate) mod listeners;
 pub(crate) mod networks;
 pub(crate) mod passive;
 mod ports;
 pub(crate) mod reach;
 pub(crate) mod refused;
 pub(crate) mod remote;
+pub(crate) mod resolvers;
 pub(crate) mod roster;
 mod routing;
+pub(crate) mod services;
 pub(crate) mod wireguard;
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
@@ -30,92 +34,83 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{duplicates, endpoints::Endpoints, networks::Networks, wireguard::WireGuard};
+use crate::{
+    duplicates, endpoints::Endpoints, kernel::Freshness, networks::Networks, wireguard::WireGuard,
+};
 
 /// After a start, the other hosts have their tunnels by then.
 const AFTER_START: Duration = Duration::from_secs(15);
 
-/// Examines this host, in some seconds. `of_containers` is what was found out about endpoints and their engines.
+/// Examines this host, in some seconds. `further` is what was found out about containers and services.
 pub(crate) async fn examine(
     db: &NetDb,
-    (networks, endpoints, wireguard): (&Networks, &Endpoints, &WireGuard),
-    of_containers: impl Future<Output = Vec<Finding>>,
+    parts: (&Networks, &Endpoints, &WireGuard),
+    further: impl Future<Output = Vec<Finding>>,
 ) -> Result<Diagnosis, Stopped> {
-    let members = db.members().await?;
-    let (tested, others, of_containers) = tokio::join!(
-        endpoints.test_paths(),
-        look_around(db, (networks, endpoints, wireguard), &members),
-        of_containers
+    let (members, (_, endpoints, _)) = (db.members().await?, parts);
+    let (paths, reached, further) = tokio::join!(
+        endpoints.test_paths(BTreeSet::new()),
+        test_members(db, endpoints, &members),
+        further
     );
-    let ((paths, advice), (others, down)) = (tested?, others?);
-    let mut findings: Vec<Finding> = advice.iter().map(of_advice).collect();
-    let here = findings.iter().filter(|finding| finding.is_safe);
-    let named: String = here.filter_map(|finding| finding.command.clone()).collect();
-    // A test of the tunnels has named that rule already.
-    let is_new = |finding: &Finding| {
-        !finding.is_safe || finding.command.as_ref().is_none_or(|it| !named.contains(it))
-    };
-    findings.extend(others.into_iter().filter(is_new).chain(of_containers));
-    if findings.iter().any(|finding| finding.is_fault && finding.cause == Cause::Conntrack) {
-        // A host with a full table drops packets of every kind.
-        findings.retain(|finding| finding.cause != Cause::Blocked);
-    }
-    findings.sort_by_key(|finding| (!finding.is_fault, finding.cause));
-    // A firewall that drops all ports shows more than once.
-    let mut seen = BTreeSet::new();
-    findings.retain(|finding| seen.insert(finding.told()));
+    let (mut findings, down) = conclude(db, parts, &members, reached).await?;
+    findings.extend(further);
     // Gossip takes a while to notice that a host is down.
     let is_up = |info: &&MemberInfo| {
         let node = info.member.id;
         info.state == MemberState::Alive && node != db.id() && !down.contains(&node)
     };
     let members = members.iter().filter(is_up).count();
-    Ok(Diagnosis { findings, members, down: down.len(), paths })
+    Ok(Diagnosis { findings: sorted(findings), members, down: down.len(), paths: paths? })
 }
 
-/// All findings but those about tunnels, and the members that can't be reached at all.
-async fn look_around(
-    db: &NetDb,
-    (networks, endpoints, wireguard): (&Networks, &Endpoints, &WireGuard),
-    members: &[MemberInfo],
-) -> Result<(Vec<Finding>, BTreeSet<NodeId>), Stopped> {
-    let (mut reach, mut back, of_host, of_kernel) = tokio::join!(
-        reach::reach(db, members, endpoints),
-        back::reached(db, members),
-        host::examine(db, networks, endpoints),
-        host::kernel(),
-    );
-    let info = db.info().await?;
-    let mut findings = of_node(db, &info, members, reach.refused_by.as_deref()).await?;
-    let port = info.node.member.addr.port();
-    let (udp, tcp) = (Opening::Udp(port), Opening::Tcp(port));
-    let mut needs = firewall::needs(port, endpoints, &networks.catalog());
-    needs.retain(|_| members.len() > 1);
-    let missing = reach.no_udp.as_ref().map(|_| udp).into_iter().chain(back.as_ref().map(|_| tcp));
-    let closed =
-        firewall::closed(db, needs.iter().map(|need| need.0).collect(), missing.collect()).await?;
-    // What follows from this host's own firewall would only send people to other hosts.
-    let drops =
-        |opening| closed.iter().any(|closed| closed.is_certain && closed.opening == opening);
-    if drops(udp) && reach.refused_by.is_none() {
-        reach.no_udp = None;
-        findings.retain(|finding| finding.cause != Cause::CutOff);
+/// Puts the most likely cause first, and leaves out repetitions.
+pub(crate) fn sorted(mut findings: Vec<Finding>) -> Vec<Finding> {
+    if findings.iter().any(|finding| finding.is_fault && finding.cause == Cause::Conntrack) {
+        // A host with a full table drops packets of every kind.
+        findings.retain(|finding| finding.cause != Cause::Blocked);
     }
-    if drops(tcp) {
+    findings.sort_by_key(|finding| (!finding.is_fault, finding.cause));
+    let mut seen = BTreeSet::new();
+    findings.retain(|finding| seen.insert(finding.told()));
+    findings
+}
+
+/// Connects to the other members, and has some of them connect back.
+async fn test_members(
+    db: &NetDb,
+    endpoints: &Endpoints,
+    members: &[MemberInfo],
+) -> (reach::Reach, Option<Finding>) {
+    tokio::join!(reach::reach(db, members, endpoints), back::reached(db, members))
+}
+
+/// Combines those tests with the examination of this host. Also returns the members that can't be reached at all.
+async fn conclude(
+    db: &NetDb,
+    parts: (&Networks, &Endpoints, &WireGuard),
+    members: &[MemberInfo],
+    (mut reach, mut back): (reach::Reach, Option<Finding>),
+) -> Result<(Vec<Finding>, BTreeSet<NodeId>), Stopped> {
+    let own = passive::examine(db, parts, reach.refused_by.as_deref(), Freshness::Now);
+    let (own, of_kernel) = tokio::join!(own, host::kernel());
+    let (own, port) = (own?, db.info().await?.node.member.addr.port());
+    // What follows from this host's own firewall would only send people to other hosts.
+    let blocks = |opening| own.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening);
+    let (blocks_udp, blocks_tcp) = (blocks(Opening::Udp(port)), blocks(Opening::Tcp(port)));
+    if blocks_udp && reach.refused_by.is_none() {
+        reach.no_udp = None;
+    }
+    if blocks_tcp {
         (reach.no_tcp, back) = (None, None);
     }
-    if drops(udp) && drops(tcp) {
+    if blocks_udp && blocks_tcp {
         (reach.unreached, reach.down) = (Vec::new(), BTreeSet::new());
     }
-    for (opening, needed, is_used) in needs {
-        let closed = closed.iter().filter(|closed| closed.opening == opening);
-        findings.extend(closed.map(|closed| closed.finding(needed, is_used)));
-    }
+    let mut findings: Vec<Finding> = own.into_iter().map(|it| it.finding).collect();
     findings.extend([reach.no_tcp, reach.no_udp, back].into_iter().flatten());
-    findings.extend(reach.unreached.into_iter().chain(reach.told_by_others));
-    findings.extend(of_host?.into_iter().chain(of_kernel));
-    findings.extend(wireguard::examine(wireguard, members, &reach.down).await?);
-    findings.extend(of_planned(db, (networks, endpoints), members).await?);
+    findings.extend(reach.unreached.into_iter().chain(reach.told_by_others).chain(of_kernel));
+    findings.extend(wireguard::examine(parts.2, members, &reach.down).await?);
     Ok((findings, reach.down))
 }
 
@@ -137,8 +132,7 @@ async fn of_planned(
     Ok(findings)
 }
 
-/// Examines this host once after its start, and logs what is wrong. What is wrong with tunnels is logged as soon as it is
-/// known.
+/// Examines this host once after its start, and logs the faults.
 pub(crate) async fn examine_once(
     db: NetDb,
     networks: Networks,
@@ -147,10 +141,9 @@ pub(crate) async fn examine_once(
 ) {
     sleep(AFTER_START).await;
     let Ok(members) = db.members().await else { return };
-    let Ok((found, _)) = look_around(&db, (&networks, &endpoints, &wireguard), &members).await
-    else {
-        return;
-    };
+    let (parts, reached) =
+        ((&networks, &endpoints, &wireguard), test_members(&db, &endpoints, &members).await);
+    let Ok((found, _)) = conclude(&db, parts, &members, reached).await else { return };
     for finding in found.iter().filter(|finding| finding.is_fault) {
         tracing::warn!(cause = finding.cause.name(), "{}", finding.told());
     }

@@ -105,7 +105,7 @@ impl From<settings::SettingsError> for Failure {
 /// The library doesn't know the commands that show a token.
 impl From<netdb::JoinError> for Failure {
     fn from(error: netdb::JoinError) -> Self {
-        use netdb::JoinAttemptError::{TokenExpired, TokenUnknown};
+        use netdb::JoinAttemptError::{Connect, NotReached, TokenExpired, TokenUnknown};
         let attempt = match &error {
             netdb::JoinError::NotAdmitted(attempts) => attempts.telling(),
             _ => None,
@@ -113,6 +113,10 @@ impl From<netdb::JoinError> for Failure {
         let hint = match attempt {
             Some(TokenUnknown) => Some("`netdbctl token show` on a member prints the present one"),
             Some(TokenExpired) => Some("`netdbctl token rotate` on a member makes a new one"),
+            // firewalld rejects with "No route to host", and ufw drops silently.
+            Some(Connect { .. } | NotReached(_)) => Some(
+                "if that host is up, its firewall probably blocks the port: run `netdbctl doctor --fix` there, and check the firewall of its cloud",
+            ),
             _ if matches!(error, netdb::JoinError::Replaces(_)) => Some(
                 "a host that has just died counts as up for some seconds; its id tells it from others of its name",
             ),

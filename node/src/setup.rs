@@ -14,6 +14,7 @@ use std::{
 use netdb::{JoinError, Joiner, LAST_VERSION, NetDb, NodeId};
 use netnode_api::{
     client::{Client, ClientError},
+    doctor::{Cause, FIX, Finding},
     node::Rejoin,
     settings::Setting,
     start_failure::StartFailure,
@@ -27,6 +28,7 @@ use tokio::time::timeout;
 
 use crate::{
     Failure, contacts,
+    doctor::founder,
     ipam::replace,
     networks::Founding,
     service::{self, UNIT},
@@ -36,7 +38,7 @@ use crate::{
 };
 
 /// How long a new member waits for the examination of its host.
-const EXAMINATION: Duration = Duration::from_secs(10);
+const EXAMINATION: Duration = Duration::from_secs(20);
 /// How long a member may take to reconnect: each address that doesn't answer takes 15 seconds.
 const REJOIN_TIMEOUT: Duration = Duration::from_mins(3);
 /// After so long people are told what they wait for.
@@ -119,6 +121,9 @@ pub(crate) async fn init(
     writeln!(out, "{}", token.text)?;
     out.flush()?;
     note(&format!("made a cluster in {}.", config.state_dir.display()));
+    let port = resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
+    // Before the daemon runs tests of its own.
+    let closed = founder::examine(&resolved.settings, wireguard.then_some(port));
     start_service(resolved).await?;
     if protocol < LAST_VERSION {
         note(&format!(
@@ -127,8 +132,6 @@ pub(crate) async fn init(
         ));
     }
     if wireguard {
-        let port =
-            resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
         let joining = config.listen.port();
         note(&format!(
             "Let UDP port {port} in to this host for WireGuard, and TCP port {joining} for joining."
@@ -137,6 +140,12 @@ pub(crate) async fn init(
     note(
         "Others join within a day with `netnode join TOKEN ADDRESS`, where TOKEN is the secret above.",
     );
+    for finding in &closed {
+        note(&format!("warning: {}.", settings::harmless(&finding.what)));
+    }
+    if closed.iter().any(|finding| finding.is_safe) {
+        note(&format!("Run `{FIX}` on this host to open the firewall."));
+    }
     Ok(())
 }
 
@@ -339,14 +348,18 @@ async fn tell_faults(socket: &Path) {
         return note("`netdbctl doctor` says whether this host reaches the others.");
     };
     // A rule that overlays will need is worth adding now.
-    for finding in found.findings.iter().filter(|finding| finding.is_fault || finding.is_safe) {
-        let kind = if finding.is_fault { "fault" } else { "note" };
-        note(&settings::harmless(&format!("{kind} {}: {}", finding.cause.name(), finding.told())));
+    let is_down = |finding: &&Finding| finding.cause == Cause::Down && found.members == 0;
+    for finding in found.findings.iter().filter(|it| it.is_fault || it.is_safe || is_down(it)) {
+        let text = if finding.is_safe { finding.what.clone() } else { finding.told() };
+        note(&format!("warning: {}.", settings::harmless(&text)));
     }
     if found.findings.iter().any(|finding| finding.is_safe) {
-        note("`netdbctl doctor --fix` adds these rules to this host's firewall.");
-    }
-    if !found.findings.iter().any(|finding| finding.is_fault) {
+        note(&format!("Run `{FIX}` on this host to open the firewall."));
+    } else if found.members == 0 {
+        note(
+            "No other host has answered yet. `netdbctl doctor` here and on the other hosts names the cause.",
+        );
+    } else if !found.findings.iter().any(|finding| finding.is_fault) {
         let others = if found.members == 1 { "other" } else { "others" };
         note(&format!("No faults were found between this host and {} {others}.", found.members));
     }

@@ -3,6 +3,11 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// The command that runs all safe commands.
+pub const FIX: &str = "netdbctl doctor --fix";
+/// A safe command with more bytes is shown as [`FIX`].
+const LONGEST_COMMAND: usize = 160;
+
 /// The result of an examination.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Diagnosis {
@@ -71,14 +76,14 @@ pub enum Cause {
     Address,
     /// Two hosts are the same node, or have the same name or address.
     Copy,
-    /// Two hosts differ in a setting that has to be the same.
+    /// A setting is unsafe, or two hosts differ in one that has to be the same.
     Setting,
-    /// The packet filter of a host drops packets of other hosts.
+    /// The firewall of a host drops packets of other hosts or of containers.
     Firewall,
     /// This host has no WireGuard link, or its way to another host is relayed or missing.
     #[serde(rename = "wireguard")]
     WireGuard,
-    /// Something between two hosts drops them.
+    /// Something between two hosts drops packets, all of them or a share.
     Blocked,
     /// No other member answers.
     CutOff,
@@ -92,9 +97,9 @@ pub enum Cause {
     Network,
     /// An endpoint does not work.
     Endpoint,
-    /// A service publishes a port that a program of this host uses.
+    /// A published port is used by a program of this host, or its container doesn't listen.
     Port,
-    /// A container does not get a name or a port that it asks for.
+    /// A container lacks a name, a port or an upstream resolver, or a service lacks a ready backend.
     Container,
     /// The state can't be written.
     Disk,
@@ -169,6 +174,10 @@ impl Finding {
             Some(Place::Both) => "on both hosts, ",
         };
         match &self.command {
+            Some(command) if self.cause == Cause::Firewall && place.is_empty() => {
+                let is_long = self.is_safe && command.len() > LONGEST_COMMAND;
+                format!("{}; to let it pass: {}", self.what, if is_long { FIX } else { command })
+            }
             Some(command) => format!("{}; {place}run `{command}`", self.what),
             None => self.what.clone(),
         }

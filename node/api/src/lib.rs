@@ -44,6 +44,7 @@ pub mod settings;
 pub mod start_failure;
 pub mod traffic;
 pub mod upgrade;
+pub mod why;
 pub mod wireguard;
 
 pub use payload::Payload;

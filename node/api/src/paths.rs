@@ -54,6 +54,10 @@ pub const SERVICE: &str = "/v1/services/{service}";
 pub const DNS_QUERY: &str = "/v1/dns/query";
 /// `GET`: the [`Diagnosis`](crate::doctor::Diagnosis) of this host, after some seconds.
 pub const DOCTOR: &str = "/v1/doctor";
+/// `GET`: the [`Finding`](crate::doctor::Finding)s that need no test of other hosts.
+pub const DOCTOR_FINDINGS: &str = "/v1/doctor/findings";
+/// `POST` of a [`WhyRequest`](crate::why::WhyRequest): its [`Explanation`](crate::why::Explanation), after some seconds.
+pub const WHY: &str = "/v1/why";
 /// `POST`: [`PluginWarnings`](crate::doctor::PluginWarnings), which `doctor` shows for a day.
 pub const DOCTOR_WARNINGS: &str = "/v1/doctor/warnings";
 /// `GET` with an [`LbQuery`](crate::lb::LbQuery): [`VirtualAddress`](crate::lb::VirtualAddress)es.

@@ -231,9 +231,20 @@ pub(crate) enum Command {
     /// Diagnose why this host or its containers can't reach others
     #[command(after_help = help::DOCTOR)]
     Doctor {
-        /// Run the commands that are safe: they let packets of the cluster through this host's firewall
+        /// Open this host's firewall for the cluster's ports and for the traffic of containers
         #[arg(long)]
         fix: bool,
+        #[command(flatten)]
+        json: Json,
+    },
+    /// Explain why a container can't reach another one, a service or an address
+    #[command(after_help = help::WHY)]
+    Why {
+        /// A container on any host, as NAME or NAME@HOST, or `outside` for a published port
+        from: String,
+        /// A container, a service, an outside name or an address
+        #[arg(value_name = "TO[:PORT]")]
+        to: String,
         #[command(flatten)]
         json: Json,
     },

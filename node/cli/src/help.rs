@@ -75,6 +75,17 @@ Takes some seconds, in which it tests the tunnels to every other host in both
 directions. What it finds is explained in docs/troubleshooting.md. Exit code 1
 means that there are faults; notes alone are none.";
 
+pub(crate) const WHY: &str = "\
+Examples:
+  netdbctl why web-1 db:5432
+  netdbctl why web-1 dns:53/udp
+  netdbctl why web-1 example.com:443
+  netdbctl why outside web:8080
+
+Checks the name, each backend, the paths between hosts, firewalls and listeners,
+and then connects from the container. Without a port it sends a ping. Exit code
+1 means that a check failed.";
+
 pub(crate) const DIFF: &str = "\
 Compares the tables of two members, row by row. Each side shows the write that
 it has for a row:

@@ -36,6 +36,17 @@ impl Client {
     /// # Errors
     /// It is no question; nothing was asked.
     pub async fn look_up(&self, name: &str, kind: &str) -> Result<Answered, LookupError> {
+        let answer = self.answer(&Answered::question(name, kind)?, Via::Tcp).await;
+        Ok(Answered::parse(&answer.unwrap_or_default()))
+    }
+}
+
+impl Answered {
+    /// Encodes a question: see [`Client::look_up`].
+    ///
+    /// # Errors
+    /// The name or the type is invalid.
+    pub fn question(name: &str, kind: &str) -> Result<Vec<u8>, LookupError> {
         let kind = RecordType::from_str(&kind.to_ascii_uppercase());
         let kind = kind.map_err(|_| LookupError::Kind)?;
         let mut name = match name.parse::<std::net::IpAddr>() {
@@ -46,17 +57,28 @@ impl Client {
         let mut message = Message::new(0, MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
         message.add_query(Query::query(name, kind));
-        let query = message.to_vec().map_err(|_| LookupError::Name)?;
-        let answer = self.answer(&query, Via::Tcp).await.unwrap_or_default();
-        let Ok(message) = Message::from_vec(&answer) else {
-            let (status, records) = ("NO ANSWER".to_owned(), Vec::new());
-            return Ok(Answered { status, authoritative: false, records });
+        message.to_vec().map_err(|_| LookupError::Name)
+    }
+
+    /// Decodes an answer.
+    pub fn parse(answer: &[u8]) -> Self {
+        let Ok(message) = Message::from_vec(answer) else {
+            return Self {
+                status: "NO ANSWER".to_owned(),
+                authoritative: false,
+                records: Vec::new(),
+            };
         };
-        Ok(Answered {
+        Self {
             status: status(u16::from(message.metadata.response_code)).to_owned(),
             authoritative: message.metadata.authoritative,
             records: message.answers.iter().map(ToString::to_string).collect(),
-        })
+        }
+    }
+
+    /// The addresses among its records.
+    pub fn addresses(&self) -> Vec<std::net::IpAddr> {
+        self.records.iter().filter_map(|record| record.rsplit(' ').next()?.parse().ok()).collect()
     }
 }
 

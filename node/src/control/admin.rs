@@ -7,9 +7,8 @@ use axum::{
     body::Bytes,
     extract::{State, rejection::BytesRejection},
 };
-use netdb::{KeysInfo, MemberInfo, TOKEN_LASTS, TokenInfo};
+use netdb::{KeysInfo, MemberInfo, Stopped, TOKEN_LASTS, TokenInfo};
 use netnode_api::{
-    doctor::Diagnosis,
     error::{Code, Problem},
     hosts::Kind,
     keys::{Keys, RotateToken, Token},
@@ -20,13 +19,13 @@ use netnode_plan::host::firewall::SOURCE_PORTS;
 use tokio::sync::oneshot;
 
 use super::{
-    Control, Order, convert, docker, endpoints,
+    Control, Order, convert, endpoints,
     names::Names,
     problem::{self, Refused},
     upgrade,
 };
 use crate::{
-    doctor::{self, examine, networks::set_aside, of_node, refused::refused_by, roster::minority},
+    doctor::{self, networks::set_aside, of_node, refused::refused_by, roster::minority},
     duplicates,
     endpoints::Endpoint,
     kernel::unprivileged_ports,
@@ -36,7 +35,6 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     let info = control.db.info().await?;
     let infos = control.db.members().await?;
     let networks = control.db.networks().await?;
-    let keys = control.db.keys().await?;
     let mut members: BTreeMap<MemberState, usize> = BTreeMap::new();
     for info in &infos {
         *members.entry(convert::member_state(info.state)).or_default() += 1;
@@ -48,15 +46,13 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         doctor::wireguard::of_link(&control.wireguard).into_iter().map(|finding| finding.what),
     );
     warnings.extend(set_aside(&networks).map(|finding| finding.what));
-    warnings.extend(last_epoch(&keys));
     warnings.extend(endpoints::conflicts(&control));
     warnings.extend(control.endpoints.given_away());
     let minority = minority(&control.db, control.networks.ipam(), &infos).await?;
     warnings.extend(minority.map(|finding| finding.told()));
-    warnings.extend(open_tunnels(&control));
     warnings.extend(duplicates::warnings(&control.db, &infos).await?);
     let upgrade = upgrade::shown(&control.db, &infos).await?;
-    warnings.extend(upgrade::warnings(&upgrade));
+    warnings.extend(setting_warnings(&control).await?);
     let node = info.node;
     Ok(Json(Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -74,6 +70,13 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         warnings,
         upgrade: Some(upgrade),
     }))
+}
+
+/// Warnings about keys, settings and versions.
+pub(super) async fn setting_warnings(control: &Control) -> Result<Vec<String>, Stopped> {
+    let upgrade = upgrade::shown(&control.db, &control.db.members().await?).await?;
+    let own = last_epoch(&control.db.keys().await?).into_iter().chain(open_tunnels(control));
+    Ok(own.chain(upgrade::warnings(&upgrade)).collect())
 }
 
 /// A warning where users can send from the ports of tunnels: they could send frames in their place.
@@ -96,18 +99,6 @@ fn last_epoch(keys: &KeysInfo) -> Option<String> {
     is_last.then(|| {
         "keys can't be rotated any more: a forged one of the last epoch is in use; found the cluster anew".to_owned()
     })
-}
-
-pub(super) async fn doctor(
-    State(control): State<Arc<Control>>,
-) -> Result<Json<Diagnosis>, Refused> {
-    let of_containers = async {
-        let of_endpoints = doctor::endpoints::examine(|| endpoints::all(&control));
-        let (of_endpoints, of_docker) = tokio::join!(of_endpoints, docker::findings(&control));
-        [of_endpoints, of_docker, control.plugin_warnings.findings()].concat()
-    };
-    let Control { db, networks, endpoints, wireguard, .. } = &*control;
-    Ok(Json(examine(db, (networks, endpoints, wireguard), of_containers).await?))
 }
 
 pub(super) async fn members(

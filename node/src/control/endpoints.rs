@@ -86,6 +86,7 @@ pub(super) async fn attach(
     // A container may ask for names as soon as it is attached: its DNS server has to be ready.
     wait_served(&control, &endpoint).await;
     control.endpoints.write_file(&endpoint).await?;
+    control.endpoints.wait_forwarding_tested(&endpoint.local).await;
     // Other nodes may have reported a conflict by now.
     let latest = control.endpoints.get(endpoint.id);
     let attached = shown(&control, &latest.unwrap_or(endpoint));

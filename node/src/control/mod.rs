@@ -17,6 +17,7 @@ mod endpoints;
 mod events;
 mod evict;
 mod find;
+mod findings;
 pub(crate) mod health;
 mod hosts;
 mod ipam;
@@ -42,6 +43,7 @@ mod stream;
 mod traffic;
 pub(crate) mod upgrade;
 mod watch;
+mod why;
 mod wireguard;
 
 use std::{path::Path, sync::Arc, time::Instant};
@@ -161,6 +163,7 @@ impl Control {
     /// Starts the tasks that run until the node ends.
     pub(crate) fn begin(self: &Arc<Self>) {
         tokio::spawn(hosts::serve(Arc::clone(self)));
+        tokio::spawn(why::serve(Arc::clone(self)));
         tokio::spawn(events::observe(Arc::clone(self)));
         tokio::spawn(clashes::repair(Arc::clone(self)));
         tokio::spawn(self.journal.clone().keep_saved());

@@ -11,10 +11,9 @@ use axum::{
     routing::{self, MethodRouter},
 };
 use netnode_api::{
-    debug, diff as differences, dns as api_dns, doctor as api_doctor, endpoints as api_endpoints,
-    evict as api_evict, ipam as api_ipam, keys, lb as api_lb, networks as api_networks, node,
-    paths, rows as api_rows, services as api_services, settings as api_settings,
-    upgrade as api_upgrade,
+    debug, diff as differences, dns as api_dns, endpoints as api_endpoints, evict as api_evict,
+    ipam as api_ipam, keys, lb as api_lb, networks as api_networks, node, paths, rows as api_rows,
+    services as api_services, settings as api_settings, upgrade as api_upgrade,
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
@@ -128,6 +127,7 @@ pub(super) fn routes() -> Vec<Route> {
     all.extend(lb_routes());
     all.extend(endpoint_routes());
     all.extend(cluster::host_routes());
+    all.extend(cluster::diagnosis_routes());
     all.extend(cluster::driver_routes());
     all.extend(ipam_routes());
     all.extend(scope_routes());
@@ -197,23 +197,7 @@ fn node_routes() -> Vec<Route> {
 }
 
 fn doctor_routes() -> Vec<Route> {
-    vec![
-        Route::new(
-            GET,
-            paths::DOCTOR,
-            ("doctor", "Diagnose why this host or its containers can't reach others"),
-            admin::doctor,
-        )
-        .json::<api_doctor::Diagnosis>(),
-        Route::new(
-            POST,
-            paths::DOCTOR_WARNINGS,
-            ("setWarnings", "Report a plugin's warnings about its configuration"),
-            super::plugin_warnings::set,
-        )
-        .body::<api_doctor::PluginWarnings>()
-        .json::<api_doctor::PluginWarnings>(),
-    ]
+    vec![]
 }
 
 fn key_routes() -> Vec<Route> {

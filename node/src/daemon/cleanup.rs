@@ -19,7 +19,7 @@ use crate::{
     disk_reserve,
     drivers::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
-    kernel::{Linux, Sandboxes, Xfrm},
+    kernel::{Linux, Sandboxes, Xfrm, remove_test_table},
     planning::NAMESPACES,
     settings::Settings,
     state_file::remove_file,
@@ -128,6 +128,7 @@ fn sweep_kernel(
             report => report.map_err(|error| error.to_string())?,
         };
         if report.steps == 0 && report.is_settled() {
+            remove_test_table().map_err(|error| format!("the table of firewall tests: {error}"))?;
             return sweep_ipsec().map_err(|error| format!("IPsec: {error}"));
         }
         thread::sleep(RETRY);

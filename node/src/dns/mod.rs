@@ -192,6 +192,21 @@ impl Dns {
         let _ = timeout(PATIENCE, handing_over).await;
     }
 
+    /// All upstream resolvers, and those that have failed containers recently and still don't answer.
+    pub(crate) async fn dead_upstreams(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        (self.forwarder.upstreams(), self.forwarder.dead_upstreams().await)
+    }
+
+    /// The address of the resolver in each sandbox.
+    pub(crate) fn listen(&self) -> Option<SocketAddr> {
+        self.settings.listen
+    }
+
+    /// The domain of the cluster's names.
+    pub(crate) fn domain(&self) -> &str {
+        &self.settings.domain
+    }
+
     /// What was counted.
     pub(crate) fn stats(&self) -> Stats {
         self.forwarder.stats()

@@ -6,13 +6,14 @@ use netnode_api::{
     doctor::{Cause, Finding},
     endpoints::{Endpoint, EndpointState},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::fault;
 use crate::members::in_short;
 
-/// An endpoint that is not ready for so long is not just being attached.
+/// An endpoint that is pending for so long is not just being attached.
 const SETTLING: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The most different reasons that are listed.
 const MAX_REASONS: usize = 16;
 
@@ -23,10 +24,13 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
         all.filter(|one| one.state != EndpointState::Ready).map(|one| (one.id.clone(), one))
     };
     let before: BTreeMap<String, Endpoint> = troubled().collect();
-    if before.is_empty() {
-        return Vec::new();
+    let is_pending = |(id, it): (String, Endpoint)| {
+        before.contains_key(&id) && matches!(it.state, EndpointState::Pending(_))
+    };
+    let end = Instant::now() + SETTLING;
+    while !before.is_empty() && Instant::now() < end && troubled().any(is_pending) {
+        sleep(POLL_INTERVAL).await;
     }
-    sleep(SETTLING).await;
     let mut reasons = BTreeMap::<(bool, String), Vec<String>>::new();
     for (_, endpoint) in troubled().filter(|(id, _)| before.contains_key(id)) {
         let (works, why) = match endpoint.state {

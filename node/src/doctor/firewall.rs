@@ -1,95 +1,232 @@
-//! Ports of the cluster that this host's own packet filters drop, all of them at once.
+//! Traffic that this host's other firewalls block: the cluster's ports, and the forwarded traffic of containers.
 
-use netdb::{NetDb, Stopped};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use netdb::{MemberState, NetDb, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
-    host::firewall::{Barrier, Opening},
-    records::{Family, LinkName},
+    host::firewall::{
+        Hook, Opening,
+        testing::{Dropper, Tool, Traffic},
+    },
     tables::catalog::Catalog,
-    wireguard,
+    wireguard::is_inside,
 };
 use tokio::task::spawn_blocking;
 
-use super::fault;
+use super::{fault, warning};
 use crate::{
+    drivers::firewall::{self, Senders},
     endpoints::Endpoints,
-    kernel::{input_filters, uplinks},
+    kernel::{Freshness, outside_peers, peer_at},
+    planning::Forwarding,
 };
 
-/// A packet filter that keeps packets of other hosts out.
+/// The most members whose packets are tested, those that don't answer first.
+const MAX_SENDERS: usize = 4;
+
+/// A firewall blocks a port that other hosts need.
 #[derive(Clone, Debug)]
-pub(super) struct Closed {
-    pub(super) opening: Opening,
-    pub(super) barrier: Barrier,
-    /// Its rules say so. Otherwise they can't be told, and the packets are missing.
-    pub(super) is_certain: bool,
-    /// They come by the WireGuard link alone.
-    pub(super) is_inside: bool,
+pub(crate) struct Closed {
+    pub(crate) opening: Opening,
+    pub(crate) dropper: Dropper,
+    /// The packets come by the WireGuard link alone.
+    pub(crate) is_inside: bool,
 }
 
-/// The filters that drop these packets. Filters that may do so count for packets that are known to be `missing`.
-pub(super) async fn closed(
-    db: &NetDb,
-    openings: Vec<Opening>,
-    missing: Vec<Opening>,
-) -> Result<Vec<Closed>, Stopped> {
-    let own = db.info().await?.node.member.addr.ip();
-    let look = move || {
-        let (Ok(others), Ok(uplinks)) = (input_filters(), uplinks(&[])) else { return Vec::new() };
-        let (family, is_inside) = (Family::of(own), wireguard::is_inside(own));
-        let links = uplinks.foreign.into_keys();
-        let links: Vec<LinkName> =
-            links.filter(|link| !is_inside || link.as_str() == wireguard::LINK).collect();
-        let mut closed = Vec::new();
-        for opening in openings.into_iter().filter(|_| !own.is_loopback()) {
-            let mut found = Barrier::certain(&others, &links, family, opening);
-            let is_certain = !found.is_empty();
-            if !is_certain && missing.contains(&opening) {
-                found = Barrier::find(&others, &links, family, opening);
-            }
-            closed.extend(found.into_iter().map(|barrier| Closed {
-                opening,
-                barrier,
-                is_certain,
-                is_inside,
-            }));
-        }
-        closed
-    };
-    Ok(spawn_blocking(look).await.unwrap_or_default())
-}
-
-/// What a host has to let in: for what, and whether that is in use in the cluster.
-pub(super) fn needs(
-    port: u16,
-    endpoints: &Endpoints,
-    catalog: &Catalog,
-) -> Vec<(Opening, &'static str, bool)> {
-    let overlays =
-        || catalog.iter().map(|(_, of)| &of.record).filter(|of| of.driver.is_tunnelled());
-    let [plain, sealed] = endpoints.tunnel_openings();
-    let gossip =
-        [Opening::Udp(port), Opening::Tcp(port)].map(|opening| (opening, "gossip needs", true));
-    let is_used = overlays().any(|overlay| !overlay.options.encrypted);
-    let plain = plain.into_iter().map(|opening| (opening, "overlays need", is_used));
-    let sealed = sealed.into_iter().filter(|_| overlays().any(|overlay| overlay.options.encrypted));
-    let sealed = sealed.map(|opening| (opening, "encrypted overlays need", true));
-    gossip.into_iter().chain(plain).chain(sealed).collect()
+/// A port that a host has to accept.
+pub(crate) struct Need {
+    pub(crate) opening: Opening,
+    /// Completes "which …".
+    pub(crate) purpose: &'static str,
+    /// Whether the cluster uses it now.
+    pub(crate) is_used: bool,
 }
 
 impl Closed {
-    /// The finding on this host. `needed`: by what, such as "gossip needs".
-    pub(super) fn finding(&self, needed: &str, is_fault: bool) -> Finding {
-        let (name, opening) = (self.barrier.name(), self.opening);
-        let what = if self.is_certain {
-            format!("{name} drops what comes by {opening}, which {needed}")
-        } else {
-            format!(
-                "{name} may drop what comes by {opening}, which {needed}, or else something between the hosts does"
-            )
-        };
-        let (command, place) =
-            (Some(self.barrier.command(self.opening, self.is_inside)), Some(Place::Here));
-        Finding { command, place, is_safe: true, is_fault, ..fault(Cause::Firewall, what) }
+    pub(crate) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
+        let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.opening);
+        Finding {
+            is_fault,
+            ..repairable(what, self.dropper.open_port(self.opening, self.is_inside))
+        }
     }
+}
+
+/// A firewall fault that `doctor --fix` repairs, if there is a command.
+pub(super) fn repairable(what: String, command: Option<String>) -> Finding {
+    let is_safe = command.is_some();
+    Finding { command, place: Some(Place::Here), is_safe, ..fault(Cause::Firewall, what) }
+}
+
+/// The ports of every host. `is_alone`: nobody has joined yet.
+pub(crate) fn basic_needs(
+    gossip: u16,
+    vxlan: &[Opening],
+    is_alone: bool,
+    has_overlays: bool,
+) -> Vec<Need> {
+    let purpose = if is_alone { "other hosts need to join" } else { "gossip needs" };
+    let gossip = [Opening::Udp(gossip), Opening::Tcp(gossip)];
+    let gossip = gossip.map(|opening| Need { opening, purpose, is_used: !is_alone });
+    let (purpose, is_used) = ("overlays need", has_overlays && !is_alone);
+    gossip
+        .into_iter()
+        .chain(vxlan.iter().map(|&opening| Need { opening, purpose, is_used }))
+        .collect()
+}
+
+/// The closed ports of this host, each with its finding, and the findings about forwarding.
+pub(super) async fn examine(
+    db: &NetDb,
+    endpoints: &Endpoints,
+    catalog: &Catalog,
+    freshness: Freshness,
+) -> Result<(Vec<(Closed, Finding)>, Vec<Finding>), Stopped> {
+    let is_alone =
+        db.members().await?.iter().filter(|it| it.state != MemberState::Left).count() < 2;
+    let has_overlays = |encrypted| {
+        let mut all = catalog.iter().map(|(_, listed)| &listed.record);
+        all.any(|it| it.driver.is_tunnelled() && it.options.encrypted == encrypted)
+    };
+    let [plain, sealed] = endpoints.tunnel_openings();
+    let port = db.info().await?.node.member.addr.port();
+    let mut needs = basic_needs(port, &plain, is_alone, has_overlays(false));
+    let sealed = sealed.into_iter().filter(|_| has_overlays(true));
+    needs.extend(sealed.map(|opening| Need {
+        opening,
+        purpose: "encrypted overlays need",
+        is_used: !is_alone,
+    }));
+    let tested =
+        closed(db, None, needs.iter().map(|need| need.opening).collect(), freshness).await?;
+    let forwarding = endpoints.test_forwarding(freshness).await?;
+    let mut findings = of_forwarding(&forwarding);
+    let error =
+        tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
+    findings.extend(
+        error.map(ToString::to_string).or(forwarding.error.clone()).as_deref().map(untested),
+    );
+    let mut closed = tested.unwrap_or_default();
+    // A test packet can't come out of IPsec, and a rule may accept just those that do.
+    if closed.iter().all(|it| it.opening != Opening::Esp) {
+        closed
+            .retain(|it| needs.iter().take(2 + plain.len()).any(|need| need.opening == it.opening));
+    }
+    if !forwarding.has_bridges && forwarding.blocked.is_empty() {
+        findings.extend(future_forwarding(&closed));
+    }
+    Ok((with_findings(closed, &needs), findings))
+}
+
+pub(crate) fn with_findings(closed: Vec<Closed>, needs: &[Need]) -> Vec<(Closed, Finding)> {
+    let with_finding = |closed: Closed| {
+        let need = needs.iter().find(|need| need.opening == closed.opening)?;
+        let finding = closed.finding(need.purpose, need.is_used);
+        Some((closed, finding))
+    };
+    closed.into_iter().filter_map(with_finding).collect()
+}
+
+/// The openings that are closed for one member, or for a few of them.
+pub(crate) async fn closed(
+    db: &NetDb,
+    only: Option<NodeId>,
+    openings: Vec<Opening>,
+    freshness: Freshness,
+) -> Result<io::Result<Vec<Closed>>, Stopped> {
+    let (own, routes) = (db.info().await?.node.member.addr.ip(), db.routes().await?);
+    let mut members = db.members().await?;
+    members.retain(|info| {
+        let node = info.member.id;
+        node != db.id() && info.state != MemberState::Left && only.is_none_or(|only| only == node)
+    });
+    members.sort_by_key(|info| info.state == MemberState::Alive);
+    let addresses =
+        members.iter().map(|info| routes.get(&info.member.id).unwrap_or(&info.member.addr));
+    let addresses = addresses.filter(|at| at.port() != 0).take(MAX_SENDERS);
+    let addresses: Vec<IpAddr> = addresses.map(|at| at.ip().to_canonical()).collect();
+    spawn_blocking(move || closed_for(own, &addresses, &openings, freshness))
+        .await
+        .map_err(|_| Stopped)
+}
+
+/// The same by addresses. Without `members`, for hosts that may join. Blocks.
+pub(crate) fn closed_for(
+    own: IpAddr,
+    members: &[IpAddr],
+    openings: &[Opening],
+    freshness: Freshness,
+) -> io::Result<Vec<Closed>> {
+    let senders = match own {
+        _ if own.is_loopback() => return Ok(Vec::new()),
+        _ if !members.is_empty() => {
+            Senders::Members(members.iter().copied().filter_map(peer_at).collect())
+        }
+        IpAddr::V4(inside) if is_inside(own) => {
+            let neighbour = Ipv4Addr::from_bits(inside.to_bits() ^ 1);
+            Senders::Strangers(peer_at(neighbour.into()).into_iter().collect())
+        }
+        _ => {
+            let peers = outside_peers().into_iter();
+            Senders::Strangers(peers.filter(|it| it.own.is_ipv4() == own.is_ipv4()).collect())
+        }
+    };
+    let closed = firewall::closed(&senders, openings, freshness)?.into_iter();
+    Ok(closed
+        .map(|(opening, dropper)| Closed { opening, dropper, is_inside: is_inside(own) })
+        .collect())
+}
+
+/// Forwarding can't be tested before the first container. But a firewall manager that blocks our ports has not been set up
+/// for netnode, and blocks forwarding by default.
+pub(crate) fn future_forwarding(closed: &[Closed]) -> Option<Finding> {
+    let manager = closed.iter().map(|it| &it.dropper).find(|dropper| dropper.is_managed())?;
+    let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
+    let what =
+        format!("by default, {} also blocks containers' access to the outside", manager.name());
+    Some(Finding { is_fault: false, ..repairable(what, manager.open_forwarding(&BTreeSet::new())) })
+}
+
+fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
+    let mut droppers = BTreeMap::<String, (&Dropper, BTreeSet<Traffic>)>::new();
+    for blocked in &forwarding.blocked {
+        let entry = droppers.entry(blocked.dropper.name());
+        entry.or_insert((&blocked.dropper, BTreeSet::new())).1.insert(blocked.traffic);
+    }
+    let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
+        let command = dropper.open_forwarding(&forwarding.links);
+        if traffic.contains(&Traffic::Egress) {
+            let ports =
+                if traffic.contains(&Traffic::Published) { " and published ports" } else { "" };
+            return repairable(
+                format!("{name} blocks containers' access to the outside{ports}"),
+                command,
+            );
+        }
+        if let (Tool::Firewalld { .. }, Hook::Forward) = (&dropper.tool, &dropper.hook) {
+            let what = "firewalld blocks published ports. To allow them, set StrictForwardPorts=no in \
+                        /etc/firewalld/firewalld.conf, and restart firewalld";
+            return warning(Cause::Firewall, what);
+        }
+        if !forwarding.has_bridges {
+            return repairable(format!("{name} blocks published ports"), command);
+        }
+        // Somebody has allowed the rest of the traffic, and may allow these ports for certain clients only.
+        let what =
+            format!("{name} blocks published ports, unless it allows them for particular clients");
+        Finding { is_fault: false, is_safe: false, ..repairable(what, command) }
+    };
+    droppers.into_iter().map(finding).collect()
+}
+
+fn untested(error: &str) -> Finding {
+    let what = format!(
+        "this host's firewall can't be tested: {error}. The test needs the kernel modules sch_ingress, cls_u32 and act_mirred"
+    );
+    warning(Cause::Kernel, what)
 }

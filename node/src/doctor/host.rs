@@ -40,8 +40,10 @@ pub(super) async fn examine(
     let of_host: Vec<_> = of_host.map(|endpoint| endpoint.local.network).collect();
     let used: Vec<_> = used.map(|(id, it)| (it.record.clone(), of_host.contains(&id))).collect();
     let look = move || {
-        let mut findings: Vec<_> =
-            conntrack().into_iter().chain(little_space(&state_dir)).collect();
+        let mut findings: Vec<_> = conntrack()
+            .into_iter()
+            .chain(read_only(&state_dir).or_else(|| little_space(&state_dir)))
+            .collect();
         if let Ok(nets) = host_nets() {
             findings.extend(addresses(&nets, own, &further));
             findings.extend(
@@ -77,6 +79,17 @@ fn of_conntrack(count: u64, max: u64) -> Option<Finding> {
     let finding =
         Finding { is_fault, command, place: Some(Place::Here), ..fault(Cause::Conntrack, what) };
     (percent >= nearly).then_some(finding)
+}
+
+/// A state directory that can't be written, as after the kernel has remounted a failing disk.
+fn read_only(state_dir: &Path) -> Option<Finding> {
+    let error =
+        std::io::Error::from(rustix::fs::access(state_dir, rustix::fs::Access::WRITE_OK).err()?);
+    let what = format!(
+        "the state directory {} can't be written: {error}. No container can start or stop. Check `dmesg` and the mount options",
+        state_dir.display()
+    );
+    Some(fault(Cause::Disk, what))
 }
 
 /// A disk that is nearly full: changes of tables would soon be refused.

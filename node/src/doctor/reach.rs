@@ -62,8 +62,11 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
     let mut connected = connected(db, &others).await;
     let mut silent = silent(db).await;
-    let closed = others.iter().filter(|info| !connected.contains(&info.member.id));
-    silent.extend(unheard(db, closed.map(|info| info.member.id)).await);
+    // Gossip calls a member alive that it has never heard, as just after a join.
+    let doubtful = others
+        .iter()
+        .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
+    silent.extend(unheard(db, doubtful.map(|info| info.member.id)).await);
     // A member that answers now may have been restarting during the first attempt.
     let mut again = others.clone();
     again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));

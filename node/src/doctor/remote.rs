@@ -20,6 +20,7 @@ use tokio::{sync::Semaphore, task::JoinSet};
 use super::{fault, firewall, host, warning};
 use crate::{
     endpoints::Endpoints,
+    kernel::Freshness,
     members::{called, in_short},
 };
 
@@ -47,7 +48,7 @@ pub(super) enum Missing {
 pub(super) struct Facts {
     /// Its packet filters that drop what is missing.
     barriers: Vec<Barrier>,
-    /// Their rules don't say so for certain.
+    /// The host only suspects them. Earlier releases read rules in place of testing them.
     is_guess: bool,
     conntrack_is_full: bool,
     /// Networks on which one of its endpoints does not work, and why.
@@ -86,7 +87,9 @@ pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
         let missing = serde_json::from_slice(request.body()).unwrap_or_default();
         let (db, endpoints) = (db.clone(), endpoints.clone());
         tokio::spawn(async move {
-            let Ok(facts) = own_facts(&db, &endpoints, missing).await else { return };
+            let Ok(facts) = own_facts(&db, &endpoints, request.from(), missing).await else {
+                return;
+            };
             // It fails only if the node is stopping.
             let _ = request.answer(serde_json::to_vec(&facts).unwrap_or_default()).await;
             drop(place);
@@ -94,20 +97,22 @@ pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
     }
 }
 
-async fn own_facts(db: &NetDb, endpoints: &Endpoints, missing: Missing) -> Result<Facts, Stopped> {
-    let (mut barriers, mut is_guess) = (Vec::new(), false);
-    if let Some(opening) = missing.opening(db.local_addr().port()) {
-        let closed = firewall::closed(db, vec![opening], vec![opening]).await?;
-        is_guess = closed.iter().any(|closed| !closed.is_certain);
-        barriers.extend(closed.into_iter().map(|closed| closed.barrier));
-    }
+async fn own_facts(
+    db: &NetDb,
+    endpoints: &Endpoints,
+    asker: NodeId,
+    missing: Missing,
+) -> Result<Facts, Stopped> {
+    let openings = missing.opening(db.local_addr().port()).into_iter().collect();
+    let closed = firewall::closed(db, Some(asker), openings, Freshness::Recent).await?;
+    let barriers = closed.iter().flatten().filter_map(|it| it.dropper.barrier()).collect();
     let broken = endpoints.list().into_iter().filter_map(|endpoint| match endpoint.state {
         State::Pending(why) | State::Error(why) => Some((endpoint.local.network, cut(&why))),
         State::Ready | State::Conflict(_) => None,
     });
     let broken = broken.collect::<BTreeMap<_, _>>().into_iter().take(MAX_LISTED).collect();
     let conntrack_is_full = host::conntrack().is_some_and(|finding| finding.is_fault);
-    Ok(Facts { barriers, is_guess, conntrack_is_full, broken })
+    Ok(Facts { barriers, is_guess: false, conntrack_is_full, broken })
 }
 
 /// Asks these members. Where UDP is missing the question takes a stream, whose handshake shows who listens there.

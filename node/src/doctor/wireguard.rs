@@ -1,19 +1,28 @@
 //! WireGuard: what keeps this host from having a link, and why a way is not direct or doesn't work.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+};
 
 use netdb::{MemberInfo, MemberState, NodeId, Stopped};
-use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::{
-    host::firewall::{Barrier, Blocked, Opening, blocked_relay},
-    records::{Family, LinkName},
-    wireguard::{Announcement, DEFAULT_PORT, Detour, LINK, MESSAGE_PORT, Stage, Way},
+    host::firewall::{
+        Opening,
+        testing::{Blocked, ForwardingTests},
+    },
+    wireguard::{Announcement, DEFAULT_PORT, Detour, MESSAGE_PORT, Stage, Way},
 };
 use tokio::task::spawn_blocking;
 
-use super::{fault, firewall::Closed, warning};
+use super::{
+    fault,
+    firewall::{closed_for, repairable},
+    warning,
+};
 use crate::{
-    kernel::{forward_filters, input_filters, uplinks},
+    kernel::{Freshness, test_firewalls},
     members::{called, in_short},
     wireguard::{Shown, WireGuard},
 };
@@ -28,13 +37,13 @@ pub(crate) fn of_link(wireguard: &WireGuard) -> Vec<Finding> {
     obstacle.into_iter().chain(wireguard.is_copied().then(|| fault(Cause::Copy, what))).collect()
 }
 
-/// All findings. `down` are the members that don't answer at all.
+/// The findings about paths. `down` are the members that don't answer at all.
 pub(super) async fn examine(
     wireguard: &WireGuard,
     members: &[MemberInfo],
     down: &BTreeSet<NodeId>,
 ) -> Result<Vec<Finding>, Stopped> {
-    let (shown, mut findings) = (wireguard.shown(), of_link(wireguard));
+    let (shown, mut findings) = (wireguard.shown(), Vec::new());
     let waits_for = wireguard.waits_for().await?;
     if !waits_for.is_empty() {
         let hosts = in_short(waits_for.iter().map(called));
@@ -67,11 +76,6 @@ pub(super) async fn examine(
         let what = format!("{}: {reason}", in_short(hosts.into_iter()));
         Finding { is_fault, ..fault(Cause::WireGuard, what) }
     }));
-    let (own, node) = (shown.own.clone(), shown.own.node());
-    let mut others = members.iter().filter_map(|info| wireguard.announcement(info.member.id));
-    let is_relay =
-        own.is_public && own.forwards || others.any(|other| other.relays.first() == Some(&node));
-    findings.extend(spawn_blocking(move || filters(&own, is_relay)).await.unwrap_or_default());
     Ok(findings)
 }
 
@@ -161,38 +165,57 @@ fn no_direct_way(shown: &Shown, other: &Announcement) -> String {
     }
 }
 
-/// Findings about WireGuard traffic that this host's own packet filters drop. This function blocks.
-fn filters(own: &Announcement, is_relay: bool) -> Vec<Finding> {
-    let links = uplinks(&[]).map(|seen| seen.foreign).unwrap_or_default().into_keys();
-    let (inside, outside): (Vec<LinkName>, _) = links.partition(|link| link.as_str() == LINK);
-    let others = input_filters().unwrap_or_default();
-    let needs = [
-        (&outside, own.port, "WireGuard needs on a host that others dial", own.is_public),
-        (&inside, MESSAGE_PORT, "hosts need inside of WireGuard to find direct ways", true),
-    ];
-    let mut findings = Vec::new();
-    for (links, port, needed, _) in needs.into_iter().filter(|(.., is_needed)| *is_needed) {
-        let opening = Opening::Udp(port);
-        let barriers = Barrier::certain(&others, links, Family::V4, opening).into_iter();
-        findings.extend(barriers.map(|barrier| {
-            Closed { opening, barrier, is_certain: true, is_inside: port == MESSAGE_PORT }
-                .finding(needed, true)
-        }));
+/// Findings about WireGuard traffic that this host's own firewalls block.
+pub(super) async fn of_firewall(
+    wireguard: &WireGuard,
+    members: &[MemberInfo],
+    freshness: Freshness,
+) -> Vec<Finding> {
+    let shown = wireguard.shown();
+    let own = shown.own.clone();
+    if own.stage == Stage::Off || shown.obstacle.is_some() {
+        return Vec::new();
     }
-    let forward = if is_relay { forward_filters().unwrap_or_default() } else { Vec::new() };
-    findings.extend(blocked_relay(&forward).into_iter().map(
-        |Blocked { table, chain, command, .. }| {
+    let mut others = members.iter().filter_map(|info| wireguard.announcement(info.member.id));
+    let is_relay =
+        own.is_public && own.forwards || others.any(|it| it.relays.first() == Some(&own.node()));
+    let is_alone = members.len() < 2;
+    let test = move || {
+        let (outside, inside) = (Ipv4Addr::UNSPECIFIED.into(), own.addresses().link().into());
+        // An administrator may close the port for joining once all hosts have joined.
+        let needs = [
+            (
+                outside,
+                Opening::Udp(own.port),
+                "WireGuard needs on a host that others dial",
+                own.is_public || is_alone,
+            ),
+            (outside, Opening::Tcp(own.gossip_port), "other hosts need to join", is_alone),
+            (
+                inside,
+                Opening::Udp(MESSAGE_PORT),
+                "hosts need inside of WireGuard to find direct paths",
+                true,
+            ),
+        ];
+        let mut findings = Vec::new();
+        for (at, opening, purpose, _) in needs.into_iter().filter(|(.., is_needed)| *is_needed) {
+            let closed = closed_for(at, &[], &[opening], freshness).unwrap_or_default();
+            findings.extend(closed.iter().map(|closed| closed.finding(purpose, !is_alone)));
+        }
+        let tests = if is_relay { ForwardingTests::of_relay() } else { ForwardingTests::default() };
+        let outcomes = test_firewalls(&tests.packets(), freshness).unwrap_or_default();
+        findings.extend(tests.blocked(&outcomes).iter().map(|Blocked { dropper, .. }| {
             let what = format!(
-                "{table}/{chain} drops what this host forwards for members without a direct way"
+                "{} blocks the packets that this host relays for members without a direct path",
+                dropper.name()
             );
-            // netnode's own table lets nothing else through.
             Finding {
-                command: Some(command),
-                place: Some(Place::Here),
-                is_safe: true,
-                ..fault(Cause::Firewall, what)
+                is_fault: !is_alone,
+                ..repairable(what, dropper.open_relay(&BTreeSet::new()))
             }
-        },
-    ));
-    findings
+        }));
+        findings
+    };
+    spawn_blocking(test).await.unwrap_or_default()
 }

@@ -3,6 +3,7 @@
 //! | module | what it owns |
 //! | --- | --- |
 //! | `filters` | packet filters of sandboxes, which are only read after another program changed them |
+//! | `firewall` | tests whether other firewalls accept the packets of other hosts |
 //! | `ipsec` | keys with the other hosts of encrypted overlays |
 //! | `paths` | tests whether packets get to other hosts and back |
 //! | [`reconcile`] | one comparison with the kernel, the same for every driver: read, plan, apply, read again |
@@ -13,6 +14,7 @@
 //! links out. The desired states of all networks are merged, so that one comparison serves all.
 
 mod filters;
+pub(crate) mod firewall;
 pub(crate) mod ipsec;
 pub(crate) mod paths;
 pub mod reconcile;

@@ -1,7 +1,7 @@
 //! Tests the paths to other hosts: the shell of [`netnode_plan::host::paths`].
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::IpAddr,
     sync::Arc,
     time::Duration,
@@ -10,11 +10,11 @@ use std::{
 use netdb::{AskError, NetDb, NodeId, Request, Requests, ServeError};
 use netnode_plan::{
     host::{
-        firewall::{Barrier, Opening},
-        paths::{self, End, Output, Packet, Path, Paths, Trouble, Way},
+        firewall::Opening,
+        paths::{self, End, LossTests, Output, Packet, Path, Paths, Trouble, Troubles, Way},
     },
     numbers::ring::Time,
-    records::{Family, LinkName, NetworkId},
+    records::NetworkId,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -22,7 +22,8 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use crate::kernel::{PathSocket, PathSockets, host_nets, input_filters};
+use super::firewall::{self, Senders};
+use crate::kernel::{Freshness, PathSocket, PathSockets, host_nets, peer_at};
 
 /// The topic of requests between nodes.
 const TOPIC: &str = "paths";
@@ -44,12 +45,12 @@ pub(crate) struct Wants {
     pub(crate) networks: BTreeSet<NetworkId>,
     /// What hosts have to let in for plain overlays, and for encrypted ones.
     pub(crate) openings: [Vec<Opening>; 2],
-    /// The links of this host that lead to others.
-    pub(crate) links: Vec<LinkName>,
     /// The address that its tunnels start from.
     pub(crate) source: Option<IpAddr>,
     /// Grows when all paths are to be tested again.
     pub(crate) tests: u64,
+    /// The hosts whose packet loss is measured first in these tests.
+    pub(crate) focus: BTreeSet<NodeId>,
 }
 
 /// A path that does not work.
@@ -59,6 +60,8 @@ pub(crate) struct Fault {
     pub(crate) found: paths::Fault,
     /// This host's end.
     pub(crate) here: End,
+    /// The percentage of packets that don't come back, if that is the only fault.
+    pub(crate) loss_percent: Option<u16>,
 }
 
 /// The paths that don't work.
@@ -80,6 +83,7 @@ pub(crate) async fn start(
     let tests = Tests {
         db: db.clone(),
         paths: Paths::new(db.id()).with_period(period),
+        losses: LossTests::new(db.id(), period),
         wants,
         faults,
         sockets: sockets.map(Arc::new),
@@ -99,6 +103,7 @@ pub(crate) async fn start(
 struct Tests {
     db: NetDb,
     paths: Paths,
+    losses: LossTests,
     wants: watch::Receiver<Wants>,
     faults: watch::Sender<Arc<Faults>>,
     /// `None` if the kernel can't be reached: then nothing is tested.
@@ -131,8 +136,8 @@ impl Drop for Socket {
 impl Tests {
     async fn run(mut self, mut requests: Requests, mut received: mpsc::Receiver<Received>) {
         loop {
-            let due =
-                self.paths.poll_timeout().map(|at| self.started + Duration::from_micros(at.0));
+            let due = self.paths.poll_timeout().into_iter().chain(self.losses.poll_timeout()).min();
+            let due = due.map(|at| self.started + Duration::from_micros(at.0));
             let retry = self.lacks_socket().then(|| self.opened + RETRY);
             let next = due.into_iter().chain(retry).min();
             tokio::select! {
@@ -145,7 +150,10 @@ impl Tests {
                     self.open_sockets().await;
                 }
                 Some((network, packet)) = received.recv() => match packet {
-                    Some((packet, is_intact)) => self.paths.handle_packet(self.now(), network, packet, is_intact),
+                    Some((packet, is_intact)) => {
+                        self.losses.handle_packet(packet);
+                        self.paths.handle_packet(self.now(), network, packet, is_intact);
+                    }
                     // Its links are made anew, as after a change of this host's address.
                     None => drop(self.open.remove(&network)),
                 },
@@ -167,10 +175,15 @@ impl Tests {
                         self.open_sockets().await;
                     }
                     self.paths.handle_timeout(self.now(), random());
+                    for (network, frame) in self.losses.handle_timeout(self.now()) {
+                        self.send(network, &frame);
+                    }
                 }
             }
             self.drain();
-            if self.paths.take_changed() {
+            let retried = self.paths.take_retried();
+            self.measure_loss(retried);
+            if self.paths.take_changed() | self.losses.take_changed() {
                 self.spare_network_cards().await;
                 self.tell().await;
             }
@@ -189,7 +202,7 @@ impl Tests {
     /// Closes and opens sockets, so that there is one for each network, and has paths tested that have one.
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
-        let Wants { mut ways, networks, tests, .. } = self.wants.borrow_and_update().clone();
+        let Wants { mut ways, networks, tests, focus, .. } = self.wants.borrow_and_update().clone();
         self.open.retain(|network, _| networks.contains(network));
         let missing: Vec<NetworkId> =
             networks.into_iter().filter(|network| !self.open.contains_key(network)).collect();
@@ -220,8 +233,21 @@ impl Tests {
         self.opened = Instant::now();
         ways.retain(|_, way| self.open.contains_key(&way.network));
         self.paths.handle_ways(self.now(), &ways);
+        self.losses.handle_ways(&ways);
         if std::mem::replace(&mut self.repeated, tests) != tests {
             self.paths.test_all(self.now());
+            let mut paths: Vec<Path> = ways.into_keys().collect();
+            paths.sort_by_key(|path| !focus.contains(&path.node));
+            self.measure_loss(paths);
+        }
+    }
+
+    fn measure_loss(&mut self, paths: impl IntoIterator<Item = Path>) {
+        for path in paths {
+            let way = self.wants.borrow().ways.get(&path).copied();
+            if let Some(way) = way {
+                self.losses.measure(self.now(), path, &way, random());
+            }
         }
     }
 
@@ -253,7 +279,7 @@ impl Tests {
             let wants = self.wants.borrow().clone();
             self.answering.spawn(async move {
                 sleep(GRACE).await;
-                (request, own_end(wants, encrypted, is_missing).await)
+                (request, own_end(wants, Path { node: from, encrypted }, is_missing).await)
             });
         }
     }
@@ -261,15 +287,17 @@ impl Tests {
     fn drain(&mut self) {
         while let Some(output) = self.paths.poll_output() {
             match output {
-                Output::Send(network, frame) => {
-                    if let Some(Socket { socket, .. }) = self.open.get(&network)
-                        && let Err(error) = socket.send(&frame)
-                    {
-                        tracing::debug!(%network, "a test packet was not sent: {error}");
-                    }
-                }
+                Output::Send(network, frame) => self.send(network, &frame),
                 Output::Ask(path, question) => self.ask(path, question),
             }
+        }
+    }
+
+    fn send(&self, network: NetworkId, frame: &paths::Frame) {
+        if let Some(Socket { socket, .. }) = self.open.get(&network)
+            && let Err(error) = socket.send(frame)
+        {
+            tracing::debug!(%network, "a test packet was not sent: {error}");
         }
     }
 
@@ -305,18 +333,23 @@ impl Tests {
         let kind = |path: Path, found: &paths::Fault| {
             (path.encrypted, found.troubles.from == Some(Trouble::Silent))
         };
-        let mut ends = BTreeMap::new();
-        for (encrypted, is_missing) in
-            found.iter().map(|(path, found)| kind(*path, found)).collect::<BTreeSet<_>>()
-        {
-            let wants = self.wants.borrow().clone();
-            ends.insert((encrypted, is_missing), own_end(wants, encrypted, is_missing).await);
+        // Paths with the same symptom have the same end here, so one of them stands for all.
+        let (mut ends, mut faults) = (BTreeMap::new(), Faults::new());
+        for (path, found) in found {
+            let kind = kind(path, &found);
+            if let Entry::Vacant(entry) = ends.entry(kind) {
+                let wants = self.wants.borrow().clone();
+                entry.insert(own_end(wants, path, kind.1).await);
+            }
+            let here = ends.get(&kind).cloned().unwrap_or_default();
+            faults.insert(path, Fault { found, here, loss_percent: None });
         }
-        let faults = found.into_iter().map(|(path, found)| {
-            let here = ends.get(&kind(path, &found)).cloned().unwrap_or_default();
-            (path, Fault { found, here })
-        });
-        self.faults.send_replace(Arc::new(faults.collect()));
+        for (path, percent) in self.losses.losses() {
+            let found = paths::Fault { troubles: Troubles::default(), there: End::default() };
+            let fault = Fault { found, here: End::default(), loss_percent: Some(*percent) };
+            faults.entry(*path).or_insert(fault);
+        }
+        self.faults.send_replace(Arc::new(faults));
     }
 }
 
@@ -326,29 +359,23 @@ fn stop_offload(sockets: &PathSockets, network: NetworkId) {
     }
 }
 
-/// This host's end of its tunnels. If packets are missing here, with the filters that drop them, as far as they can be read.
-async fn own_end(wants: Wants, encrypted: bool, is_missing: bool) -> End {
-    let Wants { openings: [plain, sealed], ways, links, source, .. } = wants;
-    let openings = if encrypted { sealed } else { plain };
-    let family = ways.values().next().map(|way| Family::of(way.tunnel)).filter(|_| is_missing);
+/// This host's end of a path. If packets are missing here, with the firewall that drops them.
+async fn own_end(wants: Wants, path: Path, is_missing: bool) -> End {
+    let Wants { openings: [plain, sealed], ways, source, .. } = wants;
+    let openings = if path.encrypted { sealed } else { plain };
+    let sender = ways.get(&path).map(|way| way.tunnel).filter(|_| is_missing);
     let look = move || {
-        let barriers = family.and_then(|family| {
-            let others = input_filters().ok()?;
-            let by = |find: fn(&_, &_, _, _) -> Vec<Barrier>| {
-                let mut all = openings.iter().map(|it| find(&others[..], &links[..], family, *it));
-                all.find(|found| !found.is_empty())
-            };
-            let certain = by(Barrier::certain).map(|found| (found, false));
-            certain.or_else(|| Some((by(Barrier::find)?, true)))
-        });
-        let (barriers, is_guess) = barriers.unwrap_or_default();
+        let sender = Senders::Members(sender.and_then(peer_at).into_iter().collect());
+        let closed = firewall::closed(&sender, &openings, Freshness::Recent).unwrap_or_default();
+        let barriers =
+            closed.iter().find_map(|(_, dropper)| dropper.barrier()).into_iter().collect();
         let port = openings.iter().find_map(|opening| match opening {
             Opening::Udp(port) => Some(*port),
             Opening::Tcp(_) | Opening::Esp => None,
         });
         let mut addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default().into_iter();
         let link = addresses.find(|(_, net)| Some(net.addr()) == source).map(|(link, _)| link);
-        End { barriers, is_guess, port, link }
+        End { barriers, is_guess: false, port, link }
     };
     spawn_blocking(look).await.unwrap_or_default()
 }

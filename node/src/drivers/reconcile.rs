@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use netnode_plan::host::{
     desired::Desired,
-    firewall::{self, Blocked},
+    firewall,
     links::{Kind, Netns, Seen},
     policy,
     reconcile::{Action, Obstacle, Plan, plan_filters},
@@ -29,8 +29,6 @@ pub struct Report {
     pub steps: usize,
     /// Why something can't be had.
     pub obstacles: Vec<Obstacle>,
-    /// What others keep from passing, and how to let it.
-    pub blocked: Vec<Blocked>,
     /// Steps of the last round that failed.
     pub failures: Vec<Failure>,
     /// What the last look found still to do; nothing if all is as it should be.
@@ -72,7 +70,6 @@ fn compare(
         let seen = view.seen();
         // Rules come before the links that they guard.
         let filters = firewalls(kernel, &wanted.firewalls, seen)?;
-        report.blocked = firewall::blocked(&wanted.firewalls, &filters, seen);
         report.pending = plan_filters(&wanted.firewalls, &filters, seen);
         let mended = !report.pending.is_empty();
         let plan = view.plan(&wanted.links);
@@ -167,7 +164,6 @@ struct Settled {
     wanted: Arc<Desired>,
     /// All links are there.
     complete: bool,
-    blocked: Vec<Blocked>,
 }
 
 impl Comparer {
@@ -255,9 +251,8 @@ impl Comparer {
     ) -> Result<Report, KernelError> {
         let (report, view) = compare(kernel, wanted, &mut self.kept, view)?;
         if report.is_settled() && report.closed.is_none() {
-            let (wanted, blocked) = (Arc::clone(wanted), report.blocked.clone());
-            let complete = report.obstacles.is_empty();
-            self.settled = Some(Settled { view, wanted, complete, blocked });
+            let (wanted, complete) = (Arc::clone(wanted), report.obstacles.is_empty());
+            self.settled = Some(Settled { view, wanted, complete });
         }
         Ok(report)
     }
@@ -288,9 +283,8 @@ impl Comparer {
             return None;
         }
         settled.wanted = Arc::clone(wanted);
-        let blocked = settled.blocked.clone();
         self.settled = Some(settled);
-        Some(Report { steps: actions.len(), blocked, ..Report::default() })
+        Some(Report { steps: actions.len(), ..Report::default() })
     }
 }
 

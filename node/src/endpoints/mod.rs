@@ -10,6 +10,7 @@
 //! | `docker_ports` | ports of services that Docker publishes on this host |
 //! | `external` | requests of network drivers that are programs outside of netnode |
 //! | `flows` | who talks to whom, counted while somebody asks |
+//! | `forwarding` | tests of the host's other firewalls |
 //! | `gateway` | links of containers on the host's gateway, for egress from overlays |
 //! | `given_away` | endpoints whose addresses went to others while this host was away |
 //! | `mesh` | this node's part in the routing mesh |
@@ -33,6 +34,7 @@ mod docker_ports;
 mod ended;
 mod external;
 mod flows;
+mod forwarding;
 mod gateway;
 mod given_away;
 mod mesh;
@@ -60,7 +62,7 @@ use netnode_plan::{
     tables::{Rows, catalog::Scope},
 };
 use tokio::{
-    sync::{RwLock, mpsc, oneshot, watch},
+    sync::{Mutex, RwLock, mpsc, oneshot, watch},
     task,
     time::sleep,
 };
@@ -124,6 +126,8 @@ pub(crate) struct Endpoints {
     /// Held while endpoints and their rows change together. New endpoints are stored and others withdrawn side by side, with
     /// the shared lock.
     changing: Arc<RwLock<()>>,
+    /// Held during a test of forwarding, so that an older result never replaces a newer one.
+    testing: Arc<Mutex<()>>,
     scopes: Scopes,
     held: SandboxHandles,
     flows: Flows,
@@ -182,6 +186,7 @@ impl Endpoints {
             kernel,
             ready,
             changing,
+            testing: Arc::default(),
             scopes,
             flows: Flows::new(state_dir, held.sandboxes.clone()),
             programs,
@@ -205,6 +210,7 @@ impl Endpoints {
         tokio::spawn(self.clone().take_part());
         tokio::spawn(self.clone().keep_egress());
         tokio::spawn(self.clone().keep_published());
+        tokio::spawn(self.clone().keep_forwarding_tested());
         tokio::spawn(async move { self.restore(locals, resting, &ready).await });
     }
 
@@ -238,7 +244,11 @@ impl Endpoints {
             failed.filter(|(_, state)| matches!(state, State::Conflict(_) | State::Error(_)));
         let faulty = failed.map(|(id, _)| id).chain(shown.paths.degraded.keys());
         let faulty: BTreeSet<EndpointId> = faulty.copied().collect();
-        move |id, local| faulty.contains(&id) || ports::lacking(&local.published).is_some()
+        move |id, local| {
+            faulty.contains(&id)
+                || ports::lacking(&local.published).is_some()
+                || forwarding::describe_block(&shown, local).is_some()
+        }
     }
 
     fn of_shown(&self, shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
@@ -307,16 +317,17 @@ impl Endpoints {
         &paths.faulty - &paths.cut_off
     }
 
-    /// Tests the paths to other hosts again. Returns their number, and what is wrong with them.
-    pub(crate) async fn test_paths(&self) -> Result<(usize, Vec<Advice>), Stopped> {
+    /// Tests the paths to other hosts again. Returns their number. Packet loss
+    /// is measured for a few, those to `focus` first.
+    pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<usize, Stopped> {
         let (reply, count) = oneshot::channel();
-        self.commands.send(Command::TestPaths(reply)).await.map_err(|_| Stopped)?;
+        self.commands.send(Command::TestPaths { focus, reply }).await.map_err(|_| Stopped)?;
         let count = count.await.map_err(|_| Stopped)?;
         if count > 0 {
             let more = TEST_OF_ONE.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
             sleep((TEST + more).min(MAX_TEST)).await;
         }
-        Ok((count, self.shown.borrow().paths.advice.clone()))
+        Ok(count)
     }
 
     /// What this host has to let in for plain overlays, and for encrypted ones.
@@ -446,5 +457,6 @@ fn of_shown(shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
     let namesake = shown.namesakes.get(&id).cloned();
     let mut degraded = shown.paths.degraded.get(&id).cloned().unwrap_or_default();
     degraded.extend(ports::lacking(&local.published));
+    degraded.extend(forwarding::describe_block(shown, local));
     Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
 }

@@ -37,12 +37,8 @@ impl Endpoints {
             tracing::warn!("changes of this host's addresses are seen late: {error}");
         }
         let mut looked = Instant::now();
-        let (mut told, mut further) = (BTreeSet::new(), self.further.clone());
+        let mut further = self.further.clone();
         loop {
-            if let Some(Survey { legacy, .. }) = &before {
-                tell_legacy(legacy.difference(&told));
-                told.extend(legacy.iter().cloned());
-            }
             tokio::select! {
                 event = events.next() => match event {
                     Err(EventsError::Stopped(_)) => return,
@@ -116,17 +112,5 @@ async fn changed(changes: Option<&HostChanges>) {
     match changes {
         Some(changes) if changes.next().await.is_ok() => {}
         _ => future::pending().await,
-    }
-}
-
-/// Warns once of each `iptables-legacy` table: netnode can't read them, and packets that they drop look like a fault
-/// of ours.
-fn tell_legacy<'a>(tables: impl Iterator<Item = &'a String>) {
-    for table in tables {
-        tracing::warn!(
-            "iptables-legacy is in use on this host (table {table}), which netnode can't read: if packets of \
-             networks are dropped, see `iptables-legacy-save`, let them pass there (chain FORWARD), or change \
-             to iptables-nft"
-        );
     }
 }

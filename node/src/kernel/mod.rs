@@ -25,13 +25,14 @@ use netnode_plan::{
 
 pub use fake::Fake;
 pub use linux::{
-    DnsSockets, EGRESS, Ends, FlowCount, FlowCounter, FlowCounters, Hold, HostChanges, LinkSetup,
-    Linux, MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket, PathSockets, Sandboxes,
-    SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink, Xfrm, ask_engine, conntrack_fill,
-    foreign_links, forward_filters, has_ipsec, has_v6, holders, host_nets, host_setup,
-    input_filters, is_dockers_mount, is_roots_port, listening_ports, missing_feature,
-    missing_features, missing_sctp, open_dns_sockets, rejects_marked, reuse_dns_sockets,
-    server_ports, swarm_nets, unprivileged_ports, uplinks,
+    DnsSockets, EGRESS, Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold, HostChanges,
+    LinkSetup, Linux, MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket, PathSockets,
+    ProcessRoot, Sandboxes, SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink, Xfrm,
+    ask_engine, conntrack_fill, foreign_links, has_ipsec, has_v6, holders, host_nets, host_setup,
+    is_dockers_mount, is_roots_port, listeners_in, listening_ports, missing_feature,
+    missing_features, missing_sctp, open_dns_sockets, outside_peers, peer_at, rejects_marked,
+    remove_test_table, reuse_dns_sockets, server_ports, socket_in, swarm_nets, test_firewalls,
+    trace_packet, unprivileged_ports, uplinks,
 };
 
 /// A host's kernel. Calls block until the kernel answers: never make them on a thread that serves other tasks.

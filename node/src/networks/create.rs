@@ -12,7 +12,7 @@ use netnode_plan::{
         ring::{SpaceError, Wish},
         spaces::{self, NoRoom, SpaceId},
     },
-    records::{self, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
+    records::{self, Driver, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
     tables::{
         catalog::{Claim, Listed, Overlap, Scope},
         host_nets::{HostNets, OwnLan},
@@ -98,7 +98,10 @@ impl Networks {
     ) -> Result<(NetworkId, Listed), CreateError> {
         let mut id = [0; 16];
         getrandom::fill(&mut id)?;
-        let id = NetworkId::new(id, request.is_encrypted());
+        let id = match request.driver {
+            Driver::Bridge => NetworkId::of_bridge(id),
+            _ => NetworkId::new(id, request.is_encrypted()),
+        };
         let scope = request.scope()?;
         let record = match scope {
             Scope::Cluster => self.create_shared(id, request, ipv6).await?,

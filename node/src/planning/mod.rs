@@ -38,7 +38,7 @@ use std::{
     sync::Arc,
 };
 
-use netdb::{NetDb, ServeError, Stopped};
+use netdb::{NetDb, NodeId, ServeError, Stopped};
 use netnode_plan::{
     host::{
         lb::Explained,
@@ -56,7 +56,7 @@ use ports::{DockerPorts, HeldPorts, Ports};
 use program_ports::ProgramPorts;
 pub(crate) use programs::Programs;
 use protection::Protection;
-pub(crate) use shown::Shown;
+pub(crate) use shown::{Forwarding, Shown};
 pub(crate) use survey::Survey;
 use task::{Logged, Planning, Reconciler};
 
@@ -94,7 +94,9 @@ pub(crate) enum Command {
     /// Another node is up, or there is none: what it knows of these networks is here.
     Met,
     /// Test all paths to other hosts again; answers with their number.
-    TestPaths(oneshot::Sender<usize>),
+    TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<usize> },
+    /// The latest tests of the host's other firewalls had this result.
+    Forwarding { result: Arc<Forwarding>, shown: oneshot::Sender<()> },
     /// The others have said what they have: what no row backs is stale from now on.
     Heard,
 }

@@ -9,7 +9,6 @@ use netnode_plan::{
     host::{
         bridge,
         desired::Desired,
-        firewall::Blocked,
         links::{HOST, Kind, Link, Netns, port_name},
         planner::{Local, State},
         reconcile::{Action, LinkChange, Obstacle},
@@ -25,7 +24,7 @@ use crate::{
 
 /// The state that a report shows for one endpoint.
 pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local: &Local) -> State {
-    if report.is_settled() && report.obstacles.is_empty() && report.blocked.is_empty() {
+    if report.is_settled() && report.obstacles.is_empty() {
         return State::Ready;
     }
     let bridges = local.networks().filter_map(bridge::bridge_name);
@@ -45,13 +44,6 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     };
     if let Some(obstacle) = report.obstacles.iter().find(hinders) {
         return State::Error(obstacle.to_string());
-    }
-    let is_ours =
-        |link: &LinkName| ours.contains(link) || (local.netns == HOST && local.interface == *link);
-    if let Some(told) =
-        Blocked::describe(report.blocked.iter().filter(|blocked| is_ours(&blocked.link)))
-    {
-        return State::Error(told);
     }
     let is_for = |action: &Action| is_for(action, wanted, id, local);
     if !report.pending.iter().any(is_for) {

@@ -38,6 +38,8 @@ pub(crate) struct PathFaults {
     pub(crate) faulty: BTreeSet<NodeId>,
     /// The faults with what to do.
     pub(crate) advice: Vec<Advice>,
+    /// The same for each path.
+    pub(crate) by_path: BTreeMap<Path, Vec<Advice>>,
     /// What this host has to let in for plain overlays, and for encrypted ones.
     pub(crate) openings: [Vec<Opening>; 2],
     /// How many hosts each cause concerns.
@@ -77,9 +79,9 @@ impl PathTests {
             ways: plan.ways.clone(),
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
-            links: host.links.keys().cloned().collect(),
             source: Some(host.tunnels.local),
             tests: self.wants.borrow().tests,
+            focus: self.wants.borrow().focus.clone(),
         };
         wants.ways.retain(|path, way| !path.encrypted || !apart.contains(&way.tunnel));
         self.wants.send_if_modified(|told| {
@@ -93,9 +95,9 @@ impl PathTests {
         });
     }
 
-    /// Has all paths tested again. Returns their number.
-    pub(super) fn test_all(&self) -> usize {
-        self.wants.send_modify(|wants| wants.tests += 1);
+    /// Has all paths tested again. Returns their number. Packet loss is measured for a few, those to `focus` first.
+    pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> usize {
+        self.wants.send_modify(|wants| (wants.tests, wants.focus) = (wants.tests + 1, focus));
         self.wants.borrow().ways.len()
     }
 
@@ -106,6 +108,7 @@ impl PathTests {
             cut_off: self.cut_off(),
             faulty: self.faults.borrow().keys().map(|path| path.node).collect(),
             advice: self.advice(planner),
+            by_path: self.by_path(planner.host()),
             openings: [false, true].map(|encrypted| openings(planner.host(), encrypted)),
             counts: self.counts(),
         }
@@ -117,10 +120,17 @@ impl PathTests {
         advice(planner.host(), faults)
     }
 
+    fn by_path(&self, host: &Host) -> BTreeMap<Path, Vec<Advice>> {
+        let faults = self.faults.borrow().clone();
+        let of =
+            |(path, fault): (&Path, &Fault)| (*path, advice(host, [(*path, fault)].into_iter()));
+        faults.iter().map(of).collect()
+    }
+
     fn counts(&self) -> BTreeMap<Cause, usize> {
         let mut counts = BTreeMap::new();
-        for Fault { found, here } in self.faults.borrow().values() {
-            let advice = found.troubles.advice("", &[], here, &found.there);
+        for fault in self.faults.borrow().values() {
+            let advice = describe(fault, "", &[]);
             for cause in advice.iter().map(|advice| advice.cause).collect::<BTreeSet<_>>() {
                 *counts.entry(cause).or_default() += 1;
             }
@@ -164,9 +174,7 @@ fn of_network(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<Str
 /// What people can do about these paths. Hosts with the same trouble are named together.
 fn advice<'a>(host: &Host, faults: impl Iterator<Item = (Path, &'a Fault)>) -> Vec<Advice> {
     let mut alike: Vec<(bool, &Fault, Vec<NodeId>)> = Vec::new();
-    let said = |encrypted, Fault { found, here }: &Fault| {
-        found.troubles.advice("", &openings(host, encrypted), here, &found.there)
-    };
+    let said = |encrypted, fault: &Fault| describe(fault, "", &openings(host, encrypted));
     for (Path { node, encrypted }, fault) in faults {
         let own = said(encrypted, fault);
         match alike.iter_mut().find(|(e, f, _)| *e == encrypted && said(*e, f) == own) {
@@ -174,11 +182,24 @@ fn advice<'a>(host: &Host, faults: impl Iterator<Item = (Path, &'a Fault)>) -> V
             None => alike.push((encrypted, fault, vec![node])),
         }
     }
-    let told = alike.into_iter().flat_map(|(encrypted, Fault { found, here }, nodes)| {
-        let (hosts, by) = (named(host, &nodes), openings(host, encrypted));
-        found.troubles.advice(&hosts, &by, here, &found.there)
+    let told = alike.into_iter().flat_map(|(encrypted, fault, nodes)| {
+        describe(fault, &named(host, &nodes), &openings(host, encrypted))
     });
     told.collect()
+}
+
+fn describe(
+    Fault { found, here, loss_percent }: &Fault,
+    hosts: &str,
+    by: &[Opening],
+) -> Vec<Advice> {
+    let Some(percent) = loss_percent else {
+        return found.troubles.advice(hosts, by, here, &found.there);
+    };
+    let what = format!(
+        "packet loss: about {percent} % of the packets to {hosts} and back are lost. Check cables, Wi-Fi and the load of the links"
+    );
+    vec![Advice { cause: Cause::Between, what, remedy: None }]
 }
 
 fn named(host: &Host, nodes: &[NodeId]) -> String {

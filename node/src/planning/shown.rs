@@ -8,12 +8,14 @@ use std::{
 use netdb::NodeId;
 use netnode_plan::{
     host::{
+        desired::Desired,
+        firewall::testing::Blocked,
         mesh::IngressPorts,
         planner::{Locals, MeshPorts, Planner, State},
         policy::{Fit, HostSetup},
         publish::Published,
     },
-    records::{EndpointId, NetworkId},
+    records::{EndpointId, LinkName, NetworkId},
 };
 
 use super::path_tests::PathFaults;
@@ -50,6 +52,21 @@ pub(crate) struct Shown {
     pub(crate) setup: Arc<HostSetup>,
     /// How our links fit in with its routing rules.
     pub(crate) fit: Arc<Fit>,
+    /// The planned state of the kernel.
+    pub(crate) desired: Arc<Desired>,
+    pub(crate) forwarding: Arc<Forwarding>,
+}
+
+/// The result of testing the host's other firewalls with forwarded packets.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Forwarding {
+    /// Our links that were tested.
+    pub(crate) links: BTreeSet<LinkName>,
+    /// Whether a bridge with access to the outside is among them.
+    pub(crate) has_bridges: bool,
+    pub(crate) blocked: BTreeSet<Blocked>,
+    /// Why the tests are impossible on this host.
+    pub(crate) error: Option<String>,
 }
 
 impl Shown {

@@ -11,7 +11,7 @@ use netnode_plan::host::{
     planner::{Local, State},
 };
 
-use super::{Shown, outcome::state_of, task::Planning};
+use super::{Forwarding, Shown, outcome::state_of, task::Planning};
 use crate::drivers::{reconcile::Report, reconciler::Comparison};
 
 impl Planning {
@@ -54,6 +54,17 @@ impl Planning {
             let is_new = shown.paths != paths;
             if is_new {
                 *shown = Arc::new(Shown { paths, ..Shown::clone(shown) });
+            }
+            is_new
+        });
+    }
+
+    /// Shows which traffic other firewalls block.
+    pub(super) fn tell_forwarding(&self, forwarding: Arc<Forwarding>) {
+        self.shown.send_if_modified(|shown| {
+            let is_new = shown.forwarding != forwarding;
+            if is_new {
+                *shown = Arc::new(Shown { forwarding, ..Shown::clone(shown) });
             }
             is_new
         });

@@ -1,9 +1,6 @@
 //! The state of the host apart from our own links, as the kernel has it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use netdb::NodeId;
 use netnode_plan::{
@@ -26,8 +23,6 @@ pub(crate) struct Survey {
     pub(crate) sources: BTreeMap<IpAddr, IpAddr>,
     /// Links of the host that are not ours, each with its MTU in bytes.
     pub(crate) foreign: BTreeMap<LinkName, u32>,
-    /// Tables of `iptables-legacy` that are in use.
-    pub(crate) legacy: BTreeSet<String>,
     /// Its addresses, routing rules and `br_netfilter`.
     pub(crate) setup: HostSetup,
 }
@@ -37,7 +32,7 @@ impl Survey {
     pub(crate) fn read(own: IpAddr, others: &[IpAddr]) -> Result<Self, KernelError> {
         let others: Vec<IpAddr> =
             others.iter().copied().filter(|address| address.is_ipv4() == own.is_ipv4()).collect();
-        let Uplinks { foreign, underlays, legacy } = uplinks(&others)?;
+        let Uplinks { foreign, underlays } = uplinks(&others)?;
         let mtu = underlays.values().map(|underlay| underlay.mtu).min().unwrap_or(ETHERNET_MTU);
         let sources = underlays.into_iter().map(|(to, underlay)| (to, underlay.from)).collect();
         let routes = BTreeMap::new();
@@ -47,7 +42,6 @@ impl Survey {
             routes,
             sources,
             foreign,
-            legacy,
             setup: host_setup()?,
         })
     }

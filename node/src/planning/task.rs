@@ -204,8 +204,10 @@ impl Planning {
                 self.replan();
                 let _ = shown.send(());
             }
-            Command::TestPaths(reply) => {
-                let _ = reply.send(self.paths.test_all());
+            Command::TestPaths { focus, reply } => drop(reply.send(self.paths.test_all(focus))),
+            Command::Forwarding { result, shown } => {
+                self.tell_forwarding(result);
+                let _ = shown.send(());
             }
             Command::Heard => {
                 self.planner.handle_heard();
@@ -266,6 +268,8 @@ impl Planning {
             entrances: IngressPorts::new(),
             settled: !is_new,
             paths: self.paths.found(&self.planner),
+            desired: Arc::clone(&plan.desired),
+            forwarding: Arc::clone(&self.shown.borrow().forwarding),
         };
         self.shown.send_modify(|shown| {
             let (states, settled) = (shown.states.clone(), shown.settled && news.settled);

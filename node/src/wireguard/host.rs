@@ -7,7 +7,7 @@ use std::{
 };
 
 use netnode_plan::{
-    host::firewall::blocked_relay,
+    host::firewall::testing::ForwardingTests,
     wireguard::{
         Announcement, DEFAULT_PORT, LINK, MAX_LOCAL, MAX_MTU, MIN_MTU, OVERHEAD, Options, RANGE,
         is_inside, is_public,
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::store::Outside;
 use crate::{
-    kernel::{WireGuardLink, forward_filters, host_nets, uplinks},
+    kernel::{Freshness, WireGuardLink, host_nets, test_firewalls, uplinks},
     settings::{Settings, Switch},
 };
 
@@ -161,9 +161,7 @@ impl Host {
         // Most hosts with a public address of IPv6 are behind a firewall.
         let has_public = local.iter().any(|at| at.is_ipv4() && is_public(*at));
         let is_public = has_public || outside.is_dialable(&local) || self.name.is_some();
-        let is_filtered =
-            is_public && !blocked_relay(&forward_filters().unwrap_or_default()).is_empty();
-        Uplink { local, mtu: self.mtu.unwrap_or(mtu.max(MIN_MTU)), is_public, is_filtered }
+        Uplink { local, mtu: self.mtu.unwrap_or(mtu.max(MIN_MTU)), is_public, is_filtered: false }
     }
 
     /// Enters the settings and the uplink into the host's announcement.
@@ -173,6 +171,16 @@ impl Host {
         own.local.clone_from(&uplink.local);
         own.name.clone_from(&self.name);
         own.forwards = self.forwards;
+    }
+}
+
+impl Uplink {
+    /// Finds out whether a firewall drops what a public host would relay. The link has to exist. Blocks.
+    pub(super) fn with_relay_tested(self) -> Self {
+        let tests =
+            if self.is_public { ForwardingTests::of_relay() } else { ForwardingTests::default() };
+        let outcomes = test_firewalls(&tests.packets(), Freshness::Background).unwrap_or_default();
+        Self { is_filtered: !tests.blocked(&outcomes).is_empty(), ..self }
     }
 }
 

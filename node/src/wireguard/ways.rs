@@ -181,6 +181,8 @@ impl Ways {
             self.lacks_spare_port = true;
             result = self.link.set_up(self.setup()).await;
         }
+        let uplink = self.uplink.clone();
+        self.uplink = spawn_blocking(|| uplink.with_relay_tested()).await.unwrap_or_default();
         let obstacle = self.host.check_listen().and(result).err();
         if let Some(obstacle) = obstacle.filter(|_| obstacle != self.obstacle) {
             tracing::error!("this host has no WireGuard link: {obstacle}");

@@ -11,14 +11,15 @@ use crate::harness::Host;
 /// Commands whose output is for a shell or for `man`.
 const TEXTS: [&str; 2] = ["completions", "man"];
 
-/// Commands that change a network namespace: the data plane's tests run them in namespaces of their own.
-const PLUGS: [&str; 6] = [
+/// Commands that change or enter a network namespace: the data plane's tests run them in namespaces of their own.
+const PLUGS: [&str; 7] = [
     "dns query",
     "endpoint attach",
     "endpoint detach",
     "endpoint drain",
     "endpoint health",
     "endpoint inspect",
+    "why",
 ];
 
 /// Commands that go on until they are interrupted.

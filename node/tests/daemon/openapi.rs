@@ -104,6 +104,7 @@ fn example(operation: &str) -> (&'static str, String) {
         "exportAuthority" => ("", json!({ "passphrase": "x" }).to_string()),
         "trustAuthority" => ("", json!({ "id": "" }).to_string()),
         "setWarnings" => ("", json!({ "source": "a", "messages": ["b"] }).to_string()),
+        "why" => ("", json!({ "from": "outside", "to": ":8080" }).to_string()),
         "importAuthority" => ("", json!({ "text": "", "passphrase": "" }).to_string()),
         "rotateToken" => ("", json!({ "expires_after_secs": 3600 }).to_string()),
         "dnsQuery" => ("?endpoint=e&name=web", String::new()),

@@ -62,8 +62,18 @@ pub(crate) fn faults(daemon: &Daemon) -> Vec<Finding> {
 
 /// Runs `netdbctl doctor` on a host: its exit code, and what it printed.
 pub(crate) fn typed(lab: &Lab, host: usize, daemon: &Daemon, options: &[&str]) -> (u8, String) {
+    netdbctl(lab, host, daemon, &[&["doctor"], options].concat())
+}
+
+/// The same for any command.
+pub(crate) fn netdbctl(
+    lab: &Lab,
+    host: usize,
+    daemon: &Daemon,
+    arguments: &[&str],
+) -> (u8, String) {
     let mut words = vec![OsString::from("netdbctl"), "--socket".into(), daemon.socket().into()];
-    words.extend(["doctor"].iter().chain(options).map(OsString::from));
+    words.extend(arguments.iter().map(OsString::from));
     inside(&lab.hosts[host].namespace, || {
         let (mut out, mut err, mut input) = (Vec::new(), Vec::new(), io::empty());
         let terminal = Terminal::default();

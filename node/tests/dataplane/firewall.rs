@@ -13,7 +13,7 @@ use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        firewall::{Backs, Bind, Blocked, Bridge, Egress, Firewall, Front, Protocol},
+        firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Protocol},
         links::{Kind, Link, Mark, Netns, Port, Route, Setting},
     },
     records::{EndpointId, NetworkId},
@@ -315,39 +315,4 @@ fn an_edit_of_a_changed_ruleset_fails_and_is_planned_again() {
     assert!(!site.rules().contains("8080"));
     site.settle();
     assert!(site.rules().contains("8080"));
-}
-
-#[test]
-fn rules_that_block_endpoints_are_reported() {
-    let Some(mut site) = Site::new("rules_that_block_endpoints_are_reported") else { return };
-    site.publish(&Bind::Any, 8080, 1);
-    let told = |site: &mut Site| -> Vec<String> {
-        let report = settle_one(&mut site.lab.hosts[0].kernel, &site.wanted);
-        report.blocked.chunks(1).filter_map(|one| Blocked::describe(one.iter())).collect()
-    };
-    assert_eq!(told(&mut site), [""; 0]);
-    site.nft("add table inet theirs");
-    site.nft("add chain inet theirs guard { type filter hook forward priority 0; policy drop; }");
-    site.nft("add rule inet theirs guard ct state vmap { established : accept, related : accept }");
-    site.nft("add rule inet theirs guard iifname { lan0, lan1 } accept");
-    site.nft("add rule inet theirs guard iifname lan2 ct state { new, established } accept");
-    assert!(
-        is_blocked(&site.boxes[0], "192.0.2.2:80") && is_blocked(site.outside(), "192.0.2.1:8080")
-    );
-    let blocked = told(&mut site);
-    let first = "blocked by inet theirs/guard; to let it pass: nft insert rule inet theirs guard \
-                 iifname \"br1\" accept";
-    assert_eq!(blocked.first().map(String::as_str), Some(first));
-    assert_eq!(blocked.len(), 3, "{blocked:?}");
-    // Each reported rule is one that was missing.
-    for line in &blocked {
-        let (_, rule) = line.split_once("nft ").unwrap();
-        site.nft(&rule.replace('"', ""));
-    }
-    assert_eq!(told(&mut site), [""; 0]);
-    assert!(ask(&site.boxes[0], "192.0.2.2:80").is_some());
-    assert!(ask(&site.boxes[1], "[2001:db8::2]:80").is_some());
-    assert!(ask(site.outside(), "192.0.2.1:8080").is_some());
-    // The other program's table is unchanged.
-    assert_eq!(by_hand(site.host(), "nft list table inet theirs").matches("accept").count(), 7);
 }

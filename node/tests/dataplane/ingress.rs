@@ -10,14 +10,14 @@ use std::{
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
-    endpoints::{ChangeBackend, EndpointState},
+    endpoints::ChangeBackend,
     networks::CreateNetwork,
     services::{CreateService, PublishedPort, ServiceState, UpdateService},
 };
 
 use crate::{
     daemon::{serving, until, until_known},
-    lab::{by_hand, inside, links},
+    lab::{by_hand, in_shell, inside, links},
     silence::{Fate, Probe},
     talk::{Call, Flow, ask, ask_udp, serve_as},
     ways::Site,
@@ -316,18 +316,17 @@ fn a_firewall_that_was_there_before_is_told_and_with_its_rules_all_is_well() {
     let sandbox = site.sandbox("api-2");
     let daemon = &site.daemons[1];
     daemon.ask(daemon.client.attach_endpoint(&serving("web", "api-2", &sandbox))).unwrap();
-    let mut told = BTreeSet::new();
     until("each host leads to it", || {
-        // Each endpoint shows the missing rules, until everything is open.
+        // Each host names its missing rules, with or without a container.
         for (host, daemon) in site.daemons.iter().enumerate() {
-            for endpoint in daemon.ask(daemon.client.endpoints()).unwrap() {
-                let EndpointState::Error(why) = endpoint.state else { continue };
-                let (blocked, rules) = why.split_once("; to let it pass: ").unwrap();
-                assert_eq!(blocked, "blocked by inet wall/forward");
-                for rule in
-                    rules.split(" && ").filter(|rule| told.insert((host, (*rule).to_owned())))
-                {
-                    by_hand(site.host(host), rule);
+            for finding in daemon.ask(daemon.client.findings()).unwrap() {
+                if let Some(command) = finding.command.filter(|_| finding.is_safe) {
+                    assert!(
+                        finding.what.starts_with("inet wall/forward blocks"),
+                        "{}",
+                        finding.what
+                    );
+                    in_shell(site.host(host), &command);
                 }
             }
         }
@@ -337,7 +336,6 @@ fn a_firewall_that_was_there_before_is_told_and_with_its_rules_all_is_well() {
                 && ask(site.outside(), &at).is_some()
         })
     });
-    assert!(told.len() > 3, "{told:?}");
 }
 
 #[test]

@@ -111,6 +111,13 @@ pub(crate) fn by_hand(namespace: &Path, command: &str) -> String {
     namespaces::by_hand(namespace, command).unwrap()
 }
 
+/// Runs a command line in a namespace, as a user would paste it.
+pub(crate) fn in_shell(namespace: &Path, line: &str) {
+    let run = || std::process::Command::new("sh").args(["-c", line]).output().unwrap();
+    let output = inside(namespace, run);
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
 /// The names of the links in a namespace.
 pub(crate) fn links(namespace: &Path) -> Vec<String> {
     namespaces::links(namespace).unwrap()

@@ -52,7 +52,7 @@ fn addresses_and_routes_that_others_remove_come_back() {
     let (host, sandbox) = (site.host(0), site.sandbox("one"));
     let endpoint = site.daemons[0].publish("web", "one", &sandbox, &["8080:80"]).unwrap();
     site.daemons[0].until_ready(&endpoint);
-    let bridge = links(host).into_iter().find(|link| link.starts_with("br-")).unwrap();
+    let bridge = links(host).into_iter().find(|link| link.starts_with("nn-br")).unwrap();
     for (at, link) in [(host, &*bridge), (&sandbox, "gw0")] {
         until("it has its link-local address", || {
             routes(at, link).iter().any(|route| route.starts_with("local fe80"))

@@ -226,7 +226,6 @@ impl Evaluation<'_> {
                 };
                 registers.put(*into, &value.to_ne_bytes());
             }
-            Expr::States(states) => return states & state::NEW != 0,
             Expr::DestinationType(into) => {
                 let kind = if self.at.is_here { LOCAL } else { REMOTE };
                 registers.put(*into, &kind.to_ne_bytes());

@@ -40,7 +40,7 @@ const BOOTS: &[Boot] = &[
         tests: &[
             "macvlan::a_vlan",
             "macvlan::dockers_example_works_on_a_vlan",
-            "legacy::",
+            "firewall_tests::the_advice",
             "ipsec::encrypted_overlays_send",
             "wireguard::direct",
         ],

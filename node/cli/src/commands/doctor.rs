@@ -8,7 +8,7 @@ use std::{
 
 use netnode_api::{
     client::Client,
-    doctor::{Cause, Diagnosis, Finding},
+    doctor::{Cause, Diagnosis, FIX, Finding},
 };
 use tokio::time::sleep;
 
@@ -17,6 +17,8 @@ use crate::{Io, failure::Failure, terminal::Look, text};
 
 /// Hosts that a firewall kept apart find each other again within this time.
 const MENDING: Duration = Duration::from_secs(20);
+/// The most commands of one run.
+const MAX_COMMANDS: usize = 64;
 /// Time between two examinations.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -29,13 +31,22 @@ pub(super) async fn doctor(
     json: bool,
 ) -> Result<(), Failure> {
     let mut diagnosis = client.doctor().await?;
-    let (end, mut done) = (Instant::now() + MENDING, BTreeSet::new());
-    while fix
-        && Instant::now() < end
-        && (mend(io, &diagnosis.findings, &mut done)? || !done.is_empty() && may_pass(&diagnosis))
-    {
+    let (mut end, mut done) = (Instant::now(), BTreeSet::new());
+    // A second firewall shows only once the first one is open.
+    while fix && done.len() < MAX_COMMANDS {
+        if mend(io, &diagnosis.findings, &mut done)? {
+            end = Instant::now() + MENDING;
+        } else if Instant::now() >= end || !may_pass(&diagnosis) {
+            break;
+        }
         sleep(PAUSE).await;
         diagnosis = client.doctor().await?;
+    }
+    if done.iter().any(|command| is_temporary(command)) {
+        writeln!(
+            io.err,
+            "warning: a reboot removes rules of nft and iptables. To keep them, see docs/firewalls.md"
+        )?;
     }
     if json {
         print_json(io, &diagnosis)?;
@@ -56,12 +67,16 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
     if !diagnosis.findings.iter().any(|finding| finding.is_fault) {
         writeln!(io.out, "{}", without_faults(diagnosis))?;
     }
+    if diagnosis.findings.iter().any(|finding| finding.is_safe) {
+        writeln!(io.err, "`{FIX}` adds these firewall rules.")?;
+    }
     Ok(())
 }
 
 /// The last line if there are no faults: a member that is down is none of this host.
 fn without_faults(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> String {
     match (members, down) {
+        (0, 0) => "no faults: this host is the only member".to_owned(),
         (0, 1) => "no faults on this host; the only other member is down".to_owned(),
         (_, 0) => {
             let (others, them) = if members == 1 { ("member", "it") } else { ("members", "them") };
@@ -93,17 +108,37 @@ fn mend(
         if !done.insert(command.clone()) {
             continue;
         }
-        writeln!(io.err, "running `{}`", text::harmless(command))?;
-        let status = Command::new("sh").arg("-c").arg(command).status()?;
-        if !status.success() {
-            return Err(Failure::Failed(format!("`{command}` failed: {status}")));
-        }
+        command.split(" && ").try_for_each(|step| run(io, step))?;
     }
     let has_run = done.len() > before;
     if has_run {
         writeln!(io.err, "testing again, for {} s at most", MENDING.as_secs())?;
     }
     Ok(has_run)
+}
+
+/// Runs one command. Its output is shown only if it fails, and so never mixes with JSON.
+fn run(io: &mut Io<'_>, command: &str) -> Result<(), Failure> {
+    writeln!(io.err, "running `{}`", text::harmless(command))?;
+    // The firewall tools are outside of the PATH of some root shells.
+    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {command}");
+    let output = Command::new("sh").arg("-c").arg(script).output();
+    let output = output
+        .map_err(|error| Failure::Failed(format!("`{command}` can't be started: {error}")))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let reason =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
+    Err(Failure::Failed(format!(
+        "`{command}` failed ({}): {reason}\nRun `{FIX}` as root, or add the rules by hand: see docs/firewalls.md",
+        output.status
+    )))
+}
+
+/// Whether a command changes only the running kernel.
+fn is_temporary(command: &str) -> bool {
+    ["nft ", "iptables", "ip6tables"].iter().any(|tool| command.starts_with(tool))
 }
 
 #[cfg(test)]
@@ -167,6 +202,7 @@ mod tests {
             without_faults(&Diagnosis { members, down, paths, ..Diagnosis::default() })
         };
         assert_eq!(line(2, 0, 3), "no faults: 2 other members, 3 paths to them by tunnels");
+        assert_eq!(line(0, 0, 0), "no faults: this host is the only member");
         assert_eq!(line(1, 0, 1), "no faults: 1 other member, 1 path to it by tunnels");
         assert_eq!(line(1, 1, 1), "no faults on this host; 1 of 2 other members is down");
         assert_eq!(line(1, 2, 1), "no faults on this host; 2 of 3 other members are down");

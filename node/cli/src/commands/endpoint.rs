@@ -165,6 +165,9 @@ async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), 
     } else {
         let state = text::harmless(&state(&endpoint.state).0);
         writeln!(io.out, "{interface} {} {state}", addresses.join(" "))?;
+        for fault in &endpoint.degraded {
+            writeln!(io.err, "warning: {}", text::harmless(fault))?;
+        }
     }
     let network = endpoint.network_name.as_ref().unwrap_or(&endpoint.network);
     if endpoint.works { Ok(()) } else { works(network, &endpoint.name, &endpoint.state) }

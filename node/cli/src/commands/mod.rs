@@ -22,6 +22,7 @@ mod sheet;
 mod top;
 mod upgrade;
 mod watch;
+mod why;
 mod wireguard;
 mod write;
 
@@ -30,6 +31,7 @@ use std::{io::Write, time::Duration};
 use netnode_api::{
     client::{Client, ClientError},
     node::Who,
+    why::WhyRequest,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -71,6 +73,9 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         }
         Command::Dashboard { port, json } => hosts::dashboard(client, io, port, json.json).await,
         Command::Doctor { fix, json } => doctor::doctor(client, io, fix, json.json).await,
+        Command::Why { from, to, json } => {
+            why::why(client, io, &WhyRequest::new(from, to), json.json).await
+        }
         Command::Debug { network, wide, json } => {
             debug::debug(client, io, network.as_deref(), wide, json.json).await
         }

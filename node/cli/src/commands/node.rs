@@ -2,6 +2,7 @@
 
 use netnode_api::{
     client::{Client, ClientError},
+    doctor::Finding,
     keys::Rotation,
     metrics,
     node::{Change, Member, MemberState, Reloaded, Status},
@@ -18,27 +19,48 @@ use crate::{
 };
 
 pub(super) async fn status(client: &Client, io: &mut Io<'_>, json: bool) -> Result<(), Failure> {
-    let status = client.status().await?;
+    let mut status = client.status().await?;
+    // A netnode of an earlier release lacks this route.
+    let findings = client.findings().await.unwrap_or_default();
+    let is_repeated =
+        |warning: &String| findings.iter().any(|finding| warning.contains(&finding.what));
     if json {
+        let faults = findings.iter().filter(|finding| finding.is_fault);
+        let faults =
+            faults.filter(|fault| status.warnings.iter().all(|it| !it.contains(&fault.what)));
+        status.warnings.extend(faults.map(Finding::told).collect::<Vec<_>>());
         return print_json(io, &status);
     }
-    let color = io.terminal.color;
-    print_facts(io, 10, &summary(&status))?;
-    for warning in &status.warnings {
-        let label = Look::Bad.paint("warning   ", color);
-        writeln!(io.out, "{label} {}", text::escaped(warning))?;
+    let faults = findings.iter().filter(|finding| finding.is_fault).count();
+    print_facts(io, 10, &summary(&status, faults))?;
+    let of_finding = |it: &Finding| {
+        let is_warning = status.warnings.iter().any(|warning| warning.contains(&it.what));
+        (if it.is_fault || is_warning { "warning" } else { "note" }, it.told())
+    };
+    let others =
+        status.warnings.iter().filter(|it| !is_repeated(it)).map(|it| ("warning", it.clone()));
+    for (label, text) in findings.iter().map(of_finding).chain(others) {
+        let look = if label == "note" { Look::Aside } else { Look::Bad };
+        writeln!(
+            io.out,
+            "{} {}",
+            look.paint(&format!("{label:<10}"), io.terminal.color),
+            text::escaped(&text)
+        )?;
     }
     Ok(())
 }
 
-fn summary(status: &Status) -> Vec<(&'static str, String)> {
+fn summary(status: &Status, faults: usize) -> Vec<(&'static str, String)> {
     let members: Vec<_> =
         status.members.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
     let synced = status.networks.iter().filter(|network| network.synced).count();
     let rows: usize = status.networks.iter().map(|network| network.entries).sum();
-    let health = match status.local_health {
-        0 => "well".to_owned(),
-        late => format!("late with its work ({late} of 8)"),
+    let health = match (faults, status.local_health) {
+        (0, 0) => "well".to_owned(),
+        (0, late) => format!("late with its work ({late} of 8)"),
+        (1, _) => "1 fault, see below and `netdbctl doctor`".to_owned(),
+        _ => format!("{faults} faults, see below and `netdbctl doctor`"),
     };
     let mut facts = vec![
         ("node", format!("{} ({})", status.name, status.node)),

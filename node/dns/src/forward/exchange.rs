@@ -209,16 +209,17 @@ async fn connected(upstream: SocketAddr) -> io::Result<UdpSocket> {
 /// Whether an upstream responds at all by then, even with a refusal. It is asked for the root's name
 /// servers, which it knows without asking others.
 pub(super) async fn responds(upstream: SocketAddr, until: Instant) -> bool {
+    // A system error comes at once, so such an upstream delays no question.
+    timeout_at(until, ping(upstream)).await.is_ok()
+}
+
+/// Waits for any answer to a question that needs no recursion.
+pub(super) async fn ping(upstream: SocketAddr) -> io::Result<()> {
     let mut message = Message::new(0, MessageType::Query, OpCode::Query);
     message.add_query(Query::query(Name::root(), RecordType::NS));
-    let Ok(message) = message.to_vec() else { return true };
-    let asking = async {
-        let socket = connected(upstream).await?;
-        socket.send(&message).await?;
-        socket.recv(&mut [0]).await
-    };
-    // A system error comes at once, so such an upstream delays no question.
-    timeout_at(until, asking).await.is_ok()
+    let socket = connected(upstream).await?;
+    socket.send(&message.to_vec().map_err(|_| ErrorKind::InvalidInput)?).await?;
+    socket.recv(&mut [0]).await.map(drop)
 }
 
 /// Asks over TCP, with a length before each message (RFC 7766, section 8).

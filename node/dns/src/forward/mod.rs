@@ -138,6 +138,16 @@ impl Forwarder {
         lock(&self.0.upstreams).iter().map(|upstream| upstream.address).collect()
     }
 
+    /// The upstreams that have failed a question recently, and don't answer a test now.
+    pub async fn dead_upstreams(&self) -> Vec<SocketAddr> {
+        let upstreams = Arc::clone(&*lock(&self.0.upstreams));
+        let mut dead = Vec::new();
+        for upstream in upstreams.iter() {
+            dead.extend(upstream.is_dead(self.0.patience).await.then_some(upstream.address));
+        }
+        dead
+    }
+
     /// Counters of the forwarder and of all its clients.
     pub fn stats(&self) -> Stats {
         self.0.counters.read()
@@ -351,7 +361,9 @@ impl Inner {
         if !matches!(tried, Attempt::TimedOut) {
             upstream.note_response();
         }
-        upstream.set_silent(matches!(tried, Attempt::TimedOut) && !responds);
+        let is_silent = matches!(tried, Attempt::TimedOut) && !responds;
+        upstream.set_silent(is_silent);
+        upstream.set_failed(is_silent || matches!(tried, Attempt::Unreachable));
         tried
     }
 }

@@ -21,6 +21,8 @@ use crate::limits::MAX_UPSTREAMS;
 
 /// How long an unresponsive upstream is tried last. After that, one question tries it again.
 const SILENCE: Duration = Duration::from_secs(5);
+/// How long a failure is remembered for a diagnosis.
+const FAILURE_MEMORY: Duration = Duration::from_mins(10);
 
 #[derive(Debug)]
 pub(super) struct Upstream {
@@ -29,6 +31,8 @@ pub(super) struct Upstream {
     silent_until: Mutex<Option<Instant>>,
     /// The time of its latest response.
     responded: Mutex<Option<Instant>>,
+    /// The time of its latest question, if that got no response.
+    failed: Mutex<Option<Instant>>,
     /// The smoothed time that its answers take.
     delay: Mutex<Duration>,
     /// Lets one question at a time check it: a check for each would double the load of a slow upstream.
@@ -41,6 +45,7 @@ pub(super) fn all(addresses: Vec<SocketAddr>) -> Arc<[Upstream]> {
         address,
         silent_until: Mutex::default(),
         responded: Mutex::default(),
+        failed: Mutex::default(),
         delay: Mutex::default(),
         checking: Semaphore::new(1),
     };
@@ -92,6 +97,25 @@ impl Upstream {
     /// Whether a question is likely lost by now, and not just in the upstream's queue.
     pub(super) fn is_overdue(&self, waited: Duration) -> bool {
         waited >= *lock(&self.delay) * 2
+    }
+
+    pub(super) fn set_failed(&self, has_failed: bool) {
+        *lock(&self.failed) = has_failed.then(Instant::now);
+    }
+
+    /// Whether its latest question failed recently, and a test question fails as well.
+    pub(super) async fn is_dead(&self, timeout: Duration) -> bool {
+        if lock(&self.failed).is_none_or(|at| at.elapsed() > FAILURE_MEMORY) {
+            return false;
+        }
+        let answers = matches!(
+            timeout_at(Instant::now() + timeout, exchange::ping(self.address)).await,
+            Ok(Ok(()))
+        );
+        if answers {
+            self.set_failed(false);
+        }
+        !answers
     }
 
     /// Notes whether the upstream responds.

@@ -21,6 +21,7 @@
 //! | `planner` | the plan of a host, from the tables and its endpoints |
 
 pub mod bridge;
+pub mod checksum;
 pub mod desired;
 pub mod dns;
 pub mod firewall;

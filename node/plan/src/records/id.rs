@@ -61,6 +61,8 @@ random_id! {
 
 /// The last bytes of the id of an encrypted network.
 const ENCRYPTED: [u8; 4] = *b"nesp";
+/// The last bytes of the id of a bridge network. Ids of earlier releases are random throughout.
+const BRIDGE: [u8; 4] = *b"nnbr";
 
 impl NetworkId {
     /// The id of a new network. That it is encrypted is part of the id, so that nobody can take it back: its row may be
@@ -71,6 +73,20 @@ impl NetworkId {
             *last = ENCRYPTED;
         }
         Self(random)
+    }
+
+    /// The id of a new bridge network.
+    #[must_use]
+    pub fn of_bridge(mut random: [u8; 16]) -> Self {
+        if let Some(last) = random.last_chunk_mut() {
+            *last = BRIDGE;
+        }
+        Self(random)
+    }
+
+    /// Whether the network's bridge has netnode's own prefix in its name.
+    pub fn has_prefixed_bridge(&self) -> bool {
+        self.0.ends_with(&BRIDGE)
     }
 
     /// Whether the network is encrypted, whatever its row says. Networks of earlier releases have only their row.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    control::{Control, docker, endpoints, find, journal::Noted, traffic::Counted, wireguard},
+    control::{Control, endpoints, find, journal::Noted, traffic::Counted, wireguard},
     doctor::{self, passive::ReportedFinding},
 };
 
@@ -150,16 +150,7 @@ impl Control {
     }
 
     async fn examine(self) {
-        let of_endpoints = doctor::endpoints::examine(|| endpoints::all(&self));
-        let (of_endpoints, of_docker) = tokio::join!(of_endpoints, docker::findings(&self));
-        let parts = (&self.networks, &self.endpoints, &self.wireguard);
-        let found = doctor::passive::examine(
-            &self.db,
-            parts,
-            [of_endpoints, of_docker, self.plugin_warnings.findings()].concat(),
-        )
-        .await;
-        let mut found = found.ok();
+        let mut found = self.own_findings().await.ok();
         let mut reached = self.examined().reached.filter(|at| at.elapsed() < REACHED);
         // A rule that is missing here explains it already.
         let unexplained = found.as_mut().filter(|all| all.iter().all(|it| it.rule.is_none()));

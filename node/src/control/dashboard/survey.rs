@@ -19,11 +19,14 @@ use super::{
     report::{Brief, Have, Part, hash_of},
     verdict::{self, Found, Line, Problem},
 };
-use crate::control::{
-    Control, convert,
-    hosts::{Answers, Question},
-    journal::is_provisional,
-    traffic::{Counted, summed},
+use crate::{
+    control::{
+        Control, convert,
+        hosts::{Answers, Question},
+        journal::is_provisional,
+        traffic::{Counted, summed},
+    },
+    doctor::listeners,
 };
 
 /// The period grows with the hosts, so that the work of asking them stays the same. Beyond the longest, they would stop counting
@@ -77,6 +80,8 @@ struct Latest {
     is_examining: bool,
     flows: Vec<Flow>,
     uncounted: Vec<Line>,
+    /// The names of containers that don't listen on a published port.
+    closed: Vec<Line>,
 }
 
 /// The answer to a page.
@@ -218,7 +223,13 @@ impl Survey {
         for part in parts {
             match part {
                 Part::Examining => self.latest.is_examining = true,
-                Part::Finding(finding) => found.findings.push(finding),
+                Part::Finding(reported) => {
+                    let closed = listeners::container_of(&reported.finding);
+                    self.latest.closed.extend(
+                        closed.map(|name| Line { host: node.to_string(), what: name.into() }),
+                    );
+                    found.findings.push(reported);
+                }
                 Part::CutOff(other) => drop(found.cut_off.insert(other)),
                 Part::Impaired(other) => drop(found.impaired.insert(other)),
                 Part::Counted(Counted::Flow(flow)) => self.latest.flows.push(flow),

@@ -4,14 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netnode_api::doctor::{Cause, Place};
+use netnode_api::doctor::{Cause, FIX, Place};
 use serde::Serialize;
 
 use crate::doctor::passive::ReportedFinding;
 
 /// The most lines and commands of one problem, and characters of a line.
 const MAX_LINES: usize = 3;
-const MAX_TEXT: usize = 300;
+const MAX_TEXT: usize = 500;
 
 /// What a host has found, and the hosts that its containers can't reach, or not well.
 #[derive(Debug, Default)]
@@ -64,6 +64,13 @@ pub(super) fn problems(
     let (centres, impaired) = (centres(found, |of| &of.cut_off), centres(found, |of| &of.impaired));
     if !centres.is_empty() && centres.is_subset(down) {
         // Tunnels to a dead host lose packets, too.
+        causes.remove(&(false, Cause::Blocked));
+    }
+    // Other hosts see a closed port as lost packets, or as a host that is cut off.
+    let firewalls = causes.get(&(false, Cause::Firewall)).into_iter().flatten();
+    let walled: BTreeSet<String> =
+        firewalls.filter(|(_, it)| it.rule.is_some()).map(|(host, _)| (*host).clone()).collect();
+    if !walled.is_empty() && (centres.is_empty() || !centres.is_disjoint(&walled)) {
         causes.remove(&(false, Cause::Blocked));
     }
     // A host that hears nobody takes all others for dead.
@@ -137,17 +144,14 @@ fn problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'_>) ->
     let mut rest: BTreeSet<String> = reports.iter().map(|(host, _)| (*host).clone()).collect();
     let (mut lines, mut commands) =
         (Vec::<Line>::new(), BTreeMap::<String, BTreeSet<String>>::new());
-    for (host, ReportedFinding { finding, rule }) in reports {
-        let what: String = finding.what.chars().take(MAX_TEXT).collect();
+    for (host, ReportedFinding { finding, .. }) in reports {
+        let what = shortened(&finding.what);
         if lines.len() < MAX_LINES && lines.iter().all(|line| line.what != what) {
             lines.push(Line { host: host.clone(), what });
         }
         let is_own = host == own && finding.place != Some(Place::There);
-        let command = match rule {
-            Some(rule) => rule.command(),
-            None if is_own => finding.command.clone(),
-            None => finding.is_safe.then(|| "netdbctl doctor --fix".to_owned()),
-        };
+        let own_command = finding.command.clone().filter(|_| is_own);
+        let command = if finding.is_safe { Some(FIX.to_owned()) } else { own_command };
         if let Some(command) = command {
             commands.entry(command).or_default().insert(host.clone());
         }
@@ -162,6 +166,14 @@ fn problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'_>) ->
         (!rest.is_empty()).then(|| Command { command: "netdbctl doctor".to_owned(), hosts: rest }),
     );
     Problem { cause, is_fault, hosts, blocks: false, lines, commands }
+}
+
+/// A finding without the commands that earlier releases put into its text, cut after a word.
+fn shortened(what: &str) -> String {
+    let what = what.split("; to let it pass: ").next().unwrap_or(what);
+    let Some((end, _)) = what.char_indices().nth(MAX_TEXT) else { return what.to_owned() };
+    let start = what.get(..end).unwrap_or_default();
+    format!("{} …", start.rsplit_once(' ').map_or(start, |(words, _)| words))
 }
 
 #[cfg(test)]
@@ -188,6 +200,15 @@ mod tests {
     ) -> serde_json::Value {
         let found = found.into_iter().map(|(host, found)| (host.to_owned(), found)).collect();
         json!(problems("own", &found, &down.iter().map(ToString::to_string).collect()))
+    }
+
+    #[test]
+    fn a_long_finding_is_cut_between_words() {
+        assert!(shortened(&"wörter ".repeat(99)).ends_with(" wörter …"));
+        assert_eq!(
+            shortened("blocked by ufw; to let it pass: iptables -I FORWARD"),
+            "blocked by ufw"
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Routes about all hosts at once, and those of network drivers outside of netnode.
 
-use netnode_api::{dashboard, drivers, endpoints, hosts, paths, traffic, wireguard};
+use netnode_api::{dashboard, doctor, drivers, endpoints, hosts, paths, traffic, why, wireguard};
 
 use super::{GET, POST, Route};
 use crate::control;
@@ -82,6 +82,41 @@ pub(super) fn host_routes() -> Vec<Route> {
         )
         .body::<dashboard::OpenDashboard>()
         .events::<dashboard::Dashboard>(),
+    ]
+}
+
+pub(super) fn diagnosis_routes() -> Vec<Route> {
+    vec![
+        Route::new(
+            GET,
+            paths::DOCTOR,
+            ("doctor", "Diagnose why this host or its containers can't reach others"),
+            control::findings::doctor,
+        )
+        .json::<doctor::Diagnosis>(),
+        Route::new(
+            GET,
+            paths::DOCTOR_FINDINGS,
+            ("findings", "The findings that need no test of other hosts"),
+            control::findings::list,
+        )
+        .json::<Vec<doctor::Finding>>(),
+        Route::new(
+            POST,
+            paths::DOCTOR_WARNINGS,
+            ("setWarnings", "Report a plugin's warnings about its configuration"),
+            control::plugin_warnings::set,
+        )
+        .body::<doctor::PluginWarnings>()
+        .json::<doctor::PluginWarnings>(),
+        Route::new(
+            POST,
+            paths::WHY,
+            ("why", "Explain why a container can or can't reach a destination"),
+            control::why::explain,
+        )
+        .body::<why::WhyRequest>()
+        .json::<why::Explanation>(),
     ]
 }
 

@@ -7,12 +7,15 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use netlink_packet_core::NLM_F_REQUEST;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST};
 use netlink_packet_route::{
     RouteNetlinkMessage,
     address::{AddressAttribute, AddressMessage},
 };
-use netnode_plan::host::firewall::Flow;
+use netnode_plan::{
+    host::firewall::Flow,
+    records::{Family, Protocol},
+};
 use nix::errno::Errno;
 
 use super::{
@@ -23,6 +26,7 @@ use super::{
 
 /// The number of ctnetlink, in the upper half of a message's type (`NFNL_SUBSYS_CTNETLINK`).
 const CTNETLINK: u16 = 1;
+const NEW: u16 = 0;
 const GET: u16 = 1;
 const DELETE: u16 = 2;
 const GET_STATS: u16 = 5;
@@ -35,6 +39,7 @@ const HEADER: usize = 4;
 const TUPLE_ORIG: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
+const TIMEOUT: u16 = 7;
 const ID: u16 = 12;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTO: u16 = 2;
@@ -47,6 +52,8 @@ const PROTO_SRC_PORT: u16 = 2;
 const PROTO_DST_PORT: u16 = 3;
 /// Status of a connection that was answered (`IPS_SEEN_REPLY`).
 const SEEN_REPLY: u32 = 1 << 1;
+/// The life of a connection that is added for a test, in seconds.
+const TEST_TIMEOUT_S: u32 = 5;
 /// The most connections that are ended after one dump, which bounds the memory.
 const AT_ONCE: usize = 100_000;
 
@@ -78,6 +85,38 @@ pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Resu
             return Ok(());
         }
     }
+}
+
+/// Adds a UDP connection, so that a test packet counts as its reply.
+pub(super) fn add_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
+    let tuples = Attributes::default().nest(TUPLE_ORIG, tuple(from, to));
+    let connection = tuples.nest(TUPLE_REPLY, tuple(to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
+    socket.ask_raw(change(NEW, NLM_F_CREATE, from, connection)).map(drop)
+}
+
+/// Removes such a connection. If that fails, it expires.
+pub(super) fn remove_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) {
+    let which = Attributes::default().nest(TUPLE_ORIG, tuple(from, to));
+    let _ = socket.ask_raw(change(DELETE, 0, from, which));
+}
+
+fn change(kind: u16, flags: u16, of: SocketAddr, attributes: Attributes) -> Raw {
+    let body = [vec![Family::of(of.ip()).number(), 0, 0, 0], attributes.end()].concat();
+    Raw { flags: NLM_F_REQUEST | NLM_F_ACK | flags, ..message(kind, &body) }
+}
+
+fn tuple(from: SocketAddr, to: SocketAddr) -> Attributes {
+    let add = |all: Attributes, address, [v4, v6]: [u16; 2]| match address {
+        IpAddr::V4(address) => all.bytes(v4, &address.octets()),
+        IpAddr::V6(address) => all.bytes(v6, &address.octets()),
+    };
+    let addresses = add(Attributes::default(), from.ip(), [IP_V4_SRC, IP_V6_SRC]);
+    let ports = Attributes::default()
+        .bytes(PROTO_NUMBER, &[Protocol::Udp.number()])
+        .bytes(PROTO_SRC_PORT, &from.port().to_be_bytes())
+        .bytes(PROTO_DST_PORT, &to.port().to_be_bytes());
+    let addresses = add(addresses, to.ip(), [IP_V4_DST, IP_V6_DST]);
+    Attributes::default().nest(TUPLE_IP, addresses).nest(TUPLE_PROTO, ports)
 }
 
 /// The number of connections in the socket's namespace.

@@ -5,11 +5,13 @@
 use std::{
     collections::BTreeSet,
     fs::{self, File},
-    io::{BufRead, BufReader},
-    net::IpAddr,
+    io::{self, BufRead, BufReader},
+    net::{IpAddr, SocketAddr},
 };
 
 use netnode_plan::records::Protocol;
+
+use super::{identity::Namespace, namespace::inside};
 
 /// `TCP_LISTEN` in the column of states.
 const LISTEN: &str = "0A";
@@ -23,43 +25,57 @@ pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
 
 /// The same without connected UDP sockets: those are clients, and get their replies also inside of a published range.
 pub fn server_ports(protocol: Protocol, with_loopback: bool) -> BTreeSet<u16> {
-    ports(protocol, |at, state| state != Some(CONNECTED) && (with_loopback || !is_loopback(at)))
+    ports(protocol, |at, is_connected| !is_connected && (with_loopback || !at.is_loopback()))
 }
 
-/// Whether an address in the table is one of loopback. It is written as 32-bit words in the host's byte order.
-fn is_loopback(address: &str) -> bool {
-    let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
-    let bytes: Vec<u8> = (0..4).map_while(word).flat_map(u32::to_ne_bytes).collect();
-    match <[u8; 16]>::try_from(bytes.as_slice()) {
-        Ok(v6) => IpAddr::from(v6).to_canonical().is_loopback(),
-        Err(_) => bytes.first() == Some(&127),
-    }
+/// The addresses of the TCP or UDP servers in a namespace.
+///
+/// # Errors
+/// The namespace can't be entered.
+pub fn listeners_in(namespace: &Namespace, protocol: Protocol) -> io::Result<BTreeSet<SocketAddr>> {
+    inside(&namespace.file, || {
+        let servers =
+            sockets("/proc/thread-self/net", protocol).filter(|(_, connected)| !connected);
+        servers.map(|(at, _)| at).collect()
+    })
 }
 
-/// The ports of the sockets that count, by their address and state.
-fn ports(protocol: Protocol, counts: impl Fn(&str, Option<&str>) -> bool) -> BTreeSet<u16> {
+/// The ports of the sockets that count, by their address and by whether they are connected.
+fn ports(protocol: Protocol, counts: impl Fn(IpAddr, bool) -> bool) -> BTreeSet<u16> {
     if protocol == Protocol::Sctp {
         // The file is missing until a program uses SCTP.
         return sctp_ports(&fs::read_to_string("/proc/net/sctp/eps").unwrap_or_default());
     }
-    let mut ports = BTreeSet::new();
-    for version in ["", "6"] {
-        // The kernel may lack an IP version.
-        let Ok(table) = File::open(format!("/proc/net/{protocol}{version}")) else { continue };
-        for line in BufReader::new(table).lines().skip(1).map_while(Result::ok) {
+    let all = sockets("/proc/net", protocol).filter(|(at, connected)| counts(at.ip(), *connected));
+    all.map(|(at, _)| at.port()).collect()
+}
+
+/// The listening TCP sockets or all UDP sockets, each with whether it is connected.
+fn sockets(folder: &str, protocol: Protocol) -> impl Iterator<Item = (SocketAddr, bool)> {
+    // The kernel may lack an IP version.
+    let tables = ["", "6"].map(|version| File::open(format!("{folder}/{protocol}{version}")).ok());
+    tables.into_iter().flatten().flat_map(move |table| {
+        BufReader::new(table).lines().skip(1).map_while(move |line| {
+            let line = line.ok()?;
             let mut columns = line.split_ascii_whitespace();
-            let (local, state) = (columns.nth(1).unwrap_or_default(), columns.nth(1));
+            let (local, state) = (columns.nth(1)?, columns.nth(1)?);
             // Listeners come first, and there may be very many connections.
-            if protocol == Protocol::Tcp && state != Some(LISTEN) {
-                break;
-            }
-            let (address, port) = local.split_once(':').unwrap_or_default();
-            if counts(address, state) {
-                ports.extend(u16::from_str_radix(port, 16));
-            }
-        }
-    }
-    ports
+            let is_server = protocol != Protocol::Tcp || state == LISTEN;
+            Some((socket_address(local).filter(|_| is_server)?, state == CONNECTED))
+        })
+    })
+}
+
+/// An address in the table, which is written as 32-bit words in the host's byte order.
+fn socket_address(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
+    let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
+    let bytes: Vec<u8> = (0..4).map_while(word).flat_map(u32::to_ne_bytes).collect();
+    let address = match <[u8; 16]>::try_from(bytes.as_slice()) {
+        Ok(v6) => IpAddr::from(v6).to_canonical(),
+        Err(_) => IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?),
+    };
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
 /// The column `LPORT` of the table of SCTP endpoints.

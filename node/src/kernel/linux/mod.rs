@@ -9,13 +9,16 @@ mod announce;
 mod attributes;
 mod capabilities;
 mod conntrack;
+mod container;
 mod dns_sockets;
 mod filter;
+mod firewall_tests;
 mod forwarding;
 mod generic;
 mod hostnames;
 mod identity;
 mod index;
+mod inject;
 mod link_group;
 mod links;
 mod listen;
@@ -42,7 +45,7 @@ mod xfrm;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs::File,
     io,
     net::IpAddr,
     path::{Path, PathBuf},
@@ -68,13 +71,13 @@ pub use capabilities::{
     EGRESS, MissingFeature, conntrack_fill, has_v6, missing_feature, missing_features,
     missing_sctp, unprivileged_ports,
 };
+pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
-pub use filter::{
-    FlowCount, FlowCounter, FlowCounters, SentCounter, forward_filters, input_filters,
-};
+pub use filter::{FlowCount, FlowCounter, FlowCounters, SentCounter, remove_test_table};
+pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trace_packet};
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{ask_engine, open_dns_sockets, reuse_dns_sockets};
-pub use listeners::{listening_ports, server_ports};
+pub use listeners::{listeners_in, listening_ports, server_ports};
 pub use nets::{host_nets, swarm_nets};
 pub use notices::HostChanges;
 pub use path_socket::{PathSocket, PathSockets};
@@ -150,8 +153,6 @@ pub struct Uplinks {
     pub foreign: BTreeMap<LinkName, u32>,
     /// The underlay to each requested address, as far as there are routes.
     pub underlays: BTreeMap<IpAddr, Underlay>,
-    /// Tables of `iptables-legacy` that are in use, such as `ip filter`: netlink can't read their rules.
-    pub legacy: BTreeSet<String>,
 }
 
 /// Reads the host's own links and its routes to these addresses. Namespaces of networks are not entered.
@@ -169,7 +170,7 @@ pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
         host.map_err(|error| KernelError::new("reading the host's links", error))?;
     let found = |to: &IpAddr| Some((*to, underlay(&mut socket, &links, *to).ok()?));
     let underlays = to.iter().filter_map(found).collect();
-    Ok(Uplinks { foreign: foreign(&links), underlays, legacy: legacy_tables() })
+    Ok(Uplinks { foreign: foreign(&links), underlays })
 }
 
 /// The links in a sandbox that are not ours.
@@ -183,16 +184,6 @@ pub fn foreign_links(sandbox: &Namespace) -> io::Result<BTreeSet<LinkName>> {
 fn foreign(links: &[RawLink]) -> BTreeMap<LinkName, u32> {
     let foreign = links.iter().filter(|link| link.mark().is_none());
     foreign.filter_map(|link| Some((link.name()?, link.mtu()))).collect()
-}
-
-/// `self`, as above. The files exist once a module for such tables is loaded.
-fn legacy_tables() -> BTreeSet<String> {
-    let read = |family: &'static str| {
-        let names = fs::read_to_string(format!("/proc/self/net/{family}_tables_names"));
-        let names = names.unwrap_or_default();
-        names.lines().map(|name| format!("{family} {name}")).collect::<Vec<_>>()
-    };
-    ["ip", "ip6"].into_iter().flat_map(read).collect()
 }
 
 fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Underlay> {

@@ -12,6 +12,7 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use nix::{
+    errno::Errno,
     libc,
     sys::{
         socket::{MsgFlags, NetlinkAddr, bind, recv, send, setsockopt, sockopt},
@@ -84,10 +85,19 @@ impl Socket {
         Self::open(libc::NETLINK_XFRM)
     }
 
+    /// A socket that receives the notifications of one group of nfnetlink.
+    pub(super) fn netfilter_group(group: u32) -> io::Result<Self> {
+        Self::bound(libc::NETLINK_NETFILTER, 1 << (group - 1))
+    }
+
     fn open(protocol: i32) -> io::Result<Self> {
+        Self::bound(protocol, 0)
+    }
+
+    fn bound(protocol: i32, groups: u32) -> io::Result<Self> {
         let (family, protocol) = (Domain::from(libc::AF_NETLINK), Protocol::from(protocol));
         let fd = OwnedFd::from(socket2::Socket::new(family, Type::RAW, Some(protocol))?);
-        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
         setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(PATIENCE_S, 0))?;
         // Beyond the system's limit if we have the right to; else the default stays.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &QUEUE);
@@ -238,6 +248,24 @@ impl Socket {
             Part::Torn => false,
             Part::End => true,
         })
+    }
+
+    /// The notifications that have arrived, each without its header. It doesn't wait.
+    pub(super) fn pending(&self) -> io::Result<Vec<Vec<u8>>> {
+        let (mut buffer, mut all, mut kept) = (vec![0; ROOM], Vec::new(), 0);
+        while kept < QUEUE {
+            let length = match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
+                Err(Errno::EAGAIN) => break,
+                length => length?,
+            };
+            let mut rest = buffer.get(..length).unwrap_or_default();
+            while let Some((_, message, after)) = split(rest) {
+                all.push(message.get(HEADER..).unwrap_or_default().to_vec());
+                rest = after;
+            }
+            kept += length;
+        }
+        Ok(all)
     }
 
     /// Makes several changes as one transaction. The first and the last message begin and end it.

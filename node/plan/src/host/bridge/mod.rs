@@ -18,6 +18,7 @@ use crate::{
         desired::Desired,
         firewall::{self, Egress, Firewall},
         lb::Kept,
+        links::BRIDGE_PREFIX,
         links::{
             Interface, Kind, Link, Mark, Netns, Plug, Port, Setting, default_routes, port_name,
         },
@@ -64,9 +65,11 @@ impl Endpoint {
     }
 }
 
-/// The name of a network's bridge, as Docker makes it: `br-` and the first twelve digits of the id.
+/// The name of a network's bridge: a prefix and the first digits of the id. Networks of earlier releases keep the prefix
+/// `br-`, because firewall rules may name their bridges.
 pub fn bridge_name(network: NetworkId) -> Option<LinkName> {
-    LinkName::new(format!("br-{network}").get(..LinkName::MAX_LEN)?).ok()
+    let prefix = if network.has_prefixed_bridge() { BRIDGE_PREFIX } else { "br-" };
+    LinkName::new(format!("{prefix}{network}").get(..LinkName::MAX_LEN)?).ok()
 }
 
 /// MTU of a network, in bytes: the configured one, or that of the uplink.

@@ -65,9 +65,8 @@ impl UserChain {
 }
 
 /// Links of the engine's own networks: those that its rules name as outgoing.
-pub(super) fn links(others: &[Other]) -> BTreeSet<LinkName> {
-    let of_engine = others.iter().filter(|other| other.user.is_some());
-    let chains = of_engine.flat_map(|other| &other.table.chains);
+fn links(others: &[Other]) -> BTreeSet<LinkName> {
+    let chains = others.iter().flat_map(|other| &other.table.chains);
     let chains = chains.filter(|(name, _)| name.starts_with(CHAINS) && *name != ENGINE_USER);
     let rules = chains.flat_map(|(_, chain)| &chain.rules);
     rules.filter_map(outgoing).collect_small()
@@ -89,8 +88,7 @@ fn outgoing(rule: &Rule) -> Option<LinkName> {
 pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
     let is_wanted = !passing(wanted).is_empty();
     let mut edits = Vec::new();
-    for (scope, user) in others.iter().filter_map(|other| Some((other.scope, other.user.as_ref()?)))
-    {
+    for &Other { scope, ref user, .. } in others {
         if is_wanted && user.is_last && user.ours.len() == 1 {
             continue;
         }
@@ -102,7 +100,7 @@ pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
 
 /// Adds the marking to our table where there is an engine, and the check of VXLAN packets from the engine's containers.
 pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
-    if others.iter().all(|other| other.user.is_none()) {
+    if others.is_empty() {
         return;
     }
     let set = |names: &BTreeSet<LinkName>| {

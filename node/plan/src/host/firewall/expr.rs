@@ -1,4 +1,4 @@
-//! Expressions of the kernel's `nf_tables`, as far as we write or evaluate them.
+//! Expressions of the kernel's `nf_tables`, as far as we write them.
 //!
 //! They mirror what the kernel holds and not what `nft` prints, so that what was written equals what is read back.
 
@@ -19,8 +19,6 @@ pub enum Expr {
     Meta(Meta, Register),
     /// Loads conntrack metadata.
     Ct(Ct, Register),
-    /// Matches these conntrack states, as `iptables` writes it.
-    States(u32),
     /// Loads the type that the routing tables give the destination address (`RTN_LOCAL` and so on).
     DestinationType(Register),
     /// Loads the index of the input interface if the source address is routed by it, and 0 otherwise (`fib saddr . iif oif`).
@@ -66,13 +64,6 @@ pub enum Expr {
         key: Register,
         /// The register for the value.
         into: Option<Register>,
-    },
-    /// Looks up the verdict in a map. The next rule follows if the key is missing.
-    VerdictMap {
-        /// The map's name.
-        map: String,
-        /// The register with the key.
-        key: Register,
     },
     /// Translates the connection's destination.
     Dnat {
@@ -162,6 +153,8 @@ pub enum Target {
     ConnectionMark,
     /// The conntrack zone of the original direction, 16 bits. Replies have none.
     OriginalZone,
+    /// Whether the kernel reports the rules that the packet matches, one byte.
+    Trace,
 }
 
 /// How a packet is rejected.

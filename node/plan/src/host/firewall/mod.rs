@@ -8,11 +8,12 @@
 //! Bridges and ports are elements of sets and maps: ten thousand of them need no more rules than one, and a change
 //! costs only what it changes.
 //!
-//! An accept in our table does not override a drop in another: [`blocked`] finds such drops, and the rule that would
+//! An accept in our table does not override a drop in another: [`testing`] finds such drops, and the rule that would
 //! let the traffic pass. Only Docker's engine gets that rule from us (`engine.rs`).
 
 mod balance;
 mod bandwidth;
+mod barrier;
 mod diff;
 mod engine;
 mod expr;
@@ -20,10 +21,8 @@ mod flow;
 mod flush;
 mod frames;
 mod half_closed;
-mod input;
 mod invalid;
 mod isolation;
-mod judge;
 mod localhost;
 mod mesh;
 mod model;
@@ -33,6 +32,7 @@ mod port_ranges;
 mod ports;
 mod render;
 mod table;
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod uplinks;
@@ -48,6 +48,7 @@ use ipnet::IpNet;
 
 pub use balance::{balanced, rebalance, slots};
 pub use bandwidth::{Bandwidth, Limited};
+pub use barrier::{Barrier, MAX_BARRIERS, Opening};
 pub use diff::{Edit, Edits, edits};
 pub use engine::{ENGINE_COMMENT, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, UserChain};
 pub use expr::{
@@ -57,10 +58,9 @@ pub use flow::Flow;
 pub use flush::{ConntrackFlush, PortBackend, RemoteBackends};
 pub use frames::{SOURCE_MASK, SOURCE_PORTS};
 pub use half_closed::{HALF_CLOSED, HALF_CLOSED_TIMEOUT_S};
-pub use input::{Barrier, MAX_BARRIERS, Opening};
 pub use mesh::{Mesh, has_entrances, mark};
 pub use names::{ROUTED_QUERIES, routers};
-pub use others::{Blocked, Other, Scope, blocked, blocked_relay};
+pub use others::{Other, Scope};
 pub use table::{Base, Chain, Elements, Field, Hook, Kind, Layer, Set, Table, Tables};
 pub use uplinks::Uplinks;
 
@@ -355,7 +355,7 @@ pub struct SeenFirewall {
     pub generation: u32,
     /// Our tables.
     pub ours: Tables,
-    /// Foreign tables that filter forwarded packets.
+    /// The tables of Docker's engine.
     pub others: Vec<Other>,
 }
 

@@ -16,8 +16,7 @@ impl SeenFirewall {
 
     fn edit(&mut self, layer: Layer, edit: &Edit) -> Option<()> {
         if let Edit::AddPass(scope, _) | Edit::RemovePass(scope, _) = edit {
-            let mut others = self.others.iter_mut().filter(|other| other.scope == *scope);
-            let user = others.find_map(|other| other.user.as_mut())?;
+            let user = &mut self.others.iter_mut().find(|other| other.scope == *scope)?.user;
             if let Edit::RemovePass(_, handle) = edit {
                 user.ours.retain(|there| there != handle);
             } else {

@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 
-use super::expr::{Rule, Verdict};
+use super::expr::Rule;
 use crate::records::LinkName;
 
 /// One of our tables. They share a name and differ in their family.
@@ -91,8 +91,6 @@ pub struct Set {
     pub value: Vec<Field>,
     /// Keys and values. With several fields, each is padded with zeros to a multiple of 4 bytes.
     pub elements: Elements,
-    /// Keys and verdicts, of a foreign verdict map.
-    pub verdicts: BTreeMap<Vec<u8>, Verdict>,
 }
 
 /// The elements of a set.

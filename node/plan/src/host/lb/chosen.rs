@@ -29,6 +29,13 @@ pub enum Idle {
     NoAddress,
 }
 
+impl Idle {
+    /// The reason that lies in a backend itself, or in the failure of its node.
+    pub fn of(backend: &Backend, has_failed: bool) -> Option<Self> {
+        own(if has_failed { OwnerState::Failed } else { OwnerState::Alive }, backend)
+    }
+}
+
 impl fmt::Display for Idle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {

@@ -28,7 +28,10 @@ use crate::{
 };
 
 /// The name of the loopback interface of every namespace.
-pub(crate) const LOOPBACK: &str = "lo";
+pub const LOOPBACK: &str = "lo";
+
+/// The names of bridges begin with this, so that one firewall rule covers them all, and none of Docker's.
+pub const BRIDGE_PREFIX: &str = "nn-br";
 
 /// Stands for the host's own namespace where the path of a sandbox's is expected.
 pub const HOST: &str = "host";

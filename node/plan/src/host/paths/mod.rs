@@ -8,6 +8,7 @@
 //! New paths are tested soon, one after the other; then one path is tested in each [`PERIOD`]. So what a host spends
 //! does not grow with the cluster.
 
+mod loss;
 mod packet;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use netdb_core::records;
 use netdb_gossip_core::{identity::NodeId, time::Time};
 use serde::{Deserialize, Serialize};
 
+pub use loss::LossTests;
 pub use packet::{Frame, Packet, SUM_AT, SUM_FROM, mac_of};
 pub use trouble::{Advice, Arrived, Cause, End, Remedy, Side, Trouble, Troubles};
 
@@ -155,6 +157,8 @@ pub struct Paths {
     /// The present second, and the packets that were returned in it.
     returned: (Time, u32),
     outputs: VecDeque<Output>,
+    /// Paths that work, but whose last test had to repeat packets.
+    retried: BTreeSet<Path>,
     /// Whether [`Paths::faults`] changed since it was asked last.
     changed: bool,
 }
@@ -174,6 +178,7 @@ impl Paths {
             latest: VecDeque::new(),
             returned: (Time::default(), 0),
             outputs: VecDeque::new(),
+            retried: BTreeSet::new(),
             changed: false,
         }
     }
@@ -201,6 +206,11 @@ impl Paths {
         core::mem::take(&mut self.changed)
     }
 
+    /// The paths that have lost a test packet since the last call, although they work: see [`LossTests`].
+    pub fn take_retried(&mut self) -> BTreeSet<Path> {
+        core::mem::take(&mut self.retried)
+    }
+
     /// The paths that don't work.
     pub fn faults(&self) -> impl Iterator<Item = (Path, &Fault)> {
         self.tested.iter().filter_map(|(path, tested)| Some((*path, tested.fault.as_ref()?)))
@@ -213,6 +223,7 @@ impl Paths {
         for path in gone {
             if let Some(tested) = self.tested.remove(&path) {
                 self.unplan(&(tested.due, path));
+                self.retried.remove(&path);
                 self.changed |= tested.fault.is_some();
             }
         }
@@ -431,6 +442,7 @@ impl Paths {
             // After a question the other host sends them without having got any.
             let is_whole = running.sizes.iter().all(|size| running.back.intact.contains(size));
             if is_whole && !running.asked {
+                self.retried.extend((running.rounds > 1).then_some(path));
                 let fault = Fault { troubles: Troubles::default(), there: End::default() };
                 self.conclude(now, path, Some(fault));
             }

@@ -11,7 +11,10 @@ use alloc::vec::Vec;
 
 use netdb_gossip_core::identity::NodeId;
 
-use crate::records::Mac;
+use crate::{
+    host::checksum::{checksum, sum},
+    records::Mac,
+};
 
 /// Offset of the UDP header, from which the checksum is calculated.
 pub const SUM_FROM: u16 = 34;
@@ -76,7 +79,7 @@ impl Packet {
         for (into, byte) in ip.iter_mut().skip(12).zip(FROM.iter().chain(&TO)) {
             *into = *byte;
         }
-        let checksum = (!sum(&ip, 0)).to_be_bytes();
+        let checksum = checksum(&ip);
         for (into, byte) in ip.iter_mut().skip(10).zip(checksum) {
             *into = byte;
         }
@@ -131,19 +134,6 @@ fn finish(frame: &mut [u8]) {
 /// The sum that the checksum of UDP begins with.
 fn pseudo_header(of_udp: [u8; 2]) -> u16 {
     sum(&[FROM, TO, [0, UDP_NUMBER, 0, 0], [of_udp[0], of_udp[1], 0, 0]].concat(), 0)
-}
-
-/// The sum of 16-bit words in one's complement (RFC 1071).
-fn sum(bytes: &[u8], from: u16) -> u16 {
-    let words = bytes.chunks(2).map(|word| match word {
-        [high, low] => u16::from_be_bytes([*high, *low]),
-        [high] => u16::from_be_bytes([*high, 0]),
-        _ => 0,
-    });
-    let total = words.fold(u32::from(from), |sum, word| sum.saturating_add(u32::from(word)));
-    let folded = (total & 0xffff) + (total >> 16);
-    let folded = (folded & 0xffff) + (folded >> 16);
-    u16::try_from(folded).unwrap_or(u16::MAX)
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub struct Arrived {
 pub struct End {
     /// The packet filters that keep the packets out.
     pub barriers: Vec<Barrier>,
-    /// Their rules don't say so for certain, as when they let some addresses in.
+    /// The host only suspects them. Earlier releases read rules in place of testing them.
     pub is_guess: bool,
     /// The UDP port of its tunnels.
     pub port: Option<u16>,

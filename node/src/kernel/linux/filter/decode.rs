@@ -1,7 +1,5 @@
 //! Decodes messages of `nf_tables`. Whatever our own tables never contain becomes `Other`.
 
-use std::collections::BTreeMap;
-
 use netnode_plan::{
     host::firewall::{
         Base, Ct, Elements, Expr, Field, HALF_CLOSED, Header, Hook, Kind, Meta, Refusal, Register,
@@ -71,11 +69,6 @@ pub(super) fn set(read: Read<'_>) -> Option<(String, Set)> {
     Some((name, Set { key, value, ..Set::default() }))
 }
 
-/// Whether a set has neither ranges nor elements that expire.
-pub(super) fn is_plain(read: Read<'_>) -> bool {
-    read.number(set::FLAGS).is_some_and(|flags| flags & !(set::FIXED | set::MAP) == 0)
-}
-
 fn fields(mut number: u32, length: u32) -> Vec<Field> {
     let of = number;
     let known =
@@ -100,18 +93,6 @@ pub(super) fn elements(read: Read<'_>) -> Elements {
         // A catch-all element, or the end of a range, is never ours: its value tells it from those that are.
         let plain = element.number(set::ELEM_FLAGS).unwrap_or(0) == 0;
         Some((key, if plain { value.unwrap_or_default().to_vec() } else { b"other".to_vec() }))
-    };
-    list.filter_map(element).collect()
-}
-
-/// The elements of a verdict map, in one message of a dump.
-pub(super) fn verdicts(read: Read<'_>) -> BTreeMap<Vec<u8>, Verdict> {
-    let list = read.nested(set::LIST_ELEMENTS).map(Read::all).into_iter().flatten();
-    let element = |(_, bytes)| {
-        let element = Read(bytes);
-        let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?.to_vec();
-        let decided = element.nested(set::ELEM_DATA)?.nested(data::VERDICT)?;
-        Some((key, verdict(decided).unwrap_or(Verdict::Other)))
     };
     list.filter_map(element).collect()
 }
@@ -159,7 +140,8 @@ fn expression(name: &str, read: Read<'_>) -> Option<Expr> {
             let set = read.text(expr::LOOKUP_SET).filter(|_| plain)?.to_owned();
             let key = at(expr::LOOKUP_SREG)?;
             match read.number(expr::LOOKUP_DREG) {
-                Some(0) => Expr::VerdictMap { map: set, key },
+                // A verdict map.
+                Some(0) => return None,
                 into => Expr::Lookup { set, key, into: into.and_then(register) },
             }
         }
@@ -296,24 +278,8 @@ fn decision(name: &str, read: Read<'_>) -> Option<Expr> {
             Expr::Random { modulus: read.number(expr::NUMGEN_MODULUS)?, into }
         }
         "reject" => Expr::Reject(refusal(read)),
-        // Matches and targets in the rules of `iptables-nft`.
-        "match" if read.text(expr::MATCH_NAME) == Some("conntrack") => {
-            Expr::States(states(read.get(expr::MATCH_INFO)?)?)
-        }
-        "target" if read.text(expr::TARGET_NAME) == Some("REJECT") => Expr::Reject(Refusal::Other),
         _ => return None,
     })
-}
-
-/// The states that `iptables -m conntrack` matches, if it matches nothing else (`xt_conntrack_mtinfo3`; the bits are
-/// those of `ct state`).
-fn states(info: &[u8]) -> Option<u32> {
-    let number = |at: usize| {
-        let bytes = info.get(at..)?.first_chunk().copied()?;
-        Some(u16::from_ne_bytes(bytes))
-    };
-    let (asked, inverted) = (number(146)?, number(148)?);
-    number(150).filter(|_| (asked, inverted) == (1, 0)).map(u32::from)
 }
 
 /// The 32-bit word that a register begins at.

@@ -32,7 +32,7 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<Raw> {
         Edit::AddTable => one(NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, start(table::NAME)),
         Edit::AddSet(name, set) => one(NEWSET, NLM_F_CREATE | NLM_F_EXCL, add_set(name, set)),
         Edit::AddChain(name, base) => {
-            one(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, add_chain(name, base.as_ref()))
+            one(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, add_chain(TABLE, name, base.as_ref()))
         }
         Edit::SetRules(name, rules) => {
             // Without a handle the message deletes all rules of the chain.
@@ -41,7 +41,7 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<Raw> {
                 // An existing policy stays as it is.
                 messages.extend(one(NEWOBJ, NLM_F_CREATE, add_timeout_policy()));
             }
-            let add = |rule| one(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, add_rule(name, rule));
+            let add = |rule| one(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, add_rule(TABLE, name, rule));
             messages.extend(rules.iter().flat_map(add));
             messages
         }
@@ -157,8 +157,8 @@ pub(super) fn length_of(fields: &[Field]) -> u32 {
     u32::try_from(Field::width(fields)).unwrap_or(u32::MAX)
 }
 
-fn add_chain(name: &str, base: Option<&Base>) -> Attributes {
-    let attributes = start(chain::TABLE).text(chain::NAME, name);
+pub(super) fn add_chain(table: &str, name: &str, base: Option<&Base>) -> Attributes {
+    let attributes = Attributes::default().text(chain::TABLE, table).text(chain::NAME, name);
     let Some(base) = base else { return attributes };
     let number = match &base.hook {
         Hook::Prerouting => 0,
@@ -207,13 +207,16 @@ fn elements(family: u8, kind: u16, name: &str, elements: &Elements) -> Vec<Raw> 
     messages
 }
 
-fn add_rule(chain: &str, rule: &Rule) -> Attributes {
+pub(super) fn add_rule(table: &str, chain: &str, rule: &Rule) -> Attributes {
     let list = rule.iter().fold(Attributes::default(), |list, expression| {
         let (name, inner) = self::expression(expression);
         let expression = Attributes::default().text(expr::NAME, name).nest(expr::DATA, inner);
         list.nest(LIST_ELEM, expression)
     });
-    start(rule::TABLE).text(rule::CHAIN, chain).nest(rule::EXPRESSIONS, list)
+    Attributes::default()
+        .text(rule::TABLE, table)
+        .text(rule::CHAIN, chain)
+        .nest(rule::EXPRESSIONS, list)
 }
 
 pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
@@ -242,7 +245,6 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::Between { from, first, last } => ("range", between(*from, *first, *last)),
         Expr::Hash { at, length, modulus, seed } => ("hash", hash(*at, *length, *modulus, *seed)),
         Expr::Lookup { set, key, into } => ("lookup", lookup(set, *key, into.map(register))),
-        Expr::VerdictMap { map, key } => ("lookup", lookup(map, *key, Some(0))),
         Expr::Dnat { family, address, port } => ("nat", dnat(*family, *address, *port)),
         Expr::Random { modulus, into } => ("numgen", random(*modulus, *into)),
         Expr::Reject(how) => ("reject", reject(*how)),
@@ -273,7 +275,6 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::ToNetwork(at) => ("byteorder", to_network(*at)),
         Expr::WriteSegment(from) => ("exthdr", write_segment(*from)),
         // Our tables never contain these; the kernel refuses a rule with one.
-        Expr::States(_) => ("match", new()),
         Expr::Aside(name) | Expr::Other(name) => (name, new()),
     }
 }
@@ -352,12 +353,11 @@ pub(super) fn payload(base: Header, offset: u32, length: u32) -> Attributes {
 
 fn put(what: Target, from: Register) -> (&'static str, Attributes) {
     let new = Attributes::default;
+    let packet = |key| new().number(expr::META_KEY, key).number(expr::META_SREG, register(from));
     let connection = |key| new().number(expr::CT_KEY, key).number(expr::CT_SREG, register(from));
     match what {
-        Target::Mark => {
-            let key = new().number(expr::META_KEY, expr::MARK);
-            ("meta", key.number(expr::META_SREG, register(from)))
-        }
+        Target::Mark => ("meta", packet(expr::MARK)),
+        Target::Trace => ("meta", packet(expr::NFTRACE)),
         Target::ConnectionMark => ("ct", connection(expr::CT_MARK)),
         Target::OriginalZone => {
             ("ct", connection(expr::CT_ZONE).bytes(expr::CT_DIRECTION, &[expr::ORIGINAL]))

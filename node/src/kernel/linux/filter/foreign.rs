@@ -1,48 +1,43 @@
-//! Reads other programs' tables that filter packets. They are never changed, but for our rule in the chain that
-//! Docker's engine has for others.
+//! Reads the tables of Docker's engine. They are never changed, but for our rule in its chain for others.
 
 use std::{collections::BTreeMap, io};
 
 use netnode_plan::host::firewall::{
-    Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, Hook, Other, Scope, TABLE, Table, UserChain,
+    Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, Other, Scope, Table, UserChain,
 };
 
 use super::{
-    body, decode, dump, elements, fill,
-    numbers::{GETCHAIN, GETRULE, GETSET, INET, IP, IP6, UNSPEC, chain, rule, set},
+    body, decode, dump,
+    numbers::{GETCHAIN, GETRULE, INET, IP, IP6, UNSPEC, chain, rule},
 };
-use crate::kernel::linux::{
-    attributes::{Attributes, Read},
-    socket::Socket,
-};
+use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
-/// Those tables that have chains at a hook, with all their chains and the sets that their rules use.
-pub(super) fn look(socket: &mut Socket, hook: &Hook) -> io::Result<Vec<Other>> {
-    let mut tables: BTreeMap<(u8, String), Table> = BTreeMap::new();
+/// The engine's tables, with all their chains.
+pub(super) fn look(socket: &mut Socket) -> io::Result<Vec<Other>> {
+    let mut tables: BTreeMap<u8, Table> = BTreeMap::new();
     for bytes in dump(socket, UNSPEC, GETCHAIN, Attributes::default())? {
         let (Some(family), Some(read)) = (bytes.first(), body(&bytes)) else { continue };
-        let (Some(table), Some((name, base))) =
-            (read.text(chain::TABLE), decode::chain(*family, read))
-        else {
-            continue;
-        };
-        if scope(*family).is_some() && (*family, table) != (INET, TABLE) {
-            let table = tables.entry((*family, table.to_owned())).or_default();
-            table.chains.insert(name, Chain { base, rules: Vec::new() });
+        if read.text(chain::TABLE) == Some(ENGINE_TABLE)
+            && let Some((name, base)) = decode::chain(*family, read)
+        {
+            tables
+                .entry(*family)
+                .or_default()
+                .chains
+                .insert(name, Chain { base, rules: Vec::new() });
         }
     }
-    let is_there = |chain: &Chain| chain.base.as_ref().is_some_and(|base| base.hook == *hook);
-    tables.retain(|_, table| table.chains.values().any(is_there));
+    tables.retain(|_, table| table.chains.contains_key(ENGINE_USER));
     let mut others = Vec::new();
-    for ((family, name), mut table) in tables {
+    for (family, mut table) in tables {
         let Some(scope) = scope(family) else { continue };
-        let has_engine = name == ENGINE_TABLE && table.chains.contains_key(ENGINE_USER);
         let mut user = Vec::new();
-        for bytes in dump(socket, family, GETRULE, Attributes::default().text(rule::TABLE, &name))?
+        for bytes in
+            dump(socket, family, GETRULE, Attributes::default().text(rule::TABLE, ENGINE_TABLE))?
         {
             let Some(read) = body(&bytes) else { continue };
             let Some((chain, rule)) = decode::rule(read) else { continue };
-            if has_engine && chain == ENGINE_USER {
+            if chain == ENGINE_USER {
                 let handle = read.get(rule::HANDLE).and_then(|bytes| bytes.try_into().ok());
                 let is_ours = read.get(rule::USERDATA) == Some(&comment());
                 let handle = handle.map(u64::from_be_bytes).unwrap_or_default();
@@ -52,10 +47,7 @@ pub(super) fn look(socket: &mut Socket, hook: &Hook) -> io::Result<Vec<Other>> {
                 chain.rules.push(rule);
             }
         }
-        let user = has_engine.then(|| UserChain::of(&user));
-        let mut other = Other { scope, name, table, user };
-        sets(socket, family, &mut other, hook)?;
-        others.push(other);
+        others.push(Other { scope, table, user: UserChain::of(&user) });
     }
     Ok(others)
 }
@@ -75,30 +67,11 @@ pub(super) fn comment() -> Vec<u8> {
     [vec![0, u8::try_from(text.len()).unwrap_or(u8::MAX)], text].concat()
 }
 
-fn scope(family: u8) -> Option<Scope> {
+pub(super) fn scope(family: u8) -> Option<Scope> {
     match family {
         INET => Some(Scope::Inet),
         IP => Some(Scope::Ip),
         IP6 => Some(Scope::Ip6),
         _ => None,
     }
-}
-
-/// Sets with ranges or with elements that expire are left out.
-fn sets(socket: &mut Socket, family: u8, other: &mut Other, hook: &Hook) -> io::Result<()> {
-    let needed = other.sets(hook);
-    if needed.is_empty() {
-        return Ok(());
-    }
-    for bytes in dump(socket, family, GETSET, Attributes::default().text(set::TABLE, &other.name))?
-    {
-        let read = body(&bytes).filter(|read: &Read<'_>| decode::is_plain(*read));
-        let Some((name, mut set)) = read.and_then(decode::set) else { continue };
-        if !needed.contains(&name) {
-            continue;
-        }
-        fill(&mut set, || elements(socket, family, &other.name, &name))?;
-        other.table.sets.insert(name, set);
-    }
-    Ok(())
 }

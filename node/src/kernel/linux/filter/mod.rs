@@ -6,7 +6,8 @@
 //! | `counting` | parts of the tables that count packets |
 //! | `flows` | counters of who talks to whom, while somebody looks |
 //! | `sent` | counters of packets to other hosts inside of WireGuard |
-//! | `foreign` | tables of other programs that filter forwarded packets |
+//! | `foreign` | the tables of Docker's engine |
+//! | `trace` | test packets, and the rules that they match |
 //! | `moved_resolver` | DNS queries in a container that has moved Docker's resolver to another address |
 //! | `names` | the redirection of port 53 to a sandbox's DNS server |
 //! | `numbers` | the kernel's constants |
@@ -22,12 +23,13 @@ mod numbers;
 mod sent;
 #[cfg(test)]
 mod tests;
+mod trace;
 
 use std::{fs::File, io};
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::host::firewall::{
-    Chain, ENGINE_USER, Edits, Hook, Layer, Other, SeenFirewall, Set, TABLE, Table, Tables,
+    Chain, ENGINE_USER, Edits, Layer, SeenFirewall, Set, TABLE, Table, Tables,
 };
 
 pub(super) use self::moved_resolver::follow_moved_resolver;
@@ -37,9 +39,11 @@ use self::numbers::{
     GETSET, GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NFTABLES, UNSPEC, chain,
     rule, set, table,
 };
+pub(super) use self::trace::{has_foreign_chains, legacy_tables, trace};
 pub use self::{
     flows::{FlowCount, FlowCounter, FlowCounters},
     sent::SentCounter,
+    trace::remove_test_table,
 };
 use super::{
     attributes::{Attributes, Read},
@@ -65,8 +69,7 @@ pub(super) fn look(namespace: &File, before: Option<&SeenFirewall>) -> io::Resul
         return Ok(seen);
     }
     for _ in 0..LOOKS {
-        let found = tables(&mut socket)
-            .and_then(|ours| Ok((ours, foreign::look(&mut socket, &Hook::Forward)?)));
+        let found = tables(&mut socket).and_then(|ours| Ok((ours, foreign::look(&mut socket)?)));
         let after = generation(&mut socket)?;
         if after == now {
             let (ours, others) = found?;
@@ -75,28 +78,6 @@ pub(super) fn look(namespace: &File, before: Option<&SeenFirewall>) -> io::Resul
         now = after;
     }
     Err(io::Error::new(io::ErrorKind::Interrupted, "it changed during every attempt to read it"))
-}
-
-/// Reads other programs' tables that filter what is for this host itself.
-///
-/// # Errors
-/// They can't be read.
-pub fn input_filters() -> io::Result<Vec<Other>> {
-    filters(&Hook::Input)
-}
-
-/// The same of what this host forwards.
-///
-/// # Errors
-/// They can't be read.
-pub fn forward_filters() -> io::Result<Vec<Other>> {
-    filters(&Hook::Forward)
-}
-
-fn filters(hook: &Hook) -> io::Result<Vec<Other>> {
-    // `self`, not `thread-self`: the process's main thread never leaves its namespace.
-    let mut socket = inside(&File::open("/proc/self/ns/net")?, Socket::netfilter)??;
-    foreign::look(&mut socket, hook)
 }
 
 /// Makes all these changes in one transaction, which fails if the packet filter has another generation by now.
@@ -190,11 +171,9 @@ fn fill(set: &mut Set, mut look: impl FnMut() -> io::Result<Vec<Vec<u8>>>) -> io
         let mut found = Set::new(&set.key, &set.value);
         for read in parts.iter().filter_map(|bytes| body(bytes)) {
             found.elements.extend(decode::elements(read));
-            found.verdicts.extend(decode::verdicts(read));
         }
         let is_whole = parts.len() < 2 || found == *set;
         set.elements.append(&mut found.elements);
-        set.verdicts.append(&mut found.verdicts);
         if is_whole {
             return Ok(());
         }

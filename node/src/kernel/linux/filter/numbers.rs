@@ -127,6 +127,18 @@ pub(super) mod dynset {
     pub(in super::super) const DELETE: u32 = 2;
 }
 
+/// Messages of the trace.
+pub(super) mod trace {
+    /// `NFNLGRP_NFTRACE`.
+    pub(in super::super) const GROUP: u32 = 9;
+    pub(in super::super) const TABLE: u16 = 1;
+    pub(in super::super) const CHAIN: u16 = 2;
+    pub(in super::super) const VERDICT: u16 = 5;
+    pub(in super::super) const ID: u16 = 6;
+    pub(in super::super) const NETWORK_HEADER: u16 = 8;
+    pub(in super::super) const POLICY: u16 = 16;
+}
+
 pub(super) mod data {
     pub(in super::super) const VALUE: u16 = 1;
     pub(in super::super) const VERDICT: u16 = 2;
@@ -158,6 +170,7 @@ pub(super) mod expr {
     pub(in super::super) const IIFTYPE: u32 = 8;
     pub(in super::super) const NFPROTO: u32 = 15;
     pub(in super::super) const L4PROTO: u32 = 16;
+    pub(in super::super) const NFTRACE: u32 = 12;
     pub(in super::super) const SKUID: u32 = 10;
     pub(in super::super) const PKTTYPE: u32 = 19;
     pub(in super::super) const SECPATH: u32 = 25;
@@ -288,7 +301,6 @@ pub(super) mod expr {
     pub(in super::super) const MATCH_NAME: u16 = 1;
     pub(in super::super) const MATCH_REV: u16 = 2;
     pub(in super::super) const MATCH_INFO: u16 = 3;
-    pub(in super::super) const TARGET_NAME: u16 = 1;
     pub(in super::super) const MASQ_FLAGS: u16 = 1;
     pub(in super::super) const MASQ_REG_PROTO_MIN: u16 = 2;
 }

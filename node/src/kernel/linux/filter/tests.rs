@@ -125,7 +125,7 @@ fn truncated_messages_do_no_harm() {
             let read = Read(&message.body[..length]);
             let _ = (decode::rule(read), decode::set(read));
             let _ = [INET, NETDEV].map(|family| decode::chain(family, read));
-            let _ = (decode::elements(read), decode::verdicts(read));
+            let _ = decode::elements(read);
         }
     }
 }

@@ -1,0 +1,236 @@
+//! The firewall that dropped a test packet, and the commands that open it in the terms of its tool.
+
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+
+use crate::{
+    host::{
+        firewall::{Barrier, Hook, Opening, barrier::is_plain},
+        links::BRIDGE_PREFIX,
+    },
+    records::LinkName,
+    wireguard::{CLUSTER_RANGE, LINK},
+};
+
+/// The names of our bridges, the routing mesh and the WireGuard link begin with this. Bridges of earlier releases don't.
+const LINK_PREFIX: &str = "nn-";
+
+/// The place where a packet was dropped.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Dropper {
+    /// The owner of the rule.
+    pub tool: Tool,
+    /// The hook.
+    pub hook: Hook,
+}
+
+/// The owner of a firewall rule.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tool {
+    /// firewalld.
+    Firewalld {
+        /// The zone of an incoming packet.
+        zone: Option<String>,
+    },
+    /// ufw.
+    Ufw,
+    /// `iptables` or `ip6tables`.
+    Iptables {
+        /// Whether the table is for IPv4.
+        v4: bool,
+        /// Whether it belongs to `iptables-legacy`.
+        is_legacy: bool,
+        /// The table.
+        table: String,
+    },
+    /// `nft`.
+    Nft {
+        /// The table, with its family.
+        table: String,
+        /// The chain.
+        chain: String,
+    },
+    /// The administrator, in a chain that exists to restrict containers. Such a drop is intended.
+    User {
+        /// The chain.
+        chain: String,
+    },
+    /// netnode.
+    Netnode {
+        /// The chain.
+        chain: String,
+    },
+}
+
+impl From<&Barrier> for Dropper {
+    fn from(barrier: &Barrier) -> Self {
+        let tool = match barrier.clone() {
+            Barrier::Firewalld => Tool::Firewalld { zone: None },
+            Barrier::Ufw => Tool::Ufw,
+            Barrier::Iptables { v4 } => {
+                Tool::Iptables { v4, is_legacy: false, table: "filter".into() }
+            }
+            Barrier::Nft { table, chain } => Tool::Nft { table, chain },
+        };
+        Self { tool, hook: Hook::Input }
+    }
+}
+
+impl Dropper {
+    /// The description for other hosts; `None` for our own table, and for names that can't be part of a command.
+    pub fn barrier(&self) -> Option<Barrier> {
+        let barrier = match self.tool.clone() {
+            Tool::Firewalld { .. } => Barrier::Firewalld,
+            Tool::Ufw => Barrier::Ufw,
+            Tool::Iptables { v4, .. } => Barrier::Iptables { v4 },
+            Tool::Nft { table, chain } => Barrier::Nft { table, chain },
+            Tool::User { .. } | Tool::Netnode { .. } => return None,
+        };
+        barrier.is_sound().then_some(barrier)
+    }
+
+    /// The name that people know it by.
+    pub fn name(&self) -> String {
+        match &self.tool {
+            Tool::Firewalld { .. } => "firewalld".into(),
+            Tool::Ufw => "ufw".into(),
+            Tool::Iptables { v4, is_legacy, .. } => {
+                let version = if *v4 { "" } else { "6" };
+                format!("ip{version}tables{}", if *is_legacy { "-legacy" } else { "" })
+            }
+            Tool::Nft { table, chain } => format!("{table}/{chain}"),
+            Tool::User { chain } => format!("a rule in the chain {chain}"),
+            Tool::Netnode { chain } => format!("netnode's chain {chain}"),
+        }
+    }
+
+    /// Whether a firewall manager owns the rules, and keeps new ones over a reboot.
+    pub fn is_managed(&self) -> bool {
+        matches!(self.tool, Tool::Firewalld { .. } | Tool::Ufw)
+    }
+
+    /// The command that accepts packets for this host. `is_inside`: on the WireGuard link alone, if the tool can say so.
+    pub fn open_port(&self, opening: Opening, is_inside: bool) -> Option<String> {
+        self.barrier()?;
+        let (protocol, port) = match opening {
+            Opening::Udp(port) => ("udp", Some(port)),
+            Opening::Tcp(port) => ("tcp", Some(port)),
+            Opening::Esp => ("esp", None),
+        };
+        let on = |word: &str| if is_inside { format!("{word} {LINK} ") } else { String::new() };
+        let to = |words: &str| port.map(|port| format!("{words} {port} ")).unwrap_or_default();
+        Some(match (&self.tool, port) {
+            (Tool::Firewalld { zone }, _) => {
+                let zone = zone.as_deref().filter(|zone| is_plain(zone));
+                let zone = zone.map(|zone| format!("--zone={zone} ")).unwrap_or_default();
+                let what =
+                    port.map_or("protocol=esp".into(), |port| format!("port={port}/{protocol}"));
+                format!(
+                    "firewall-cmd {zone}--add-{what} && firewall-cmd --permanent {zone}--add-{what}"
+                )
+            }
+            // In front of rules that deny.
+            (Tool::Ufw, Some(port)) if !is_inside => format!("ufw prepend allow {port}/{protocol}"),
+            (Tool::Ufw, Some(port)) => {
+                format!("ufw prepend allow {}proto {protocol} to any port {port}", on("in on"))
+            }
+            (Tool::Ufw, None) => format!("ufw prepend allow {}proto esp from any", on("in on")),
+            (Tool::Iptables { .. }, _) => {
+                format!("{} {}-p {protocol} {}-j ACCEPT", self.insert(), on("-i"), to("--dport"))
+            }
+            _ => {
+                let what = port
+                    .map_or("meta l4proto esp".into(), |port| format!("{protocol} dport {port}"));
+                format!("{} {}{what} accept", self.insert(), on("iifname"))
+            }
+        })
+    }
+
+    /// The command that forwards the traffic of all our links, present and future. Our own table still limits that traffic.
+    /// `links` are the present ones, of which those of earlier releases need rules of their own.
+    pub fn open_forwarding(&self, links: &BTreeSet<LinkName>) -> Option<String> {
+        self.barrier().filter(|_| self.hook == Hook::Forward)?;
+        let earlier = links.iter().map(LinkName::as_str);
+        let earlier = earlier.filter(|name| !name.starts_with(LINK_PREFIX) && is_plain(name));
+        let names = |pattern: String| [pattern].into_iter().chain(earlier.clone().map(Into::into));
+        let rules = |wildcard: char, rule: &dyn Fn(&str, bool) -> String| {
+            let all = names(format!("{LINK_PREFIX}{wildcard}"));
+            let all = all.flat_map(|name| [true, false].map(|is_from| rule(&name, is_from)));
+            all.collect::<Vec<_>>().join(" && ")
+        };
+        Some(match &self.tool {
+            Tool::Firewalld { .. } => firewalld_zone(names(format!("{BRIDGE_PREFIX}+"))),
+            Tool::Ufw => rules('+', &|name, is_from| {
+                let way = if is_from { "in" } else { "out" };
+                format!("ufw route allow {way} on {name} comment netnode")
+            }),
+            Tool::Iptables { .. } => rules('+', &|name, is_from| {
+                format!("{} {} {name} -j ACCEPT", self.insert(), if is_from { "-i" } else { "-o" })
+            }),
+            _ => rules('*', &|name, is_from| {
+                let way = if is_from { "iifname" } else { "oifname" };
+                format!("{} {way} '\"{name}\"' accept", self.insert())
+            }),
+        })
+    }
+
+    /// The command that forwards packets between other hosts on the WireGuard link.
+    pub fn open_relay(&self, links: &BTreeSet<LinkName>) -> Option<String> {
+        if !matches!(self.tool, Tool::Firewalld { .. }) {
+            return self.open_forwarding(links);
+        }
+        let range = CLUSTER_RANGE;
+        let rule =
+            format!("rule family=ipv4 source address={range} destination address={range} accept");
+        Some(firewalld_policy("netnode-relay", "ANY", &format!("--add-rich-rule='{rule}'")))
+    }
+
+    /// The start of a command that inserts a rule before the one that dropped the packet.
+    fn insert(&self) -> String {
+        match &self.tool {
+            Tool::Iptables { table, .. } => {
+                let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
+                let chain = match self.hook {
+                    Hook::Prerouting => "PREROUTING",
+                    Hook::Forward => "FORWARD",
+                    _ => "INPUT",
+                };
+                format!("{}{table} -I {chain}", self.name())
+            }
+            Tool::Nft { table, chain } => format!("nft insert rule {table} {chain}"),
+            _ => String::new(),
+        }
+    }
+}
+
+/// firewalld forwards only between zones. The bridges leave the default zone, so their zone gets its services and ports:
+/// containers reach the same ports of the host as before.
+fn firewalld_zone(bridges: impl Iterator<Item = String>) -> String {
+    let bridges: Vec<String> = bridges.map(|name| format!("--add-interface={name}")).collect();
+    let set = "firewall-cmd --permanent --zone=netnode";
+    let copy = |kind: &str| {
+        format!("firewall-cmd --permanent --list-{kind}s | xargs -rn1 {set} --add-{kind}")
+    };
+    let steps = [
+        firewalld_create("zone", "netnode"),
+        format!("{set} {}", bridges.join(" ")),
+        copy("service"),
+        copy("port"),
+        firewalld_policy("netnode-out", "netnode", "--set-target=ACCEPT"),
+    ];
+    steps.join(" && ")
+}
+
+fn firewalld_policy(name: &str, from: &str, setting: &str) -> String {
+    // firewall-cmd takes one kind of change at a time.
+    let changes = [&format!("--add-ingress-zone={from}"), "--add-egress-zone=ANY", setting];
+    let changes =
+        changes.map(|change| format!("firewall-cmd --permanent --policy={name} {change}"));
+    let (create, changes) = (firewalld_create("policy", name), changes.join(" && "));
+    format!("{create} && {changes} && firewall-cmd --reload")
+}
+
+/// Creates a zone or a policy, unless an earlier run has done that.
+fn firewalld_create(kind: &str, name: &str) -> String {
+    let run = "firewall-cmd --permanent";
+    format!("({run} --path-{kind}={name} >/dev/null 2>&1 || {run} --new-{kind}={name})")
+}

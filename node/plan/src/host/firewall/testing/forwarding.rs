@@ -1,0 +1,199 @@
+//! The packets that stand for the forwarded traffic of a host, and what their outcomes mean.
+//!
+//! Traffic counts as blocked only if none of its packets pass. A firewall that allows some destinations or ports is taken to
+//! be configured so on purpose.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::{Dropper, MAX_PACKETS, Outcome, PacketKind, TestPacket, Tool, Transport};
+use crate::{
+    host::firewall::{Bind, Egress, Firewall, Front, Hook},
+    records::{Family, LinkName, Protocol},
+    wireguard,
+};
+
+/// The most published ports that are tested for one link, and that are searched for them.
+const PORTS_OF_LINK: usize = 4;
+const SEARCHED_PORTS: usize = 4096;
+/// Ports that nearly every container connects to.
+const EGRESS: [(Transport, u16); 2] = [(Transport::Tcp, 443), (Transport::Udp, 53)];
+/// Two addresses of members inside of WireGuard.
+const RELAYED: [Ipv4Addr; 2] = [Ipv4Addr::new(244, 0, 0, 2), Ipv4Addr::new(244, 0, 0, 3)];
+
+/// A machine outside of this host, with the route to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// Its address.
+    pub address: IpAddr,
+    /// The link that leads there.
+    pub link: LinkName,
+    /// This host's address on that route.
+    pub own: IpAddr,
+}
+
+/// A kind of forwarded traffic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Traffic {
+    /// Connections of containers to the outside, and their replies.
+    Egress,
+    /// Connections through published ports.
+    Published,
+    /// Packets between other hosts inside of WireGuard.
+    Relay,
+}
+
+/// A firewall drops a kind of traffic of one of our links.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Blocked {
+    /// The firewall.
+    pub dropper: Dropper,
+    /// The traffic.
+    pub traffic: Traffic,
+    /// A bridge, the link of the routing mesh, or the WireGuard link.
+    pub link: LinkName,
+}
+
+/// Packets of which at least one has to pass.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    link: LinkName,
+    traffic: Traffic,
+    family: Family,
+    /// Whether the packets come from the link, or else go to it.
+    is_from: bool,
+}
+
+/// The test packets of a host.
+#[derive(Clone, Debug, Default)]
+pub struct ForwardingTests(BTreeMap<Group, Vec<TestPacket>>);
+
+impl ForwardingTests {
+    /// The tests of bridges and the routing mesh. An IP version without `peers` has no traffic to test.
+    pub fn new(firewall: &Firewall, peers: &[Peer]) -> Self {
+        let mut tests = Self::default();
+        for peer in peers {
+            tests.add_egress(firewall, peer);
+        }
+        for (front, backs) in firewall.published.iter().take(SEARCHED_PORTS) {
+            for backend in backs.iter().collect::<BTreeSet<_>>() {
+                tests.add_published(firewall, front, backend, peers);
+            }
+        }
+        let mut room = MAX_PACKETS;
+        tests
+            .0
+            .retain(|_, packets| room.checked_sub(packets.len()).map(|left| room = left).is_some());
+        tests
+    }
+
+    /// The test of a host that relays for others.
+    pub fn of_relay() -> Self {
+        let mut tests = Self::default();
+        let Ok(link) = LinkName::new(wireguard::LINK) else { return tests };
+        let [client, server] = RELAYED.map(IpAddr::V4);
+        let (server, kind) = (SocketAddr::new(server, EGRESS[0].1), PacketKind::First);
+        for transport in [Transport::Tcp, Transport::Udp] {
+            let packet = TestPacket { link: link.clone(), client, server, transport, kind };
+            tests.group(&link, Traffic::Relay, client, true).push(packet);
+        }
+        tests
+    }
+
+    /// All packets, in the order in which [`Self::blocked`] expects their outcomes.
+    pub fn packets(&self) -> Vec<TestPacket> {
+        self.0.values().flatten().cloned().collect()
+    }
+
+    /// The traffic that other firewalls block.
+    pub fn blocked(&self, outcomes: &[Outcome]) -> BTreeSet<Blocked> {
+        let mut outcomes = outcomes.iter();
+        let blocked = self.0.iter().filter_map(|(Group { link, traffic, .. }, packets)| {
+            let results: Vec<_> = packets.iter().zip(outcomes.by_ref()).collect();
+            if results.iter().any(|(_, outcome)| outcome.has_passed()) {
+                return None;
+            }
+            let dropper = results.iter().find_map(|(packet, outcome)| {
+                let dropper = outcome.foreign_dropper()?;
+                // A real reply has the host's address until routing, so earlier rules treat it differently.
+                let counts = packet.kind != PacketKind::Reply || dropper.hook == Hook::Forward;
+                (counts && !matches!(dropper.tool, Tool::User { .. })).then_some(dropper)
+            })?;
+            Some(Blocked { dropper: dropper.clone(), traffic: *traffic, link: link.clone() })
+        });
+        blocked.collect()
+    }
+
+    fn add_egress(&mut self, firewall: &Firewall, peer: &Peer) {
+        let open = firewall.bridges.iter().filter(|(_, it)| it.egress == Egress::Masqueraded);
+        for (name, bridge) in open {
+            let subnets =
+                bridge.subnets.iter().filter(|it| Family::of(it.addr()).has(&peer.address));
+            let mut clients =
+                subnets.flat_map(|it| firewall.attached.range(it.network()..=it.broadcast()));
+            let Some(&client) = clients.next() else { continue };
+            for (transport, port) in EGRESS {
+                let (link, server) = (name.clone(), SocketAddr::new(peer.address, port));
+                let first = TestPacket { link, client, server, transport, kind: PacketKind::First };
+                if transport == Transport::Udp {
+                    let (link, kind) = (peer.link.clone(), PacketKind::Reply);
+                    let reply = TestPacket { link, kind, ..first.clone() };
+                    self.group(name, Traffic::Egress, client, false).push(reply);
+                }
+                self.group(name, Traffic::Egress, client, true).push(first);
+            }
+        }
+    }
+
+    fn add_published(
+        &mut self,
+        firewall: &Firewall,
+        front: &Front,
+        to: SocketAddr,
+        peers: &[Peer],
+    ) {
+        let transport = match front.protocol {
+            Protocol::Tcp => Transport::Tcp,
+            Protocol::Udp => Transport::Udp,
+            Protocol::Sctp => return,
+        };
+        let mesh = firewall.mesh.as_ref().map(|mesh| &mesh.link);
+        let mut bridges = firewall.bridges.iter();
+        let bridge = bridges.find(|(_, it)| it.subnets.iter().any(|net| net.contains(&to.ip())));
+        let Some(out) = bridge.map(|(name, _)| name).or(mesh) else { return };
+        let entrance = mesh.filter(|_| firewall.is_entrance(front));
+        for peer in peers.iter().filter(|peer| Family::of(to.ip()).has(&peer.address)) {
+            let address = match &front.bind {
+                Bind::Address(at) if at.is_loopback() || !Family::of(to.ip()).has(at) => continue,
+                Bind::Link(link) if *link != peer.link => continue,
+                Bind::Address(at) if !at.is_unspecified() => *at,
+                _ => peer.own,
+            };
+            let tested = entrance.unwrap_or(out);
+            let group = self.group(tested, Traffic::Published, address, entrance.is_some());
+            if group.len() < PORTS_OF_LINK * peers.len() {
+                group.push(TestPacket {
+                    link: entrance.unwrap_or(&peer.link).clone(),
+                    client: peer.address,
+                    server: SocketAddr::new(address, front.port),
+                    transport,
+                    kind: PacketKind::Published(to),
+                });
+            }
+        }
+    }
+
+    fn group(
+        &mut self,
+        link: &LinkName,
+        traffic: Traffic,
+        address: IpAddr,
+        is_from: bool,
+    ) -> &mut Vec<TestPacket> {
+        let group = Group { link: link.clone(), traffic, family: Family::of(address), is_from };
+        self.0.entry(group).or_default()
+    }
+}

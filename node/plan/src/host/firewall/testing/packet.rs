@@ -1,0 +1,207 @@
+//! Test packets, and the temporary table that traces them and keeps them from leaving the host.
+//!
+//! ```text
+//! IP header | 24 bytes: TCP with a timestamp option, or UDP or ESP with padding | nonce 8
+//! ```
+//!
+//! The packet's number in its test is in the IPv4 identification or the IPv6 flow label, which address translation keeps.
+//!
+//! | chain | hook, priority | purpose |
+//! | --- | --- | --- |
+//! | `start` | prerouting, first | switches tracing on |
+//! | `decrypt` | prerouting, raw + 10 | gives a packet its port after our check for IPsec |
+//! | `publish` | prerouting, dstnat - 10 | selects the backend of a published port |
+//! | `routing`, `input`, `forward`, `postrouting` | | show in the trace how far a packet came |
+//! | `delivered`, `forwarded` | input and postrouting, last | drop the packets that have passed |
+//! | `errors` | output, first | drops the ICMP errors and resets of firewalls that reject them |
+
+use alloc::{vec, vec::Vec};
+use core::net::{IpAddr, SocketAddr};
+
+use crate::{
+    host::{
+        checksum::checksum,
+        firewall::{
+            Chain, Expr, Header, Hook, Kind, Rule, Target, Verdict,
+            render::{DSTNAT, FIRST, RAW, address, address_field, after, chain, equals, family},
+        },
+    },
+    records::{Family, LinkName},
+};
+
+/// The name of the temporary `inet` table.
+pub const TEST_TABLE: &str = "netnode-test";
+/// The most packets in one test.
+pub const MAX_PACKETS: usize = 512;
+
+pub(super) const START: &str = "start";
+pub(super) const ROUTING: &str = "routing";
+pub(super) const INPUT: &str = "input";
+pub(super) const FORWARD: &str = "forward";
+pub(super) const POSTROUTING: &str = "postrouting";
+pub(super) const DELIVERED: &str = "delivered";
+pub(super) const FORWARDED: &str = "forwarded";
+
+/// The source port of the first packet. It is above the ports that Linux allocates, so no real connection matches.
+const FIRST_PORT: u16 = 61_440;
+/// The port of a [`PacketKind::Decrypted`] packet until the chain `decrypt` (discard, RFC 863).
+const DISCARD: u16 = 9;
+/// The offset of the nonce in the transport header, and the length of that header.
+const NONCE_AT: u32 = 24;
+const LENGTH: u8 = 32;
+/// If the table disappears during a test, a packet ends at the next router.
+const HOPS: u8 = 2;
+/// Priorities outside of those that firewalls use. Connection tracking confirms connections at `i32::MAX`.
+const EARLIEST: i32 = i32::MIN + 1;
+const LATEST: i32 = i32::MAX - 1;
+
+/// A packet that the kernel handles as if a link had received it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TestPacket {
+    /// The receiving link.
+    pub link: LinkName,
+    /// The client that opens the connection.
+    pub client: IpAddr,
+    /// The address and port that the client connects to, of the same IP version.
+    pub server: SocketAddr,
+    /// The protocol.
+    pub transport: Transport,
+    /// The packet's part in the connection.
+    pub kind: PacketKind,
+}
+
+/// The protocol of a test packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transport {
+    /// TCP.
+    Tcp = 6,
+    /// UDP.
+    Udp = 17,
+    /// IPsec.
+    Esp = 50,
+}
+
+/// The part of a test packet in its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PacketKind {
+    /// The client's first packet.
+    First,
+    /// The same to a published port, translated to this backend.
+    Published(SocketAddr),
+    /// The same after IPsec has decrypted it. Our own table would drop such a packet that arrives in clear.
+    Decrypted,
+    /// The server's reply by UDP. The connection has to be entered into connection tracking first.
+    Reply,
+}
+
+impl TestPacket {
+    /// The client's address and port, for the packet with this number.
+    pub fn client_end(&self, number: u16) -> SocketAddr {
+        SocketAddr::new(self.client, FIRST_PORT.saturating_add(number))
+    }
+
+    /// The IP packet.
+    pub fn encode(&self, number: u16, nonce: [u8; 8]) -> Vec<u8> {
+        let (client, server) = (self.client_end(number), self.server);
+        let (from, to) =
+            if self.kind == PacketKind::Reply { (server, client) } else { (client, server) };
+        let (protocol, addresses) = (self.transport as u8, [address(from.ip()), address(to.ip())]);
+        let addresses = addresses.concat();
+        let pseudo_header = [&addresses[..], &[0, protocol, 0, LENGTH]].concat();
+        let segment = |port: u16, sum: [u8; 2]| {
+            let ports = [from.port().to_be_bytes(), port.to_be_bytes()].concat();
+            let rest = match self.transport {
+                // A SYN with 8 words of header, and the start of the timestamp option.
+                Transport::Tcp => {
+                    let flags = [0, 0, 0, 0, 0x80, 0x02, 0xff, 0xff];
+                    [&sequence(nonce).to_be_bytes()[..], &flags, &sum, &[0, 0, 1, 1, 8, 10]]
+                        .concat()
+                }
+                Transport::Udp | Transport::Esp => [&[0, LENGTH][..], &sum, &[0; 16]].concat(),
+            };
+            [ports, rest, nonce.into()].concat()
+        };
+        let sum = checksum(&[pseudo_header, segment(to.port(), [0; 2])].concat());
+        // UDP takes zero for a missing checksum (RFC 768).
+        let sum = if sum == [0; 2] { [0xff; 2] } else { sum };
+        let port = if self.kind == PacketKind::Decrypted { DISCARD } else { to.port() };
+        let [high, low] = number.to_be_bytes();
+        let header = if self.client.is_ipv4() {
+            let start = [0x45, 0, 0, 20 + LENGTH, high, low, 0x40, 0, HOPS, protocol];
+            [&start[..], &checksum(&[&start[..], &addresses].concat())].concat()
+        } else {
+            vec![0x60, 0, high, low, 0, LENGTH, protocol, HOPS]
+        };
+        [header, addresses, segment(port, sum)].concat()
+    }
+
+    /// The number of the test packet with this IP header.
+    pub fn number_in(header: &[u8]) -> Option<u16> {
+        let at = if header.first()? >> 4 == 4 { 4 } else { 2 };
+        header.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
+    }
+}
+
+/// The sequence number of TCP packets. A reset acknowledges the next one.
+fn sequence([a, b, c, d, ..]: [u8; 8]) -> u32 {
+    u32::from_be_bytes([a, b, c, d])
+}
+
+/// The chains of [`TEST_TABLE`] for these packets, which are numbered from 0.
+pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str, Chain)> {
+    let has = |offset, value: &[u8]| {
+        let length = u32::try_from(value.len()).unwrap_or_default();
+        let load = Expr::Payload { base: Header::Transport, offset, length, into: FIRST };
+        vec![load, equals(value.into())]
+    };
+    let drop = |matches: Rule| [matches, vec![Expr::Verdict(Verdict::Drop)]].concat();
+    let is_test = || has(NONCE_AT, &nonce);
+    let (mut decrypt, mut publish) = (Vec::new(), Vec::new());
+    for (number, packet) in (0..).zip(packets) {
+        let is_it = [is_test(), has(0, &packet.client_end(number).port().to_be_bytes())].concat();
+        match packet.kind {
+            PacketKind::Decrypted => decrypt.push([is_it, set_port(packet.server.port())].concat()),
+            PacketKind::Published(to) => publish.push([is_it, translate(to)].concat()),
+            PacketKind::First | PacketKind::Reply => {}
+        }
+    }
+    let trace = vec![Expr::Immediate(vec![1], FIRST), Expr::Put(Target::Trace, FIRST)];
+    // An ICMP error has 8 bytes of header, and then the packet with its IPv4 or IPv6 header.
+    let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_AT, &nonce)));
+    let reset = drop(has(8, &sequence(nonce).wrapping_add(1).to_be_bytes()));
+    let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
+    let mut chains = vec![
+        (START, filter(Hook::Prerouting, EARLIEST, vec![[is_test(), trace].concat()])),
+        ("decrypt", filter(Hook::Prerouting, RAW + 5, decrypt)),
+        (ROUTING, filter(Hook::Prerouting, LATEST, Vec::new())),
+        (INPUT, filter(Hook::Input, EARLIEST, Vec::new())),
+        (FORWARD, filter(Hook::Forward, EARLIEST, Vec::new())),
+        (POSTROUTING, filter(Hook::Postrouting, EARLIEST, Vec::new())),
+        (DELIVERED, filter(Hook::Input, LATEST, vec![drop(is_test())])),
+        (FORWARDED, filter(Hook::Postrouting, LATEST, vec![drop(is_test())])),
+        ("errors", filter(Hook::Output, EARLIEST, errors.into_iter().chain([reset]).collect())),
+    ];
+    // A NAT chain switches connection tracking on.
+    if !publish.is_empty() {
+        chains.push(("publish", chain(Kind::Nat, Hook::Prerouting, DSTNAT - 15, publish)));
+    }
+    chains
+}
+
+fn set_port(port: u16) -> Rule {
+    let base = Header::Transport;
+    let write = Expr::Write { base, offset: 2, length: 2, from: FIRST, summed: false };
+    vec![Expr::Immediate(port.to_be_bytes().into(), FIRST), write, Expr::Untracked]
+}
+
+fn translate(to: SocketAddr) -> Rule {
+    let of = Family::of(to.ip());
+    let port = after(FIRST, address_field(of));
+    let mut rule = family(of);
+    rule.extend([
+        Expr::Immediate(address(to.ip()), FIRST),
+        Expr::Immediate(to.port().to_be_bytes().into(), port),
+        Expr::Dnat { family: of, address: FIRST, port: Some(port) },
+    ]);
+    rule
+}

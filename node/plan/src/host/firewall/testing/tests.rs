@@ -1,0 +1,119 @@
+//! Outcomes of traces, and the tests that a host needs. `node/tests/dataplane/firewall_tests.rs` has the real kernel.
+
+use alloc::{collections::BTreeSet, string::String, vec::Vec};
+
+use super::*;
+use crate::{
+    host::{
+        checksum::checksum,
+        firewall::{Bridge, Egress, Firewall, Hook, Opening, Scope},
+    },
+    records::{Family, LinkName},
+};
+
+/// Events from lines such as `ip filter FORWARD ufw-user-forward`; `drop` in place of the target drops the packet.
+fn outcome(lines: &[&str], legacy: &LegacyTables) -> Outcome {
+    let event = |line: &&str| {
+        let words: Vec<&str> = line.split(' ').collect();
+        let scope = if words[0] == "ip" { Scope::Ip } else { Scope::Inet };
+        let (table, chain, target) = (words[1].into(), words[2].into(), words.get(3).copied());
+        let drops = target == Some("drop");
+        TraceEvent { scope, table, chain, target: target.map(String::from), drops }
+    };
+    Outcome::of(&lines.iter().map(event).collect::<Vec<_>>(), Family::V4, legacy)
+}
+
+fn dropper(lines: &[&str]) -> Dropper {
+    outcome(lines, &LegacyTables::default()).foreign_dropper().unwrap().clone()
+}
+
+fn link(name: &str) -> LinkName {
+    LinkName::new(name).unwrap()
+}
+
+const INPUT: &str = "inet netnode-test input";
+const FORWARD: &str = "inet netnode-test forward";
+
+#[test]
+fn a_port_is_opened_by_the_tool_that_dropped_the_packet() {
+    let command = |lines: &[&str]| dropper(lines).open_port(Opening::Udp(4789), false).unwrap();
+    let policy = "ip filter INPUT drop";
+    let ufw = [INPUT, "ip filter ufw-before-input ufw-user-input", policy];
+    assert_eq!(command(&ufw), "ufw prepend allow 4789/udp");
+    let disabled_ufw = [INPUT, "ip filter INPUT ufw-before-input", policy];
+    assert_eq!(command(&disabled_ufw), "iptables -I INPUT -p udp --dport 4789 -j ACCEPT");
+    assert!(
+        command(&["inet netnode-test start", "ip raw PREROUTING drop"])
+            .starts_with("iptables -t raw -I PREROUTING")
+    );
+    assert!(
+        command(&[INPUT, "ip filter input drop"]).starts_with("nft insert rule ip filter input")
+    );
+    let zones = [
+        INPUT,
+        "inet firewalld filter_INPUT_POLICIES filter_IN_policy_allow-host-ipv6",
+        "inet firewalld filter_INPUT_POLICIES filter_IN_home",
+        "inet firewalld filter_INPUT_POLICIES drop",
+    ];
+    assert!(command(&zones).ends_with("firewall-cmd --permanent --zone=home --add-port=4789/udp"));
+    assert_eq!(dropper(&[INPUT, "inet fw $(id) drop"]).open_port(Opening::Esp, false), None);
+}
+
+#[test]
+fn a_packet_without_an_end_was_dropped_by_legacy_tables_if_there_are_any() {
+    let mut legacy = LegacyTables::default();
+    assert_eq!(outcome(&[FORWARD], &legacy), Outcome::Unknown);
+    legacy.tables.insert((Family::V4, "filter".into()));
+    let name =
+        |legacy: &LegacyTables| outcome(&[FORWARD], legacy).foreign_dropper().unwrap().name();
+    assert_eq!(name(&legacy), "iptables-legacy");
+    assert_eq!(outcome(&["inet netnode-test routing"], &legacy), Outcome::Unrouted);
+    legacy.has_ufw = true;
+    assert_eq!(name(&legacy), "ufw");
+}
+
+#[test]
+fn forwarding_rules_cover_future_links_and_those_of_earlier_releases() {
+    let links = BTreeSet::from(["br-0123456789ab", "nn-br0123456789", "nn-ingress"].map(link));
+    let command = Dropper { tool: Tool::Ufw, hook: Hook::Forward }.open_forwarding(&links).unwrap();
+    let rules = command.replace("ufw route allow ", "").replace(" comment netnode", "");
+    let wanted = "in on nn-+ && out on nn-+ && in on br-0123456789ab && out on br-0123456789ab";
+    assert_eq!(rules, wanted);
+}
+
+#[test]
+fn traffic_is_blocked_only_if_none_of_its_packets_pass() {
+    let subnets = ["10.1.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into();
+    let firewall = Firewall {
+        bridges: [(link("nn-br1"), Bridge { subnets, egress: Egress::Masqueraded })].into(),
+        attached: ["10.1.0.2", "fd00::2"].map(|text| text.parse().unwrap()).into(),
+        ..Firewall::default()
+    };
+    let peer =
+        Peer { address: [192, 0, 2, 9].into(), link: link("eth0"), own: [192, 0, 2, 1].into() };
+    let tests = ForwardingTests::new(&firewall, &[peer]);
+    let packets = tests.packets();
+    assert!(packets.iter().all(|packet| packet.client.is_ipv4()), "the host has no IPv6 route");
+    let blocked = |chain: &str, is_dropped: fn(&TestPacket) -> bool| {
+        let dropped = Outcome::Dropped(dropper(&[FORWARD, chain]));
+        let of = |packet| if is_dropped(packet) { dropped.clone() } else { Outcome::Forwarded };
+        tests.blocked(&packets.iter().map(of).collect::<Vec<_>>()).len()
+    };
+    assert_eq!(blocked("inet fw f drop", |packet| packet.transport == Transport::Tcp), 0);
+    assert_eq!(blocked("inet fw f drop", |packet| packet.kind == PacketKind::Reply), 1);
+    assert_eq!(blocked("inet fw f drop", |_| true), 1);
+    assert_eq!(blocked("inet netnode user drop", |_| true), 0);
+}
+
+#[test]
+fn a_packet_has_its_number_and_a_valid_header() {
+    for (client, server) in [("10.1.0.2", "192.0.2.9:53"), ("fd00::2", "[2001:db8::9]:53")] {
+        let (client, server) = (client.parse().unwrap(), server.parse().unwrap());
+        let (transport, kind) = (Transport::Tcp, PacketKind::First);
+        let bytes =
+            TestPacket { link: link("eth0"), client, server, transport, kind }.encode(300, [7; 8]);
+        assert_eq!(TestPacket::number_in(&bytes), Some(300));
+        assert!(bytes.ends_with(&[7; 8]));
+        assert!(client.is_ipv6() || checksum(&bytes[..20]) == [0; 2]);
+    }
+}

@@ -1,0 +1,143 @@
+//! The outcome of a test packet, from the trace of `nf_tables`.
+
+use alloc::{collections::BTreeSet, format, string::String};
+
+use super::{
+    Dropper, TEST_TABLE, Tool,
+    packet::{DELIVERED, FORWARD, FORWARDED, INPUT, POSTROUTING, ROUTING, START},
+};
+use crate::{
+    host::firewall::{ENGINE_USER, Hook, Scope, TABLE, USER},
+    records::Family,
+};
+
+/// A rule or a policy that a packet matched.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TraceEvent {
+    /// The table's family.
+    pub scope: Scope,
+    /// The table.
+    pub table: String,
+    /// The chain.
+    pub chain: String,
+    /// The chain that the rule jumps to.
+    pub target: Option<String>,
+    /// Whether the packet was dropped or rejected.
+    pub drops: bool,
+}
+
+/// The rules of `iptables-legacy`, which leave no trace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LegacyTables {
+    /// The tables that are in use.
+    pub tables: BTreeSet<(Family, String)>,
+    /// Whether ufw is enabled. Its rules are in those tables unless the trace shows them.
+    pub has_ufw: bool,
+}
+
+/// The end of a test packet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// A program of this host would have received it.
+    Delivered,
+    /// It would have left by a link.
+    Forwarded,
+    /// A firewall dropped it.
+    Dropped(Dropper),
+    /// The kernel didn't route it: a route is missing, forwarding is off, or `rp_filter` refused its source.
+    Unrouted,
+    /// The trace doesn't show its end.
+    Unknown,
+}
+
+impl Outcome {
+    /// Interprets the events of one packet, in their order.
+    pub fn of(events: &[TraceEvent], family: Family, legacy: &LegacyTables) -> Self {
+        let is_mark = |event: &TraceEvent| {
+            let marks = [START, ROUTING, INPUT, FORWARD, POSTROUTING, DELIVERED, FORWARDED];
+            event.table == TEST_TABLE && marks.contains(&event.chain.as_str())
+        };
+        let last = events.iter().rposition(is_mark).and_then(|at| events.get(at..));
+        let Some([mark, since @ ..]) = last else { return Self::Unknown };
+        let hook = match mark.chain.as_str() {
+            DELIVERED => return Self::Delivered,
+            FORWARDED => return Self::Forwarded,
+            ROUTING => return Self::Unrouted,
+            INPUT => Hook::Input,
+            FORWARD => Hook::Forward,
+            POSTROUTING => Hook::Postrouting,
+            _ => Hook::Prerouting,
+        };
+        let tool = match since.iter().find(|event| event.drops) {
+            Some(drop) => Some(tool(drop, since)),
+            None => legacy.tool(&hook, family, since),
+        };
+        tool.map_or(Self::Unknown, |tool| Self::Dropped(Dropper { tool, hook }))
+    }
+
+    /// Whether no firewall is in the packet's way.
+    pub fn has_passed(&self) -> bool {
+        matches!(self, Self::Delivered | Self::Forwarded)
+    }
+
+    /// The firewall that dropped the packet, unless that is our own table.
+    pub fn foreign_dropper(&self) -> Option<&Dropper> {
+        match self {
+            Self::Dropped(dropper) if !matches!(dropper.tool, Tool::Netnode { .. }) => {
+                Some(dropper)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The tool that manages a rule. `events` are those at the same hook.
+fn tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
+    let TraceEvent { scope, table, chain, .. } = drop;
+    let is_iptables = *scope != Scope::Inet && ["filter", "mangle", "raw"].contains(&&**table);
+    // The chains of iptables are upper case, and those of hand-written nft tables with the same name are not.
+    let has_iptables_chain = |event: &TraceEvent| {
+        event.table == *table && ["INPUT", "FORWARD", "PREROUTING"].contains(&event.chain.as_str())
+    };
+    match (table.as_str(), chain.as_str()) {
+        (TABLE, USER) | (_, ENGINE_USER) => Tool::User { chain: chain.clone() },
+        (TABLE, _) => Tool::Netnode { chain: chain.clone() },
+        ("firewalld", _) => Tool::Firewalld { zone: chains(events).find_map(zone).map(Into::into) },
+        _ if is_iptables && (chain.starts_with("ufw") || is_after_ufw(events)) => Tool::Ufw,
+        _ if is_iptables && events.iter().any(has_iptables_chain) => {
+            Tool::Iptables { v4: *scope == Scope::Ip, is_legacy: false, table: table.clone() }
+        }
+        _ => Tool::Nft { table: format!("{scope} {table}"), chain: chain.clone() },
+    }
+}
+
+fn chains(events: &[TraceEvent]) -> impl Iterator<Item = &str> {
+    events.iter().flat_map(|event| [Some(&*event.chain), event.target.as_deref()]).flatten()
+}
+
+/// Whether a packet went through ufw's rules. A disabled ufw leaves its other chains behind.
+fn is_after_ufw(events: &[TraceEvent]) -> bool {
+    chains(events).any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))
+}
+
+/// The zone of firewalld that a chain belongs to.
+fn zone(chain: &str) -> Option<&str> {
+    let zone = chain.strip_prefix("filter_IN_")?;
+    (!zone.starts_with("pol_") && !zone.starts_with("policy_")).then_some(zone)
+}
+
+impl LegacyTables {
+    /// The likely cause of a packet that ended at a hook without a trace.
+    fn tool(&self, hook: &Hook, family: Family, events: &[TraceEvent]) -> Option<Tool> {
+        let tables: &[&str] = match hook {
+            Hook::Input | Hook::Forward => &["filter", "mangle"],
+            _ => &["raw", "mangle"],
+        };
+        let table =
+            *tables.iter().find(|table| self.tables.contains(&(family, (**table).into())))?;
+        if table == "filter" && self.has_ufw && !is_after_ufw(events) {
+            return Some(Tool::Ufw);
+        }
+        Some(Tool::Iptables { v4: family == Family::V4, is_legacy: true, table: table.into() })
+    }
+}

@@ -1,0 +1,191 @@
+//! Measures the packet loss of a path that works: sends a series of test packets, and counts those that come back.
+//!
+//! The other host returns any test packet, in every release. The packets of one series differ in their size.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::time::Duration;
+
+use netdb_gossip_core::{identity::NodeId, time::Time};
+
+use super::{Frame, Packet, Path, Way, packet::SMALLEST};
+use crate::records::NetworkId;
+
+/// A series has this many batches of this many packets.
+const BATCHES: u16 = 10;
+const BATCH: u16 = 10;
+/// The time between two batches, and the longest round trip of the last one.
+const SPACING: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Less loss is not reported, in percent.
+const THRESHOLD: u16 = 5;
+/// The most series that run at a time.
+const MAX_SERIES: usize = 16;
+
+/// The measurements of one host.
+#[derive(Debug)]
+pub struct LossTests {
+    me: NodeId,
+    /// The interval at which a lossy path is measured again.
+    period: Duration,
+    series: BTreeMap<Path, Series>,
+    losses: BTreeMap<Path, u16>,
+    changed: bool,
+}
+
+#[derive(Debug)]
+struct Series {
+    network: NetworkId,
+    nonce: u64,
+    due: Time,
+    /// The number of batches that were sent.
+    sent: u16,
+    returned: BTreeSet<u16>,
+}
+
+impl LossTests {
+    /// Starts without measurements.
+    pub fn new(me: NodeId, period: Duration) -> Self {
+        Self { me, period, series: BTreeMap::new(), losses: BTreeMap::new(), changed: false }
+    }
+
+    /// Starts a series, unless one is running on that path. `nonce` is random.
+    pub fn measure(&mut self, now: Time, path: Path, way: &Way, nonce: u64) {
+        let running = self.series.values().filter(|series| series.sent > 0 || series.due <= now);
+        if running.count() < MAX_SERIES && self.series.get(&path).is_none_or(|it| it.sent == 0) {
+            self.series.insert(path, Series::new(way.network, nonce, now));
+        }
+    }
+
+    /// Forgets the paths that no longer exist, or that are tested by another network now.
+    pub fn handle_ways(&mut self, ways: &BTreeMap<Path, Way>) {
+        self.series.retain(|path, it| ways.get(path).is_some_and(|way| way.network == it.network));
+        let before = self.losses.len();
+        self.losses.retain(|path, _| self.series.contains_key(path));
+        self.changed |= self.losses.len() != before;
+    }
+
+    /// Counts a packet if it belongs to a series.
+    pub fn handle_packet(&mut self, packet: Packet) {
+        for encrypted in [false, true] {
+            let series = self.series.get_mut(&Path { node: packet.from, encrypted });
+            if let Some(series) = series.filter(|it| packet.is_back && it.nonce == packet.nonce)
+                && let Some(number) = packet.size.checked_sub(SMALLEST)
+                && number < series.sent * BATCH
+            {
+                series.returned.insert(number);
+            }
+        }
+    }
+
+    /// When to call [`Self::handle_timeout`].
+    pub fn poll_timeout(&self) -> Option<Time> {
+        self.series.values().map(|series| series.due).min()
+    }
+
+    /// Continues the series that are due. Returns the frames to send.
+    pub fn handle_timeout(&mut self, now: Time) -> Vec<(NetworkId, Frame)> {
+        let (mut frames, mut ended) = (Vec::new(), Vec::new());
+        for (path, series) in self.series.iter_mut().filter(|(_, series)| series.due <= now) {
+            if series.sent == BATCHES {
+                ended.push(*path);
+                continue;
+            }
+            frames.extend((0..BATCH).map(|number| {
+                let size = SMALLEST + series.sent * BATCH + number;
+                let packet = Packet { is_back: false, from: self.me, nonce: series.nonce, size };
+                (series.network, packet.encode(path.node))
+            }));
+            series.sent += 1;
+            series.due = now + if series.sent < BATCHES { SPACING } else { TIMEOUT };
+        }
+        for path in ended {
+            self.conclude(now, path);
+        }
+        frames
+    }
+
+    /// The lossy paths, each with the percentage of packets that don't come back.
+    pub fn losses(&self) -> &BTreeMap<Path, u16> {
+        &self.losses
+    }
+
+    /// Whether [`Self::losses`] changed since the last call.
+    pub fn take_changed(&mut self) -> bool {
+        core::mem::take(&mut self.changed)
+    }
+
+    fn conclude(&mut self, now: Time, path: Path) {
+        let Some(series) = self.series.remove(&path) else { return };
+        let (loss, before) = (series.loss_percent(), self.losses.get(&path).copied());
+        // The figure of a series varies by chance, and each change is an event of all endpoints.
+        if loss < before.map_or(THRESHOLD, |_| THRESHOLD / 2) {
+            self.changed |= self.losses.remove(&path).is_some();
+            return;
+        }
+        if before.is_none_or(|before| loss > before * 2 || loss * 2 < before) {
+            self.losses.insert(path, loss);
+            self.changed = true;
+        }
+        let next = Series::new(series.network, series.nonce.wrapping_add(1), now + self.period);
+        self.series.insert(path, next);
+    }
+}
+
+impl Series {
+    fn new(network: NetworkId, nonce: u64, due: Time) -> Self {
+        Self { network, nonce, due, sent: 0, returned: BTreeSet::new() }
+    }
+
+    /// Batches of which nothing came back don't count: the other host's netnode may have been restarting.
+    fn loss_percent(&self) -> u16 {
+        let batches: BTreeSet<u16> = self.returned.iter().map(|number| number / BATCH).collect();
+        let sent = batches.len() * usize::from(BATCH);
+        let percent = ((sent - self.returned.len()) * 100).checked_div(sent).unwrap_or(0);
+        u16::try_from(percent).unwrap_or(100)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATH: Path = Path { node: NodeId([2; 16]), encrypted: false };
+
+    /// Runs one series, in which the packets with these numbers are lost.
+    fn run(tests: &mut LossTests, is_lost: fn(u16) -> bool) -> Option<u16> {
+        for _ in 0..=BATCHES {
+            for (_, frame) in tests.handle_timeout(tests.poll_timeout().unwrap()) {
+                let (packet, _) = Packet::decode(&frame.bytes).unwrap();
+                if !is_lost(packet.size - SMALLEST) {
+                    tests.handle_packet(Packet { is_back: true, from: PATH.node, ..packet });
+                }
+            }
+        }
+        tests.losses().get(&PATH).copied()
+    }
+
+    fn started() -> LossTests {
+        let mut tests = LossTests::new(NodeId([1; 16]), Duration::from_secs(10));
+        let (network, tunnel) = (NetworkId([3; 16]), [192, 0, 2, 2].into());
+        tests.measure(Time(0), PATH, &Way { network, tunnel, mtu: 1450, overhead: 50 }, 7);
+        tests
+    }
+
+    #[test]
+    fn a_lossy_path_is_measured_until_it_recovers() {
+        let mut tests = started();
+        assert_eq!(run(&mut tests, |number| number % 4 == 0), Some(25));
+        assert_eq!(run(&mut tests, |number| number % 5 == 0), Some(25), "a similar figure");
+        assert_eq!(run(&mut tests, |_| false), None);
+        assert_eq!(tests.poll_timeout(), None);
+    }
+
+    #[test]
+    fn a_restart_of_the_other_host_is_no_loss() {
+        assert_eq!(run(&mut started(), |number| number >= 40), None);
+        assert_eq!(run(&mut started(), |_| true), None);
+    }
+}

@@ -1,0 +1,64 @@
+//! The diagnosis of this host. `doctor`, `status` and the dashboard get the same findings; `doctor` adds its tests of other hosts.
+
+use std::sync::Arc;
+
+use axum::{Json, extract::State};
+use netdb::Stopped;
+use netnode_api::doctor::{Cause, Diagnosis, Finding};
+
+use super::{Control, admin, docker, endpoints, problem::Refused};
+use crate::{
+    doctor::{self, passive::ReportedFinding, refused::refused_by, warning},
+    kernel::Freshness,
+};
+
+pub(super) async fn doctor(
+    State(control): State<Arc<Control>>,
+) -> Result<Json<Diagnosis>, Refused> {
+    let Control { db, networks, endpoints, wireguard, services, .. } = &*control;
+    let further = async {
+        let (of_containers, of_services) =
+            tokio::join!(control.of_containers(), doctor::services::examine(services));
+        [of_containers, of_services].concat()
+    };
+    Ok(Json(doctor::examine(db, (networks, endpoints, wireguard), further).await?))
+}
+
+pub(super) async fn list(
+    State(control): State<Arc<Control>>,
+) -> Result<Json<Vec<Finding>>, Refused> {
+    let (of_host, of_services) =
+        tokio::join!(control.own_findings(), doctor::services::examine(&control.services));
+    let of_host = of_host?.into_iter().map(|it| it.finding);
+    Ok(Json(doctor::sorted(of_host.chain(of_services).collect())))
+}
+
+impl Control {
+    /// The findings about this host. Services belong to the whole cluster, and are left out.
+    pub(super) async fn own_findings(&self) -> Result<Vec<ReportedFinding>, Stopped> {
+        let refused_by =
+            refused_by(&self.db, &self.db.info().await?, &self.db.members().await?).await?;
+        let parts = (&self.networks, &self.endpoints, &self.wireguard);
+        let of_host =
+            doctor::passive::examine(&self.db, parts, refused_by.as_deref(), Freshness::Recent);
+        let (of_host, of_containers) = tokio::join!(of_host, self.of_containers());
+        Ok(of_host?.into_iter().chain(of_containers.into_iter().map(Into::into)).collect())
+    }
+
+    /// The findings that need more than the parts that [`doctor::passive`] knows.
+    async fn of_containers(&self) -> Vec<Finding> {
+        let (of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
+            doctor::endpoints::examine(|| endpoints::all(self)),
+            docker::findings(self),
+            doctor::listeners::examine(&self.endpoints, &self.services),
+            doctor::resolvers::examine(&self.dns),
+            admin::setting_warnings(self),
+        );
+        let of_settings = of_settings.unwrap_or_default().into_iter();
+        let mut all = [of_endpoints, of_docker, of_ports, self.plugin_warnings.findings()].concat();
+        all.extend(
+            of_resolvers.into_iter().chain(of_settings.map(|what| warning(Cause::Setting, what))),
+        );
+        all
+    }
+}

@@ -1,0 +1,237 @@
+//! The containers behind a destination, the paths to their hosts, and their listeners.
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use netdb::{MemberState, NodeId, Stopped};
+use netnode_api::{endpoints::EndpointState, why::Step, wireguard::Way};
+use netnode_plan::{
+    host::paths::{Advice, Cause, Path, Side},
+    records::Protocol,
+};
+use tokio::task::spawn_blocking;
+
+use super::{
+    cluster::{Cluster, Container},
+    missing,
+    probe::millis,
+    remote::{self, Question},
+};
+use crate::{
+    control::{Control, wireguard},
+    doctor::listeners::{self, NoListener},
+    members::in_short,
+};
+
+/// The most backends that are checked, and listeners that a host reports.
+pub(super) const MAX_BACKENDS: usize = 64;
+const MAX_LISTENERS: usize = 512;
+
+/// The servers in a container; `None` if its host doesn't report them.
+pub(super) type Listeners = Option<BTreeSet<SocketAddr>>;
+
+/// Why a backend gets no new connections.
+fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
+    if cluster.is_down(container.node) {
+        return Some(format!("is on {}, which is down", cluster.host(container.node)));
+    }
+    let backend = container.endpoint.backend.as_ref()?;
+    match (backend.health.as_str(), backend.state.as_str(), backend.weight) {
+        ("healthy", "ready", 1..) => None,
+        ("healthy", "ready", 0) => Some("has the weight 0".to_owned()),
+        ("healthy", state, _) => Some(format!("is {state}")),
+        _ => Some("is unhealthy or still starting".to_owned()),
+    }
+}
+
+/// The reasons of all backends that aren't ready.
+pub(super) fn reasons(cluster: &Cluster, all: &[&Container]) -> String {
+    let reasons = all
+        .iter()
+        .filter_map(|it| Some(format!("{} {}", it.endpoint.name, why_unready(cluster, it)?)));
+    let reasons: Vec<String> = reasons.collect();
+    if all.is_empty() { "no container serves it".to_owned() } else { in_short(reasons.into_iter()) }
+}
+
+/// Adds the steps about the backends of a service, and returns those that are ready.
+pub(super) async fn ready<'a>(
+    control: &Control,
+    cluster: &Cluster,
+    all: &[&'a Container],
+    steps: &mut Vec<Step>,
+) -> Vec<&'a Container> {
+    let mut ready = all.to_vec();
+    ready.retain(|it| why_unready(cluster, it).is_none());
+    let count = format!("{} of {} ready", ready.len(), all.len());
+    match all.first() {
+        Some(first) if all.iter().all(|it| cluster.is_down(it.node)) => {
+            steps.push(missing::host_down(control, cluster, "backends", first).await);
+        }
+        _ if ready.is_empty() => {
+            let advice = if all.is_empty() {
+                "Start a container of the service."
+            } else {
+                "`netdbctl service inspect` shows the backends, and `docker inspect` their health checks."
+            };
+            steps.push(
+                Step::fail(
+                    "backends",
+                    "no-ready-backend",
+                    format!("{count}: {}", reasons(cluster, all)),
+                )
+                .with_advice(advice),
+            );
+        }
+        _ => {
+            steps.push(Step::ok(
+                "backends",
+                format!("{count}: {}", in_short(ready.iter().map(|it| cluster.describe(it)))),
+            ));
+            steps.extend(
+                (ready.len() < all.len()).then(|| Step::warn("backends", reasons(cluster, all))),
+            );
+        }
+    }
+    if ready.len() > MAX_BACKENDS {
+        steps.push(Step::warn("backends", format!("only the first {MAX_BACKENDS} are checked")));
+        ready.truncate(MAX_BACKENDS);
+    }
+    ready
+}
+
+/// A step for each container whose endpoint doesn't work.
+pub(super) fn broken(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
+    let step = |it: &&Container| match &it.endpoint.state {
+        EndpointState::Error(why) | EndpointState::Conflict(why) if !it.endpoint.works => {
+            Some(Step::fail("backends", "endpoint", format!("{}: {why}", cluster.describe(it))))
+        }
+        _ => None,
+    };
+    all.iter().filter_map(step).collect()
+}
+
+/// Tests the tunnels to the hosts of these containers. `encrypted`: those with IPsec.
+pub(super) async fn paths(
+    control: &Control,
+    cluster: &Cluster,
+    all: &[&Container],
+    encrypted: bool,
+) -> Result<Vec<Step>, Stopped> {
+    let hosts: BTreeSet<NodeId> =
+        all.iter().map(|it| it.node).filter(|it| *it != cluster.own).collect();
+    if hosts.is_empty() {
+        return Ok(Vec::new());
+    }
+    control.endpoints.test_paths(hosts.clone()).await?;
+    let (shown, mut steps) = (control.endpoints.watch().borrow().clone(), Vec::new());
+    for node in hosts {
+        let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
+        if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
+            steps.extend(faults.iter().map(|fault| of_fault(cluster, node, &route, fault)));
+            continue;
+        }
+        let (way, member) = (
+            wireguard::way(&control.wireguard.shown(), node, &cluster.members),
+            cluster.member(node),
+        );
+        if member.is_none_or(|it| it.state != MemberState::Alive) {
+            steps.push(Step::warn(
+                "path",
+                format!("{route} is untested, because netnode doesn't answer there"),
+            ));
+            continue;
+        }
+        let way = match way {
+            Some(Way::Relayed { by }) => format!("relayed by {}", by.name.unwrap_or(by.id)),
+            _ => "direct".to_owned(),
+        };
+        let rtt = member
+            .and_then(|it| it.rtt)
+            .map(|rtt| format!(", {}", millis(rtt)))
+            .unwrap_or_default();
+        let mtu = all.iter().find_map(|it| shown.mtus.get(&it.endpoint.network.parse().ok()?));
+        let mtu = mtu.map(|mtu| format!(", MTU {mtu}")).unwrap_or_default();
+        steps.push(Step::ok("path", format!("{route}, {way}{rtt}{mtu}, no loss")));
+    }
+    steps.dedup();
+    Ok(steps)
+}
+
+fn of_fault(
+    cluster: &Cluster,
+    node: NodeId,
+    route: &str,
+    Advice { cause, what, remedy }: &Advice,
+) -> Step {
+    let name = if what.starts_with("packet loss") { "packet-loss" } else { cause.name() };
+    let step = Step::fail("path", name, format!("{route}: {what}"));
+    let Some(remedy) = remedy else { return step };
+    let place = match remedy.at {
+        Side::Here => cluster.host(cluster.own),
+        Side::There => cluster.host(node),
+        Side::Both => "both hosts".to_owned(),
+    };
+    let command = if *cause == Cause::Firewall { "netdbctl doctor --fix" } else { &remedy.command };
+    step.with_advice(format!("Run `{command}` on {place}."))
+}
+
+/// The servers in a container on any host.
+pub(super) async fn listeners(
+    control: &Control,
+    container: &Container,
+    protocol: Protocol,
+) -> Listeners {
+    let endpoint = container.endpoint.id.clone();
+    if container.node == control.db.id() {
+        return own_listeners(control, &endpoint, protocol).await;
+    }
+    remote::ask(&control.db, container.node, Question::Listeners { endpoint, protocol })
+        .await
+        .ok()?
+}
+
+pub(super) async fn own_listeners(
+    control: &Control,
+    endpoint: &str,
+    protocol: Protocol,
+) -> Listeners {
+    let netns = control.endpoints.get(endpoint.parse().ok()?)?.local.netns;
+    let sandboxes = control.endpoints.sandboxes();
+    let all = spawn_blocking(move || listeners::of_sandbox(&sandboxes, &netns, protocol))
+        .await
+        .ok()?
+        .ok()?;
+    // A part of the list would make a port look closed.
+    (all.len() <= MAX_LISTENERS).then_some(all)
+}
+
+/// The step for a container that doesn't listen.
+pub(super) fn no_listener(
+    name: &str,
+    NoListener { is_misbound, what, advice }: NoListener,
+) -> Step {
+    let cause = if is_misbound { "listen-address" } else { "no-listener" };
+    Step::fail("listener", cause, format!("{name} {what}")).with_advice(format!("{advice}."))
+}
+
+/// The step for the containers that listen.
+pub(super) fn listening(names: Vec<String>, port: u16, protocol: Protocol) -> Option<Step> {
+    let verb = if names.len() == 1 { "listens" } else { "listen" };
+    (!names.is_empty()).then(|| {
+        Step::ok(
+            "listener",
+            format!("{} {verb} on port {port}/{protocol}", in_short(names.into_iter())),
+        )
+    })
+}
+
+/// The step for a container whose host didn't report its listeners.
+pub(super) fn unknown_listeners(cluster: &Cluster, container: &Container) -> Step {
+    Step::warn(
+        "listener",
+        format!(
+            "{} doesn't report the ports of {}",
+            cluster.host(container.node),
+            container.endpoint.name
+        ),
+    )
+}

@@ -1,0 +1,124 @@
+//! The containers and hosts of the cluster at the start of the checks.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use netdb::{MemberInfo, MemberState, NodeId, Stopped};
+use netnode_api::{endpoints::Endpoint, hosts::HostEndpoint};
+use netnode_plan::records::{INGRESS, ServiceRecord};
+
+use crate::{
+    control::Control,
+    members::{called, unnamed},
+};
+
+pub(super) struct Cluster {
+    pub(super) own: NodeId,
+    pub(super) members: Vec<MemberInfo>,
+    pub(super) containers: Vec<Container>,
+    pub(super) services: Vec<ServiceRecord>,
+}
+
+/// A container on one of its networks.
+pub(super) struct Container {
+    pub(super) node: NodeId,
+    pub(super) endpoint: Endpoint,
+}
+
+impl Cluster {
+    pub(super) async fn read(control: &Control) -> Result<Self, Stopped> {
+        let all = control.all_endpoints().await?.endpoints.into_iter();
+        let all = all.filter(|it| it.endpoint.network_name.as_deref() != Some(INGRESS));
+        let container = |HostEndpoint { host, endpoint }| {
+            Some(Container { node: host.id.parse().ok()?, endpoint })
+        };
+        Ok(Self {
+            own: control.db.id(),
+            members: control.db.members().await?,
+            containers: all.filter_map(container).collect(),
+            services: control.services.all().iter().map(|(_, it)| it.record.clone()).collect(),
+        })
+    }
+
+    pub(super) fn member(&self, node: NodeId) -> Option<&MemberInfo> {
+        self.members.iter().find(|info| info.member.id == node)
+    }
+
+    /// Names a host, as in "host b".
+    pub(super) fn host(&self, node: NodeId) -> String {
+        self.member(node).map_or_else(|| unnamed(node), called)
+    }
+
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.member(node)
+            .is_none_or(|it| matches!(it.state, MemberState::Failed | MemberState::Left))
+    }
+
+    /// The other members that answer.
+    pub(super) fn others(&self) -> impl Iterator<Item = NodeId> {
+        let alive = self.members.iter().filter(|info| info.state == MemberState::Alive);
+        alive.map(|info| info.member.id).filter(|node| *node != self.own)
+    }
+
+    /// The member with this name or address, preferably one that is up.
+    pub(super) fn find_host(&self, text: &str) -> Option<NodeId> {
+        let named = self.members.iter().filter(|info| {
+            info.name.as_ref().is_some_and(|name| name.as_str().eq_ignore_ascii_case(text))
+                || text.parse() == Ok(info.member.addr.ip())
+        });
+        named.map(|info| info.member.id).min_by_key(|node| self.is_down(*node))
+    }
+
+    pub(super) fn backends(&self, service: &ServiceRecord) -> Vec<&Container> {
+        let network = service.network.to_string();
+        let serves = |it: &&Container| it.service() == Some(service.name.as_str());
+        self.containers.iter().filter(|it| it.endpoint.network == network).filter(serves).collect()
+    }
+
+    /// Names a container with its host.
+    pub(super) fn describe(&self, container: &Container) -> String {
+        format!("{} on {}", container.endpoint.name, self.host(container.node))
+    }
+}
+
+impl Container {
+    pub(super) fn service(&self) -> Option<&str> {
+        self.endpoint.backend.as_ref().map(|backend| backend.service.as_str())
+    }
+
+    /// All names that DNS has for it.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        let Endpoint { name, aliases, backend, .. } = &self.endpoint;
+        let of_backend = backend.iter().flat_map(|it| [&it.task, &it.service]);
+        [name].into_iter().chain(aliases).chain(of_backend).map(String::as_str)
+    }
+
+    pub(super) fn is_called(&self, name: &str) -> bool {
+        self.names().any(|own| own.eq_ignore_ascii_case(name))
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.endpoint
+            .addresses
+            .iter()
+            .filter_map(|text| text.parse().ok())
+            .map(|net: IpNet| net.addr())
+    }
+
+    pub(super) fn has_address(&self, address: IpAddr) -> bool {
+        self.addresses().any(|own| own == address)
+    }
+
+    pub(super) fn network(&self) -> &str {
+        self.endpoint.network_name.as_deref().unwrap_or(&self.endpoint.network)
+    }
+}
+
+/// The names of a service in DNS.
+pub(super) fn service_names(service: &ServiceRecord) -> impl Iterator<Item = &str> {
+    [service.name.as_str()].into_iter().chain(service.aliases())
+}
+
+pub(super) fn is_service_called(service: &ServiceRecord, name: &str) -> bool {
+    service_names(service).any(|own| own.eq_ignore_ascii_case(name))
+}

@@ -1,0 +1,408 @@
+//! The checks for a connection from a container of this host.
+
+use std::{fs, net::IpAddr};
+
+use futures_util::future::join_all;
+use netdb::{Stopped, may_name};
+use netnode_api::why::Step;
+use netnode_plan::{
+    host::{bridge::bridge_name, firewall::testing::Outcome, planner::Local},
+    records::{NetworkId, Protocol, ServiceRecord},
+};
+
+use super::{
+    backends,
+    cluster::{Cluster, Container},
+    destination::Destination,
+    firewall, missing, name,
+    probe::{self, Probed},
+    source::Source,
+};
+use crate::{control::Control, doctor::listeners, members::in_short};
+
+/// The port that stands for a ping in a test of the firewall.
+const ANY_PORT: u16 = 443;
+
+/// The checks so far.
+struct Checks<'a> {
+    control: &'a Control,
+    cluster: &'a Cluster,
+    source: &'a Source,
+    to: &'a Destination,
+    steps: Vec<Step>,
+}
+
+/// `is_forwarded`: another host asks, which may not have this one connect to link-local or metadata addresses.
+pub(super) async fn check(
+    control: &Control,
+    cluster: &Cluster,
+    source: &Source,
+    to: &Destination,
+    is_forwarded: bool,
+) -> Result<Vec<Step>, Stopped> {
+    let mut checks = Checks { control, cluster, source, to, steps: source.steps.clone() };
+    let (addresses, origin) = match to.address() {
+        Some(address) => (vec![address], ""),
+        None => match name::resolve(control, cluster, source, &to.host).await {
+            Ok(it) => (it.addresses, if it.is_from_file { ", by its /etc/hosts" } else { "" }),
+            Err(step) => return Ok([checks.steps, vec![step]].concat()),
+        },
+    };
+    let Some(&address) = addresses.first() else { return Ok(checks.steps) };
+    let mut services = cluster.services.iter().filter(|it| source.is_on(it.network));
+    let shared = cluster.containers.iter().filter(|it| source.shares_network(it));
+    let mut containers: Vec<&Container> =
+        shared.filter(|it| addresses.iter().any(|at| it.has_address(*at))).collect();
+    // A host that is down may still have a row with the address.
+    if containers.iter().any(|it| !cluster.is_down(it.node)) {
+        containers.retain(|it| !cluster.is_down(it.node));
+    }
+    if let Some(service) = services.find(|it| it.vips.contains(&address)) {
+        checks.service(service, address, origin).await?;
+    } else if !containers.is_empty() {
+        containers.truncate(backends::MAX_BACKENDS);
+        checks.named_containers(&containers, address, origin).await?;
+    } else if address.is_loopback() || address.is_unspecified() {
+        checks.itself(address).await;
+    } else if is_forwarded && !may_name(control.db.info().await?.node.member.addr.ip(), address) {
+        let step = Step::fail(
+            "connect",
+            "not-checked",
+            format!("{address} is a link-local or metadata address"),
+        );
+        checks
+            .steps
+            .push(step.with_advice(format!("Run this command on {}.", cluster.host(cluster.own))));
+    } else {
+        checks.elsewhere(address, origin).await;
+    }
+    Ok(checks.steps)
+}
+
+impl Checks<'_> {
+    async fn service(
+        &mut self,
+        service: &ServiceRecord,
+        vip: IpAddr,
+        origin: &str,
+    ) -> Result<(), Stopped> {
+        let network = self
+            .control
+            .networks
+            .catalog()
+            .get(service.network)
+            .map(|it| it.record.name.to_string());
+        let (host, name, network) = (&self.to.host, &service.name, network.unwrap_or_default());
+        self.steps.push(Step::ok(
+            "name",
+            format!("{host} is service {name} on network {network}, {vip}{origin}"),
+        ));
+        let all = self.cluster.backends(service);
+        let ready = backends::ready(self.control, self.cluster, &all, &mut self.steps).await;
+        if !ready.is_empty() {
+            self.containers(&ready, vip, service.network).await?;
+        }
+        let published = service
+            .ports
+            .iter()
+            .find(|it| Some(it.published) == self.to.port && it.published != it.target);
+        let missing = self.steps.iter_mut().filter(|it| it.cause.as_deref() == Some("no-listener"));
+        for (step, port) in missing.zip(published.into_iter().cycle()) {
+            step.advice = Some(format!(
+                "{} is the published port on the hosts. Between containers, use port {}.",
+                port.published, port.target
+            ));
+        }
+        Ok(())
+    }
+
+    async fn named_containers(
+        &mut self,
+        all: &[&Container],
+        address: IpAddr,
+        origin: &str,
+    ) -> Result<(), Stopped> {
+        let Some(first) = all.first() else { return Ok(()) };
+        if self.cluster.is_down(first.node) {
+            self.steps.push(missing::host_down(self.control, self.cluster, "name", first).await);
+            return Ok(());
+        }
+        let (names, network) =
+            (in_short(all.iter().map(|it| self.cluster.describe(it))), first.network());
+        self.steps.push(Step::ok(
+            "name",
+            format!("{} is {names}, network {network}, {address}{origin}", self.to.host),
+        ));
+        self.containers(all, address, first.endpoint.network.parse().unwrap_or_default()).await
+    }
+
+    /// Checks each container, and then the address that the name has.
+    async fn containers(
+        &mut self,
+        all: &[&Container],
+        address: IpAddr,
+        network: NetworkId,
+    ) -> Result<(), Stopped> {
+        let (control, cluster, protocol) = (self.control, self.cluster, self.to.protocol);
+        self.steps.extend(backends::broken(cluster, all));
+        let record = control.networks.catalog().get(network).map(|it| it.record.clone());
+        let encrypted = record.as_ref().is_some_and(|it| it.options.encrypted);
+        let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
+        let this = &*self;
+        let visit = async |container: &Container| {
+            let at = container
+                .addresses()
+                .find(|it| it.is_ipv4() == address.is_ipv4())
+                .unwrap_or(address);
+            let (probed, listeners) =
+                tokio::join!(this.probe(at), backends::listeners(control, container, protocol));
+            (at, probed, listeners)
+        };
+        let visits = join_all(all.iter().map(|it| visit(it)).collect::<Vec<_>>());
+        let (paths, visits) =
+            tokio::join!(backends::paths(control, cluster, tunnelled, encrypted), visits);
+        self.steps.extend(paths?);
+        let has_path = self.has_no_failure();
+        let (mut listening, mut failures) = (Vec::new(), Vec::new());
+        for (container, (at, probed, listeners)) in all.iter().zip(&visits) {
+            let name = &container.endpoint.name;
+            let checked = self
+                .to
+                .port
+                .zip(listeners.as_ref())
+                .map(|(port, it)| listeners::check(it, (*at, port).into()));
+            match (checked, probed) {
+                (Some(Ok(())), _) | (_, Probed::Answered(_)) => listening.push(name.clone()),
+                (Some(Err(why)), _) => {
+                    self.steps.push(backends::no_listener(name, why));
+                    continue;
+                }
+                (None, _) => self
+                    .steps
+                    .extend(self.to.port.map(|_| backends::unknown_listeners(cluster, container))),
+            }
+            if probed.is_failure() && has_path {
+                let is_v6_only = listeners
+                    .iter()
+                    .flatten()
+                    .all(|it| it.is_ipv6() || Some(it.port()) != self.to.port);
+                failures.push(
+                    self.unexplained(container, (*at, probed), listeners.is_some() && is_v6_only)
+                        .await,
+                );
+            }
+        }
+        self.steps
+            .extend(self.to.port.and_then(|port| backends::listening(listening, port, protocol)));
+        // A virtual address has no host that could answer a ping.
+        let known = visits.iter().find(|(at, ..)| *at == address || self.to.port.is_none());
+        let (address, last) = match known {
+            Some((at, probed, _)) => (*at, probed.clone()),
+            None => (address, self.probe(address).await),
+        };
+        if failures.is_empty() {
+            failures.push(self.connection(address, &last));
+        }
+        self.steps.extend(failures);
+        Ok(())
+    }
+
+    /// Explains a connection that fails although the path works and the container listens.
+    async fn unexplained(
+        &self,
+        container: &Container,
+        (at, probed): (IpAddr, &Probed),
+        listens_on_v6: bool,
+    ) -> Step {
+        let (name, source) = (&container.endpoint.name, &self.source.name);
+        let detail = format!(
+            "{} from {source} to {name} ({}) {}",
+            self.kind(),
+            self.to.describe(at),
+            probed.describe()
+        );
+        // With `br_netfilter`, the host's firewall sees the packets within a bridge.
+        let is_filtered = fs::read("/proc/sys/net/bridge/bridge-nf-call-iptables")
+            .is_ok_and(|it| it.starts_with(b"1"));
+        let shared = self
+            .source
+            .locals
+            .iter()
+            .find(|it| it.network.to_string() == container.endpoint.network);
+        let bridged = shared.filter(|local| is_filtered && self.is_bridge(local.network));
+        if let Some(step) = self
+            .trace(bridged.map(|it| (it.network, &it.addresses[..])), at)
+            .await
+            .filter(Step::is_failure)
+        {
+            return step;
+        }
+        let advice = if *probed == Probed::Refused && listens_on_v6 && at.is_ipv4() {
+            format!(
+                "{name} may listen for IPv6 only: make it listen on 0.0.0.0. Otherwise check the firewall rules inside {name} and {source}."
+            )
+        } else {
+            format!(
+                "The hosts deliver the packets. Check the firewall rules, routes and interfaces inside {name} and {source}."
+            )
+        };
+        Step::fail("connect", "inside-container", detail).with_advice(advice)
+    }
+
+    /// Checks a loopback address.
+    async fn itself(&mut self, address: IpAddr) {
+        let (probed, name) = (self.probe(address).await, &self.source.name);
+        let detail =
+            format!("{} is {name} itself, not its host or another container", self.to.host);
+        let step = Step::fail("name", "loopback", detail.clone())
+            .with_advice("Use the name of the other container or service.");
+        self.steps.push(if probed.is_failure() { step } else { Step::ok("name", detail) });
+        self.steps.push(self.connection(address, &probed));
+    }
+
+    /// Checks an address that nothing on the container's networks has.
+    async fn elsewhere(&mut self, address: IpAddr, origin: &str) {
+        let (probed, source, host) = (self.probe(address).await, self.source, &self.to.host);
+        let is_near = |local: &&Local| local.addresses.iter().any(|net| net.contains(&address));
+        let other = self.cluster.containers.iter().find(|it| it.has_address(address));
+        let is = if self.to.address().is_some() {
+            String::new()
+        } else {
+            format!(" {address}{origin},")
+        };
+        let catalog = self.control.networks.catalog();
+        let near = source
+            .locals
+            .iter()
+            .filter(is_near)
+            .find_map(|it| catalog.get(it.network))
+            .map(|it| &it.record);
+        let is_gateway =
+            near.is_some_and(|it| it.subnets.iter().any(|subnet| subnet.gateway == Some(address)));
+        let near =
+            near.filter(|it| !(it.driver.is_on_wire() || (is_gateway && it.driver.is_routed())));
+        let step = match (other, near) {
+            _ if !probed.is_failure() => None,
+            (_, Some(network)) => {
+                let subnet = format!("the subnet of network {}", network.name);
+                let detail = format!("{host} is{is} in {subnet}, where no container has it");
+                let advice = "Use a name, because addresses change. If a machine outside has this address, \
+                              create the network with another `--subnet`.";
+                Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
+            }
+            (Some(other), None) => Some(name::no_common_network(
+                source,
+                &self.cluster.describe(other),
+                other.network(),
+            )),
+            (None, None) => None,
+        };
+        if let Some(step) = step {
+            return self.steps.push(step);
+        }
+        self.steps.push(Step::ok(
+            "name",
+            format!("{host} is{is} outside of the networks of {}", source.name),
+        ));
+        if probed == Probed::NoRoute {
+            return self.steps.push(self.no_route(address));
+        }
+        if !matches!(probed, Probed::Answered(_)) {
+            let mut gateways = source
+                .locals
+                .iter()
+                .filter_map(|it| it.egress_link.as_ref())
+                .map(|it| (it.network, &it.addresses[..]));
+            let mut bridges =
+                source.locals.iter().filter(|it| it.default_route && self.is_bridge(it.network));
+            let exit =
+                bridges.next().map(|it| (it.network, &it.addresses[..])).or(gateways.next_back());
+            self.steps.extend(self.trace(exit, address).await);
+        }
+        let mut step = self.connection(address, &probed);
+        if probed.is_failure() && self.has_no_failure() {
+            step = step.with_advice("The destination is down or doesn't listen there, or a firewall beyond this host blocks it.");
+        }
+        self.steps.push(step);
+    }
+
+    /// Explains why the container has no route to an outside address.
+    fn no_route(&self, address: IpAddr) -> Step {
+        let catalog = self.control.networks.catalog();
+        let is_internal =
+            |it: &Local| catalog.get(it.network).is_some_and(|on| on.record.options.internal);
+        let (cause, advice) = if self.source.locals.iter().all(is_internal) {
+            ("internal-network", "Its networks are internal. Attach it to one that isn't.")
+        } else {
+            (
+                "no-route",
+                "Check its default route, and that its network and its host have this IP version.",
+            )
+        };
+        let detail = format!("{} has no route to {address}", self.source.name);
+        Step::fail("path", cause, detail).with_advice(advice)
+    }
+
+    /// Sends a test packet from one of the container's addresses on a bridge.
+    async fn trace(&self, from: Option<(NetworkId, &[ipnet::IpNet])>, to: IpAddr) -> Option<Step> {
+        let (network, addresses) = from?;
+        let client =
+            addresses.iter().map(ipnet::IpNet::addr).find(|it| it.is_ipv4() == to.is_ipv4())?;
+        let (port, protocol, host) = (
+            self.to.port.unwrap_or(ANY_PORT),
+            self.to.protocol,
+            self.cluster.host(self.cluster.own),
+        );
+        let subject = format!("packets from {} to {}", self.source.name, self.to.describe(to));
+        match firewall::trace(bridge_name(network)?, client, (to, port).into(), protocol).await {
+            Outcome::Dropped(dropper) => {
+                Some(firewall::blocked(&dropper, &host, &subject, (port, protocol)))
+            }
+            Outcome::Unrouted => Some(
+                Step::fail("path", "no-route", format!("{host} doesn't route {subject}"))
+                    .with_advice(format!(
+                        "Check `ip route get {to}` and `sysctl net.ipv4.ip_forward` there."
+                    )),
+            ),
+            Outcome::Delivered | Outcome::Forwarded => {
+                Some(Step::ok("firewall", format!("{host} allows {subject}")))
+            }
+            Outcome::Unknown => None,
+        }
+    }
+
+    fn connection(&self, address: IpAddr, probed: &Probed) -> Step {
+        let detail = format!(
+            "{} from {} to {} {}",
+            self.kind(),
+            self.source.name,
+            self.to.describe(address),
+            probed.describe()
+        );
+        if probed.is_failure() {
+            Step::fail("connect", "connection", detail)
+        } else {
+            Step::ok("connect", detail)
+        }
+    }
+
+    async fn probe(&self, address: IpAddr) -> Probed {
+        probe::probe(&self.source.namespace, address, self.to.port, self.to.protocol).await
+    }
+
+    fn kind(&self) -> &'static str {
+        match (self.to.port, self.to.protocol) {
+            (None, _) => "a ping",
+            (_, Protocol::Udp) => "a datagram",
+            _ => "a connection",
+        }
+    }
+
+    fn is_bridge(&self, network: NetworkId) -> bool {
+        self.control.networks.catalog().get(network).is_some_and(|it| it.record.driver.is_routed())
+    }
+
+    fn has_no_failure(&self) -> bool {
+        !self.steps.iter().any(Step::is_failure)
+    }
+}

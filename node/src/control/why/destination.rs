@@ -1,0 +1,100 @@
+//! The syntax of `TO[:PORT[/udp]]`.
+
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
+
+use netnode_plan::records::Protocol;
+
+/// A destination as the user wrote it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Destination {
+    /// A name or an address; empty if only a port was given.
+    pub(super) host: String,
+    pub(super) port: Option<u16>,
+    pub(super) protocol: Protocol,
+}
+
+impl Destination {
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        self.host.parse().ok().map(|address: IpAddr| address.to_canonical())
+    }
+
+    /// An address with the port, if there is one.
+    pub(super) fn describe(&self, address: IpAddr) -> String {
+        self.port.map_or(address.to_string(), |port| SocketAddr::new(address, port).to_string())
+    }
+}
+
+impl FromStr for Destination {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = |why: &str| {
+            format!("{text:?} is no destination: {why}; write NAME, NAME:PORT or NAME:PORT/udp")
+        };
+        let (rest, protocol) = match text.split_once('/') {
+            None => (text, Protocol::Tcp),
+            Some((rest, "tcp")) => (rest, Protocol::Tcp),
+            Some((rest, "udp")) => (rest, Protocol::Udp),
+            Some(_) => return Err(invalid("only tcp or udp can follow a slash")),
+        };
+        let is_address = |text: &str| unbracketed(text).parse::<IpAddr>().is_ok();
+        let (host, port) = match rest.rsplit_once(':') {
+            _ if is_address(rest) => (rest, None),
+            Some((host, port)) => (host, Some(port)),
+            None if rest.bytes().all(|byte| byte.is_ascii_digit()) && rest.len() <= 5 => {
+                ("", Some(rest))
+            }
+            None => (rest, None),
+        };
+        let number = |port: &str| port.parse().ok().filter(|port| *port > 0);
+        let port = port
+            .map(|port| number(port).ok_or_else(|| invalid("a port is a number from 1 to 65535")));
+        let is_name =
+            host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
+        if !is_name && !is_address(host) {
+            return Err(invalid("a name has letters, digits, '.', '_' and '-'"));
+        }
+        Ok(Self { host: unbracketed(host).to_ascii_lowercase(), port: port.transpose()?, protocol })
+    }
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.port, self.host.contains(':')) {
+            (None, _) => f.write_str(&self.host),
+            (Some(port), true) => write!(f, "[{}]:{port}/{}", self.host, self.protocol),
+            (Some(port), false) => write!(f, "{}:{port}/{}", self.host, self.protocol),
+        }
+    }
+}
+
+fn unbracketed(text: &str) -> &str {
+    text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_addresses_may_have_a_port() {
+        for (text, read) in [
+            ("DB", "db"),
+            ("db:5432", "db:5432/tcp"),
+            ("dns:53/udp", "dns:53/udp"),
+            ("8080", ":8080/tcp"),
+            ("fd00::5", "fd00::5"),
+            ("[fd00::5]:80", "[fd00::5]:80/tcp"),
+        ] {
+            let parsed: Destination = text.parse().unwrap();
+            assert_eq!((parsed.to_string(), read.parse()), (read.to_owned(), Ok(parsed)));
+        }
+        for text in ["", "db:", "db:0", "db:65536", "http://db", "db:80/sctp", "a b", "[db]:80"] {
+            assert!(text.parse::<Destination>().is_err(), "{text}");
+        }
+    }
+}

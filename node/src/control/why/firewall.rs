@@ -1,0 +1,62 @@
+//! Single test packets through this host's firewalls.
+
+use std::net::{IpAddr, SocketAddr};
+
+use netnode_api::why::Step;
+use netnode_plan::{
+    host::firewall::{
+        Hook,
+        testing::{Dropper, Outcome, PacketKind, TestPacket, Tool, Traffic, Transport},
+    },
+    records::{LinkName, Protocol},
+};
+use tokio::task::spawn_blocking;
+
+use crate::{
+    control::Control,
+    kernel::{Freshness, trace_packet},
+};
+
+/// The outcome of the first packet of a connection that arrives on a link.
+pub(super) async fn trace(
+    link: LinkName,
+    client: IpAddr,
+    server: SocketAddr,
+    protocol: Protocol,
+) -> Outcome {
+    let transport = if protocol == Protocol::Udp { Transport::Udp } else { Transport::Tcp };
+    let packet = TestPacket { link, client, server, transport, kind: PacketKind::First };
+    let traced = spawn_blocking(|| trace_packet(packet)).await;
+    traced.ok().and_then(Result::ok).unwrap_or(Outcome::Unknown)
+}
+
+/// The step for a firewall of `host` that drops packets to a port. `subject` names the packets.
+pub(super) fn blocked(
+    dropper: &Dropper,
+    host: &str,
+    subject: &str,
+    (port, protocol): (u16, Protocol),
+) -> Step {
+    let step = Step::fail(
+        "firewall",
+        "firewall",
+        format!("{} on {host} blocks {subject}", dropper.name()),
+    );
+    step.with_advice(match (&dropper.tool, &dropper.hook) {
+        (Tool::User { .. }, _) => "Change that rule if the connection should be allowed.".to_owned(),
+        (Tool::Netnode { .. }, _) => "Networks are isolated from each other. Attach both containers to one network, or use a published port.".to_owned(),
+        (Tool::Ufw, Hook::Input) => format!("Run `ufw allow in on nn-+ to any port {port} proto {protocol}` on {host}."),
+        (Tool::Firewalld { zone }, Hook::Input) => {
+            format!("Add port {port}/{protocol} to firewalld's zone {} on {host}.", zone.as_deref().unwrap_or("of the bridge"))
+        }
+        (_, Hook::Input) => format!("Allow port {port}/{protocol} from the containers' bridge on {host}."),
+        _ => format!("Run `netdbctl doctor` on {host}. If it names no missing rule, a rule blocks this connection in particular."),
+    })
+}
+
+/// The name of the firewall that blocks connections from the routing mesh to containers of this host.
+pub(super) async fn own_published_block(control: &Control) -> Option<String> {
+    let tested = control.endpoints.test_forwarding(Freshness::Recent).await.ok()?;
+    let mut all = tested.blocked.iter().filter(|it| it.traffic == Traffic::Published);
+    all.next().map(|it| it.dropper.name())
+}

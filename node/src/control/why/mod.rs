@@ -1,0 +1,143 @@
+//! Explains why a container can't reach a destination. The host of the container runs the checks, and asks other hosts about
+//! theirs.
+//!
+//! Must never send data over a connection that it opens, or put another host's text into a command.
+//!
+//! | module | what it owns |
+//! | --- | --- |
+//! | `destination` | the syntax of `TO[:PORT]` |
+//! | `cluster` | the containers and hosts of the cluster at the start of the checks |
+//! | `probe` | connections, pings and DNS questions from a container's namespace |
+//! | `remote` | questions to other hosts |
+//! | `source` | the container that connects |
+//! | `missing` | why a name or an address isn't found |
+//! | `name` | the container's resolver, and its answer |
+//! | `backends` | the containers behind a destination, the paths to their hosts, and their listeners |
+//! | `firewall` | single test packets through this host's firewalls |
+//! | `container` | the checks for a connection from a container |
+//! | `outside` | the checks for a published port |
+
+mod backends;
+mod cluster;
+mod container;
+mod destination;
+mod firewall;
+mod missing;
+mod name;
+mod outside;
+mod probe;
+mod remote;
+mod source;
+
+use std::{pin::Pin, sync::Arc};
+
+use axum::{
+    Json,
+    body::Bytes,
+    extract::{State, rejection::BytesRejection},
+};
+use netdb::NodeId;
+use netnode_api::{
+    error::{Code, Problem},
+    why::{Explanation, OUTSIDE, Step, WhyRequest},
+};
+use serde_json::{Value, json};
+
+use self::{cluster::Cluster, destination::Destination, remote::Question};
+use super::{
+    Control,
+    problem::{Refused, body},
+};
+
+/// The most bytes of a name (RFC 1035, section 2.3.4), with room for a host or a port.
+const MAX_TEXT: usize = 320;
+
+/// The result of the checks on one host.
+enum Progress {
+    Done(Vec<Step>),
+    /// Another host has the container or the port, and has to answer this request.
+    Forward(NodeId, WhyRequest),
+}
+
+pub(super) async fn explain(
+    State(control): State<Arc<Control>>,
+    bytes: Result<Bytes, BytesRejection>,
+) -> Result<Json<Explanation>, Refused> {
+    let request: WhyRequest = body(bytes)?;
+    let (cluster, progress) = check(&control, &request, false).await?;
+    let steps = match progress {
+        Progress::Done(steps) => steps,
+        Progress::Forward(node, request) => {
+            let answer = remote::ask(&control.db, node, Question::Explain(request)).await;
+            answer.unwrap_or_else(|silence| vec![silence.step("source", &cluster.host(node))])
+        }
+    };
+    Ok(Json(steps.into()))
+}
+
+/// Answers the questions of other hosts until the node stops.
+pub(super) async fn serve(control: Arc<Control>) {
+    remote::serve(control.db.clone(), move |from, question| {
+        answer(Arc::clone(&control), from, question)
+    })
+    .await;
+}
+
+fn answer(
+    control: Arc<Control>,
+    from: NodeId,
+    question: Question,
+) -> Pin<Box<dyn Future<Output = Value> + Send>> {
+    Box::pin(async move {
+        match question {
+            Question::Explain(request) => match check(&control, &request, true).await {
+                Ok((_, Progress::Done(steps))) => json!(steps),
+                _ => json!([Step::fail(
+                    "source",
+                    "unknown-name",
+                    "the container or port has just moved or ended"
+                )]),
+            },
+            Question::Listeners { endpoint, protocol } => {
+                json!(backends::own_listeners(&control, &endpoint, protocol).await)
+            }
+            Question::Container(name) => json!(missing::own_container(&control, &name).await),
+            Question::Forwarding => json!(firewall::own_published_block(&control).await),
+            Question::ConnectBack { port, protocol } => {
+                json!(outside::connect_back(&control, from, port, protocol).await)
+            }
+        }
+    })
+}
+
+/// `is_forwarded`: another host asks.
+async fn check(
+    control: &Control,
+    request: &WhyRequest,
+    is_forwarded: bool,
+) -> Result<(Cluster, Progress), Refused> {
+    if request.from.is_empty() || request.from.len().max(request.to.len()) > MAX_TEXT {
+        let message = format!("FROM and TO need 1 to {MAX_TEXT} characters");
+        return Err(Problem::new(Code::Invalid, message).into());
+    }
+    let to: Destination =
+        request.to.parse().map_err(|why: String| Problem::new(Code::Invalid, why))?;
+    let cluster = Cluster::read(control).await?;
+    let progress = if request.from == OUTSIDE {
+        outside::check(control, &cluster, &to, is_forwarded).await?
+    } else if to.host.is_empty() {
+        let problem = Problem::new(Code::Invalid, format!("{} has no name or address", request.to));
+        return Err(problem.with_hint("write the destination as NAME:PORT").into());
+    } else {
+        match source::find(control, &cluster, &request.from).await? {
+            source::Found::Here(source) => Progress::Done(
+                container::check(control, &cluster, &source, &to, is_forwarded).await?,
+            ),
+            source::Found::There(node, id) => {
+                Progress::Forward(node, WhyRequest::new(id, &request.to))
+            }
+            source::Found::Unusable(step) => Progress::Done(vec![step]),
+        }
+    };
+    Ok((cluster, progress))
+}

@@ -1,0 +1,323 @@
+//! Resolves a name as the container does: by its own `hosts` and `resolv.conf`, from its network namespace.
+
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    sync::Arc,
+};
+
+use futures_util::future::join_all;
+use netnode_api::why::Step;
+use netnode_dns::{Answered, resolv_conf};
+use netnode_plan::host::planner::Local;
+use tokio::task::spawn_blocking;
+
+use super::{
+    cluster::{Cluster, Container, is_service_called, service_names},
+    missing, probe,
+    source::Source,
+};
+use crate::{
+    control::Control,
+    doctor::resolvers::ADVICE,
+    kernel::{Namespace, ProcessRoot},
+    members::in_short,
+};
+
+/// The most search domains and name servers that are tried, as in musl and glibc.
+const MAX_DOMAINS: usize = 6;
+const MAX_SERVERS: usize = 3;
+
+/// The addresses of a name.
+pub(super) struct Resolved {
+    /// Those of IPv4 first.
+    pub(super) addresses: Vec<IpAddr>,
+    /// Whether they are from the container's `/etc/hosts`.
+    pub(super) is_from_file: bool,
+}
+
+/// The container's configuration.
+#[derive(Default)]
+struct Files {
+    hosts: String,
+    resolv_conf: String,
+}
+
+/// The result of asking the container's name servers.
+enum Lookup {
+    Found(Vec<IpAddr>),
+    Unknown,
+    /// The server reported this error.
+    Failed(String),
+    NoAnswer,
+}
+
+/// The addresses of a name, or the step that explains why there are none.
+pub(super) async fn resolve(
+    control: &Control,
+    cluster: &Cluster,
+    source: &Source,
+    name: &str,
+) -> Result<Resolved, Step> {
+    let written =
+        source.locals.iter().find_map(|local| Some(local.resolv_conf.as_ref()?.path.clone()));
+    let (namespace, netns) =
+        (Arc::clone(&source.namespace), source.locals.first().map(|it| it.netns.clone()));
+    let read = move || Files::read(&namespace, &netns.unwrap_or_default(), written);
+    let files = spawn_blocking(read).await.unwrap_or_default();
+    let mut addresses = in_hosts(&files.hosts, name);
+    let is_from_file = !addresses.is_empty();
+    if !is_from_file {
+        let mut servers = resolv_conf::upstreams(&files.resolv_conf, |_| false, |_| None);
+        servers.truncate(MAX_SERVERS);
+        let domains = resolv_conf::search_domains(&files.resolv_conf);
+        addresses = match look_up(source, &servers, &domains, name).await {
+            Lookup::Found(addresses) => addresses,
+            failure => {
+                return Err(explain(control, cluster, source, (name, &servers), &failure).await);
+            }
+        };
+    }
+    addresses.sort_by_key(IpAddr::is_ipv6);
+    Ok(Resolved { addresses, is_from_file })
+}
+
+impl Files {
+    /// `written` is the file that netnode has written for the container. Blocks.
+    fn read(namespace: &Namespace, netns: &str, written: Option<String>) -> Self {
+        if let Some(root) = ProcessRoot::find(namespace, true) {
+            let [hosts, resolv_conf] =
+                ["/etc/hosts", "/etc/resolv.conf"].map(|path| root.read(path));
+            if let Some(resolv_conf) = resolv_conf {
+                return Self { hosts: hosts.unwrap_or_default(), resolv_conf };
+            }
+        }
+        // `ip netns exec` replaces the host's files with those of this folder.
+        let folder = Path::new("/etc/netns").join(Path::new(netns).file_name().unwrap_or_default());
+        let of_netns = |name| {
+            fs::read_to_string(folder.join(name))
+                .or_else(|_| fs::read_to_string(Path::new("/etc").join(name)))
+        };
+        let resolv_conf = written.map_or_else(|| of_netns("resolv.conf"), fs::read_to_string);
+        Self {
+            hosts: of_netns("hosts").unwrap_or_default(),
+            resolv_conf: resolv_conf.unwrap_or_default(),
+        }
+    }
+}
+
+/// The addresses of a name in a `hosts` file (hosts(5)).
+fn in_hosts(text: &str, name: &str) -> Vec<IpAddr> {
+    let address = |line: &str| {
+        let mut words = line.split('#').next()?.split_ascii_whitespace();
+        let address = words.next()?.parse().ok()?;
+        words.any(|word| word.eq_ignore_ascii_case(name.trim_end_matches('.'))).then_some(address)
+    };
+    text.lines().filter_map(address).collect()
+}
+
+/// Takes the answer of the first server that responds. The name itself counts before the search list.
+async fn look_up(
+    source: &Source,
+    servers: &[SocketAddr],
+    domains: &[String],
+    name: &str,
+) -> Lookup {
+    let domains = domains.iter().take(if name.ends_with('.') { 0 } else { MAX_DOMAINS });
+    let names =
+        [name.to_owned()].into_iter().chain(domains.map(|domain| format!("{name}.{domain}")));
+    let names: Vec<String> = names.collect();
+    let of_name = async |name: &str| {
+        let of_kind = |server, kind| probe::look_up(&source.namespace, server, name, kind);
+        for server in servers {
+            let Ok(first) = of_kind(*server, "A").await else { continue };
+            let mut addresses = first.addresses();
+            if addresses.is_empty() && first.status == "NOERROR" {
+                addresses
+                    .extend(of_kind(*server, "AAAA").await.iter().flat_map(Answered::addresses));
+            }
+            return match first.status.as_str() {
+                _ if !addresses.is_empty() => Lookup::Found(addresses),
+                "NOERROR" | "NXDOMAIN" => Lookup::Unknown,
+                _ => Lookup::Failed(first.status),
+            };
+        }
+        Lookup::NoAnswer
+    };
+    let first = of_name(name).await;
+    if !matches!(first, Lookup::Unknown | Lookup::Failed(_)) {
+        return first;
+    }
+    let searched =
+        join_all(names.iter().skip(1).map(|name| of_name(name)).collect::<Vec<_>>()).await;
+    searched.into_iter().find(|it| matches!(it, Lookup::Found(_))).unwrap_or(first)
+}
+
+async fn explain(
+    control: &Control,
+    cluster: &Cluster,
+    source: &Source,
+    (name, servers): (&str, &[SocketAddr]),
+    failure: &Lookup,
+) -> Step {
+    let uses_ours = servers.first().is_some_and(|server| is_ours(control, source, *server));
+    let servers = in_short(servers.iter().map(|at| at.ip().to_string()));
+    let short = name.trim_end_matches('.').trim_end_matches(&format!(".{}", control.dns.domain()));
+    let is_shared =
+        cluster.containers.iter().any(|it| it.is_called(short) && source.shares_network(it))
+            || cluster
+                .services
+                .iter()
+                .any(|it| is_service_called(it, short) && source.is_on(it.network));
+    if !uses_ours && (is_shared || matches!(failure, Lookup::NoAnswer)) {
+        let servers = if servers.is_empty() { "no name server" } else { &servers };
+        let effect = if is_shared {
+            "which doesn't know the names of containers"
+        } else {
+            "and no answer comes"
+        };
+        let ours =
+            control.dns.listen().map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
+        return Step::fail("resolver", "resolv-conf", format!("the resolv.conf of {} names {servers}, {effect}", source.name))
+            .with_advice(format!("Make {ours} its first name server: attach it with `--resolv-conf`, and don't mount another file there."));
+    }
+    if matches!(failure, Lookup::NoAnswer) {
+        return Step::fail("resolver", "resolver-blocked", format!("{} gets no answer from netnode's resolver at {servers}", source.name))
+            .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
+    }
+    if let Some(step) = in_cluster(control, cluster, source, short).await {
+        return step;
+    }
+    if !short.contains('.') {
+        return unknown(control, cluster, source, short).await;
+    }
+    explain_outside(control, source, name, (!uses_ours).then_some(&servers), failure).await
+}
+
+/// Explains why an outside name doesn't resolve. `foreign` names the container's resolvers if it doesn't use netnode's.
+async fn explain_outside(
+    control: &Control,
+    source: &Source,
+    name: &str,
+    foreign: Option<&str>,
+    failure: &Lookup,
+) -> Step {
+    let (upstreams, dead) = control.dns.dead_upstreams().await;
+    let catalog = control.networks.catalog();
+    let is_internal = |network| catalog.get(network).is_some_and(|it| it.record.options.internal);
+    if foreign.is_none() && source.locals.iter().all(|local| is_internal(local.network)) {
+        return Step::fail(
+            "name",
+            "internal-network",
+            format!(
+                "{} is on the internal network {} only, so outside names don't resolve",
+                source.name, source.networks
+            ),
+        )
+        .with_advice("Attach it to a network that isn't internal as well.");
+    }
+    let upstreams = in_short(upstreams.iter().map(|at| at.ip().to_string()));
+    let asked = match foreign {
+        None => format!("the upstream resolver {upstreams}"),
+        Some(servers) => format!("the resolver {servers}"),
+    };
+    match failure {
+        Lookup::Failed(status) => {
+            let does = if dead.is_empty() {
+                format!("can't resolve {name}: {status}")
+            } else {
+                "doesn't answer".to_owned()
+            };
+            Step::fail("name", "dead-resolver", format!("{asked} {does}"))
+                .with_advice(format!("{ADVICE}."))
+        }
+        _ => Step::fail("name", "unknown-name", format!("{asked} has no address for {name}"))
+            .with_advice("Check the spelling."),
+    }
+}
+
+/// Whether netnode answers at an address: its own, or the gateway of a network.
+fn is_ours(control: &Control, source: &Source, server: SocketAddr) -> bool {
+    let catalog = control.networks.catalog();
+    let records = source.locals.iter().flat_map(Local::networks).filter_map(|id| catalog.get(id));
+    let mut subnets =
+        records.filter(|it| !it.record.driver.is_on_wire()).flat_map(|it| &it.record.subnets);
+    control.dns.listen() == Some(server) || subnets.any(|it| it.gateway == Some(server.ip()))
+}
+
+/// Explains a name that something in the cluster has.
+async fn in_cluster(
+    control: &Control,
+    cluster: &Cluster,
+    source: &Source,
+    name: &str,
+) -> Option<Step> {
+    let named: Vec<&Container> =
+        cluster.containers.iter().filter(|it| it.is_called(name)).collect();
+    let services = || cluster.services.iter().filter(|it| is_service_called(it, name));
+    let shared: Vec<&Container> =
+        named.iter().copied().filter(|it| source.shares_network(it)).collect();
+    if let Some(first) = shared.first().filter(|_| shared.iter().all(|it| cluster.is_down(it.node)))
+    {
+        return Some(missing::host_down(control, cluster, "name", first).await);
+    }
+    if !shared.is_empty() || services().any(|it| source.is_on(it.network)) {
+        let reasons = super::backends::reasons(cluster, &shared);
+        return Some(Step::fail(
+            "backends",
+            "no-ready-backend",
+            format!("{name} has no address, because no backend is ready: {reasons}"),
+        ));
+    }
+    let catalog = control.networks.catalog();
+    let of_service = || Some(catalog.get(services().next()?.network)?.record.name.to_string());
+    let network = named.first().map(|it| it.network().to_owned()).or_else(of_service)?;
+    Some(no_common_network(source, name, &network))
+}
+
+pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> Step {
+    let detail =
+        format!("{name} is on network {network}, and {} is on {}", source.name, source.networks);
+    Step::fail("name", "no-common-network", detail)
+        .with_advice("Attach both to one network, or use a published port.")
+}
+
+/// Explains a name without a dot that nothing on our networks has.
+async fn unknown(control: &Control, cluster: &Cluster, source: &Source, name: &str) -> Step {
+    if let Some(step) = missing::in_docker(control, cluster, "name", name).await {
+        return step;
+    }
+    let containers = cluster.containers.iter().filter(|it| source.shares_network(it));
+    let services = cluster.services.iter().filter(|it| source.is_on(it.network));
+    let known = containers.flat_map(Container::names).chain(services.flat_map(service_names));
+    let step = Step::fail(
+        "name",
+        "unknown-name",
+        format!("nothing is called {name} on {}", source.networks),
+    );
+    let down = cluster.members.iter().map(|it| it.member.id).filter(|node| cluster.is_down(*node));
+    let down: Vec<String> = down.map(|node| cluster.host(node)).collect();
+    step.with_advice(match (cluster.find_host(name), missing::most_similar(name, known)) {
+        (Some(_), _) => format!("{name} is a host. Use its address, or the name of a container."),
+        (None, Some(similar)) => format!("Did you mean {similar}?"),
+        (None, None) if !down.is_empty() => {
+            format!("It may be on {}, which is down.", in_short(down.into_iter()))
+        }
+        (None, None) => {
+            "`netdbctl endpoint ls --all` and `netdbctl service ls` list the names.".to_owned()
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hosts_file_may_have_comments_and_several_names() {
+        let text = "# 10.0.0.1 db\r\n10.0.0.2\tcache DB # old\r\nnonsense db\n::1 db\n10.0.0.3 dbx";
+        let wanted: [IpAddr; 2] = ["10.0.0.2", "::1"].map(|it| it.parse().unwrap());
+        assert_eq!(in_hosts(text, "db"), wanted);
+    }
+}

@@ -1,0 +1,187 @@
+//! Connections, pings and DNS questions from a container's network namespace.
+
+use std::{
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use netnode_dns::Answered;
+use netnode_plan::{host::checksum::checksum, records::Protocol};
+use serde::{Deserialize, Serialize};
+use socket2::Type;
+use tokio::{
+    io::Interest,
+    net::{TcpSocket, UdpSocket},
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
+
+use crate::kernel::{Namespace, socket_in};
+
+/// TCP repeats its first packet after one second and after three.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
+/// Pings and DNS questions are repeated after this time, and UDP waits this long for an error.
+const INTERVAL: Duration = Duration::from_secs(1);
+const PINGS: usize = 3;
+/// Our resolver reports a failure after 4.5 seconds.
+const QUESTIONS: usize = 5;
+/// The size of a DNS answer with EDNS, and more than any reply to our pings.
+const ROOM: usize = 4096;
+
+/// The result of a connection or a ping.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Probed {
+    /// The destination answered after this many microseconds.
+    Answered(u64),
+    /// An empty UDP datagram got neither an answer nor an error, which is normal.
+    Sent,
+    Refused,
+    TimedOut,
+    NoRoute,
+    /// Another error.
+    Failed(String),
+}
+
+impl Probed {
+    pub(super) fn is_failure(&self) -> bool {
+        !matches!(self, Self::Answered(_) | Self::Sent)
+    }
+
+    /// Completes "the connection to X".
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Answered(us) => format!("succeeded in {}", millis(Duration::from_micros(*us))),
+            Self::Sent => "was not refused; UDP confirms nothing more".to_owned(),
+            Self::Refused => "was refused".to_owned(),
+            Self::TimedOut => "timed out".to_owned(),
+            Self::NoRoute => "has no route".to_owned(),
+            Self::Failed(error) => format!("failed: {error}"),
+        }
+    }
+}
+
+pub(super) fn millis(time: Duration) -> String {
+    format!("{:.1} ms", time.as_secs_f64() * 1000.0)
+}
+
+/// Connects to a port, or pings the address if there is no port.
+pub(super) async fn probe(
+    from: &Arc<Namespace>,
+    address: IpAddr,
+    port: Option<u16>,
+    protocol: Protocol,
+) -> Probed {
+    let result = match (port, protocol) {
+        (None, _) => ping(from, address).await,
+        (Some(port), Protocol::Udp) => datagram(from, (address, port).into()).await,
+        (Some(port), _) => connect(from, (address, port).into()).await,
+    };
+    result.unwrap_or_else(|error| match error.kind() {
+        ErrorKind::ConnectionRefused => Probed::Refused,
+        ErrorKind::TimedOut => Probed::TimedOut,
+        ErrorKind::NetworkUnreachable => Probed::NoRoute,
+        _ => Probed::Failed(error.to_string()),
+    })
+}
+
+/// Asks a resolver for the records of one type.
+pub(super) async fn look_up(
+    from: &Arc<Namespace>,
+    resolver: SocketAddr,
+    name: &str,
+    kind: &str,
+) -> io::Result<Answered> {
+    let question = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
+    let socket = connected(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
+    for _ in 0..QUESTIONS {
+        socket.send(&question).await?;
+        if let Some(answer) = receive(&socket).await? {
+            return Ok(Answered::parse(&answer));
+        }
+    }
+    Err(ErrorKind::TimedOut.into())
+}
+
+async fn connect(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<Probed> {
+    let socket = open(from, to.ip(), Type::STREAM, socket2::Protocol::TCP).await?;
+    let started = Instant::now();
+    timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(to)).await??;
+    Ok(answered(started))
+}
+
+async fn datagram(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<Probed> {
+    let socket = connected(from, to, Type::DGRAM, socket2::Protocol::UDP).await?;
+    let started = Instant::now();
+    socket.send(&[]).await?;
+    Ok(receive(&socket).await?.map_or(Probed::Sent, |_| answered(started)))
+}
+
+/// Sends echo requests (RFC 792, RFC 4443). The kernel calculates the checksum of `ICMPv6`.
+async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<Probed> {
+    const PAYLOAD: &[u8] = b"netdbctl why";
+    let (protocol, request, reply) = if to.is_ipv4() {
+        (socket2::Protocol::ICMPV4, 8, 0)
+    } else {
+        (socket2::Protocol::ICMPV6, 128, 129)
+    };
+    let socket = connected(from, (to, 0).into(), Type::RAW, protocol).await?;
+    let message = |sum: [u8; 2]| [&[request, 0][..], &sum, b"nn\0\x01", PAYLOAD].concat();
+    let message = message(checksum(&message([0; 2])));
+    // A raw socket of IPv4 receives the IP header as well.
+    let is_reply = |bytes: &[u8]| {
+        let start = bytes.len().checked_sub(message.len());
+        bytes.ends_with(PAYLOAD) && start.and_then(|start| bytes.get(start)) == Some(&reply)
+    };
+    for _ in 0..PINGS {
+        let started = Instant::now();
+        socket.send(&message).await?;
+        while let Some(bytes) = receive(&socket).await?.filter(|_| started.elapsed() < INTERVAL) {
+            if is_reply(&bytes) {
+                return Ok(answered(started));
+            }
+        }
+    }
+    Ok(Probed::TimedOut)
+}
+
+/// The next datagram; `None` after [`INTERVAL`].
+async fn receive(socket: &UdpSocket) -> io::Result<Option<Vec<u8>>> {
+    let mut bytes = vec![0; ROOM];
+    let length = async {
+        tokio::select! {
+            length = socket.recv(&mut bytes) => length,
+            _ = socket.ready(Interest::ERROR) => Err(socket.take_error()?.unwrap_or(ErrorKind::ConnectionRefused.into())),
+        }
+    };
+    let Ok(length) = timeout(INTERVAL, length).await else { return Ok(None) };
+    bytes.truncate(length?);
+    Ok(Some(bytes))
+}
+
+async fn connected(
+    from: &Arc<Namespace>,
+    to: SocketAddr,
+    kind: Type,
+    protocol: socket2::Protocol,
+) -> io::Result<UdpSocket> {
+    let socket = open(from, to.ip(), kind, protocol).await?;
+    socket.connect(&to.into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+async fn open(
+    from: &Arc<Namespace>,
+    to: IpAddr,
+    kind: Type,
+    protocol: socket2::Protocol,
+) -> io::Result<socket2::Socket> {
+    let from = Arc::clone(from);
+    spawn_blocking(move || socket_in(&from, to, kind, protocol)).await?
+}
+
+fn answered(since: Instant) -> Probed {
+    Probed::Answered(u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX))
+}

@@ -1,0 +1,123 @@
+//! Questions to other hosts. An answer can take longer than a request between nodes may, so the asker repeats its question
+//! under one id until the answer is ready.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use netdb::{AskError, MAX_REQUEST, NetDb, NodeId, RequestFailure};
+use netnode_api::why::{Step, WhyRequest};
+use netnode_plan::records::Protocol;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use tokio::{
+    sync::{Semaphore, watch},
+    time::{Instant, timeout},
+};
+
+const TOPIC: &str = "why";
+/// How long a host holds a request whose answer isn't ready. The asker waits for two seconds.
+const HOLD: Duration = Duration::from_millis(800);
+/// The longest time for one answer.
+const DEADLINE: Duration = Duration::from_secs(45);
+/// Requests in a row that may get lost.
+const ATTEMPTS: u32 = 2;
+/// The most questions that a host works on, that it remembers, and the most requests that it holds.
+const MAX_RUNNING: usize = 64;
+const MAX_REMEMBERED: usize = 1024;
+const MAX_HELD: usize = 128;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Question {
+    /// All checks, for a container or a published port of that host.
+    Explain(WhyRequest),
+    /// The servers in the container of an endpoint.
+    Listeners { endpoint: String, protocol: Protocol },
+    /// A container of Docker's engine, by name.
+    Container(String),
+    /// The firewall that blocks published ports there.
+    Forwarding,
+    /// A connection to a port of the asking host.
+    ConnectBack { port: u16, protocol: Protocol },
+}
+
+/// Why a host gave no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Silence {
+    /// It runs an earlier release, or is busy.
+    Refused,
+    Unreachable,
+}
+
+impl Silence {
+    /// The step for a check that can't continue without the answer.
+    pub(super) fn step(self, check: &str, host: &str) -> Step {
+        match self {
+            Self::Refused => {
+                Step::fail(check, "not-checked", format!("{host} refused to run the checks"))
+                    .with_advice("Upgrade netnode there, or try again if it is busy.")
+            }
+            Self::Unreachable => Step::fail(check, "host-down", format!("{host} doesn't answer"))
+                .with_advice("Check that the host is on and that netnode runs there."),
+        }
+    }
+}
+
+pub(super) async fn ask<T: DeserializeOwned>(
+    db: &NetDb,
+    node: NodeId,
+    question: Question,
+) -> Result<T, Silence> {
+    let id = getrandom::u64().unwrap_or_default();
+    let request = serde_json::to_vec(&(id, question)).unwrap_or_default();
+    let (end, mut lost) = (Instant::now() + DEADLINE, 0);
+    while Instant::now() < end && lost < ATTEMPTS {
+        match db.ask(node, TOPIC, request.clone()).await {
+            Ok(answer) if answer.is_empty() => lost = 0,
+            Ok(answer) => return serde_json::from_slice(&answer).map_err(|_| Silence::Refused),
+            Err(AskError::Unanswered(RequestFailure::Refused)) => return Err(Silence::Refused),
+            Err(_) => lost += 1,
+        }
+    }
+    Err(Silence::Unreachable)
+}
+
+/// Answers other hosts until the node stops. A request that is dropped counts as refused.
+pub(super) async fn serve<F>(db: NetDb, answer: impl Fn(NodeId, Question) -> F)
+where
+    F: Future<Output = Value> + Send + 'static,
+{
+    let mut requests = match db.serve(TOPIC).await {
+        Ok(requests) => requests,
+        Err(error) => {
+            return tracing::error!("`netdbctl why` on other hosts gets no answers: {error}");
+        }
+    };
+    let (running, held) =
+        (Arc::new(Semaphore::new(MAX_RUNNING)), Arc::new(Semaphore::new(MAX_HELD)));
+    let mut jobs = BTreeMap::<(NodeId, u64), (Instant, watch::Receiver<Vec<u8>>)>::new();
+    while let Some(request) = requests.next().await {
+        let Ok((id, question)) = serde_json::from_slice(request.body()) else { continue };
+        let key = (request.from(), id);
+        jobs.retain(|_, (started, _)| started.elapsed() < DEADLINE);
+        if !jobs.contains_key(&key) && jobs.len() < MAX_REMEMBERED {
+            let Ok(permit) = Arc::clone(&running).try_acquire_owned() else { continue };
+            let ((done, result), work) = (watch::channel(Vec::new()), answer(key.0, question));
+            jobs.insert(key, (Instant::now(), result));
+            tokio::spawn(async move {
+                let bytes =
+                    serde_json::to_vec(&work.await).ok().filter(|it| it.len() <= MAX_REQUEST);
+                done.send_replace(bytes.unwrap_or_else(|| b"null".into()));
+                drop(permit);
+            });
+        }
+        let Some((_, mut result)) = jobs.get(&key).cloned() else { continue };
+        let Ok(permit) = Arc::clone(&held).try_acquire_owned() else { continue };
+        tokio::spawn(async move {
+            let _ = timeout(HOLD, result.changed()).await;
+            let answer = result.borrow().clone();
+            // It fails only if the node is stopping.
+            let _ = request.answer(answer).await;
+            drop(permit);
+        });
+    }
+}

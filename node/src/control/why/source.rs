@@ -1,0 +1,130 @@
+//! The container that connects.
+
+use std::sync::Arc;
+
+use netdb::NodeId;
+use netnode_api::{
+    endpoints::EndpointState,
+    error::{Code, Problem},
+    why::Step,
+};
+use netnode_plan::{host::planner::Local, records::NetworkId};
+
+use super::{
+    cluster::{Cluster, Container},
+    missing,
+};
+use crate::{
+    control::{Control, problem::Refused},
+    kernel::Namespace,
+    members::in_short,
+};
+
+/// The fewest digits of an id that select a container.
+const MIN_ID: usize = 4;
+
+/// A container of this host.
+pub(super) struct Source {
+    pub(super) name: String,
+    pub(super) namespace: Arc<Namespace>,
+    /// Its endpoints.
+    pub(super) locals: Vec<Local>,
+    /// The names of their networks.
+    pub(super) networks: String,
+    /// The first lines of the explanation.
+    pub(super) steps: Vec<Step>,
+}
+
+pub(super) enum Found {
+    Here(Source),
+    /// On another host, with the id of an endpoint.
+    There(NodeId, String),
+    /// It exists, but no check can start from it.
+    Unusable(Step),
+}
+
+impl Source {
+    pub(super) fn is_on(&self, network: NetworkId) -> bool {
+        self.locals.iter().any(|local| local.network == network)
+    }
+
+    pub(super) fn shares_network(&self, other: &Container) -> bool {
+        other.endpoint.network.parse().is_ok_and(|network| self.is_on(network))
+    }
+}
+
+/// Finds a container by `NAME` or `NAME@HOST`. Its own name counts before its id, address or service, and this host before others.
+pub(super) async fn find(
+    control: &Control,
+    cluster: &Cluster,
+    text: &str,
+) -> Result<Found, Refused> {
+    let (name, host) = text.split_once('@').map_or((text, None), |(name, host)| (name, Some(host)));
+    let no_host = |host| {
+        Problem::new(Code::NotFound, format!("no host is called {host}"))
+            .with_hint("`netdbctl members` lists them")
+    };
+    let host = host.map(|host| cluster.find_host(host).ok_or_else(|| no_host(host))).transpose()?;
+    let candidates = cluster.containers.iter().filter(|it| host.is_none_or(|host| it.node == host));
+    let candidates = candidates.filter(|it| {
+        it.is_called(name)
+            || (name.len() >= MIN_ID && it.endpoint.id.starts_with(name))
+            || name.parse().is_ok_and(|address| it.has_address(address))
+    });
+    let rank = |it: &&Container| {
+        (it.endpoint.name != name, cluster.is_down(it.node), it.node != cluster.own)
+    };
+    let Some(found) = candidates.min_by_key(rank) else {
+        if let Some(step) = missing::in_docker(control, cluster, "source", name).await {
+            return Ok(Found::Unusable(step));
+        }
+        let similar =
+            missing::most_similar(name, cluster.containers.iter().flat_map(Container::names));
+        let hint = similar.map_or("`netdbctl endpoint ls --all` lists them".to_owned(), |it| {
+            format!("did you mean {it}?")
+        });
+        return Err(Problem::new(Code::NotFound, format!("no container is called {text}"))
+            .with_hint(hint)
+            .into());
+    };
+    Ok(if cluster.is_down(found.node) {
+        Found::Unusable(missing::host_down(control, cluster, "source", found).await)
+    } else if found.node == cluster.own {
+        here(control, cluster, found)
+    } else {
+        Found::There(found.node, found.endpoint.id.clone())
+    })
+}
+
+fn here(control: &Control, cluster: &Cluster, found: &Container) -> Found {
+    let (name, netns) = (found.endpoint.name.clone(), &found.endpoint.netns);
+    let namespace = control.endpoints.sandboxes().find(netns);
+    let Some(namespace) =
+        namespace.ok().filter(|it| !(found.endpoint.handed_over && it.is_hosts()))
+    else {
+        let detail = format!("{} is not running", cluster.describe(found));
+        return Found::Unusable(Step::fail("source", "not-running", detail));
+    };
+    let all =
+        cluster.containers.iter().filter(|it| it.node == found.node && it.endpoint.netns == *netns);
+    let all: Vec<&Container> = all.collect();
+    let networks = in_short(all.iter().map(|it| it.network().to_owned()));
+    let plural = if all.len() > 1 { "s" } else { "" };
+    let mut steps = vec![Step::ok(
+        "source",
+        format!("{}, network{plural} {networks}", cluster.describe(found)),
+    )];
+    for container in all.iter().filter(|it| !it.endpoint.works) {
+        if let EndpointState::Error(why) | EndpointState::Conflict(why) = &container.endpoint.state
+        {
+            steps.push(Step::fail(
+                "source",
+                "endpoint",
+                format!("{name} on network {}: {why}", container.network()),
+            ));
+        }
+    }
+    let locals = control.endpoints.select(|_, local| local.netns == *netns);
+    let locals = locals.into_iter().map(|it| it.local).collect();
+    Found::Here(Source { name, namespace, locals, networks, steps })
+}

@@ -1,0 +1,34 @@
+//! The firewall of a host that has just founded a cluster, before its daemon runs.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use netnode_api::doctor::Finding;
+use netnode_plan::host::firewall::Opening;
+
+use super::firewall::{Need, basic_needs, closed_for, future_forwarding, with_findings};
+use crate::{kernel::Freshness, settings::Settings};
+
+/// The ports that other hosts will need, and that a firewall blocks. `wireguard_port` is set in a cluster with WireGuard. Blocks.
+pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<Finding> {
+    let (gossip, vxlan) = (settings.listen.port(), [Opening::Udp(settings.vxlan_port.get())]);
+    let mut needs = basic_needs(gossip, &vxlan, true, false);
+    if let Some(port) = wireguard_port {
+        needs.retain(|need| need.opening == Opening::Tcp(gossip));
+        needs.push(Need {
+            opening: Opening::Udp(port),
+            purpose: "WireGuard needs",
+            is_used: false,
+        });
+    }
+    let own = settings.advertise.unwrap_or(settings.listen).ip();
+    let own = if own.is_unspecified() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { own };
+    let openings: Vec<Opening> = needs.iter().map(|need| need.opening).collect();
+    // `doctor` reports a kernel that can't be tested.
+    let closed = closed_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
+    let forwarding = future_forwarding(&closed);
+    with_findings(closed, &needs)
+        .into_iter()
+        .map(|(_, finding)| finding)
+        .chain(forwarding)
+        .collect()
+}

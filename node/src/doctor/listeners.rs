@@ -1,0 +1,175 @@
+//! Ports of containers on which no program listens.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use netnode_api::doctor::{Cause, Finding};
+use netnode_plan::{
+    host::{links::HOST, planner::State, publish::Published},
+    records::Protocol,
+};
+use tokio::task::spawn_blocking;
+
+use super::{fault, is_open};
+use crate::{
+    endpoints::{Endpoint, Endpoints},
+    kernel::{Sandboxes, listeners_in},
+    members::in_short,
+    services::Services,
+    settings::DEFAULT_DNS,
+};
+
+/// The most ports that are reported.
+const MAX_FINDINGS: usize = 16;
+/// Precedes the name of the container in a finding.
+const LEADS_TO: &str = "leads to container";
+/// The timeout of a connection to a container of this host.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Why a container doesn't accept connections on a port.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct NoListener {
+    /// Whether a program has the port, but at an address that others can't use.
+    pub(crate) is_misbound: bool,
+    /// Follows the container's name.
+    pub(crate) what: String,
+    pub(crate) advice: String,
+}
+
+/// The servers in a sandbox, without the resolvers of netnode and Docker. Blocks.
+pub(crate) fn of_sandbox(
+    sandboxes: &Sandboxes,
+    sandbox: &str,
+    protocol: Protocol,
+) -> io::Result<BTreeSet<SocketAddr>> {
+    let mut all = listeners_in(&*sandboxes.find(sandbox)?, protocol)?;
+    all.retain(|at| at.ip() != DEFAULT_DNS.ip());
+    Ok(all)
+}
+
+/// Checks whether one of the `listeners` accepts connections to an address.
+pub(crate) fn check(listeners: &BTreeSet<SocketAddr>, to: SocketAddr) -> Result<(), NoListener> {
+    let port = to.port();
+    let on_port: Vec<&SocketAddr> = listeners.iter().filter(|at| at.port() == port).collect();
+    // A socket at `::` accepts IPv4 as well, unless its program has switched that off.
+    let accepts = |at: &&SocketAddr| {
+        **at == to || (at.ip().is_unspecified() && (at.is_ipv6() || to.is_ipv4()))
+    };
+    if on_port.iter().any(accepts) {
+        return Ok(());
+    }
+    if !on_port.is_empty() {
+        let what = format!("listens on {} only", in_short(on_port.iter().map(ToString::to_string)));
+        let advice = format!("Make it listen on {}", if to.is_ipv4() { "0.0.0.0" } else { "::" });
+        return Err(NoListener { is_misbound: true, what, advice });
+    }
+    let others: BTreeSet<u16> = listeners.iter().map(SocketAddr::port).collect();
+    let (what, advice) = if others.is_empty() {
+        (
+            format!("doesn't listen on port {port} or any other"),
+            "Check that its program has started, and read its log",
+        )
+    } else {
+        let others = in_short(others.iter().map(ToString::to_string));
+        (
+            format!("doesn't listen on port {port}, but on {others}"),
+            "Use that port, or configure its program",
+        )
+    };
+    Err(NoListener { is_misbound: false, what, advice: advice.to_owned() })
+}
+
+/// The address of an endpoint that published ports lead to.
+fn published_address(endpoint: &Endpoint) -> Option<IpAddr> {
+    let local = &endpoint.local;
+    let addresses = local.egress_link.as_ref().map_or(&local.addresses, |link| &link.addresses);
+    addresses.iter().map(ipnet::IpNet::addr).min()
+}
+
+/// A finding for each published port whose container on this host doesn't listen. Ranges are rarely used completely.
+pub(crate) async fn examine(endpoints: &Endpoints, services: &Services) -> Vec<Finding> {
+    let (services, sandboxes) = (services.all(), endpoints.sandboxes());
+    let targets = |endpoint: &Endpoint| {
+        let service = endpoint.local.backend.as_ref().and_then(|it| services.named(&it.service));
+        let of_service = service.into_iter().flat_map(|(_, it)| &it.record.ports);
+        let all =
+            of_service.map(|port| Published::from(*port)).chain(endpoint.local.published.clone());
+        let all = all.filter(|it| !it.front.is_range() && it.front.protocol != Protocol::Sctp);
+        all.map(|it| ((it.front.protocol, it.to), it.front.port)).collect::<BTreeMap<_, _>>()
+    };
+    let all = endpoints.list().into_iter();
+    let all = all.filter(|it| it.state == State::Ready && it.local.netns != HOST);
+    let all: Vec<_> =
+        all.map(|it| (targets(&it), it)).filter(|(ports, _)| !ports.is_empty()).collect();
+    let look = move || {
+        let suspects =
+            all.iter().flat_map(|(ports, endpoint)| suspects(&sandboxes, endpoint, ports));
+        suspects.take(MAX_FINDINGS).collect::<Vec<_>>()
+    };
+    // The container may translate the port itself, or be a virtual machine.
+    let confirm = async |(by_tcp, finding): (Option<SocketAddr>, Finding)| match by_tcp {
+        Some(at) => (!is_open(at, CONNECT_TIMEOUT).await).then_some(finding),
+        None => Some(Finding { is_fault: false, ..finding }),
+    };
+    let suspects = spawn_blocking(look).await.unwrap_or_default();
+    join_all(suspects.into_iter().map(confirm)).await.into_iter().flatten().collect()
+}
+
+/// The container that such a fault is about.
+pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
+    let (_, rest) = finding.what.split_once(LEADS_TO).filter(|_| finding.is_fault)?;
+    Some(rest.split_once(',')?.0.trim())
+}
+
+/// The ports of an endpoint without a listener, each with the address at which TCP can confirm that.
+fn suspects(
+    sandboxes: &Sandboxes,
+    endpoint: &Endpoint,
+    ports: &BTreeMap<(Protocol, u16), u16>,
+) -> Vec<(Option<SocketAddr>, Finding)> {
+    let Some(address) = published_address(endpoint) else { return Vec::new() };
+    let missing = ports.iter().filter_map(|(&(protocol, target), published)| {
+        let (listeners, to) = (
+            of_sandbox(sandboxes, &endpoint.local.netns, protocol).ok()?,
+            (address, target).into(),
+        );
+        Some((protocol, published, to, check(&listeners, to).err()?))
+    });
+    let missing: Vec<_> = missing.collect();
+    // Compose files often publish optional ports, such as 443 without a certificate.
+    let serves_nothing = missing.len() == ports.len();
+    let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, NoListener)| {
+        let (name, NoListener { is_misbound, what, advice }) = (&endpoint.local.name, why);
+        let what = format!(
+            "published port {published}/{protocol} {LEADS_TO} {name}, which {what}. {advice}"
+        );
+        let finding =
+            Finding { is_fault: is_misbound || serves_nothing, ..fault(Cause::Port, what) };
+        ((protocol == Protocol::Tcp).then_some(to), finding)
+    };
+    missing.into_iter().map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    fn check(listeners: &[&str], to: &str) -> Option<String> {
+        let listeners = listeners.iter().map(|at| at.parse().unwrap()).collect();
+        super::check(&listeners, to.parse().unwrap()).err().map(|why| why.what)
+    }
+
+    #[test]
+    fn a_listener_has_to_match_the_address_and_its_ip_version() {
+        for listener in ["0.0.0.0:80", "[::]:80", "10.0.0.2:80"] {
+            assert_eq!(check(&[listener], "10.0.0.2:80"), None);
+        }
+        assert_eq!(check(&["0.0.0.0:80"], "[fd00::2]:80").unwrap(), "listens on 0.0.0.0:80 only");
+        assert_eq!(check(&["[::1]:80"], "10.0.0.2:80").unwrap(), "listens on [::1]:80 only");
+        let other = check(&["0.0.0.0:81", "[::]:81"], "10.0.0.2:80").unwrap();
+        assert_eq!(other, "doesn't listen on port 80, but on 81");
+    }
+}

@@ -1,0 +1,51 @@
+//! Tests whether the host's other firewalls accept the packets of other hosts.
+
+use std::{io, net::SocketAddr};
+
+use netnode_plan::host::firewall::{
+    Opening,
+    testing::{Dropper, Outcome, PacketKind, Peer, TestPacket, Transport},
+};
+
+use crate::kernel::{Freshness, test_firewalls};
+
+/// The senders whose packets have to arrive.
+#[derive(Clone, Debug)]
+pub(crate) enum Senders {
+    /// Each of these hosts.
+    Members(Vec<Peer>),
+    /// Any of these machines, which stand for hosts that may join. A firewall may well accept only a LAN.
+    Strangers(Vec<Peer>),
+}
+
+/// The openings that a firewall blocks. A UDP port after [`Opening::Esp`] is that of the packets inside of IPsec. Blocks.
+pub(crate) fn closed(
+    senders: &Senders,
+    openings: &[Opening],
+    freshness: Freshness,
+) -> io::Result<Vec<(Opening, Dropper)>> {
+    let (Senders::Members(peers) | Senders::Strangers(peers)) = senders;
+    let mut packets = Vec::new();
+    let mut kind = PacketKind::First;
+    for opening in openings {
+        let (transport, port) = match *opening {
+            Opening::Udp(port) => (Transport::Udp, port),
+            Opening::Tcp(port) => (Transport::Tcp, port),
+            Opening::Esp => (Transport::Esp, 0),
+        };
+        packets.extend(peers.iter().map(|Peer { address, link, own }| {
+            let (link, client, server) = (link.clone(), *address, SocketAddr::new(*own, port));
+            TestPacket { link, client, server, transport, kind }
+        }));
+        kind = if *opening == Opening::Esp { PacketKind::Decrypted } else { PacketKind::First };
+    }
+    let outcomes = test_firewalls(&packets, freshness)?;
+    let results = openings.iter().zip(outcomes.chunks(peers.len().max(1)));
+    let closed = results.filter_map(|(opening, outcomes)| {
+        let dropper = outcomes.iter().find_map(Outcome::foreign_dropper)?;
+        let is_enough =
+            matches!(senders, Senders::Strangers(_)) && outcomes.iter().any(Outcome::has_passed);
+        (!is_enough).then(|| (*opening, dropper.clone()))
+    });
+    Ok(closed.collect())
+}

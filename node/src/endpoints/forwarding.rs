@@ -1,0 +1,107 @@
+//! Tests whether the host's other firewalls forward the traffic of its endpoints.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use netdb::Stopped;
+use netnode_plan::{
+    host::{
+        bridge::bridge_name,
+        firewall::{
+            Egress, Firewall,
+            testing::{ForwardingTests, Traffic},
+        },
+        links::Netns,
+        planner::Local,
+    },
+    records::LinkName,
+};
+use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
+
+use super::Endpoints;
+use crate::{
+    kernel::{Freshness, outside_peers, test_firewalls},
+    planning::{Command, Forwarding, Shown},
+};
+
+/// How long the first endpoint on a bridge waits for the test.
+const FIRST_TEST: Duration = Duration::from_secs(1);
+
+impl Endpoints {
+    /// Tests when a bridge is new, and periodically, until the node stops. Unchanged rules are not tested again.
+    pub(super) async fn keep_forwarding_tested(self) {
+        let mut shown = self.watch();
+        loop {
+            let is_due =
+                |shown: &Arc<Shown>| shown.settled && links(shown) != shown.forwarding.links;
+            let has_ended = async { shown.wait_for(is_due).await.is_err() };
+            if timeout(self.timings.reconcile_period, has_ended).await == Ok(true)
+                || self.test_forwarding(Freshness::Background).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Tests now, and updates the states of endpoints. While the kernel is being changed, the last result stands.
+    pub(crate) async fn test_forwarding(
+        &self,
+        freshness: Freshness,
+    ) -> Result<Arc<Forwarding>, Stopped> {
+        let _one_at_a_time = self.testing.lock().await;
+        let before = self.shown.borrow().clone();
+        if !before.settled {
+            return Ok(Arc::clone(&before.forwarding));
+        }
+        let result =
+            Arc::new(spawn_blocking(move || test(&before, freshness)).await.map_err(|_| Stopped)?);
+        let (shown, updated) = oneshot::channel();
+        let command = Command::Forwarding { result: Arc::clone(&result), shown };
+        self.commands.send(command).await.map_err(|_| Stopped)?;
+        updated.await.map_err(|_| Stopped).map(|()| result)
+    }
+
+    /// Waits until the bridges of a new endpoint have been tested, so that its state names a firewall that blocks it.
+    pub(crate) async fn wait_forwarding_tested(&self, local: &Local) {
+        let is_tested = |shown: &Arc<Shown>| {
+            let planned =
+                |name: &LinkName| host(shown).is_some_and(|it| it.bridges.contains_key(name));
+            let mut bridges = local.networks().filter_map(bridge_name).filter(planned);
+            bridges.all(|name| shown.forwarding.links.contains(&name))
+        };
+        let _ = timeout(FIRST_TEST, self.watch().wait_for(is_tested)).await;
+    }
+}
+
+/// Describes the firewall that blocks an endpoint's access to the outside.
+pub(super) fn describe_block(shown: &Shown, local: &Local) -> Option<String> {
+    let mut all = shown.forwarding.blocked.iter().filter(|it| it.traffic == Traffic::Egress);
+    let blocked =
+        all.find(|it| local.networks().any(|on| bridge_name(on).as_ref() == Some(&it.link)))?;
+    Some(format!(
+        "{} blocks its access to the outside; run `netdbctl doctor`",
+        blocked.dropper.name()
+    ))
+}
+
+fn host(shown: &Shown) -> Option<&Firewall> {
+    shown.desired.firewalls.get(&Netns::Host)
+}
+
+fn links(shown: &Shown) -> BTreeSet<LinkName> {
+    let Some(host) = host(shown) else { return BTreeSet::new() };
+    host.bridges.keys().chain(host.mesh.iter().map(|mesh| &mesh.link)).cloned().collect()
+}
+
+fn test(shown: &Shown, freshness: Freshness) -> Forwarding {
+    let links = links(shown);
+    let Some(host) = host(shown).filter(|_| !links.is_empty()) else {
+        return Forwarding::default();
+    };
+    let tests = ForwardingTests::new(host, &outside_peers());
+    let has_bridges = host.bridges.values().any(|bridge| bridge.egress == Egress::Masqueraded);
+    let (blocked, error) = match test_firewalls(&tests.packets(), freshness) {
+        Ok(outcomes) => (tests.blocked(&outcomes), None),
+        Err(error) => (BTreeSet::new(), Some(error.to_string())),
+    };
+    Forwarding { links, has_bridges, blocked, error }
+}

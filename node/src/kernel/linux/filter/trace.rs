@@ -1,0 +1,198 @@
+//! Sends test packets through the host's packet filters, and reads the kernel's trace of them.
+
+use std::{collections::BTreeMap, fs, io, thread, time::Duration};
+
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+use netnode_plan::{
+    host::firewall::{
+        TABLE,
+        testing::{
+            LegacyTables, MAX_PACKETS, Outcome, PacketKind, TEST_TABLE, TestPacket, TraceEvent,
+            test_chains,
+        },
+    },
+    records::Family,
+};
+
+use super::{
+    batch, body, dump, encode, foreign, message,
+    numbers::{
+        BATCH_BEGIN, BATCH_END, DELTABLE, GETCHAIN, INET, NEWCHAIN, NEWRULE, NEWTABLE, UNSPEC,
+        chain, data, table, trace, verdict,
+    },
+};
+use crate::kernel::linux::{
+    attributes::{Attributes, Read},
+    conntrack,
+    inject::Injector,
+    socket::Socket,
+};
+
+/// How often a packet is sent before it counts as dropped: rules may drop a share of the packets.
+const ATTEMPTS: usize = 3;
+/// The wait for packets that another CPU handles.
+const DELAY: Duration = Duration::from_millis(20);
+
+/// Tests [`MAX_PACKETS`] packets at most. Only one test may run at a time.
+pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
+    let packets = packets.get(..MAX_PACKETS).unwrap_or(packets);
+    let mut nonce = [0; 8];
+    getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
+    let (mut injector, mut reader) = (Injector::open()?, Reader::open()?);
+    let mut table = TestTable::create(packets, nonce)?;
+    let (legacy, mut outcomes) = (legacy_tables(), vec![Outcome::Unknown; packets.len()]);
+    for _ in 0..ATTEMPTS {
+        let mut sent = Vec::new();
+        for (number, (packet, outcome)) in (0..).zip(packets.iter().zip(&mut outcomes)) {
+            if outcome.has_passed() {
+                continue;
+            }
+            if packet.kind == PacketKind::Reply {
+                conntrack::add_udp(&mut table.0, packet.client_end(number), packet.server)?;
+            }
+            if injector.inject(&packet.link, &packet.encode(number, nonce))? {
+                sent.push((number, packet, outcome));
+            }
+            // One packet can cause hundreds of events.
+            reader.read()?;
+        }
+        if sent.iter().any(|(number, ..)| !reader.has_ended(*number)) {
+            thread::sleep(DELAY);
+            reader.read()?;
+        }
+        for (number, packet, outcome) in sent {
+            let events = reader.events.remove(&number).unwrap_or_default();
+            *outcome = Outcome::of(&events, Family::of(packet.client), &legacy);
+            if packet.kind == PacketKind::Reply {
+                conntrack::remove_udp(&mut table.0, packet.client_end(number), packet.server);
+            }
+        }
+    }
+    Ok(outcomes)
+}
+
+/// Whether another program has a chain that packets pass.
+pub(in super::super) fn has_foreign_chains(socket: &mut Socket) -> io::Result<bool> {
+    let is_foreign = |bytes: &Vec<u8>| {
+        let read = body(bytes).filter(|read| read.get(chain::HOOK).is_some());
+        let table = read.and_then(|read| read.text(chain::TABLE));
+        table.is_some_and(|name| !name.starts_with(TABLE))
+    };
+    Ok(dump(socket, UNSPEC, GETCHAIN, Attributes::default())?.iter().any(is_foreign))
+}
+
+/// The tables of `iptables-legacy`. The files exist once a module for such tables is loaded.
+pub(in super::super) fn legacy_tables() -> LegacyTables {
+    let mut legacy = LegacyTables::default();
+    for (family, prefix) in [(Family::V4, "ip"), (Family::V6, "ip6")] {
+        let names = fs::read_to_string(format!("/proc/self/net/{prefix}_tables_names"));
+        legacy.tables.extend(names.unwrap_or_default().lines().map(|name| (family, name.into())));
+    }
+    let is_enabled = |text: String| text.lines().any(|line| line.trim() == "ENABLED=yes");
+    legacy.has_ufw =
+        !legacy.tables.is_empty() && fs::read_to_string("/etc/ufw/ufw.conf").is_ok_and(is_enabled);
+    legacy
+}
+
+/// Removes the table of a test that was interrupted.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn remove_test_table() -> io::Result<()> {
+    let removed = Socket::netfilter().and_then(|mut socket| TestTable::remove(&mut socket));
+    removed
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// The temporary table, which is removed when this is dropped.
+struct TestTable(Socket);
+
+impl TestTable {
+    fn create(packets: &[TestPacket], nonce: [u8; 8]) -> io::Result<Self> {
+        let new = |kind, flags, attributes: Attributes| {
+            message(kind, NLM_F_CREATE | flags, INET, &attributes.end())
+        };
+        // The first two messages remove what an interrupted test has left.
+        let mut messages = vec![batch(BATCH_BEGIN, &[]), new(NEWTABLE, 0, Self::name())];
+        messages.push(message(DELTABLE, 0, INET, &Self::name().end()));
+        messages.push(new(NEWTABLE, 0, Self::name()));
+        for (name, chain) in test_chains(packets, nonce) {
+            messages.push(new(
+                NEWCHAIN,
+                0,
+                encode::add_chain(TEST_TABLE, name, chain.base.as_ref()),
+            ));
+            let add = |rule| new(NEWRULE, NLM_F_APPEND, encode::add_rule(TEST_TABLE, name, rule));
+            messages.extend(chain.rules.iter().map(add));
+        }
+        messages.push(batch(BATCH_END, &[]));
+        let mut socket = Socket::netfilter()?;
+        socket.transact(messages)?;
+        Ok(Self(socket))
+    }
+
+    fn remove(socket: &mut Socket) -> io::Result<()> {
+        let removal = message(DELTABLE, 0, INET, &Self::name().end());
+        socket.transact(vec![batch(BATCH_BEGIN, &[]), removal, batch(BATCH_END, &[])])
+    }
+
+    fn name() -> Attributes {
+        Attributes::default().text(table::NAME, TEST_TABLE)
+    }
+}
+
+impl Drop for TestTable {
+    fn drop(&mut self) {
+        // A table that remains matches no other traffic, and the next test replaces it.
+        let _ = Self::remove(&mut self.0);
+    }
+}
+
+/// Collects the events of test packets.
+struct Reader {
+    socket: Socket,
+    /// The packet that each trace id belongs to. Only the first event at a base chain has the packet's header.
+    numbers: BTreeMap<u32, u16>,
+    events: BTreeMap<u16, Vec<TraceEvent>>,
+}
+
+impl Reader {
+    fn open() -> io::Result<Self> {
+        let socket = Socket::netfilter_group(trace::GROUP)?;
+        Ok(Self { socket, numbers: BTreeMap::new(), events: BTreeMap::new() })
+    }
+
+    fn read(&mut self) -> io::Result<()> {
+        for bytes in self.socket.pending()? {
+            let Some((read, (id, event))) = body(&bytes).zip(event(&bytes)) else { continue };
+            if let Some(number) = read.get(trace::NETWORK_HEADER).and_then(TestPacket::number_in) {
+                self.numbers.insert(id, number);
+            }
+            let number = self.numbers.get(&id).filter(|it| usize::from(**it) < MAX_PACKETS);
+            if let Some(number) = number {
+                self.events.entry(*number).or_default().push(event);
+            }
+        }
+        Ok(())
+    }
+
+    fn has_ended(&self, number: u16) -> bool {
+        self.events.get(&number).and_then(|events| events.last()).is_some_and(|last| last.drops)
+    }
+}
+
+/// A message of the trace, with its id.
+fn event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
+    let read: Read<'_> = body(bytes)?;
+    let decision = read.nested(trace::VERDICT);
+    let code = decision.and_then(|it| it.signed(data::CODE)).or(read.signed(trace::POLICY));
+    let event = TraceEvent {
+        scope: foreign::scope(*bytes.first()?)?,
+        table: read.text(trace::TABLE)?.to_owned(),
+        chain: read.text(trace::CHAIN)?.to_owned(),
+        target: decision.and_then(|it| it.text(data::CHAIN)).map(str::to_owned),
+        // The upper bits may hold a reason.
+        drops: code.is_some_and(|code| code & 0xff == verdict::DROP),
+    };
+    Some((read.number(trace::ID)?, event))
+}

@@ -1,0 +1,169 @@
+//! Tests of the host's firewalls with packets, and their recent outcomes: see [`netnode_plan::host::firewall::testing`].
+//!
+//! All functions block. A test takes some ten milliseconds, and the firewall may log the packets that it drops.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use netlink_packet_core::NLM_F_REQUEST;
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    link::LinkMessage,
+    route::{RouteAttribute, RouteMessage, RouteType},
+};
+use netnode_plan::{
+    host::firewall::{
+        next_generation,
+        testing::{Outcome, Peer, TestPacket},
+    },
+    records::Family,
+};
+
+use super::{filter, nets, read, route_address, socket::Socket, write};
+
+/// Addresses of AS112, the internet's sink for stray traffic (RFC 7534). They stand for the internet, because firewalls often
+/// drop the ranges that are reserved for documentation. No packet is sent there.
+const INTERNET: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 175, 48, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 4, 0x112, 0, 0, 0, 0, 1)),
+];
+/// The most outcomes that are kept.
+const MAX_KEPT: usize = 4096;
+
+/// The outcomes since the last change of `nf_tables`. Its lock also keeps tests apart.
+static KEPT: Mutex<Kept> = Mutex::new(Kept { generation: 0, outcomes: BTreeMap::new() });
+
+struct Kept {
+    generation: u32,
+    outcomes: BTreeMap<TestPacket, (Instant, Outcome)>,
+}
+
+/// How old an outcome may be. A change of `nf_tables` always causes a new test, but other changes can't be noticed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// For a diagnosis on request.
+    Now,
+    /// For displays that ask repeatedly.
+    Recent,
+    /// For checks that nobody waits for.
+    Background,
+}
+
+impl Freshness {
+    fn max_age(self, has_legacy_tables: bool) -> Duration {
+        Duration::from_secs(match self {
+            Self::Now => 0,
+            Self::Recent => 5,
+            Self::Background if has_legacy_tables => 30,
+            Self::Background => 3600,
+        })
+    }
+}
+
+/// The outcomes of packets. On a host without other firewalls nothing is sent, and all are [`Outcome::Unknown`].
+///
+/// # Errors
+/// The kernel lacks a feature, or this process lacks the privileges.
+pub fn test_firewalls(packets: &[TestPacket], freshness: Freshness) -> io::Result<Vec<Outcome>> {
+    if packets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (mut kept, mut socket) = (kept(), Socket::netfilter()?);
+    let has_legacy_tables = !filter::legacy_tables().tables.is_empty();
+    let (generation, max_age) =
+        (filter::generation(&mut socket)?, freshness.max_age(has_legacy_tables));
+    if generation != kept.generation || kept.outcomes.len() > MAX_KEPT {
+        *kept = Kept { generation, outcomes: BTreeMap::new() };
+    }
+    let is_kept = |packet| kept.outcomes.get(packet).is_some_and(|(at, _)| at.elapsed() < max_age);
+    let missing: Vec<TestPacket> = packets.iter().filter(|it| !is_kept(it)).cloned().collect();
+    if !missing.is_empty() {
+        let mut outcomes = vec![Outcome::Unknown; missing.len()];
+        if has_legacy_tables || filter::has_foreign_chains(&mut socket)? {
+            outcomes = kept.trace(&missing)?;
+        }
+        let now = Instant::now();
+        kept.outcomes.extend(missing.into_iter().zip(outcomes.into_iter().map(|it| (now, it))));
+    }
+    let outcome = |packet| kept.outcomes.get(packet).map_or(Outcome::Unknown, |(_, it)| it.clone());
+    Ok(packets.iter().map(outcome).collect())
+}
+
+/// The outcome of one packet now, which our own table may drop as well.
+///
+/// # Errors
+/// As [`test_firewalls`].
+pub fn trace_packet(packet: TestPacket) -> io::Result<Outcome> {
+    Ok(kept().trace(&[packet])?.pop().unwrap_or(Outcome::Unknown))
+}
+
+impl Kept {
+    fn trace(&mut self, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
+        let outcomes = filter::trace(packets)?;
+        // The test has added its table and removed it. Any further generation is another program's.
+        self.generation = next_generation(next_generation(self.generation));
+        Ok(outcomes)
+    }
+}
+
+fn kept() -> MutexGuard<'static, Kept> {
+    KEPT.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Machines outside for each IP version: one on the internet and its router, or else a neighbour on a LAN. An IP version
+/// without a route has none.
+pub fn outside_peers() -> Vec<Peer> {
+    let Ok(mut socket) = Socket::route() else { return Vec::new() };
+    let mut peers = Vec::new();
+    for internet in INTERNET {
+        if let Some((peer, router)) = route(&mut socket, internet) {
+            peers.push(peer);
+            peers.extend(router.and_then(|router| route(&mut socket, router)).map(|(it, _)| it));
+            continue;
+        }
+        // Docker's bridges are the only other links with addresses on many hosts.
+        let mut lans = nets::addresses(&mut socket).unwrap_or_default();
+        lans.retain(|(link, net)| {
+            let is_dockers = ["docker", "br-"].iter().any(|it| link.as_str().starts_with(it));
+            Family::of(internet).has(&net.addr()) && !is_dockers
+        });
+        let mut neighbours =
+            lans.iter().filter_map(|(_, net)| net.hosts().skip(1).find(|it| *it != net.addr()));
+        peers.extend(neighbours.find_map(|it| route(&mut socket, it)).map(|(it, _)| it));
+    }
+    peers
+}
+
+/// The route to another machine; `None` if there is none, or the address is this host's.
+pub fn peer_at(address: IpAddr) -> Option<Peer> {
+    route(&mut Socket::route().ok()?, address).map(|(peer, _)| peer)
+}
+
+/// The same, with its router unless that has a link-local address.
+fn route(socket: &mut Socket, address: IpAddr) -> Option<(Peer, Option<IpAddr>)> {
+    let mut message = RouteMessage::default();
+    let header = &mut message.header;
+    (header.address_family, header.destination_prefix_length) = write::family_of(address);
+    message.attributes.push(RouteAttribute::Destination(route_address(address)));
+    let answer = socket.ask(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
+    let Some(RouteNetlinkMessage::NewRoute(route)) = answer else { return None };
+    let (mut own, mut router, mut request) = (None, None, LinkMessage::default());
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::PrefSource(source) => own = read::ip(source),
+            RouteAttribute::Gateway(gateway) => router = read::ip(gateway),
+            RouteAttribute::Oif(index) => request.header.index = *index,
+            _ => {}
+        }
+    }
+    let answer = socket.ask(RouteNetlinkMessage::GetLink(request), NLM_F_REQUEST).ok()?;
+    let Some(RouteNetlinkMessage::NewLink(link)) = answer else { return None };
+    let is_global = |at: &IpAddr| !matches!(at, IpAddr::V6(at) if at.is_unicast_link_local());
+    let peer = Peer { address, link: read::name(&link)?, own: own.filter(is_global)? };
+    (route.header.kind == RouteType::Unicast).then_some((peer, router.filter(is_global)))
+}

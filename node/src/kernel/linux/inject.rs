@@ -1,0 +1,142 @@
+//! Hands packets to the kernel as if a link of the host had received them.
+//!
+//! A frame is sent on `lo`, where a traffic control filter redirects it to the input of the link (`tc-mirred(8)`). The
+//! filters select frames by a source address that nothing else on `lo` has, and exist only during a test. The link itself is
+//! not changed, and sends nothing.
+
+use std::{
+    io,
+    os::fd::{AsRawFd, OwnedFd},
+};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST};
+use netnode_plan::{host::links::LOOPBACK as LOOPBACK_NAME, records::LinkName};
+use nix::{
+    ifaddrs::getifaddrs,
+    libc,
+    sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, sendto, socket},
+};
+
+use super::{
+    LOOPBACK,
+    attributes::Attributes,
+    index::Indexes,
+    socket::{Raw, Socket},
+};
+
+/// The handle of the `clsact` queueing discipline, its parent, and the parent of its egress filters (`pkt_sched.h`).
+const HANDLE: u32 = 0xffff_0000;
+const CLSACT: u32 = 0xffff_fff1;
+const EGRESS: u32 = 0xffff_fff3;
+/// The priority of our filters: "nn".
+const PRIORITY: u32 = 0x6e6e;
+/// `ETH_P_ALL`.
+const ALL_PROTOCOLS: u16 = 3;
+/// `TCA_KIND`, `TCA_OPTIONS`, and the same of an action.
+const KIND: u16 = 1;
+const OPTIONS: u16 = 2;
+/// `TCA_U32_SEL`, `TCA_U32_ACT` and `TCA_MIRRED_PARMS`.
+const SELECTOR: u16 = 5;
+const ACTIONS: u16 = 7;
+const MIRRED: u16 = 2;
+/// `TC_ACT_STOLEN` and `TCA_INGRESS_REDIR`.
+const STOLEN: u32 = 4;
+const TO_INGRESS: u32 = 3;
+/// The offset of a frame's source address from its IP header.
+const SOURCE_AT: i32 = -8;
+
+/// Injects packets until it is dropped.
+pub(super) struct Injector {
+    netlink: Socket,
+    frames: OwnedFd,
+    loopback: LinkAddr,
+    /// The links that have a filter, and their indexes.
+    links: Vec<(LinkName, u32)>,
+    has_created_qdisc: bool,
+}
+
+impl Injector {
+    pub(super) fn open() -> io::Result<Self> {
+        let frames = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
+        let mut named = getifaddrs()?.filter(|link| link.interface_name == LOOPBACK_NAME);
+        let loopback = named.find_map(|link| Some(*link.address?.as_link_addr()?));
+        let loopback = loopback.ok_or(io::ErrorKind::NotFound)?;
+        let mut netlink = Socket::route()?;
+        let has_created_qdisc = match netlink.ask_raw(qdisc(libc::RTM_NEWQDISC)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                // A process that was killed during a test may have left filters.
+                let _ = netlink.ask_raw(filters(libc::RTM_DELTFILTER, Attributes::default()));
+                false
+            }
+            created => created.map(|_| true)?,
+        };
+        Ok(Self { netlink, frames, loopback, links: Vec::new(), has_created_qdisc })
+    }
+
+    /// Injects an IP packet. Returns false if the link doesn't exist.
+    pub(super) fn inject(&mut self, link: &LinkName, packet: &[u8]) -> io::Result<bool> {
+        let known = self.links.iter().find(|(name, _)| name == link).map(|(_, index)| *index);
+        let index = if let Some(index) = known {
+            index
+        } else {
+            let Ok(index) = Indexes::default().of(&mut self.netlink, link) else {
+                return Ok(false);
+            };
+            self.netlink.ask_raw(filters(libc::RTM_NEWTFILTER, redirection(index)))?;
+            self.links.push((link.clone(), index));
+            index
+        };
+        let is_v4 = packet.first().is_some_and(|first| first >> 4 == 4);
+        let kind: [u8; 2] = if is_v4 { [0x08, 0x00] } else { [0x86, 0xdd] };
+        let frame = [&[0; 6][..], &tag(index), &[0; 2], &kind, packet].concat();
+        sendto(self.frames.as_raw_fd(), &frame, &self.loopback, MsgFlags::empty())?;
+        Ok(true)
+    }
+}
+
+impl Drop for Injector {
+    fn drop(&mut self) {
+        let removal = if self.has_created_qdisc {
+            qdisc(libc::RTM_DELQDISC)
+        } else {
+            filters(libc::RTM_DELTFILTER, Attributes::default())
+        };
+        // Filters that remain match no other traffic, and the next test removes them.
+        let _ = self.netlink.ask_raw(removal);
+    }
+}
+
+/// The first bytes of the locally administered source address of frames for a link.
+fn tag(index: u32) -> [u8; 4] {
+    let [_, high, middle, low] = index.to_be_bytes();
+    [0x6e, high, middle, low]
+}
+
+/// A `u32` filter that redirects the frames for a link.
+fn redirection(index: u32) -> Attributes {
+    // `struct tc_u32_sel` with the flag `TC_U32_TERMINAL` and one key, then `struct tc_u32_key`.
+    let selector = [&[1, 0, 1][..], &[0; 13], &[0xff; 4], &tag(index)].concat();
+    let selector = [selector, SOURCE_AT.to_ne_bytes().into(), vec![0; 4]].concat();
+    // `struct tc_mirred`.
+    let parameters = [0, 0, STOLEN, 0, 0, TO_INGRESS, index].map(u32::to_ne_bytes).concat();
+    let new = Attributes::default;
+    let action = new().text(KIND, "mirred").nest(OPTIONS, new().bytes(MIRRED, &parameters));
+    let options = new().bytes(SELECTOR, &selector).nest(ACTIONS, new().nest(1, action));
+    new().text(KIND, "u32").nest(OPTIONS, options)
+}
+
+fn qdisc(kind: u16) -> Raw {
+    message(kind, [HANDLE, CLSACT, 0], Attributes::default().text(KIND, "clsact"))
+}
+
+fn filters(kind: u16, attributes: Attributes) -> Raw {
+    message(kind, [0, EGRESS, PRIORITY << 16 | u32::from(ALL_PROTOCOLS.to_be())], attributes)
+}
+
+/// A request with a `struct tcmsg` for `lo`.
+fn message(kind: u16, [handle, parent, info]: [u32; 3], attributes: Attributes) -> Raw {
+    let is_new = [libc::RTM_NEWQDISC, libc::RTM_NEWTFILTER].contains(&kind);
+    let flags = NLM_F_REQUEST | NLM_F_ACK | if is_new { NLM_F_CREATE | NLM_F_EXCL } else { 0 };
+    let header = [0, LOOPBACK, handle, parent, info].map(u32::to_ne_bytes).concat();
+    Raw { kind, flags, body: [header, attributes.end()].concat() }
+}

@@ -1,0 +1,93 @@
+//! Faults close to containers: `doctor` and `status` name the same ones.
+
+use std::net::TcpListener;
+
+use netnode_api::{
+    doctor::{Cause, Finding},
+    endpoints::ChangeBackend,
+    services::CreateService,
+};
+
+use crate::{
+    daemon::{Daemon, cluster, serving, until},
+    doctor::{faults, first},
+    lab::{Lab, by_hand, in_shell, inside},
+    names::status,
+};
+
+/// The only fault, which `status` has to get as well.
+fn only_fault(daemon: &Daemon) -> Finding {
+    let mut listed = daemon.ask(daemon.client.findings()).unwrap();
+    listed.retain(|finding| finding.is_fault);
+    assert_eq!((listed.len(), &listed), (1, &faults(daemon)));
+    listed.remove(0)
+}
+
+#[test]
+fn listeners_backends_and_resolvers_are_checked() {
+    let Some(lab) = Lab::new("listeners_backends_and_resolvers_are_checked", 2) else { return };
+    let mut daemons = cluster(&lab, 1);
+    daemons[0].stop();
+    daemons[0].set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
+    daemons[0].start();
+    let (daemon, sandbox) = (&daemons[0], lab.namespace("w"));
+    daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap();
+    assert!(only_fault(daemon).what.contains("container w, which doesn't listen on port 80"));
+    let hidden = inside(&sandbox, || TcpListener::bind("127.0.0.1:80").unwrap());
+    assert!(only_fault(daemon).what.contains("listens on 127.0.0.1:80 only"));
+    drop(hidden);
+    let _listener = inside(&sandbox, || TcpListener::bind("0.0.0.0:80").unwrap());
+    assert_eq!(faults(daemon), []);
+
+    let service =
+        CreateService { name: "api".into(), network: "web".into(), ..CreateService::default() };
+    daemon.ask(daemon.client.create_service(&service)).unwrap();
+    daemon
+        .ask(daemon.client.attach_endpoint(&serving("web", "api-1", &lab.namespace("api"))))
+        .unwrap();
+    let set_health = |health: &str| {
+        let change = ChangeBackend { health: Some(health.into()), ..ChangeBackend::default() };
+        daemon.ask(daemon.client.change_backend("api-1", &change)).unwrap();
+    };
+    set_health("unhealthy");
+    assert_eq!(
+        only_fault(daemon).what,
+        "service api has no ready backend (api-1: it is unhealthy)"
+    );
+    set_health("healthy");
+
+    assert_eq!(status(&sandbox, "www.example"), "SERVFAIL");
+    assert!(only_fault(daemon).what.contains("no upstream resolver answers (192.0.2.2)"));
+}
+
+#[test]
+fn a_state_directory_that_is_read_only_is_a_fault() {
+    let Some(lab) = Lab::new("a_state_directory_that_is_read_only_is_a_fault", 1) else { return };
+    let daemons = cluster(&lab, 1);
+    let (host, state) = (&lab.hosts[0].namespace, daemons[0].state(""));
+    let state = state.display();
+    in_shell(host, &format!("mount --bind {state} {state} && mount -o remount,bind,ro {state}"));
+    let found = only_fault(&daemons[0]);
+    in_shell(host, &format!("umount {state}"));
+    assert!(found.cause == Cause::Disk && found.what.contains("Read-only"), "{found:?}");
+}
+
+#[test]
+fn packet_loss_is_measured_until_it_ends() {
+    let Some(lab) = Lab::new("packet_loss_is_measured_until_it_ends", 2) else { return };
+    let daemons = cluster(&lab, 2);
+    for (daemon, name) in daemons.iter().zip(["a", "b"]) {
+        daemon.attach("web", name, &lab.namespace(name));
+    }
+    let host = &lab.hosts[1].namespace;
+    in_shell(
+        host,
+        "nft add table inet f && nft add chain inet f i '{ type filter hook input priority 0; }'",
+    );
+    by_hand(host, "nft add rule inet f i udp dport 4789 numgen inc mod 7 0 drop");
+    assert!(first(&daemons[0], Cause::Blocked).what.starts_with("packet loss: about 1"));
+    by_hand(host, "nft delete table inet f");
+    until("the loss is over", || {
+        daemons[0].ask(daemons[0].client.findings()).unwrap().iter().all(|it| !it.is_fault)
+    });
+}

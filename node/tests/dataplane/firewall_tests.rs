@@ -1,0 +1,135 @@
+//! Test packets find the firewalls that block a host, and the commands of `doctor` open them.
+
+use std::process::Command;
+
+use netdb_tests::skips;
+use netnode_api::{
+    doctor::{Cause, Finding},
+    endpoints::EndpointState,
+};
+
+use crate::{
+    daemon::{Daemon, until},
+    doctor::{doctor, netdbctl, typed},
+    lab::{by_hand, in_shell, inside},
+    silence::is_blocked,
+    talk::ask,
+    ways::Site,
+};
+
+const FORWARD: &str = "nft add table inet f && nft add chain inet f f '{ type filter hook forward priority 10; policy drop; }'";
+
+fn firewall_findings(daemon: &Daemon) -> Vec<Finding> {
+    doctor(daemon).findings.into_iter().filter(|it| it.cause == Cause::Firewall).collect()
+}
+
+fn only_finding(daemon: &Daemon) -> Finding {
+    let mut all = firewall_findings(daemon);
+    assert_eq!(all.len(), 1, "{all:?}");
+    all.remove(0)
+}
+
+#[test]
+fn a_chain_that_accepts_only_published_ports_is_found_and_opened_for_later_networks() {
+    let test = "a_chain_that_accepts_only_published_ports_is_found_and_opened_for_later_networks";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, host) = (&site.daemons[0], site.host(0));
+    in_shell(host, FORWARD);
+    by_hand(host, "nft add rule inet f f ct state established,related accept");
+    by_hand(host, "nft add rule inet f f ct status dnat accept");
+    let sandbox = site.sandbox("w");
+    let endpoint = daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap();
+    assert_eq!(endpoint.state, EndpointState::Ready, "it still reaches other containers");
+    assert!(endpoint.degraded[0].starts_with("inet f/f blocks"), "{endpoint:?}");
+    assert!(
+        is_blocked(&sandbox, "192.0.2.2:80") && ask(site.outside(), "192.0.2.1:8080").is_some()
+    );
+    assert_eq!(only_finding(daemon).what, "inet f/f blocks containers' access to the outside");
+    let (_, status) = netdbctl(&site.lab, 0, daemon, &["status"]);
+    assert!(status.contains("1 fault") && status.contains("inet f/f blocks"), "{status}");
+
+    assert_eq!(typed(&site.lab, 0, daemon, &["--fix"]).0, 0);
+    assert!(daemon.ask(daemon.client.endpoints()).unwrap()[0].degraded.is_empty());
+    daemon.create("bridge", "later", false);
+    let later = site.sandbox("later");
+    assert!(daemon.attach("later", "later", &later).degraded.is_empty());
+    assert!([sandbox, later].iter().all(|from| ask(from, "192.0.2.2:80").is_some()));
+}
+
+#[test]
+fn replies_and_published_ports_are_tested_on_the_uplink_and_no_packet_leaves() {
+    let test = "replies_and_published_ports_are_tested_on_the_uplink_and_no_packet_leaves";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, host) = (&site.daemons[0], site.host(0));
+    daemon.publish("web", "w", &site.sandbox("w"), &["8080:80"]).unwrap();
+    let watch = "nft add table inet seen && nft add chain inet seen in '{ type filter hook prerouting priority -400; }' && \
+                 nft add rule inet seen in meta l4proto '{ tcp, udp, icmp }' counter";
+    in_shell(site.outside(), watch);
+    in_shell(host, FORWARD);
+    by_hand(host, "nft add rule inet f f reject with icmpx admin-prohibited");
+    by_hand(host, "nft insert rule inet f f oifname eth0 accept");
+    assert!(only_finding(daemon).what.ends_with("access to the outside and published ports"));
+    by_hand(host, "nft insert rule inet f f iifname eth0 ct state established accept");
+    let note = only_finding(daemon);
+    assert!(
+        note.what.contains("blocks published ports") && !note.is_fault && !note.is_safe,
+        "{note:?}"
+    );
+    by_hand(host, "nft insert rule inet f f iifname eth0 ct status dnat tcp dport 80 accept");
+    assert_eq!(firewall_findings(daemon), []);
+    assert!(by_hand(site.outside(), "nft list table inet seen").contains("packets 0 "));
+    until("nothing of the tests is left", || {
+        !by_hand(host, "nft list tables").contains("netnode-test")
+            && !by_hand(host, "tc qdisc show dev lo").contains("clsact")
+    });
+}
+
+#[test]
+fn an_ip_version_without_a_route_is_not_tested() {
+    let Some(site) = Site::new("an_ip_version_without_a_route_is_not_tested", 1) else { return };
+    let (daemon, host) = (&site.daemons[0], site.host(0));
+    in_shell(host, &FORWARD.replace("inet", "ip6"));
+    daemon.attach("web", "w", &site.sandbox("w"));
+    assert!(only_finding(daemon).what.starts_with("ip6 f/f blocks"));
+    by_hand(host, "ip -6 address flush dev eth0 scope global");
+    assert_eq!(firewall_findings(daemon), []);
+}
+
+#[test]
+fn the_advice_for_both_kinds_of_iptables_satisfies_doctor() {
+    let test = "the_advice_for_both_kinds_of_iptables_satisfies_doctor";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, host) = (&site.daemons[0], site.host(0));
+    let sandbox = site.sandbox("w");
+    daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap();
+    for (tool, name) in [("iptables-nft", "iptables"), ("iptables-legacy", "iptables-legacy")] {
+        let policy = || Command::new(tool).args(["-P", "FORWARD", "DROP"]).output();
+        if !inside(host, policy).is_ok_and(|it| it.status.success()) {
+            return skips::left_to_vm(test, "iptables or its part of the kernel is missing");
+        }
+        let finding = only_finding(daemon);
+        assert!(finding.what.starts_with(&format!("{name} blocks")), "{finding:?}");
+        in_shell(host, &finding.command.unwrap().replace("iptables ", "iptables-nft "));
+        assert_eq!(firewall_findings(daemon), []);
+        assert!(
+            ask(&sandbox, "192.0.2.2:80").is_some()
+                && ask(site.outside(), "192.0.2.1:8080").is_some()
+        );
+    }
+}
+
+#[test]
+fn a_host_that_is_alone_names_the_ports_that_others_will_need() {
+    let Some(site) = Site::new("a_host_that_is_alone_names_the_ports_that_others_will_need", 1)
+    else {
+        return;
+    };
+    in_shell(site.host(0), &FORWARD.replace("forward", "input"));
+    let all = firewall_findings(&site.daemons[0]);
+    assert!(all.iter().all(|it| it.is_safe && !it.is_fault), "{all:?}");
+    for port in ["UDP port 7117", "TCP port 7117", "UDP port 4789"] {
+        assert!(all.iter().any(|it| it.what.contains(port)), "{port}: {all:?}");
+    }
+    by_hand(site.host(0), "nft add rule inet f f ip saddr 192.0.2.0/24 accept");
+    assert_eq!(firewall_findings(&site.daemons[0]), [], "the LAN is enough");
+}
