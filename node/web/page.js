@@ -1,6 +1,6 @@
 // The dashboard. It only reads. All text is set as text, never as markup, and the commands that it offers come from its own host.
 
-const MOST = { cards: 24, pills: 14, tiles: 600, talkers: 12, chips: 12, events: 10, kept: 500, ways: 12 };
+const MOST = { cards: 24, pills: 14, tiles: 600, talkers: 12, chips: 12, services: 20, backends: 4, events: 10, kept: 500, ways: 12 };
 const byId = (id) => document.getElementById(id);
 
 // The view is in the fragment: `#host=a&q=web`. A link may begin with the secret, which is taken out of the address bar.
@@ -45,6 +45,8 @@ const draw = (tag, attributes, ...children) => fill(document.createElementNS('ht
 const said = (text, tone) => make('span', { class: `said ${tone}` }, text);
 // A line doesn't break at the hyphen of a name.
 const whole = (text) => text.split(/(\S+-\S+)/).map((part, place) => (place % 2 ? make('span', { class: 'whole' }, part) : part));
+// Findings mark commands with backticks.
+const prose = (text) => text.split('`').map((part, place) => (place % 2 ? make('code', {}, part) : whole(part)));
 const faint = (text) => make('p', { class: 'faint' }, text);
 const isChosen = (subject) => Object.entries(subject).every(([key, value]) => view[key] === value);
 const link = (subject, attributes, ...children) => make('a', { href: linkTo(subject), ...attributes }, children);
@@ -97,21 +99,25 @@ function copy(text, button) {
 
 // The cluster. `/overview` sends endpoints and events only where they have changed.
 
-const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], problems: [] };
+const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], problems: [], closed: [] };
 const hostOf = (id) => cluster.byId.get(id) ?? { id, name: id.slice(0, 8) };
 const colour = (network) => `c${Math.min(7, cluster.colours.get(network) ?? 7)}`;
 const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: network });
 
-function learn(overview, networks, services) {
+// netnode's own networks, and the endpoints of hosts on them, are not the user's.
+const isInternal = (network) => network === 'ingress' || network === 'netnode_gwbridge';
+
+function learn(overview, allNetworks, services) {
+  const networks = allNetworks.filter(({ name }) => !isInternal(name));
   const isAnew = overview.version < cluster.version;
   const events = [...overview.events, ...(isAnew ? [] : cluster.events)];
   Object.assign(cluster, overview, { skew: overview.now_us / 1000 - Date.now() });
-  cluster.events = events.sort((one, other) => other.at_us - one.at_us).slice(0, MOST.kept);
+  cluster.events = events.filter((it) => !isInternal(it.kind === 'network' ? it.name : it.network)).sort((one, other) => other.at_us - one.at_us).slice(0, MOST.kept);
   const namesakes = Map.groupBy(cluster.hosts, ({ name }) => name);
   for (const host of cluster.hosts) if (namesakes.get(host.name).length > 1) host.name += ` (${host.id.slice(0, 8)})`;
   cluster.hosts.sort(byName);
   cluster.byId = new Map(cluster.hosts.map((host) => [host.id, host]));
-  cluster.endpoints = new Map(cluster.hosts.map((host) => [host.id, host.endpoints ?? cluster.endpoints.get(host.id) ?? []]));
+  cluster.endpoints = new Map(cluster.hosts.map((host) => [host.id, host.endpoints?.filter(({ network }) => !isInternal(network)) ?? cluster.endpoints.get(host.id) ?? []]));
   // What has been moved off a dead host is not there any more.
   const living = new Set(cluster.hosts.filter(({ state }) => state !== 'failed').flatMap(({ id }) => cluster.endpoints.get(id).map((it) => it.id)));
   for (const host of cluster.hosts) {
@@ -127,12 +133,21 @@ function learn(overview, networks, services) {
   cluster.colours = new Map(cluster.networks.map(({ name }, place) => [name, place]));
   const ofService = Map.groupBy(endpoints, (it) => `${it.network} ${it.service}`);
   const blocked = new Set(cluster.problems.filter((it) => it.blocks).flatMap((it) => it.hosts));
+  const isClosed = ({ name, host }) => cluster.closed.some((it) => it.host === host.id && it.what === name);
   cluster.services = services.map((service) => {
     const reported = ofService.get(`${service.network_name} ${service.name}`) ?? [];
     const serving = reported.filter((it) => it.serves && it.host.state !== 'failed');
     // The tables also count backends on hosts that give no report.
     const [all, ready] = [Math.max(reported.length, service.backends?.all ?? 0), service.backends?.ready ?? serving.length];
-    return { ...service, reported, all, ready, blocked: serving.filter((it) => blocked.has(it.host.id)).length };
+    const troubleOf = (it) => {
+      if (it.host.state === 'failed') return 'host down';
+      if (it.fault) return 'no network';
+      if (!it.serves) return 'not ready';
+      if (blocked.has(it.host.id)) return 'unreachable';
+      return isClosed(it) ? 'not listening' : '';
+    };
+    const backends = reported.map((it) => ({ ...it, trouble: troubleOf(it) })).sort((one, other) => Boolean(other.trouble) - Boolean(one.trouble) || byName(one, other));
+    return { ...service, reported: backends, all, ready, blocked: backends.filter((it) => it.serves && it.trouble && it.host.state !== 'failed').length };
   }).sort(byName);
   const boxes = new Map(cluster.hosts.flatMap((host) => host.containers.flatMap(boxesOf)));
   const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${name}`;
@@ -182,19 +197,19 @@ const CAUSES = {
   conntrack: ['The conntrack table is full on %', 'conntrack table full'],
   address: ['A wrong address is advertised by %', 'wrong address'],
   copy: ['Hosts share a name, an address or their keys, as seen on %', 'sees a copy'],
-  setting: ['A setting differs from other hosts on %', 'setting differs'],
-  firewall: ['The firewall of % blocks other hosts', 'firewall blocks traffic'],
+  setting: ['A setting needs attention on %', 'setting trouble'],
+  firewall: ['The firewall of % blocks traffic', 'firewall blocks traffic'],
   wireguard: ['WireGuard has trouble on %', 'WireGuard trouble'],
-  blocked: ['Traffic between hosts is blocked at %', 'traffic blocked'],
+  blocked: ['Packets between hosts get lost at %', 'packets get lost'],
   'cut-off': ['No other host answers %', 'cut off'],
   mtu: ['Large packets get lost at %', 'loses large packets'],
   checksums: ['Packets have wrong checksums at %', 'wrong checksums'],
   routes: ['A network overlaps other routes on %', 'routes overlap'],
   network: ['A network has trouble on %', 'network trouble'],
   endpoint: ['Containers have no network on %', 'containers without network'],
-  port: ['A published port is taken on %', 'port taken'],
-  container: ['A container lacks a name or port on %', 'container trouble'],
-  disk: ['The disk is full or failing on %', 'disk trouble'],
+  port: ['A published port doesn’t work on %', 'port trouble'],
+  container: ['Containers lack names or ports on %', 'container trouble'],
+  disk: ['The disk is full, read-only or failing on %', 'disk trouble'],
   clock: ['The clock is wrong on %', 'wrong clock'],
   keys: ['Keys or evictions need attention, as seen on %', 'key trouble'],
   down: ['% $ down', 'down'],
@@ -219,7 +234,7 @@ function problems() {
   const add = (subjects, noun, title, rest) => subjects.length
     && all.push({ title: `${title} ${listed(subjects.map(({ name }) => name), noun)}`, lines: [], commands: [], ...rest });
   const commands = [{ command: 'netdbctl service ls', hosts: [] }];
-  const unserved = cluster.services.filter((it) => toneOf(it) === 'bad');
+  const unserved = cluster.services.filter((it) => it.all && !it.ready);
   const isEffect = unserved.every(({ reported }) => reported.length && reported.every(({ host }) => host.state === 'failed'));
   add(unserved, 'service', 'No backend is ready for', { is_fault: true, isEffect, ...(isEffect ? { lines: [{ what: 'all backends are on hosts that are down' }] } : { commands }) });
   const clashing = cluster.services.filter(({ state }) => state.state === 'conflict');
@@ -232,7 +247,7 @@ function problems() {
 function problemBlock({ title, is_fault: isFault, lines, commands }, isHeadline) {
   return make('div', { class: `problem ${isFault ? 'bad' : 'doubtful'}` },
     !isHeadline && make('strong', {}, whole(title)),
-    lines.map(({ host, what }) => make('p', {}, host && make('span', { class: 'faint' }, `${hostOf(host).name} reports: `), whole(host ? what : capital(what)))),
+    lines.map(({ host, what }) => make('p', {}, host && make('span', { class: 'faint' }, `${hostOf(host).name} reports: `), prose(host ? what : capital(what)))),
     commands.map(({ command, hosts }) => make('div', { class: 'command' },
       make('span', {}, `Run on ${hosts.length > 3 ? `${namesOf(hosts).slice(0, 3).join(', ')} and ${hosts.length - 3} more` : listed(namesOf(hosts)) || 'any host'}:`),
       make('code', {}, command), make('button', { type: 'button', 'data-copy': command, 'aria-label': `Copy ${command}` }, 'Copy'))));
@@ -306,11 +321,11 @@ function layersOf(names, edges) {
 
 function readiness({ all, ready, blocked, state }) {
   if (state.state === 'conflict') return 'in conflict';
-  return blocked ? `${blocked} of ${all} blocked` : all ? `${ready}/${all} ready` : 'no backends';
+  return blocked ? `${blocked} of ${all} unreachable` : all ? `${ready}/${all} ready` : 'no backends';
 }
 function toneOf({ all, ready, blocked, state }) {
-  if (all && !ready && !blocked) return 'bad';
-  return !all || blocked || ready < 0.9 * all || state.state === 'conflict' ? 'doubtful' : '';
+  if (blocked || (all && !ready)) return 'bad';
+  return !all || ready < 0.9 * all || state.state === 'conflict' ? 'doubtful' : '';
 }
 
 function talker(box, boxes) {
@@ -327,7 +342,7 @@ function talker(box, boxes) {
 }
 
 let arrows = [];
-function showTalk({ flows, services }) {
+function showTalk({ flows }) {
   const [all, boxes] = [conversations(flows), new Set()];
   arrows = all.filter(({ from, to }) => {
     const added = [from, to].filter((box) => !boxes.has(box));
@@ -336,17 +351,11 @@ function showTalk({ flows, services }) {
     return true;
   }).slice(0, 2 * MOST.talkers);
   const layers = layersOf([...boxes].sort(collator.compare), arrows);
-  const rest = services.filter((it) => !boxes.has(`${it.network_name} ${it.name}`)).sort((one, other) => Boolean(toneOf(other)) - Boolean(toneOf(one)));
-  const chips = innerWidth < 700 ? 4 : MOST.chips;
   show('talk',
     arrows.length ? make('div', { class: 'graph' }, layers.map((layer) => make('div', { class: 'layer' }, layer.map((box) => talker(box, boxes)))))
       : faint('No traffic between containers right now.'),
     arrows.length > 0 && (view.host || view.container) && faint('Rates are those of whole services.'),
     all.length > arrows.length && faint(`The busiest ${arrows.length} of ${count(all.length, 'pair')}. Click a service or use the filter for others.`),
-    rest.length > 0 && make('div', { class: 'row' }, make('span', { class: 'faint' }, arrows.length ? 'Other services:' : 'Services:'),
-      rest.slice(0, chips).map((it) => choice({ service: it.name, network: it.network_name }, { class: `pill ${colour(it.network_name)} ${toneOf(it)}` },
-        dot(it.network_name), make('span', {}, it.name), make('small', {}, readiness(it)))),
-      rest.length > chips && make('span', { class: 'faint' }, `and ${rest.length - chips} more${toneOf(rest[chips]) ? '' : ', none in trouble'}`)),
     cluster.uncounted.length > 0 && faint(`Not counted on ${listed(namesOf(cluster.uncounted.map(({ host }) => host)), 'host')}: ${cluster.uncounted[0].what}`));
   drawArrows();
 }
@@ -371,7 +380,8 @@ function drawArrows() {
   };
   const [lines, labels] = [[], []];
   const isLost = ({ to }) => boxes.get(to).classList.contains('bad');
-  const label = (edge) => (isLost(edge) ? 'fails' : rate(edge.bytes));
+  const failure = ({ to }) => (cluster.services.some((it) => `${it.network_name} ${it.name}` === to && it.ready > it.blocked) ? 'partly fails' : 'fails');
+  const label = (edge) => (isLost(edge) ? failure(edge) : rate(edge.bytes));
   const isFree = ([x, y]) => labels.every((it) => Math.abs(it.x - x) > 62 || Math.abs(it.y - y) > 16);
   for (const edge of arrows) {
     const width = Math.max(1.5, Math.log10(edge.bytes) - 2) ** 1.25;
@@ -395,6 +405,33 @@ function drawArrows() {
   const spoken = arrows.map((edge) => `${partsOf(edge.from)[1]} to ${partsOf(edge.to)[1]}: ${label(edge)}`).join('. ');
   graph.querySelector('svg')?.remove();
   graph.append(draw('svg', { role: 'img', 'aria-label': spoken }, lines, labels.map(({ x, y, text }) => draw('text', { x, y }, text))));
+}
+
+// Services: those in trouble first
+
+function backendPill({ name, host, network, trouble }) {
+  return link({ container: name, host: host.name, network }, { class: `pill ${colour(network)} ${trouble ? 'bad' : ''}` },
+    make('span', {}, name), make('small', {}, [host.name, trouble].filter(Boolean).join(', ')));
+}
+
+function serviceRow(service) {
+  const { name, network_name: network, ports, reported } = service;
+  return make('tr', {},
+    make('td', {}, dot(network), ' ', link({ service: name, network }, { title: `network ${network}` }, name)),
+    make('td', {}, ports.length ? each(ports.slice(0, MOST.backends).map(portText)) : '–', ports.length > MOST.backends && faint(`and ${ports.length - MOST.backends} more`)),
+    make('td', {}, said(readiness(service), toneOf(service) || 'good')),
+    make('td', {}, make('div', { class: 'row' }, reported.slice(0, MOST.backends).map(backendPill),
+      reported.length > MOST.backends && link({ service: name, network }, { class: 'faint' }, `and ${reported.length - MOST.backends} more`))));
+}
+
+function showServices({ services }) {
+  const urgency = (service) => ['bad', 'doubtful', ''].indexOf(toneOf(service));
+  const all = services.toSorted((one, other) => urgency(one) - urgency(other));
+  const most = innerWidth < 700 ? MOST.backends : MOST.services;
+  show('services',
+    all.length ? make('table', {}, make('tr', {}, ['Service', 'Published ports', 'State', 'Backends'].map((title) => make('th', {}, title))), all.slice(0, most).map(serviceRow))
+      : faint('No services.'),
+    all.length > most && faint(`And ${count(all.length - most, 'more service')}${toneOf(all[most]) ? '' : ', none in trouble'}: use the filter.`));
 }
 
 // What runs where: cards for a few hosts and for those in trouble, tiles for many
@@ -471,6 +508,8 @@ function verbOf({ kind, what }) {
   if (/^(degraded|refused|pending)/.test(what) || what === 'opened' || what === 'works again') return null;
   if (kind !== 'endpoint') return /^(created|removed|updated|changed|evicted)$/.test(what) ? `was ${what}` : `: ${what}`;
   if (/^(attached|moved here)/.test(what)) return 'joined';
+  // The reason is in the verdict while it lasts, and in `netdbctl events`.
+  if (/^error/.test(what)) return 'lost its network';
   return /^(detached|ended)/.test(what) ? 'left' : `: ${what}`;
 }
 
@@ -490,7 +529,7 @@ function sentence(group) {
   const distinct = (of) => [...new Set(group.map(of))].sort(collator.compare);
   const [names, hosts, noun] = [distinct((it) => it.name), distinct((it) => it.host.name ?? 'a host'), kind === 'endpoint' ? 'container' : kind];
   const who = names.length > 3 ? count(names.length, noun) : [kind !== 'cluster' && `${capital(noun)}${names.length > 1 ? 's' : ''} `, make('b', {}, whole(listed(names)))];
-  const does = verb.startsWith(':') ? verb : ` ${names.length > 1 ? verb.replace(/^was /, 'were ') : verb}`;
+  const does = verb.startsWith(':') ? verb : ` ${names.length > 1 ? verb.replace(/^was /, 'were ').replace(' its ', ' their ') : verb}`;
   const where = kind === 'endpoint' ? `${/joined|left/.test(verb) ? ` network ${network}` : ''} on ${listed(hosts, 'host')}` : '';
   return make('li', { title: by && `by ${by}` }, make('span', { class: verb === 'went down' && 'said bad' }, who, whole(does + where)), ago(at));
 }
@@ -603,6 +642,7 @@ function showAll() {
   showLegend();
   showDetails();
   showTalk(narrowed);
+  showServices(narrowed);
   showHosts(narrowed);
   showEvents(narrowed);
 }

@@ -17,7 +17,8 @@ use serde_json::json;
 
 use crate::{
     browser::Browser,
-    daemon::{Daemon, addresses, members, serving, until, until_known},
+    daemon::{Daemon, addresses, cluster, members, serving, until, until_known},
+    doctor::typed,
     lab::{Lab, by_hand, inside},
 };
 
@@ -25,7 +26,7 @@ const ENTER: &str = "\u{e007}";
 const ESCAPE: &str = "\u{e00c}";
 const LIGHT: (&str, &str) = ("prefers-color-scheme", "light");
 const DARK: (&str, &str) = ("prefers-color-scheme", "dark");
-const DESK: (u32, u32) = (1280, 480);
+const DESK: (u32, u32) = (1280, 690);
 const OVERVIEWS_FETCHED: &str = "return performance.getEntriesByType('resource').filter((it) => it.name.includes('/overview')).length";
 /// Containers: name, host, network, service.
 const SHOP: [(&str, usize, &str, Option<&str>); 7] = [
@@ -102,7 +103,12 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     }
     shows(
         &browser,
-        &["The firewall of host n1 blocks other hosts", "Run on n1:", "1 of 2 blocked"],
+        &[
+            "The firewall of host n1 blocks traffic",
+            "Run on n1:",
+            "1 of 2 unreachable",
+            "n1, unreachable",
+        ],
     );
     // A host examines itself again in every second round of the survey, and reports the result in the next round.
     browser.run("performance.clearResourceTimings()");
@@ -115,9 +121,8 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
         2
     );
     let command = browser.run("return document.querySelector('[data-copy]').dataset.copy");
-    let mended =
-        inside(blocked, || Command::new("sh").args(["-c", command.as_str().unwrap()]).status());
-    assert!(mended.unwrap().success(), "{command}");
+    assert_eq!(command, "netdbctl doctor --fix");
+    assert_eq!(typed(&lab, 1, &daemons[1], &["--fix"]).0, 0);
     for daemon in &daemons {
         daemon.ask(daemon.client.doctor()).unwrap();
     }
@@ -144,6 +149,37 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     shows(&browser, &["This page has lost its host"]);
     let after = "dispatchEvent(new Event('resize')); return document.title";
     assert!(browser.run(after).to_string().contains("lost its host"));
+}
+
+#[test]
+fn a_browser_lists_services_without_netnodes_own_networks() {
+    let Some((lab, browser)) = start("a_browser_lists_services_without_netnodes_own_networks", 1)
+    else {
+        return;
+    };
+    let daemon = cluster(&lab, 1).remove(0);
+    let ports = vec!["8080:80".parse().unwrap()];
+    let service = CreateService {
+        name: "api".into(),
+        network: "web".into(),
+        ports,
+        ..CreateService::default()
+    };
+    daemon.ask(daemon.client.create_service(&service)).unwrap();
+    let sandbox = lab.namespace("api-1");
+    let _hidden = inside(&sandbox, || TcpListener::bind("0.0.0.0:81").unwrap());
+    daemon.ask(daemon.client.attach_endpoint(&serving("web", "api-1", &sandbox))).unwrap();
+    until("the host is on the routing mesh", || {
+        daemon.ask(daemon.client.endpoints()).unwrap().len() == 2
+    });
+    let opened = daemon.ask(daemon.client.open_dashboard(0)).unwrap();
+    browser.screen(DESK, LIGHT);
+    browser.open(&opened.url);
+    shows(&browser, &["1 host · 1 container · 1 service", "8080 → 80/tcp", "n0, not listening"]);
+    let text = browser.text();
+    assert!(["ingress", "gwbridge", "node-"].iter().all(|it| !text.contains(it)), "{text}");
+    browser.screen((1280, 700), LIGHT);
+    browser.picture("closed");
 }
 
 /// Two containers with one name on one host are two, and each has its details.
