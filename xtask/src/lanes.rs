@@ -3,6 +3,8 @@
 //! A failed test must never stop the lanes after it, and a skipped lane must never look like a passed one.
 
 mod checks;
+mod debian;
+mod firewalls;
 mod newest;
 mod nextest;
 pub(crate) mod package;
@@ -43,6 +45,7 @@ const ALL: &[Lane] = &[
     simulator::SWEEP,
     simulator::MUTANTS,
     package::LANE,
+    firewalls::LANE,
     soak::LANE,
     fuzz::LANE,
     newest::LANE,

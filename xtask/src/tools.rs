@@ -252,6 +252,14 @@ pub(crate) fn namespaces(shell: &Shell) -> Result<()> {
     demo(shell)
 }
 
+/// Downloads a package into `folder`, with the dependencies that this machine lacks, and installs nothing.
+pub(crate) fn download(shell: &Shell, package: &str, folder: &Path) -> Result<()> {
+    let words = ["install", "--yes", "--no-install-recommends", "--download-only", package];
+    let folder = format!("--option=Dir::Cache::Archives={}", folder.display());
+    let download = || shell.run(apt(&words).arg(&folder));
+    download().or_else(|_| shell.run(&mut apt(&["update"])).and_then(|()| download()))
+}
+
 /// The message about missing tools, with the command that installs them.
 fn to_type(missing: &[Tool], root: bool) -> String {
     let names: Vec<_> = missing.iter().map(|(name, _)| format!("`{name}`")).collect();

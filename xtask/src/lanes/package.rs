@@ -2,8 +2,6 @@
 //!
 //! Must never change this machine: it boots a separate Debian for all of that.
 
-mod debian;
-
 use std::{
     collections::BTreeSet,
     fs,
@@ -16,13 +14,12 @@ use anyhow::{Context, Result, ensure};
 use netdb_tests::{wait::until, web};
 use nix::unistd::geteuid;
 
-use super::{Lane, Size, Verdict};
+use super::{Lane, Size, Verdict, debian::Debian};
 use crate::{
     dist,
     shell::{Shell, own_program},
     tools,
 };
-use debian::Debian;
 
 pub(crate) const LANE: Lane = Lane {
     name: "package",
