@@ -92,7 +92,7 @@ pub use driver::KEY;
 use engine::{Engine, EngineError};
 pub use events::FORGOTTEN_AFTER;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
-pub use lookup::{FoundContainer, find_container};
+pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
 use protocol::{failed, read};
 use socket::PluginSocket;

@@ -1,6 +1,6 @@
-//! Finds a container of the engine by name, to explain why it is on none of our networks.
+//! The engine's view of its containers, for diagnoses: their states, networks and published ports.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -23,22 +23,55 @@ pub struct FoundContainer {
     pub name: String,
     /// Whether it runs.
     pub is_running: bool,
-    /// Docker's names of its networks, such as `bridge`, or else its network mode.
+    /// Whether its processes are frozen.
+    pub is_paused: bool,
+    /// Docker's names of its networks, such as `bridge`, `host` or `none`.
     pub networks: Vec<String>,
+    /// The name of the container whose network namespace it uses.
+    pub shares_network_of: Option<String>,
+    /// The ports that Docker publishes, as `[ADDRESS:]PUBLISHED:TARGET/PROTOCOL`.
+    pub ports: BTreeSet<String>,
 }
 
 /// The container with this name, id or Compose service, preferably a running one. `None` if the engine does not answer.
 pub async fn find_container(config: &Config, name: &str) -> Option<FoundContainer> {
-    let mut all = timeout(TIMEOUT, Engine::new(&config.engine).containers()).await.ok()?.ok()?;
-    all.retain(|it: &Listed| {
+    let all = list(config).await;
+    let named = all.iter().filter(|it| {
         it.name().eq_ignore_ascii_case(name)
             || compose_service(&it.labels).is_some_and(|service| service.eq_ignore_ascii_case(name))
             || (name.len() >= SHORT_ID && it.id.starts_with(name))
     });
-    let found = all.into_iter().max_by_key(Listed::runs)?;
-    let mut networks: Vec<String> = found.network_settings.networks.keys().cloned().collect();
-    if networks.is_empty() {
-        networks.push(found.host_config.network_mode.clone());
+    named.max_by_key(|it| it.runs()).map(|it| describe(it, &all))
+}
+
+/// The containers that have published ports.
+pub async fn publishing_containers(config: &Config) -> Vec<FoundContainer> {
+    let all = list(config).await;
+    all.iter().map(|it| describe(it, &all)).filter(|it| !it.ports.is_empty()).collect()
+}
+
+async fn list(config: &Config) -> Vec<Listed> {
+    let listed = timeout(TIMEOUT, Engine::new(&config.engine).containers()).await;
+    listed.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+fn describe(container: &Listed, all: &[Listed]) -> FoundContainer {
+    let owner = container.host_config.network_mode.strip_prefix("container:");
+    let name_of = |id| all.iter().find(|it| it.id == id).map_or(id, Listed::name).to_owned();
+    let ports = container.ports.iter().filter(|it| it.public_port != 0).map(|it| {
+        let address = match it.address.parse().ok().filter(|at: &IpAddr| !at.is_unspecified()) {
+            Some(IpAddr::V4(at)) => format!("{at}:"),
+            Some(IpAddr::V6(at)) => format!("[{at}]:"),
+            None => String::new(),
+        };
+        format!("{address}{}:{}/{}", it.public_port, it.private_port, it.protocol)
+    });
+    FoundContainer {
+        name: container.name().to_owned(),
+        is_running: container.runs(),
+        is_paused: container.is_paused(),
+        networks: container.network_settings.networks.keys().cloned().collect(),
+        shares_network_of: owner.map(name_of),
+        ports: ports.collect(),
     }
-    Some(FoundContainer { name: found.name().to_owned(), is_running: found.runs(), networks })
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::{Json, extract::State};
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Diagnosis, Finding};
+use netnode_docker::FoundContainer;
 
 use super::{Control, admin, docker, endpoints, problem::Refused};
 use crate::{
@@ -45,12 +46,25 @@ impl Control {
         Ok(of_host?.into_iter().chain(of_containers.into_iter().map(Into::into)).collect())
     }
 
+    /// The containers of this host whose ports Docker publishes.
+    pub(super) async fn docker_publishers(&self) -> Vec<FoundContainer> {
+        let Some(docker) = &self.docker else { return Vec::new() };
+        netnode_docker::publishing_containers(docker).await
+    }
+
     /// The findings that need more than the parts that [`doctor::passive`] knows.
     async fn of_containers(&self) -> Vec<Finding> {
         let (of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
             doctor::endpoints::examine(|| endpoints::all(self)),
             docker::findings(self),
-            doctor::listeners::examine(&self.endpoints, &self.services),
+            async {
+                doctor::listeners::examine(
+                    &self.endpoints,
+                    &self.services,
+                    &self.docker_publishers().await,
+                )
+                .await
+            },
             doctor::resolvers::examine(&self.dns),
             admin::setting_warnings(self),
         );

@@ -11,7 +11,7 @@ use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
     host::firewall::{
         Hook, Opening,
-        testing::{Dropper, Tool, Traffic},
+        testing::{Blocked, Dropper, ForwardingTests, Tool, Traffic},
     },
     tables::catalog::Catalog,
     wireguard::is_inside,
@@ -22,12 +22,14 @@ use super::{fault, warning};
 use crate::{
     drivers::firewall::{self, Senders},
     endpoints::Endpoints,
-    kernel::{Freshness, outside_peers, peer_at},
+    kernel::{Freshness, host_nets, outside_peers, peer_at, test_firewalls},
     planning::Forwarding,
 };
 
 /// The most members whose packets are tested, those that don't answer first.
 const MAX_SENDERS: usize = 4;
+/// The bridge that Docker gives to containers whose networks have no gateway.
+const DOCKERS_GATEWAY: &str = "docker_gwbridge";
 
 /// A firewall blocks a port that other hosts need.
 #[derive(Clone, Debug)]
@@ -106,6 +108,11 @@ pub(super) async fn examine(
         closed(db, None, needs.iter().map(|need| need.opening).collect(), freshness).await?;
     let forwarding = endpoints.test_forwarding(freshness).await?;
     let mut findings = of_forwarding(&forwarding);
+    if endpoints.list().iter().any(|it| it.local.handed_over) {
+        findings.extend(
+            spawn_blocking(move || of_dockers_gateway(freshness)).await.map_err(|_| Stopped)?,
+        );
+    }
     let error =
         tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
     findings.extend(
@@ -194,7 +201,7 @@ pub(crate) fn future_forwarding(closed: &[Closed]) -> Option<Finding> {
 
 fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
     let mut droppers = BTreeMap::<String, (&Dropper, BTreeSet<Traffic>)>::new();
-    for blocked in &forwarding.blocked {
+    for blocked in forwarding.blocked.iter().filter(|it| !it.is_ipv6_only) {
         let entry = droppers.entry(blocked.dropper.name());
         entry.or_insert((&blocked.dropper, BTreeSet::new())).1.insert(blocked.traffic);
     }
@@ -221,7 +228,35 @@ fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
             format!("{name} blocks published ports, unless it allows them for particular clients");
         Finding { is_fault: false, is_safe: false, ..repairable(what, command) }
     };
-    droppers.into_iter().map(finding).collect()
+    let of_ipv6 =
+        forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
+            let what = format!(
+                "{} blocks containers' IPv6 traffic to and from the outside; IPv4 works",
+                dropper.name()
+            );
+            Finding {
+                is_fault: false,
+                is_safe: false,
+                ..repairable(what, dropper.open_forwarding(&forwarding.links))
+            }
+        });
+    droppers.into_iter().map(finding).chain(of_ipv6).collect()
+}
+
+/// Docker's containers leave an overlay by a bridge of Docker, whose rules only Docker can restore. Blocks.
+fn of_dockers_gateway(freshness: Freshness) -> Option<Finding> {
+    let all = host_nets().ok()?.addresses;
+    let (link, net) =
+        all.iter().find(|(link, net)| link.as_str() == DOCKERS_GATEWAY && net.addr().is_ipv4())?;
+    let client = net.hosts().find(|it| *it != net.addr())?;
+    let tests = ForwardingTests::of_foreign_bridge(link, client, &outside_peers());
+    let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness).ok()?).pop_first()?;
+    let what = format!(
+        "{} blocks Docker containers' access to the outside, by the bridge {link}. Docker adds its rules again when it starts",
+        blocked.dropper.name()
+    );
+    let command = Some("systemctl restart docker".to_owned());
+    Some(Finding { command, place: Some(Place::Here), ..fault(Cause::Firewall, what) })
 }
 
 fn untested(error: &str) -> Finding {

@@ -9,6 +9,7 @@ use std::{
 
 use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
+use netnode_docker::FoundContainer;
 use netnode_plan::{
     host::{links::HOST, planner::State, publish::Published},
     records::Protocol,
@@ -53,7 +54,11 @@ pub(crate) fn of_sandbox(
 }
 
 /// Checks whether one of the `listeners` accepts connections to an address.
-pub(crate) fn check(listeners: &BTreeSet<SocketAddr>, to: SocketAddr) -> Result<(), NoListener> {
+pub(crate) fn check(
+    listeners: &BTreeSet<SocketAddr>,
+    to: SocketAddr,
+    protocol: Protocol,
+) -> Result<(), NoListener> {
     let port = to.port();
     let on_port: Vec<&SocketAddr> = listeners.iter().filter(|at| at.port() == port).collect();
     // A socket at `::` accepts IPv4 as well, unless its program has switched that off.
@@ -71,7 +76,10 @@ pub(crate) fn check(listeners: &BTreeSet<SocketAddr>, to: SocketAddr) -> Result<
     let others: BTreeSet<u16> = listeners.iter().map(SocketAddr::port).collect();
     let (what, advice) = if others.is_empty() {
         (
-            format!("doesn't listen on port {port} or any other"),
+            format!(
+                "doesn't listen on port {port} or any other {} port",
+                protocol.to_string().to_uppercase()
+            ),
             "Check that its program has started, and read its log",
         )
     } else {
@@ -91,21 +99,39 @@ fn published_address(endpoint: &Endpoint) -> Option<IpAddr> {
     addresses.iter().map(ipnet::IpNet::addr).min()
 }
 
+/// Whether netnode publishes ports of an endpoint, which the host then has a route to.
+fn is_routed(endpoint: &Endpoint) -> bool {
+    endpoint.local.egress_link.is_some() || !endpoint.local.published.is_empty()
+}
+
 /// A finding for each published port whose container on this host doesn't listen. Ranges are rarely used completely.
-pub(crate) async fn examine(endpoints: &Endpoints, services: &Services) -> Vec<Finding> {
+/// `of_docker` has the ports that Docker publishes itself.
+pub(crate) async fn examine(
+    endpoints: &Endpoints,
+    services: &Services,
+    of_docker: &[FoundContainer],
+) -> Vec<Finding> {
     let (services, sandboxes) = (services.all(), endpoints.sandboxes());
     let targets = |endpoint: &Endpoint| {
         let service = endpoint.local.backend.as_ref().and_then(|it| services.named(&it.service));
         let of_service = service.into_iter().flat_map(|(_, it)| &it.record.ports);
-        let all =
-            of_service.map(|port| Published::from(*port)).chain(endpoint.local.published.clone());
+        let named = of_docker.iter().filter(|it| it.name == endpoint.local.name.as_str());
+        let dockers = named.flat_map(|it| &it.ports).filter_map(|text| text.parse().ok());
+        let all = of_service
+            .map(|port| Published::from(*port))
+            .chain(dockers)
+            .chain(endpoint.local.published.clone());
         let all = all.filter(|it| !it.front.is_range() && it.front.protocol != Protocol::Sctp);
         all.map(|it| ((it.front.protocol, it.to), it.front.port)).collect::<BTreeMap<_, _>>()
     };
     let all = endpoints.list().into_iter();
     let all = all.filter(|it| it.state == State::Ready && it.local.netns != HOST);
-    let all: Vec<_> =
+    let mut all: Vec<_> =
         all.map(|it| (targets(&it), it)).filter(|(ports, _)| !ports.is_empty()).collect();
+    // A container has an endpoint on each of its networks.
+    let mut seen = BTreeSet::new();
+    all.sort_by_key(|(_, it)| !is_routed(it));
+    all.retain(|(ports, it)| seen.insert((it.local.netns.clone(), ports.clone())));
     let look = move || {
         let suspects =
             all.iter().flat_map(|(ports, endpoint)| suspects(&sandboxes, endpoint, ports));
@@ -138,7 +164,7 @@ fn suspects(
             of_sandbox(sandboxes, &endpoint.local.netns, protocol).ok()?,
             (address, target).into(),
         );
-        Some((protocol, published, to, check(&listeners, to).err()?))
+        Some((protocol, published, to, check(&listeners, to, protocol).err()?))
     });
     let missing: Vec<_> = missing.collect();
     // Compose files often publish optional ports, such as 443 without a certificate.
@@ -150,7 +176,7 @@ fn suspects(
         );
         let finding =
             Finding { is_fault: is_misbound || serves_nothing, ..fault(Cause::Port, what) };
-        ((protocol == Protocol::Tcp).then_some(to), finding)
+        ((protocol == Protocol::Tcp && is_routed(endpoint)).then_some(to), finding)
     };
     missing.into_iter().map(finding).collect()
 }
@@ -159,7 +185,9 @@ fn suspects(
 mod tests {
     fn check(listeners: &[&str], to: &str) -> Option<String> {
         let listeners = listeners.iter().map(|at| at.parse().unwrap()).collect();
-        super::check(&listeners, to.parse().unwrap()).err().map(|why| why.what)
+        super::check(&listeners, to.parse().unwrap(), super::Protocol::Tcp)
+            .err()
+            .map(|why| why.what)
     }
 
     #[test]

@@ -25,6 +25,8 @@ use crate::{
 
 /// How long the first endpoint on a bridge waits for the test.
 const FIRST_TEST: Duration = Duration::from_secs(1);
+/// How long a diagnosis waits for changes of the kernel to end.
+const SETTLING: Duration = Duration::from_secs(5);
 
 impl Endpoints {
     /// Tests when a bridge is new, and periodically, until the node stops. Unchanged rules are not tested again.
@@ -47,6 +49,9 @@ impl Endpoints {
         &self,
         freshness: Freshness,
     ) -> Result<Arc<Forwarding>, Stopped> {
+        if freshness == Freshness::Now {
+            let _ = timeout(SETTLING, self.watch().wait_for(|shown| shown.settled)).await;
+        }
         let _one_at_a_time = self.testing.lock().await;
         let before = self.shown.borrow().clone();
         if !before.settled {
@@ -74,7 +79,11 @@ impl Endpoints {
 
 /// Describes the firewall that blocks an endpoint's access to the outside.
 pub(super) fn describe_block(shown: &Shown, local: &Local) -> Option<String> {
-    let mut all = shown.forwarding.blocked.iter().filter(|it| it.traffic == Traffic::Egress);
+    let mut all = shown
+        .forwarding
+        .blocked
+        .iter()
+        .filter(|it| it.traffic == Traffic::Egress && !it.is_ipv6_only);
     let blocked =
         all.find(|it| local.networks().any(|on| bridge_name(on).as_ref() == Some(&it.link)))?;
     Some(format!(

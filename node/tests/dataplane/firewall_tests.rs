@@ -25,7 +25,7 @@ fn firewall_findings(daemon: &Daemon) -> Vec<Finding> {
 
 fn only_finding(daemon: &Daemon) -> Finding {
     let mut all = firewall_findings(daemon);
-    assert_eq!(all.len(), 1, "{all:?}");
+    assert_eq!(all.len(), 1, "{:?}", doctor(daemon).findings);
     all.remove(0)
 }
 
@@ -101,7 +101,8 @@ fn the_advice_for_both_kinds_of_iptables_satisfies_doctor() {
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     let sandbox = site.sandbox("w");
-    daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap();
+    // In the virtual machine, loading the kernel's modules takes longer than an attach waits.
+    daemon.until_ready(&daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap());
     for (tool, name) in [("iptables-nft", "iptables"), ("iptables-legacy", "iptables-legacy")] {
         let policy = || Command::new(tool).args(["-P", "FORWARD", "DROP"]).output();
         if !inside(host, policy).is_ok_and(|it| it.status.success()) {

@@ -46,6 +46,8 @@ fn count_arrivals(host: &Path) {
         "add table ip counts",
         "add chain ip counts wire { type filter hook prerouting priority -400; }",
         "add rule ip counts wire ip saddr != 192.0.2.1 return",
+        // The host's test packets for its own firewall were never on the wire.
+        "add rule ip counts wire udp sport >= 61440 return",
         "add rule ip counts wire ip protocol esp counter comment \"sealed\"",
         "add rule ip counts wire udp dport 4789-4790 meta ipsec missing counter comment \"clear\"",
     ];

@@ -122,6 +122,20 @@ fn names_backends_and_listeners_are_explained() {
     }
     expect(daemon, ("outside", "api:80"), "not-published", "8080:80");
 
+    // A server that listens for IPv4 only fails clients that prefer IPv6.
+    daemon.create("overlay", "dual", false);
+    let server = site.lab.namespace("server");
+    daemon.attach("dual", "server", &server);
+    attach(
+        daemon,
+        ("dual", "client6"),
+        &site.lab.namespace("client6"),
+        &daemon.state("resolv6.conf"),
+    );
+    let _v4 = inside(&server, || TcpListener::bind("0.0.0.0:90").unwrap());
+    let (code, out) = netdbctl(&site.lab, 0, daemon, &["why", "client6", "server:90"]);
+    assert!(code == 0 && out.contains("]:90 was refused"), "{out}");
+
     in_shell(site.host(0), "nft add rule inet netnode user tcp dport 80 reject");
     expect(daemon, ("client", "192.0.2.2:80"), "firewall", "a rule in the chain user");
     expect(daemon, ("outside", "api"), "firewall", "a rule in the chain user");
@@ -138,9 +152,12 @@ fn names_backends_and_listeners_are_explained() {
 fn firewalls_and_a_host_that_is_down_are_explained_from_any_host() {
     use_fast_detection();
     let test = "firewalls_and_a_host_that_is_down_are_explained_from_any_host";
-    let Some(Shop { mut site, .. }) = Shop::new(test, 2) else { return };
+    let Some(Shop { mut site, backend, .. }) = Shop::new(test, 2) else { return };
     until_known(&site.daemons, "web");
     assert_eq!(failure(&site.daemons[1], "client", "api:80"), None);
+    in_shell(&backend, &format!("{INPUT} && nft add rule inet f i tcp dport 80 reject"));
+    expect(&site.daemons[0], ("outside", "api"), "inside-container", "api-1 on host n1");
+    by_hand(&backend, "nft delete table inet f");
     in_shell(site.host(1), &format!("{INPUT} && nft add rule inet f i udp dport 4789 drop"));
     expect(
         &site.daemons[1],

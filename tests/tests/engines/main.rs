@@ -54,3 +54,4 @@ mod events;
 mod home_lab;
 mod kubernetes;
 mod names;
+mod why;

@@ -44,18 +44,21 @@ const OUTSIDE: &str = "set -e
 ip netns add outside && ip link set wire netns outside
 ip -n outside address add 192.0.2.9/24 dev wire && ip -n outside link set wire up
 ip route add default via 192.0.2.9";
-/// Attaches one container to an overlay with a published port, and one to a bridge.
+/// Attaches one container to an overlay with a published port, and one with files of its own to a bridge.
 const ATTACH: &str = "set -e
 netdbctl network create shop && netdbctl network create --driver bridge local
 ip netns add shop && ip netns add local
 netdbctl endpoint attach --network shop --name web-1 --netns /run/netns/shop --service web
 netdbctl endpoint attach --network local --name job --netns /run/netns/local
-netdbctl service create --network shop --publish 8080:80 web";
+netdbctl service create --network shop --publish 8080:80 web
+echo '192.0.2.9 router' >/run/hosts
+ip netns exec local unshare --pid --fork --mount sh -c 'mount --bind /run/hosts /etc/hosts; sleep 600' >/dev/null 2>&1 &";
 /// Succeeds if both containers reach the outside, and the published port and the cluster's port are open.
 const REACH: &str = "set -e
 for name in shop local; do ip netns exec $name curl --silent --show-error --max-time 2 192.0.2.9; done
 ip netns exec outside curl --silent --show-error --max-time 2 192.0.2.1:8080
 ip netns exec outside timeout 2 bash -c ': </dev/tcp/192.0.2.1/7940'
+netdbctl why job router:80
 netdbctl doctor";
 /// Succeeds if another port of the host is closed.
 const CLOSED: &str = "! ip netns exec outside curl --silent --max-time 1 192.0.2.1:9000";

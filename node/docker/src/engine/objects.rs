@@ -90,6 +90,20 @@ pub(crate) struct Listed {
     pub(crate) network_settings: NetworkSettings,
     #[serde(deserialize_with = "or_default")]
     pub(crate) mounts: Vec<Mount>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ports: Vec<ListedPort>,
+}
+
+/// A port that a container exposes. It is published if it has a public port.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ListedPort {
+    #[serde(rename = "IP")]
+    pub(crate) address: String,
+    pub(crate) public_port: u16,
+    pub(crate) private_port: u16,
+    #[serde(rename = "Type")]
+    pub(crate) protocol: String,
 }
 
 /// A volume or a path of the host in a container.
@@ -114,6 +128,10 @@ impl Listed {
 
     pub(crate) fn runs(&self) -> bool {
         matches!(self.state.as_str(), "running" | "paused")
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.state == "paused"
     }
 }
 

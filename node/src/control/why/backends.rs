@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use super::{
     cluster::{Cluster, Container},
     missing,
-    probe::millis,
+    probe::{Probed, from_host, millis},
     remote::{self, Question},
 };
 use crate::{
@@ -32,7 +32,7 @@ pub(super) type Listeners = Option<BTreeSet<SocketAddr>>;
 /// Why a backend gets no new connections.
 fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
     if cluster.is_down(container.node) {
-        return Some(format!("is on {}, which is down", cluster.host(container.node)));
+        return Some(format!("is on {} (down)", cluster.host(container.node)));
     }
     let backend = container.endpoint.backend.as_ref()?;
     match (backend.health.as_str(), backend.state.as_str(), backend.weight) {
@@ -106,7 +106,10 @@ pub(super) fn broken(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
         }
         _ => None,
     };
-    all.iter().filter_map(step).collect()
+    // Containers keep working while netnode is stopped on their host.
+    let answers =
+        |it: &&&Container| cluster.member(it.node).is_some_and(|it| it.state == MemberState::Alive);
+    all.iter().filter(answers).filter_map(step).collect()
 }
 
 /// Tests the tunnels to the hosts of these containers. `encrypted`: those with IPsec.
@@ -202,6 +205,25 @@ pub(super) async fn own_listeners(
         .ok()?;
     // A part of the list would make a port look closed.
     (all.len() <= MAX_LISTENERS).then_some(all)
+}
+
+/// Has a container's host connect to the address that its published ports lead to; `None` if there is none.
+pub(super) async fn probe_from_its_host(
+    control: &Control,
+    container: &Container,
+    port: u16,
+) -> Option<Probed> {
+    let endpoint = container.endpoint.id.clone();
+    if container.node == control.db.id() {
+        return probe_own(control, &endpoint, port).await;
+    }
+    remote::ask(&control.db, container.node, Question::Backend { endpoint, port }).await.ok()?
+}
+
+pub(super) async fn probe_own(control: &Control, endpoint: &str, port: u16) -> Option<Probed> {
+    let local = control.endpoints.get(endpoint.parse().ok()?)?.local;
+    let address = local.egress_link?.addresses.iter().map(ipnet::IpNet::addr).min()?;
+    Some(from_host((address, port).into(), Protocol::Tcp).await)
 }
 
 /// The step for a container that doesn't listen.

@@ -75,6 +75,14 @@ impl Cluster {
         self.containers.iter().filter(|it| it.endpoint.network == network).filter(serves).collect()
     }
 
+    /// Names a container, with its host if another host has one of that name.
+    pub(super) fn label(&self, container: &Container) -> String {
+        let name = &container.endpoint.name;
+        let has_twin =
+            self.containers.iter().any(|it| it.endpoint.name == *name && it.node != container.node);
+        if has_twin { self.describe(container) } else { name.clone() }
+    }
+
     /// Names a container with its host.
     pub(super) fn describe(&self, container: &Container) -> String {
         format!("{} on {}", container.endpoint.name, self.host(container.node))

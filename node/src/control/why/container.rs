@@ -1,14 +1,18 @@
 //! The checks for a connection from a container of this host.
 
-use std::{fs, net::IpAddr};
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+};
 
 use futures_util::future::join_all;
 use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
 use netnode_plan::{
-    host::{bridge::bridge_name, firewall::testing::Outcome, planner::Local},
-    records::{NetworkId, Protocol, ServiceRecord},
+    host::{firewall::testing::Outcome, planner::Local},
+    records::{LinkName, NetworkId, Protocol, ServiceRecord},
 };
+use tokio::task::spawn_blocking;
 
 use super::{
     backends,
@@ -18,7 +22,7 @@ use super::{
     probe::{self, Probed},
     source::Source,
 };
-use crate::{control::Control, doctor::listeners, members::in_short};
+use crate::{control::Control, doctor::listeners, kernel::peer_at, members::in_short};
 
 /// The port that stands for a ping in a test of the firewall.
 const ANY_PORT: u16 = 443;
@@ -48,7 +52,9 @@ pub(super) async fn check(
             Err(step) => return Ok([checks.steps, vec![step]].concat()),
         },
     };
-    let Some(&address) = addresses.first() else { return Ok(checks.steps) };
+    let Some((address, other_version)) = checks.choose(&addresses).await else {
+        return Ok(checks.steps);
+    };
     let mut services = cluster.services.iter().filter(|it| source.is_on(it.network));
     let shared = cluster.containers.iter().filter(|it| source.shares_network(it));
     let mut containers: Vec<&Container> =
@@ -76,10 +82,34 @@ pub(super) async fn check(
     } else {
         checks.elsewhere(address, origin).await;
     }
+    checks.steps.extend(other_version);
     Ok(checks.steps)
 }
 
 impl Checks<'_> {
+    /// The address to check: that of IPv4, unless only IPv6 works. If a container or service works with one IP version only,
+    /// there is a warning as well.
+    async fn choose(&self, addresses: &[IpAddr]) -> Option<(IpAddr, Option<Step>)> {
+        let first = *addresses.first()?;
+        let is_inside = |at: &IpAddr| {
+            self.source.locals.iter().any(|it| it.addresses.iter().any(|net| net.contains(at)))
+        };
+        let v6 = addresses.iter().copied().find(|at| at.is_ipv6() && is_inside(at));
+        let Some(v6) = v6.filter(|_| first.is_ipv4() && self.to.port.is_some()) else {
+            return Some((first, None));
+        };
+        let (by_v4, by_v6) = tokio::join!(self.probe(first), self.probe(v6));
+        let (works, fails, probed) = match (by_v4.is_failure(), by_v6.is_failure()) {
+            (false, true) => (first, v6, by_v6),
+            (true, false) => (v6, first, by_v4),
+            _ => return Some((first, None)),
+        };
+        let warning = Step::warn("connect", self.connection(fails, &probed).detail).with_advice(
+            "Clients that try only that IP version fail. Make the server listen on both.",
+        );
+        Some((works, Some(warning)))
+    }
+
     async fn service(
         &mut self,
         service: &ServiceRecord,
@@ -131,8 +161,10 @@ impl Checks<'_> {
             (in_short(all.iter().map(|it| self.cluster.describe(it))), first.network());
         self.steps.push(Step::ok(
             "name",
-            format!("{} is {names}, network {network}, {address}{origin}", self.to.host),
+            format!("{} is container {names}, network {network}, {address}{origin}", self.to.host),
         ));
+        let paused = all.iter().map(|it| missing::paused(self.control, self.cluster, it));
+        self.steps.extend(join_all(paused.collect::<Vec<_>>()).await.into_iter().flatten());
         self.containers(all, address, first.endpoint.network.parse().unwrap_or_default()).await
     }
 
@@ -165,12 +197,12 @@ impl Checks<'_> {
         let has_path = self.has_no_failure();
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
         for (container, (at, probed, listeners)) in all.iter().zip(&visits) {
-            let name = &container.endpoint.name;
+            let name = &cluster.label(container);
             let checked = self
                 .to
                 .port
                 .zip(listeners.as_ref())
-                .map(|(port, it)| listeners::check(it, (*at, port).into()));
+                .map(|(port, it)| listeners::check(it, (*at, port).into(), protocol));
             match (checked, probed) {
                 (Some(Ok(())), _) | (_, Probed::Answered(_)) => listening.push(name.clone()),
                 (Some(Err(why)), _) => {
@@ -182,14 +214,7 @@ impl Checks<'_> {
                     .extend(self.to.port.map(|_| backends::unknown_listeners(cluster, container))),
             }
             if probed.is_failure() && has_path {
-                let is_v6_only = listeners
-                    .iter()
-                    .flatten()
-                    .all(|it| it.is_ipv6() || Some(it.port()) != self.to.port);
-                failures.push(
-                    self.unexplained(container, (*at, probed), listeners.is_some() && is_v6_only)
-                        .await,
-                );
+                failures.push(self.unexplained(container, (*at, probed), listeners).await);
             }
         }
         self.steps
@@ -212,7 +237,7 @@ impl Checks<'_> {
         &self,
         container: &Container,
         (at, probed): (IpAddr, &Probed),
-        listens_on_v6: bool,
+        listeners: &backends::Listeners,
     ) -> Step {
         let (name, source) = (&container.endpoint.name, &self.source.name);
         let detail = format!(
@@ -230,13 +255,20 @@ impl Checks<'_> {
             .iter()
             .find(|it| it.network.to_string() == container.endpoint.network);
         let bridged = shared.filter(|local| is_filtered && self.is_bridge(local.network));
-        if let Some(step) = self
-            .trace(bridged.map(|it| (it.network, &it.addresses[..])), at)
-            .await
-            .filter(Step::is_failure)
+        if bridged.is_some()
+            && let Some((step, _)) = self.trace(at).await
+            && step.is_failure()
         {
             return step;
         }
+        let Some(listeners) = listeners else {
+            let advice = format!(
+                "Check that {name} listens on that port at 0.0.0.0, and the firewall rules inside it."
+            );
+            return Step::fail("connect", "connection", detail).with_advice(advice);
+        };
+        let listens_on_v6 =
+            listeners.iter().all(|it| it.is_ipv6() || Some(it.port()) != self.to.port);
         let advice = if *probed == Probed::Refused && listens_on_v6 && at.is_ipv4() {
             format!(
                 "{name} may listen for IPv6 only: make it listen on 0.0.0.0. Otherwise check the firewall rules inside {name} and {source}."
@@ -286,8 +318,12 @@ impl Checks<'_> {
             (_, Some(network)) => {
                 let subnet = format!("the subnet of network {}", network.name);
                 let detail = format!("{host} is{is} in {subnet}, where no container has it");
-                let advice = "Use a name, because addresses change. If a machine outside has this address, \
-                              create the network with another `--subnet`.";
+                let advice = if origin.is_empty() {
+                    "Use a name, because addresses change. If a machine outside has this address, create the network with \
+                     another `--subnet`."
+                } else {
+                    "Remove that entry from `extra_hosts` or `--add-host`: addresses change, and names resolve without it."
+                };
                 Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
             }
             (Some(other), None) => Some(name::no_common_network(
@@ -307,23 +343,40 @@ impl Checks<'_> {
         if probed == Probed::NoRoute {
             return self.steps.push(self.no_route(address));
         }
-        if !matches!(probed, Probed::Answered(_)) {
-            let mut gateways = source
-                .locals
-                .iter()
-                .filter_map(|it| it.egress_link.as_ref())
-                .map(|it| (it.network, &it.addresses[..]));
-            let mut bridges =
-                source.locals.iter().filter(|it| it.default_route && self.is_bridge(it.network));
-            let exit =
-                bridges.next().map(|it| (it.network, &it.addresses[..])).or(gateways.next_back());
-            self.steps.extend(self.trace(exit, address).await);
-        }
+        let traced =
+            if matches!(probed, Probed::Answered(_)) { None } else { self.trace(address).await };
+        let (firewall, outcome) = traced.unzip();
+        self.steps.extend(firewall);
         let mut step = self.connection(address, &probed);
         if probed.is_failure() && self.has_no_failure() {
-            step = step.with_advice("The destination is down or doesn't listen there, or a firewall beyond this host blocks it.");
+            step = step.with_advice(self.advice_beyond_firewall(address, outcome).await);
         }
         self.steps.push(step);
+    }
+
+    /// What to do about a connection that fails although this host's firewall doesn't drop it.
+    async fn advice_beyond_firewall(&self, address: IpAddr, outcome: Option<Outcome>) -> String {
+        let host = self.cluster.host(self.cluster.own);
+        match (outcome, self.to.port) {
+            (Some(Outcome::Delivered), _) => {
+                format!(
+                    "That is an address of {host}. Check that a program listens there, and not only on 127.0.0.1."
+                )
+            }
+            (Some(Outcome::Forwarded), Some(port))
+                if matches!(
+                    probe::from_host((address, port).into(), self.to.protocol).await,
+                    Probed::Answered(_)
+                ) =>
+            {
+                format!(
+                    "The connection works from {host} itself, so NAT or routing for containers is broken there. If a script has flushed Docker's rules, restart Docker."
+                )
+            }
+            _ => format!(
+                "The destination is down or doesn't listen there, or its firewall blocks it. Check `ip route get {address}` on {host} too."
+            ),
+        }
     }
 
     /// Explains why the container has no route to an outside address.
@@ -343,32 +396,39 @@ impl Checks<'_> {
         Step::fail("path", cause, detail).with_advice(advice)
     }
 
-    /// Sends a test packet from one of the container's addresses on a bridge.
-    async fn trace(&self, from: Option<(NetworkId, &[ipnet::IpNet])>, to: IpAddr) -> Option<Step> {
-        let (network, addresses) = from?;
-        let client =
-            addresses.iter().map(ipnet::IpNet::addr).find(|it| it.is_ipv4() == to.is_ipv4())?;
-        let (port, protocol, host) = (
-            self.to.port.unwrap_or(ANY_PORT),
-            self.to.protocol,
-            self.cluster.host(self.cluster.own),
-        );
+    /// The bridge of this host by which the container's packets for an address arrive, and their source. It may be Docker's.
+    async fn exit(&self, to: SocketAddr) -> Option<(LinkName, IpAddr)> {
+        let client = probe::source_address(&self.source.namespace, to).await?;
+        let mut unrouted = self.source.locals.iter().filter(|it| !self.is_bridge(it.network));
+        if unrouted.any(|it| it.addresses.iter().any(|net| net.addr() == client)) {
+            return None;
+        }
+        Some((spawn_blocking(move || peer_at(client)).await.ok()??.link, client))
+    }
+
+    /// Sends a test packet through this host, as if the container had sent it.
+    async fn trace(&self, to: IpAddr) -> Option<(Step, Outcome)> {
+        let (port, protocol) = (self.to.port.unwrap_or(ANY_PORT), self.to.protocol);
+        let (link, client) = self.exit((to, port).into()).await?;
+        let host = self.cluster.host(self.cluster.own);
         let subject = format!("packets from {} to {}", self.source.name, self.to.describe(to));
-        match firewall::trace(bridge_name(network)?, client, (to, port).into(), protocol).await {
+        let outcome = firewall::trace(link.clone(), client, (to, port).into(), protocol).await;
+        let step = match &outcome {
             Outcome::Dropped(dropper) => {
-                Some(firewall::blocked(&dropper, &host, &subject, (port, protocol)))
+                firewall::blocked(dropper, (&host, &link), &subject, (port, protocol))
             }
-            Outcome::Unrouted => Some(
+            Outcome::Unrouted => {
                 Step::fail("path", "no-route", format!("{host} doesn't route {subject}"))
                     .with_advice(format!(
                         "Check `ip route get {to}` and `sysctl net.ipv4.ip_forward` there."
-                    )),
-            ),
-            Outcome::Delivered | Outcome::Forwarded => {
-                Some(Step::ok("firewall", format!("{host} allows {subject}")))
+                    ))
             }
-            Outcome::Unknown => None,
-        }
+            Outcome::Delivered | Outcome::Forwarded => {
+                Step::ok("firewall", format!("{host} allows {subject}"))
+            }
+            Outcome::Unknown => return None,
+        };
+        Some((step, outcome))
     }
 
     fn connection(&self, address: IpAddr, probed: &Probed) -> Step {

@@ -8,6 +8,9 @@ use std::{
 
 use netnode_plan::records::Protocol;
 
+/// The most bytes between two dots of a name (RFC 1035, section 2.3.4).
+const MAX_LABEL: usize = 63;
+
 /// A destination as the user wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Destination {
@@ -45,7 +48,9 @@ impl FromStr for Destination {
         let (host, port) = match rest.rsplit_once(':') {
             _ if is_address(rest) => (rest, None),
             Some((host, port)) => (host, Some(port)),
-            None if rest.bytes().all(|byte| byte.is_ascii_digit()) && rest.len() <= 5 => {
+            None if rest.bytes().all(|byte| byte.is_ascii_digit())
+                && (1..=5).contains(&rest.len()) =>
+            {
                 ("", Some(rest))
             }
             None => (rest, None),
@@ -57,6 +62,12 @@ impl FromStr for Destination {
             host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
         if !is_name && !is_address(host) {
             return Err(invalid("a name has letters, digits, '.', '_' and '-'"));
+        }
+        let mut labels = host.strip_suffix('.').unwrap_or(host).split('.');
+        if (port.is_none() || !host.is_empty())
+            && labels.any(|it| it.is_empty() || it.len() > MAX_LABEL)
+        {
+            return Err(invalid("each part of a name has 1 to 63 characters"));
         }
         Ok(Self { host: unbracketed(host).to_ascii_lowercase(), port: port.transpose()?, protocol })
     }
@@ -93,7 +104,9 @@ mod tests {
             let parsed: Destination = text.parse().unwrap();
             assert_eq!((parsed.to_string(), read.parse()), (read.to_owned(), Ok(parsed)));
         }
-        for text in ["", "db:", "db:0", "db:65536", "http://db", "db:80/sctp", "a b", "[db]:80"] {
+        for text in
+            ["", "db:", "db..x:80", "db:0", "db:65536", "http://db", "db:80/sctp", "a b", "[db]:80"]
+        {
             assert!(text.parse::<Destination>().is_err(), "{text}");
         }
     }

@@ -8,6 +8,7 @@ use netnode_plan::{
         Hook,
         testing::{Dropper, Outcome, PacketKind, TestPacket, Tool, Traffic, Transport},
     },
+    host::links::BRIDGE_PREFIX,
     records::{LinkName, Protocol},
 };
 use tokio::task::spawn_blocking;
@@ -30,10 +31,10 @@ pub(super) async fn trace(
     traced.ok().and_then(Result::ok).unwrap_or(Outcome::Unknown)
 }
 
-/// The step for a firewall of `host` that drops packets to a port. `subject` names the packets.
+/// The step for a firewall of `host` that drops packets to a port. `subject` names the packets, and `link` is where they arrive.
 pub(super) fn blocked(
     dropper: &Dropper,
-    host: &str,
+    (host, link): (&str, &LinkName),
     subject: &str,
     (port, protocol): (u16, Protocol),
 ) -> Step {
@@ -42,14 +43,15 @@ pub(super) fn blocked(
         "firewall",
         format!("{} on {host} blocks {subject}", dropper.name()),
     );
+    let link = if link.as_str().starts_with(BRIDGE_PREFIX) { "nn-+" } else { link.as_str() };
     step.with_advice(match (&dropper.tool, &dropper.hook) {
         (Tool::User { .. }, _) => "Change that rule if the connection should be allowed.".to_owned(),
         (Tool::Netnode { .. }, _) => "Networks are isolated from each other. Attach both containers to one network, or use a published port.".to_owned(),
-        (Tool::Ufw, Hook::Input) => format!("Run `ufw allow in on nn-+ to any port {port} proto {protocol}` on {host}."),
+        (Tool::Ufw, Hook::Input) => format!("Run `ufw allow in on {link} to any port {port} proto {protocol}` on {host}."),
         (Tool::Firewalld { zone }, Hook::Input) => {
             format!("Add port {port}/{protocol} to firewalld's zone {} on {host}.", zone.as_deref().unwrap_or("of the bridge"))
         }
-        (_, Hook::Input) => format!("Allow port {port}/{protocol} from the containers' bridge on {host}."),
+        (_, Hook::Input) => format!("Allow port {port}/{protocol} from the link {link} on {host}."),
         _ => format!("Run `netdbctl doctor` on {host}. If it names no missing rule, a rule blocks this connection in particular."),
     })
 }
@@ -57,6 +59,7 @@ pub(super) fn blocked(
 /// The name of the firewall that blocks connections from the routing mesh to containers of this host.
 pub(super) async fn own_published_block(control: &Control) -> Option<String> {
     let tested = control.endpoints.test_forwarding(Freshness::Recent).await.ok()?;
-    let mut all = tested.blocked.iter().filter(|it| it.traffic == Traffic::Published);
+    let mut all =
+        tested.blocked.iter().filter(|it| it.traffic == Traffic::Published && !it.is_ipv6_only);
     all.next().map(|it| it.dropper.name())
 }

@@ -42,45 +42,74 @@ pub(super) async fn host_down(
     .with_advice("Start that host. If it is running, run `netdbctl doctor` there.")
 }
 
-/// The step for a container that Docker has under this name, on any host.
-pub(super) async fn in_docker(
+/// The container that Docker has under this name on any host, preferably a running one.
+pub(super) async fn find_in_docker(
     control: &Control,
     cluster: &Cluster,
-    check: &str,
     name: &str,
-) -> Option<Step> {
-    let ask = async |node: NodeId| {
-        let answer = remote::ask(&control.db, node, Question::Container(name.to_owned())).await;
-        (node, answer.unwrap_or_default())
-    };
-    let others = join_all(cluster.others().take(MAX_ASKED).map(ask).collect::<Vec<_>>());
-    let (own, others) = tokio::join!(own_container(control, name), others);
-    let all =
-        [(cluster.own, own)].into_iter().chain(others).filter_map(|(node, it)| Some((node, it?)));
-    let (node, FoundContainer { name, is_running, networks }) =
-        all.min_by_key(|(_, it)| !it.is_running)?;
-    let subject = format!("the Docker container {name} on {}", cluster.host(node));
-    if !is_running {
-        let advice = "Start it. `docker ps --all` there shows why it ended.";
-        return Some(
-            Step::fail(check, "not-running", format!("{subject} is not running"))
-                .with_advice(advice),
-        );
+) -> Option<(NodeId, FoundContainer)> {
+    let hosts = [cluster.own].into_iter().chain(cluster.others().take(MAX_ASKED));
+    let ask = async |node| Some((node, docker_container(control, node, name).await?));
+    let all = join_all(hosts.map(ask).collect::<Vec<_>>()).await;
+    all.into_iter().flatten().min_by_key(|(_, it)| !it.is_running)
+}
+
+pub(super) async fn docker_container(
+    control: &Control,
+    node: NodeId,
+    name: &str,
+) -> Option<FoundContainer> {
+    if node == control.db.id() {
+        return own_container(control, name).await;
     }
-    let (cause, place) = match networks.first().map(String::as_str) {
-        Some("bridge") if networks.len() == 1 => {
-            ("default-bridge", "is on Docker's default bridge only".to_owned())
-        }
-        Some(mode) if mode == "host" || mode == "none" || mode.starts_with("container:") => {
-            ("no-common-network", format!("has the network mode {mode}"))
+    remote::ask(&control.db, node, Question::Container(name.to_owned())).await.ok()?
+}
+
+/// The step for a container of Docker that has no endpoint.
+pub(super) fn in_docker(
+    cluster: &Cluster,
+    check: &str,
+    (node, found): &(NodeId, FoundContainer),
+) -> Step {
+    let subject = format!("the Docker container {} on {}", found.name, cluster.host(*node));
+    let fail = |cause, what: &str| Step::fail(check, cause, format!("{subject} {what}"));
+    if !found.is_running {
+        return fail("not-running", "is not running")
+            .with_advice("`docker logs` there shows why it ended.");
+    }
+    if let Some(owner) = &found.shares_network_of {
+        return fail("no-common-network", &format!("uses the network of container {owner}"))
+            .with_advice(format!("Use the name {owner}."));
+    }
+    let step = match found.networks.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+        [] => fail("no-common-network", "is on no network"),
+        ["bridge"] => fail("default-bridge", "is on Docker's default bridge only"),
+        [mode @ ("host" | "none")] => {
+            fail("no-common-network", &format!("has the network mode {mode}"))
         }
         _ => {
-            let networks = in_short(networks.into_iter());
-            ("no-common-network", format!("is on Docker's own network {networks} only"))
+            let networks = in_short(found.networks.iter().cloned());
+            fail("no-common-network", &format!("is on Docker's own network {networks} only"))
         }
     };
-    let advice = "Put both containers on a network with the driver netnode: `--network NAME`, or `networks:` in Compose.";
-    Some(Step::fail(check, cause, format!("{subject} {place}")).with_advice(advice))
+    step.with_advice("Put both containers on a network with the driver netnode: `--network NAME`, or `networks:` in Compose.")
+}
+
+/// The step for a paused container. Its kernel still accepts connections.
+pub(super) async fn paused(
+    control: &Control,
+    cluster: &Cluster,
+    container: &Container,
+) -> Option<Step> {
+    if !container.endpoint.handed_over {
+        return None;
+    }
+    docker_container(control, container.node, &container.endpoint.name)
+        .await
+        .filter(|it| it.is_paused)?;
+    let step =
+        Step::fail("backends", "not-running", format!("{} is paused", cluster.describe(container)));
+    Some(step.with_advice("Run `docker unpause` there."))
 }
 
 pub(super) async fn own_container(control: &Control, name: &str) -> Option<FoundContainer> {

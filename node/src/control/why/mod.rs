@@ -15,6 +15,7 @@
 //! | `backends` | the containers behind a destination, the paths to their hosts, and their listeners |
 //! | `firewall` | single test packets through this host's firewalls |
 //! | `container` | the checks for a connection from a container |
+//! | `publications` | the published port that a destination stands for |
 //! | `outside` | the checks for a published port |
 
 mod backends;
@@ -26,6 +27,7 @@ mod missing;
 mod name;
 mod outside;
 mod probe;
+mod publications;
 mod remote;
 mod source;
 
@@ -100,6 +102,9 @@ fn answer(
             },
             Question::Listeners { endpoint, protocol } => {
                 json!(backends::own_listeners(&control, &endpoint, protocol).await)
+            }
+            Question::Backend { endpoint, port } => {
+                json!(backends::probe_own(&control, &endpoint, port).await)
             }
             Question::Container(name) => json!(missing::own_container(&control, &name).await),
             Question::Forwarding => json!(firewall::own_published_block(&control).await),

@@ -87,11 +87,8 @@ impl Files {
     /// `written` is the file that netnode has written for the container. Blocks.
     fn read(namespace: &Namespace, netns: &str, written: Option<String>) -> Self {
         if let Some(root) = ProcessRoot::find(namespace, true) {
-            let [hosts, resolv_conf] =
-                ["/etc/hosts", "/etc/resolv.conf"].map(|path| root.read(path));
-            if let Some(resolv_conf) = resolv_conf {
-                return Self { hosts: hosts.unwrap_or_default(), resolv_conf };
-            }
+            let read = |path| root.read(path).unwrap_or_default();
+            return Self { hosts: read("/etc/hosts"), resolv_conf: read("/etc/resolv.conf") };
         }
         // `ip netns exec` replaces the host's files with those of this folder.
         let folder = Path::new("/etc/netns").join(Path::new(netns).file_name().unwrap_or_default());
@@ -131,12 +128,10 @@ async fn look_up(
     let of_name = async |name: &str| {
         let of_kind = |server, kind| probe::look_up(&source.namespace, server, name, kind);
         for server in servers {
-            let Ok(first) = of_kind(*server, "A").await else { continue };
+            let (v4, v6) = tokio::join!(of_kind(*server, "A"), of_kind(*server, "AAAA"));
+            let Ok(first) = v4 else { continue };
             let mut addresses = first.addresses();
-            if addresses.is_empty() && first.status == "NOERROR" {
-                addresses
-                    .extend(of_kind(*server, "AAAA").await.iter().flat_map(Answered::addresses));
-            }
+            addresses.extend(v6.iter().flat_map(Answered::addresses));
             return match first.status.as_str() {
                 _ if !addresses.is_empty() => Lookup::Found(addresses),
                 "NOERROR" | "NXDOMAIN" => Lookup::Unknown,
@@ -233,7 +228,11 @@ async fn explain_outside(
                 .with_advice(format!("{ADVICE}."))
         }
         _ => Step::fail("name", "unknown-name", format!("{asked} has no address for {name}"))
-            .with_advice("Check the spelling."),
+            .with_advice(if name == "host.docker.internal" {
+                "On Linux, that name needs `extra_hosts: [host.docker.internal:host-gateway]` in Compose, or `--add-host`."
+            } else {
+                "Check the spelling."
+            }),
     }
 }
 
@@ -285,8 +284,8 @@ pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> S
 
 /// Explains a name without a dot that nothing on our networks has.
 async fn unknown(control: &Control, cluster: &Cluster, source: &Source, name: &str) -> Step {
-    if let Some(step) = missing::in_docker(control, cluster, "name", name).await {
-        return step;
+    if let Some(found) = missing::find_in_docker(control, cluster, name).await {
+        return missing::in_docker(cluster, "name", &found);
     }
     let containers = cluster.containers.iter().filter(|it| source.shares_network(it));
     let services = cluster.services.iter().filter(|it| source.is_on(it.network));
@@ -298,16 +297,20 @@ async fn unknown(control: &Control, cluster: &Cluster, source: &Source, name: &s
     );
     let down = cluster.members.iter().map(|it| it.member.id).filter(|node| cluster.is_down(*node));
     let down: Vec<String> = down.map(|node| cluster.host(node)).collect();
-    step.with_advice(match (cluster.find_host(name), missing::most_similar(name, known)) {
-        (Some(_), _) => format!("{name} is a host. Use its address, or the name of a container."),
-        (None, Some(similar)) => format!("Did you mean {similar}?"),
-        (None, None) if !down.is_empty() => {
-            format!("It may be on {}, which is down.", in_short(down.into_iter()))
-        }
-        (None, None) => {
-            "`netdbctl endpoint ls --all` and `netdbctl service ls` list the names.".to_owned()
-        }
-    })
+    if cluster.find_host(name).is_some() {
+        return step.with_advice(format!(
+            "{name} is a host. Use its address, or the name of a container."
+        ));
+    }
+    let similar = missing::most_similar(name, known).map(|it| format!("Did you mean {it}?"));
+    let down = (!down.is_empty())
+        .then(|| format!("It may be on {}, which is down.", in_short(down.into_iter())));
+    let hints: Vec<String> = down.into_iter().chain(similar).collect();
+    if hints.is_empty() {
+        step.with_advice("`netdbctl endpoint ls --all` and `netdbctl service ls` list the names.")
+    } else {
+        step.with_advice(hints.join(" "))
+    }
 }
 
 #[cfg(test)]

@@ -2,8 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::Arc,
+    net::{IpAddr, Ipv4Addr},
 };
 
 use futures_util::future::join_all;
@@ -15,37 +14,25 @@ use netnode_plan::{
             Bind,
             testing::{Outcome, Peer},
         },
-        links::HOST,
         publish::Published,
     },
-    records::{Protocol, PublishMode, PublishedPort},
+    records::Protocol,
 };
 use tokio::task::spawn_blocking;
 
 use super::{
     Progress, backends,
-    cluster::{Cluster, Container, is_service_called, service_names},
+    cluster::{Cluster, Container, is_service_called},
     destination::Destination,
     firewall, missing,
-    probe::{Probed, probe},
+    probe::{Probed, from_host},
+    publications::{self, Publication},
     remote::{self, Question},
 };
-use crate::{
-    control::Control,
-    doctor::listeners,
-    kernel::{Namespace, outside_peers},
-    members::in_short,
-};
+use crate::{control::Control, doctor::listeners, kernel::outside_peers};
 
-/// A published port, and where it leads.
-struct Publication<'a> {
-    /// As in "service web".
-    owner: String,
-    port: Published,
-    /// Set for a port of the routing mesh, which every host has. Other ports are on the host of their container.
-    mesh: Option<PublishedPort>,
-    backends: Vec<&'a Container>,
-}
+/// Ends the warning about a firewall that lets only certain addresses in.
+const BLOCKS_SOME: &str = "blocks some clients";
 
 pub(super) async fn check(
     control: &Control,
@@ -69,98 +56,61 @@ pub(super) async fn check(
     }
     // Any other address is taken for one of this host, such as that of its router.
     let is_here = host.is_some() || to.host.is_empty() || to.address().is_some();
-    if !is_named && !is_here {
-        return Ok(Progress::Done(vec![unknown(control, cluster, &to.host).await]));
+    let name = (is_named || !is_here).then_some(&to.host);
+    let mut all = publications::of_netnode(cluster, name);
+    all.retain(|it| name.is_some() || it.node.is_none_or(|node| node == cluster.own));
+    all.sort_by_key(|it| it.node.map(|node| (cluster.is_down(node), node != cluster.own)));
+    if !all.iter().any(|it| it.has_port_of(to)) {
+        match dockers(control, cluster, name).await {
+            Err(step) if !is_named => return Ok(Progress::Done(vec![step])),
+            of_docker => all.extend(of_docker.unwrap_or_default()),
+        }
     }
-    let mut all = publications(cluster, is_named.then_some(&to.host));
-    all.retain(|it| is_named || it.host().is_none_or(|node| node == cluster.own));
-    all.sort_by_key(|it| it.host().map(|node| (cluster.is_down(node), node != cluster.own)));
-    let has = |it: &&Publication<'_>| {
-        to.port.is_none_or(|port| {
-            it.port.front.protocol == to.protocol && it.port.front.offset(port).is_some()
-        })
+    let Some(found) = all.iter().find(|it| it.has_port_of(to)) else {
+        return Ok(Progress::Done(vec![publications::unpublished(
+            cluster,
+            to,
+            name.is_some(),
+            &all,
+        )]));
     };
-    let Some(found) = all.iter().find(has) else {
-        return Ok(Progress::Done(vec![unpublished(cluster, to, is_named, &all)]));
-    };
-    if let Some(node) = found.host().filter(|node| *node != cluster.own) {
+    if let Some(node) = found.node.filter(|node| *node != cluster.own) {
         return Ok(forward(node, to.clone()));
     }
+    let assumed = (host.is_none() && to.address().is_some()).then(|| {
+        let own = cluster.host(cluster.own);
+        Step::warn(
+            "name",
+            format!("no member advertises {}; assuming that it leads to {own}", to.host),
+        )
+    });
     let number = to.port.unwrap_or(found.port.front.port);
     let port = found.port.single(number).unwrap_or_else(|| found.port.clone());
-    Ok(Progress::Done(examine(control, cluster, found, &port).await?))
+    let steps = examine(control, cluster, found, &port).await?;
+    Ok(Progress::Done(assumed.into_iter().chain(steps).collect()))
 }
 
-impl Publication<'_> {
-    fn host(&self) -> Option<NodeId> {
-        self.backends.first().filter(|_| self.mesh.is_none()).map(|it| it.node)
-    }
-}
-
-/// The ports of the services and containers with a name, or of all.
-fn publications<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec<Publication<'a>> {
-    let named =
-        || cluster.containers.iter().filter(|it| name.is_none_or(|name| it.is_called(name)));
-    let mut all = Vec::new();
-    for service in &cluster.services {
-        let is_meant = name.is_none_or(|name| is_service_called(service, name))
-            || named().any(|it| it.service() == Some(service.name.as_str()));
-        for port in service.ports.iter().filter(|it| is_meant && it.mode == PublishMode::Ingress) {
-            let (owner, backends) =
-                (format!("service {}", service.name), cluster.backends(service));
-            all.push(Publication { owner, port: (*port).into(), mesh: Some(*port), backends });
-        }
-    }
-    for container in named() {
-        for port in container.endpoint.published.iter().filter_map(|text| text.parse().ok()) {
-            let owner = format!("container {}", container.endpoint.name);
-            all.push(Publication { owner, port, mesh: None, backends: vec![container] });
-        }
-    }
-    all.retain(|it| it.port.front.protocol != Protocol::Sctp);
-    all
-}
-
-async fn unknown(control: &Control, cluster: &Cluster, name: &str) -> Step {
-    if let Some(step) = missing::in_docker(control, cluster, "name", name).await {
-        return step;
-    }
-    let known = cluster
-        .containers
-        .iter()
-        .flat_map(Container::names)
-        .chain(cluster.services.iter().flat_map(service_names));
-    let advice = missing::most_similar(name, known)
-        .map_or("`netdbctl service ls` lists the services.".to_owned(), |it| {
-            format!("Did you mean {it}?")
-        });
-    Step::fail("name", "unknown-name", format!("no service, container or host is called {name}"))
-        .with_advice(advice)
-}
-
-fn unpublished(
-    cluster: &Cluster,
-    to: &Destination,
-    is_named: bool,
-    all: &[Publication<'_>],
-) -> Step {
-    let subject = if is_named {
-        to.host.clone()
-    } else {
-        format!("netnode on {}", cluster.host(cluster.own))
+/// The ports that Docker publishes for the container with this name, or for all of this host. The error is the step for a name
+/// that has none.
+async fn dockers<'a>(
+    control: &Control,
+    cluster: &'a Cluster,
+    name: Option<&String>,
+) -> Result<Vec<Publication<'a>>, Step> {
+    let Some(name) = name else {
+        let all = control.docker_publishers().await;
+        return Ok(all
+            .iter()
+            .flat_map(|it| publications::of_docker(cluster, cluster.own, it))
+            .collect());
     };
-    let port = to.port.map_or("any port".to_owned(), |port| format!("port {port}/{}", to.protocol));
-    let others: BTreeSet<String> = all.iter().map(|it| it.port.to_string()).collect();
-    let advice = if others.is_empty() {
-        "Publish it with `ports:` in Compose, or with `--publish`.".to_owned()
-    } else {
-        format!(
-            "It publishes {}. Clients outside use the first number of a pair.",
-            in_short(others.into_iter())
-        )
-    };
-    Step::fail("port", "not-published", format!("{subject} doesn't publish {port}"))
-        .with_advice(advice)
+    match missing::find_in_docker(control, cluster, name).await {
+        Some((node, found)) if found.is_running => {
+            Ok(publications::of_docker(cluster, node, &found))
+        }
+        Some(found) => Err(missing::in_docker(cluster, "name", &found)),
+        None => Err(publications::unknown(cluster, name)),
+    }
 }
 
 async fn examine(
@@ -177,7 +127,7 @@ async fn examine(
         Some(_) => backends::ready(control, cluster, &found.backends, &mut steps).await,
         None => found.backends.clone(),
     };
-    if ready.is_empty() {
+    if ready.is_empty() && found.mesh.is_some() {
         return Ok(steps);
     }
     steps.extend(backends::broken(cluster, &ready));
@@ -196,31 +146,60 @@ async fn examine(
         firewalls(control, cluster, &ready, (port, &peers)),
         connect(control, cluster, port, peers.first()),
     );
+    let blocks_some = firewalls.iter().any(|it| it.detail.ends_with(BLOCKS_SOME));
     steps.extend(firewalls.into_iter().chain(paths?));
     let mut listening = Vec::new();
     for (container, found) in ready.iter().zip(listeners) {
         // The port leads to the container's address on its host's bridge, which only that host knows.
-        let checked =
-            found.map(|all| listeners::check(&all, (Ipv4Addr::UNSPECIFIED, port.to).into()));
+        let checked = found
+            .map(|all| listeners::check(&all, (Ipv4Addr::UNSPECIFIED, port.to).into(), protocol));
         let is_confirmed = ready.len() == 1 && matches!(probed, Probed::Answered(_));
         match checked {
             Some(Err(why)) if !is_confirmed => {
-                steps.push(backends::no_listener(&container.endpoint.name, why));
+                steps.push(backends::no_listener(&cluster.label(container), why));
             }
             None if !is_confirmed => steps.push(backends::unknown_listeners(cluster, container)),
-            _ => listening.push(container.endpoint.name.clone()),
+            _ => listening.push(*container),
         }
     }
-    steps.extend(backends::listening(listening, port.to, protocol));
+    let names = listening.iter().map(|it| cluster.label(it)).collect();
+    steps.extend(backends::listening(names, port.to, protocol));
+    if protocol == Protocol::Tcp {
+        steps.extend(silent_backends(control, cluster, &listening, port.to, &probed).await);
+    }
     let kind = if protocol == Protocol::Udp { "a datagram" } else { "a connection" };
     let detail = format!("{kind} from {client} to port {} {}", port.front.port, probed.describe());
-    let advice = "Check the firewalls between the hosts, such as the cloud's, and the rules inside the container.";
+    let failure = Step::fail("connect", "connection", &detail);
     steps.push(match (probed.is_failure(), steps.iter().any(Step::is_failure)) {
         (false, _) => Step::ok("connect", detail),
-        (true, true) => Step::fail("connect", "connection", detail),
-        (true, false) => Step::fail("connect", "connection", detail).with_advice(advice),
+        (true, true) => failure,
+        (true, false) if blocks_some => Step::warn("connect", detail)
+            .with_advice("That host may be one of the blocked clients. Try from a client that the rule allows."),
+        (true, false) => failure.with_advice("Check the firewalls between the hosts, such as the cloud's, and the rules inside the container."),
     });
     Ok(steps)
+}
+
+/// A step for each backend that listens, but doesn't answer its own host. The connection from outside has reached one at most.
+async fn silent_backends(
+    control: &Control,
+    cluster: &Cluster,
+    all: &[&Container],
+    port: u16,
+    from_outside: &Probed,
+) -> Vec<Step> {
+    let probes = all.iter().map(|it| backends::probe_from_its_host(control, it, port));
+    let probes = join_all(probes.collect::<Vec<_>>()).await;
+    let step = |(container, probed): (&&Container, Option<Probed>)| {
+        let (name, probed) = (cluster.describe(container), probed.filter(Probed::is_failure)?);
+        let detail =
+            format!("a connection to port {port} of {name} from that host {}", probed.describe());
+        let advice = format!("Check the firewall rules inside {}.", container.endpoint.name);
+        Some(Step::fail("connect", "inside-container", detail).with_advice(advice))
+    };
+    let steps: Vec<Step> = all.iter().zip(probes).filter_map(step).collect();
+    // If one works all the same, the hosts only restrict their own connections.
+    if steps.len() == all.len() && !from_outside.is_failure() { Vec::new() } else { steps }
 }
 
 /// Whether this host has opened the port.
@@ -277,18 +256,16 @@ async fn firewalls(
         outcomes
             .push(firewall::trace(link.clone(), *address, (*own, number).into(), protocol).await);
     }
-    let dropper = outcomes.iter().find_map(Outcome::foreign_dropper);
+    let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).zip(peers.first());
     match (dropper, outcomes.contains(&Outcome::Forwarded)) {
-        (Some(dropper), false) => steps.push(firewall::blocked(
+        (Some((dropper, peer)), false) => steps.push(firewall::blocked(
             dropper,
-            &host,
+            (&host, &peer.link),
             &format!("clients of port {number}"),
             (number, protocol),
         )),
-        (Some(dropper), true) => steps.push(Step::warn(
-            "firewall",
-            format!("{} on {host} blocks some clients", dropper.name()),
-        )),
+        (Some((dropper, _)), true) => steps
+            .push(Step::warn("firewall", format!("{} on {host} {BLOCKS_SOME}", dropper.name()))),
         (None, true) => {
             steps.push(Step::ok("firewall", format!("{host} forwards port {number} from outside")));
         }
@@ -349,12 +326,5 @@ pub(super) async fn connect_back(
         Some(from_host((address, port).into(), protocol).await)
     } else {
         None
-    }
-}
-
-async fn from_host(to: SocketAddr, protocol: Protocol) -> Probed {
-    match Namespace::open(HOST) {
-        Ok(host) => probe(&Arc::new(host), to.ip(), Some(to.port()), protocol).await,
-        Err(error) => Probed::Failed(error.to_string()),
     }
 }

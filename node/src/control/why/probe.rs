@@ -8,7 +8,10 @@ use std::{
 };
 
 use netnode_dns::Answered;
-use netnode_plan::{host::checksum::checksum, records::Protocol};
+use netnode_plan::{
+    host::{checksum::checksum, links::HOST},
+    records::Protocol,
+};
 use serde::{Deserialize, Serialize};
 use socket2::Type;
 use tokio::{
@@ -83,8 +86,25 @@ pub(super) async fn probe(
         ErrorKind::ConnectionRefused => Probed::Refused,
         ErrorKind::TimedOut => Probed::TimedOut,
         ErrorKind::NetworkUnreachable => Probed::NoRoute,
+        ErrorKind::HostUnreachable => {
+            Probed::Failed("a firewall rejected it, or no machine has that address".to_owned())
+        }
         _ => Probed::Failed(error.to_string()),
     })
+}
+
+/// Connects from the host's own namespace.
+pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> Probed {
+    match Namespace::open(HOST) {
+        Ok(host) => probe(&Arc::new(host), to.ip(), Some(to.port()), protocol).await,
+        Err(error) => Probed::Failed(error.to_string()),
+    }
+}
+
+/// The address that a container sends from to a destination. Nothing is sent.
+pub(super) async fn source_address(from: &Arc<Namespace>, to: SocketAddr) -> Option<IpAddr> {
+    let socket = connected(from, to, Type::DGRAM, socket2::Protocol::UDP).await.ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Asks a resolver for the records of one type.

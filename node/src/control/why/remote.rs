@@ -32,6 +32,8 @@ pub(super) enum Question {
     Explain(WhyRequest),
     /// The servers in the container of an endpoint.
     Listeners { endpoint: String, protocol: Protocol },
+    /// A TCP connection from that host to one of its containers.
+    Backend { endpoint: String, port: u16 },
     /// A container of Docker's engine, by name.
     Container(String),
     /// The firewall that blocks published ports there.
@@ -52,10 +54,12 @@ impl Silence {
     /// The step for a check that can't continue without the answer.
     pub(super) fn step(self, check: &str, host: &str) -> Step {
         match self {
-            Self::Refused => {
-                Step::fail(check, "not-checked", format!("{host} refused to run the checks"))
-                    .with_advice("Upgrade netnode there, or try again if it is busy.")
-            }
+            Self::Refused => Step::fail(
+                check,
+                "not-checked",
+                format!("{host} runs an older release of netnode, or is busy"),
+            )
+            .with_advice("Upgrade netnode there, or try again."),
             Self::Unreachable => Step::fail(check, "host-down", format!("{host} doesn't answer"))
                 .with_advice("Check that the host is on and that netnode runs there."),
         }

@@ -65,19 +65,19 @@ pub(super) async fn find(
             .with_hint("`netdbctl members` lists them")
     };
     let host = host.map(|host| cluster.find_host(host).ok_or_else(|| no_host(host))).transpose()?;
-    let candidates = cluster.containers.iter().filter(|it| host.is_none_or(|host| it.node == host));
-    let candidates = candidates.filter(|it| {
-        it.is_called(name)
-            || (name.len() >= MIN_ID && it.endpoint.id.starts_with(name))
-            || name.parse().is_ok_and(|address| it.has_address(address))
-    });
-    let rank = |it: &&Container| {
-        (it.endpoint.name != name, cluster.is_down(it.node), it.node != cluster.own)
-    };
-    let Some(found) = candidates.min_by_key(rank) else {
-        if let Some(step) = missing::in_docker(control, cluster, "source", name).await {
-            return Ok(Found::Unusable(step));
+    let mut found = select(cluster, name, host);
+    if found.is_none()
+        && let Some(in_docker) = missing::find_in_docker(control, cluster, name).await
+    {
+        // A sidecar has the network of another container.
+        let (node, container) = &in_docker;
+        let owner = container.shares_network_of.as_ref().filter(|_| container.is_running);
+        found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
+        if found.is_none() {
+            return Ok(Found::Unusable(missing::in_docker(cluster, "source", &in_docker)));
         }
+    }
+    let Some(found) = found else {
         let similar =
             missing::most_similar(name, cluster.containers.iter().flat_map(Container::names));
         let hint = similar.map_or("`netdbctl endpoint ls --all` lists them".to_owned(), |it| {
@@ -93,6 +93,18 @@ pub(super) async fn find(
         here(control, cluster, found)
     } else {
         Found::There(found.node, found.endpoint.id.clone())
+    })
+}
+
+fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<&'a Container> {
+    let candidates = cluster.containers.iter().filter(|it| host.is_none_or(|host| it.node == host));
+    let candidates = candidates.filter(|it| {
+        it.is_called(name)
+            || (name.len() >= MIN_ID && it.endpoint.id.starts_with(name))
+            || name.parse().is_ok_and(|address| it.has_address(address))
+    });
+    candidates.min_by_key(|it| {
+        (it.endpoint.name != name, cluster.is_down(it.node), it.node != cluster.own)
     })
 }
 

@@ -6,13 +6,15 @@ use std::{
     net::IpAddr,
 };
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{identity::Namespace, namespace::inside, processes::Processes};
 
 /// The most bytes that are read of a file.
 const MAX_FILE: u64 = 256 * 1024;
+/// The most components of a path, those of its symbolic links included.
+const MAX_COMPONENTS: usize = 64;
 
 /// The root directory of a process.
 #[derive(Debug)]
@@ -27,13 +29,45 @@ impl ProcessRoot {
 
     /// Reads a regular file. Symbolic links can't lead out of the root.
     pub fn read(&self, path: &str) -> Option<String> {
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        let file = File::from(openat2(&self.0, path, flags, Mode::empty(), resolve).ok()?);
+        let file = self.open(path)?;
         let mut bytes = Vec::new();
         file.metadata().ok().filter(std::fs::Metadata::is_file)?;
         file.take(MAX_FILE).read_to_end(&mut bytes).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Resolves the path one component at a time. `openat2` would do that, but systemd's `RestrictSUIDSGID` forbids it.
+    fn open(&self, path: &str) -> Option<File> {
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let mut pending: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
+        let mut opened: Vec<File> = Vec::new();
+        for _ in 0..MAX_COMPONENTS {
+            let Some(name) = pending.pop() else { return opened.pop() };
+            match name.as_str() {
+                "" | "." => continue,
+                ".." => {
+                    opened.pop();
+                    continue;
+                }
+                _ => {}
+            }
+            let parent = opened.last().unwrap_or(&self.0);
+            let mode = statat(parent, &name, AtFlags::SYMLINK_NOFOLLOW).ok()?.st_mode;
+            match FileType::from_raw_mode(mode) {
+                FileType::Directory | FileType::RegularFile => {
+                    opened.push(openat(parent, &name, flags, Mode::empty()).ok()?.into());
+                }
+                FileType::Symlink => {
+                    let target = readlinkat(parent, &name, []).ok()?.into_string().ok()?;
+                    if target.starts_with('/') {
+                        opened.clear();
+                    }
+                    pending.extend(target.rsplit('/').map(str::to_owned));
+                }
+                _ => return None,
+            }
+        }
+        None
     }
 }
 
@@ -49,4 +83,30 @@ pub fn socket_in(
 ) -> io::Result<Socket> {
     let domain = if peer.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
     inside(&namespace.file, || Socket::new(domain, kind.nonblocking(), Some(protocol)))?
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::symlink};
+
+    use super::*;
+
+    #[test]
+    fn symbolic_links_stay_inside_of_the_root() {
+        let outer = tempfile::tempdir().unwrap();
+        let root = outer.path().join("root");
+        fs::create_dir_all(root.join("etc")).unwrap();
+        fs::write(outer.path().join("file"), "outside").unwrap();
+        fs::write(root.join("file"), "inside").unwrap();
+        for (name, target) in [("absolute", "/file"), ("up", "../../../file"), ("loop", "loop")] {
+            symlink(target, root.join("etc").join(name)).unwrap();
+        }
+        let root = ProcessRoot(File::open(root).unwrap());
+        for path in ["/file", "/etc/absolute", "/etc/up"] {
+            assert_eq!(root.read(path).as_deref(), Some("inside"), "{path}");
+        }
+        for path in ["/etc/loop", "/etc", "/missing"] {
+            assert_eq!(root.read(path), None, "{path}");
+        }
+    }
 }

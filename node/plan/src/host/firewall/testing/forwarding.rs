@@ -55,6 +55,8 @@ pub struct Blocked {
     pub traffic: Traffic,
     /// A bridge, the link of the routing mesh, or the WireGuard link.
     pub link: LinkName,
+    /// Whether the same traffic passes with IPv4. Many people switch IPv6 off in their firewall.
+    pub is_ipv6_only: bool,
 }
 
 /// Packets of which at least one has to pass.
@@ -103,6 +105,19 @@ impl ForwardingTests {
         tests
     }
 
+    /// The test of connections to the outside from an address on another program's bridge.
+    pub fn of_foreign_bridge(link: &LinkName, client: IpAddr, peers: &[Peer]) -> Self {
+        let mut tests = Self::default();
+        for peer in peers.iter().filter(|peer| Family::of(client).has(&peer.address)) {
+            for (transport, port) in EGRESS {
+                let (server, kind) = (SocketAddr::new(peer.address, port), PacketKind::First);
+                let packet = TestPacket { link: link.clone(), client, server, transport, kind };
+                tests.group(link, Traffic::Egress, client, true).push(packet);
+            }
+        }
+        tests
+    }
+
     /// All packets, in the order in which [`Self::blocked`] expects their outcomes.
     pub fn packets(&self) -> Vec<TestPacket> {
         self.0.values().flatten().cloned().collect()
@@ -111,7 +126,7 @@ impl ForwardingTests {
     /// The traffic that other firewalls block.
     pub fn blocked(&self, outcomes: &[Outcome]) -> BTreeSet<Blocked> {
         let mut outcomes = outcomes.iter();
-        let blocked = self.0.iter().filter_map(|(Group { link, traffic, .. }, packets)| {
+        let blocked = self.0.iter().filter_map(|(group, packets)| {
             let results: Vec<_> = packets.iter().zip(outcomes.by_ref()).collect();
             if results.iter().any(|(_, outcome)| outcome.has_passed()) {
                 return None;
@@ -122,9 +137,23 @@ impl ForwardingTests {
                 let counts = packet.kind != PacketKind::Reply || dropper.hook == Hook::Forward;
                 (counts && !matches!(dropper.tool, Tool::User { .. })).then_some(dropper)
             })?;
-            Some(Blocked { dropper: dropper.clone(), traffic: *traffic, link: link.clone() })
+            Some((group, dropper))
         });
-        blocked.collect()
+        let blocked: Vec<(&Group, &Dropper)> = blocked.collect();
+        let describe = |(group, dropper): &(&Group, &Dropper)| {
+            let is_twin = |it: &Group| {
+                (&it.link, it.traffic, it.family) == (&group.link, group.traffic, Family::V4)
+            };
+            let is_ipv6_only =
+                self.0.keys().any(is_twin) && !blocked.iter().any(|(it, _)| is_twin(it));
+            Blocked {
+                dropper: (*dropper).clone(),
+                traffic: group.traffic,
+                link: group.link.clone(),
+                is_ipv6_only,
+            }
+        };
+        blocked.iter().map(describe).collect()
     }
 
     fn add_egress(&mut self, firewall: &Firewall, peer: &Peer) {

@@ -106,6 +106,32 @@ fn traffic_is_blocked_only_if_none_of_its_packets_pass() {
 }
 
 #[test]
+fn a_firewall_that_blocks_only_ipv6_is_told_apart() {
+    let subnets = ["10.1.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into();
+    let firewall = Firewall {
+        bridges: [(link("nn-br1"), Bridge { subnets, egress: Egress::Masqueraded })].into(),
+        attached: ["10.1.0.2", "fd00::2"].map(|text| text.parse().unwrap()).into(),
+        ..Firewall::default()
+    };
+    let peers = [["192.0.2.9", "192.0.2.1"], ["2001:db8::9", "2001:db8::1"]].map(|ends| {
+        let [address, own] = ends.map(|text| text.parse().unwrap());
+        Peer { address, link: link("eth0"), own }
+    });
+    let is_ipv6_only = |peers: &[Peer], blocks_v4: bool| {
+        let tests = ForwardingTests::new(&firewall, peers);
+        let dropped = Outcome::Dropped(dropper(&[FORWARD, "inet fw f drop"]));
+        let of = |it: &TestPacket| {
+            if blocks_v4 || it.client.is_ipv6() { dropped.clone() } else { Outcome::Forwarded }
+        };
+        let blocked = tests.blocked(&tests.packets().iter().map(of).collect::<Vec<_>>());
+        blocked.iter().map(|it| it.is_ipv6_only).collect::<Vec<_>>()
+    };
+    assert_eq!(is_ipv6_only(&peers, false), [true]);
+    assert_eq!(is_ipv6_only(&peers, true), [false]);
+    assert_eq!(is_ipv6_only(&peers[1..], false), [false], "the host has no IPv4 route");
+}
+
+#[test]
 fn a_packet_has_its_number_and_a_valid_header() {
     for (client, server) in [("10.1.0.2", "192.0.2.9:53"), ("fd00::2", "[2001:db8::9]:53")] {
         let (client, server) = (client.parse().unwrap(), server.parse().unwrap());

@@ -1,0 +1,129 @@
+//! The published ports of services, of endpoints, and of Docker's containers.
+
+use std::collections::BTreeSet;
+
+use netdb::NodeId;
+use netnode_api::why::Step;
+use netnode_docker::FoundContainer;
+use netnode_plan::{
+    host::publish::Published,
+    records::{Protocol, PublishMode, PublishedPort},
+};
+
+use super::{
+    cluster::{Cluster, Container, is_service_called, service_names},
+    destination::Destination,
+    missing,
+};
+use crate::members::in_short;
+
+/// A published port, and where it leads.
+pub(super) struct Publication<'a> {
+    /// As in "service web".
+    pub(super) owner: String,
+    pub(super) port: Published,
+    /// Set for a port of the routing mesh, which every host has.
+    pub(super) mesh: Option<PublishedPort>,
+    /// The only host that has the port.
+    pub(super) node: Option<NodeId>,
+    /// Empty for a container of Docker that is on none of our networks.
+    pub(super) backends: Vec<&'a Container>,
+}
+
+impl Publication<'_> {
+    pub(super) fn has_port_of(&self, to: &Destination) -> bool {
+        let front = &self.port.front;
+        to.port.is_none_or(|port| front.protocol == to.protocol && front.offset(port).is_some())
+    }
+}
+
+/// The ports of the services and containers with a name, or of all.
+pub(super) fn of_netnode<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec<Publication<'a>> {
+    let named =
+        || cluster.containers.iter().filter(|it| name.is_none_or(|name| it.is_called(name)));
+    let mut all = Vec::new();
+    for service in &cluster.services {
+        let is_meant = name.is_none_or(|name| is_service_called(service, name))
+            || named().any(|it| it.service() == Some(service.name.as_str()));
+        for port in service.ports.iter().filter(|it| is_meant && it.mode == PublishMode::Ingress) {
+            let (owner, backends) =
+                (format!("service {}", service.name), cluster.backends(service));
+            all.push(Publication {
+                owner,
+                port: (*port).into(),
+                mesh: Some(*port),
+                node: None,
+                backends,
+            });
+        }
+    }
+    for container in named() {
+        for port in container.endpoint.published.iter().filter_map(|text| text.parse().ok()) {
+            let owner = format!("container {}", container.endpoint.name);
+            all.push(Publication {
+                owner,
+                port,
+                mesh: None,
+                node: Some(container.node),
+                backends: vec![container],
+            });
+        }
+    }
+    all.retain(|it| it.port.front.protocol != Protocol::Sctp);
+    all
+}
+
+/// The ports that Docker publishes for one of its containers.
+pub(super) fn of_docker<'a>(
+    cluster: &'a Cluster,
+    node: NodeId,
+    found: &FoundContainer,
+) -> Vec<Publication<'a>> {
+    let endpoint =
+        cluster.containers.iter().find(|it| it.node == node && it.endpoint.name == found.name);
+    let ports = found.ports.iter().filter_map(|text| text.parse::<Published>().ok());
+    let publication = |port| Publication {
+        owner: format!("Docker container {}", found.name),
+        port,
+        mesh: None,
+        node: Some(node),
+        backends: endpoint.into_iter().collect(),
+    };
+    ports.filter(|it| it.front.protocol != Protocol::Sctp).map(publication).collect()
+}
+
+/// The step for a name that nothing has.
+pub(super) fn unknown(cluster: &Cluster, name: &str) -> Step {
+    let known = cluster
+        .containers
+        .iter()
+        .flat_map(Container::names)
+        .chain(cluster.services.iter().flat_map(service_names));
+    let advice = missing::most_similar(name, known)
+        .map_or("`netdbctl service ls` lists the services.".to_owned(), |it| {
+            format!("Did you mean {it}?")
+        });
+    Step::fail("name", "unknown-name", format!("no service, container or host is called {name}"))
+        .with_advice(advice)
+}
+
+pub(super) fn unpublished(
+    cluster: &Cluster,
+    to: &Destination,
+    is_named: bool,
+    all: &[Publication<'_>],
+) -> Step {
+    let subject = if is_named { to.host.clone() } else { cluster.host(cluster.own) };
+    let port = to.port.map_or("any port".to_owned(), |port| format!("port {port}/{}", to.protocol));
+    let others: BTreeSet<String> = all.iter().map(|it| it.port.to_string()).collect();
+    let advice = if others.is_empty() {
+        "Publish it with `ports:` in Compose, or with `--publish`.".to_owned()
+    } else {
+        format!(
+            "It publishes {}. Clients outside use the first number of a pair.",
+            in_short(others.into_iter())
+        )
+    };
+    Step::fail("port", "not-published", format!("{subject} doesn't publish {port}"))
+        .with_advice(advice)
+}
