@@ -103,62 +103,55 @@ impl PathTests {
 
     /// The faults that are known.
     pub(super) fn found(&self, planner: &Planner) -> PathFaults {
-        PathFaults {
-            degraded: self.degraded(planner),
-            cut_off: self.cut_off(),
-            faulty: self.faults.borrow().keys().map(|path| path.node).collect(),
-            advice: self.advice(planner),
-            by_path: self.by_path(planner.host()),
-            openings: [false, true].map(|encrypted| openings(planner.host(), encrypted)),
-            counts: self.counts(),
-        }
-    }
-
-    fn advice(&self, planner: &Planner) -> Vec<Advice> {
-        let faults = self.faults.borrow().clone();
-        let faults = faults.iter().map(|(path, fault)| (*path, fault));
-        advice(planner.host(), faults)
-    }
-
-    fn by_path(&self, host: &Host) -> BTreeMap<Path, Vec<Advice>> {
-        let faults = self.faults.borrow().clone();
-        let of =
+        // A second borrow during the first would deadlock with a writer that comes in between.
+        let (faults, host) = (Arc::clone(&self.faults.borrow()), planner.host());
+        let of_path =
             |(path, fault): (&Path, &Fault)| (*path, advice(host, [(*path, fault)].into_iter()));
-        faults.iter().map(of).collect()
-    }
-
-    fn counts(&self) -> BTreeMap<Cause, usize> {
-        let mut counts = BTreeMap::new();
-        for fault in self.faults.borrow().values() {
-            let advice = describe(fault, "", &[]);
-            for cause in advice.iter().map(|advice| advice.cause).collect::<BTreeSet<_>>() {
-                *counts.entry(cause).or_default() += 1;
-            }
+        PathFaults {
+            degraded: degraded(planner, &faults),
+            cut_off: cut_off(&faults),
+            faulty: faults.keys().map(|path| path.node).collect(),
+            advice: advice(host, faults.iter().map(|(path, fault)| (*path, fault))),
+            by_path: faults.iter().map(of_path).collect(),
+            openings: [false, true].map(|encrypted| openings(host, encrypted)),
+            counts: counts(&faults),
         }
-        counts
     }
 
     /// The hosts that packets don't get to, or don't come from.
     pub(super) fn cut_off(&self) -> BTreeSet<NodeId> {
-        let faults = self.faults.borrow();
-        let faults = faults.iter().filter(|(_, fault)| fault.found.troubles.cuts_off());
-        faults.map(|(path, _)| path.node).collect()
+        cut_off(&self.faults.borrow())
     }
+}
 
-    fn degraded(&self, planner: &Planner) -> BTreeMap<EndpointId, Vec<String>> {
-        let faults = self.faults.borrow().clone();
-        if faults.is_empty() {
-            return BTreeMap::new();
+fn cut_off(faults: &Faults) -> BTreeSet<NodeId> {
+    let faults = faults.iter().filter(|(_, fault)| fault.found.troubles.cuts_off());
+    faults.map(|(path, _)| path.node).collect()
+}
+
+fn counts(faults: &Faults) -> BTreeMap<Cause, usize> {
+    let mut counts = BTreeMap::new();
+    for fault in faults.values() {
+        let advice = describe(fault, "", &[]);
+        for cause in advice.iter().map(|advice| advice.cause).collect::<BTreeSet<_>>() {
+            *counts.entry(cause).or_default() += 1;
         }
-        let mut of_networks: BTreeMap<NetworkId, Vec<String>> = BTreeMap::new();
-        let locals = planner.locals();
-        let of = |network| of_network(planner, network, &faults);
-        let told = locals.iter().filter_map(|(id, local)| {
-            let told = of_networks.entry(local.network).or_insert_with(|| of(local.network));
-            (!told.is_empty()).then(|| (*id, told.clone()))
-        });
-        told.collect()
     }
+    counts
+}
+
+fn degraded(planner: &Planner, faults: &Faults) -> BTreeMap<EndpointId, Vec<String>> {
+    if faults.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut of_networks: BTreeMap<NetworkId, Vec<String>> = BTreeMap::new();
+    let locals = planner.locals();
+    let of = |network| of_network(planner, network, faults);
+    let told = locals.iter().filter_map(|(id, local)| {
+        let told = of_networks.entry(local.network).or_insert_with(|| of(local.network));
+        (!told.is_empty()).then(|| (*id, told.clone()))
+    });
+    told.collect()
 }
 
 fn of_network(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<String> {
@@ -213,5 +206,37 @@ fn openings(host: &Host, encrypted: bool) -> Vec<Opening> {
         vec![Opening::Esp, Opening::Udp(host.sealed_port)]
     } else {
         vec![Opening::Udp(host.vxlan_port)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread, time::Duration};
+
+    use netnode_plan::host::tunnels::Tunnels;
+
+    use super::*;
+
+    #[test]
+    fn reading_the_faults_never_deadlocks_with_their_writer() {
+        let host = Host {
+            node: NodeId::default(),
+            vxlan_port: 4789,
+            sealed_port: 4790,
+            names_at: None,
+            labels: BTreeMap::new(),
+            tunnels: Tunnels::at([192, 0, 2, 1].into()),
+            uplink_mtu: 1500,
+            links: BTreeMap::new(),
+            names: BTreeMap::new(),
+        };
+        let ((writer, faults), (done, ended)) = (watch::channel(Arc::default()), mpsc::channel());
+        let tests = PathTests { wants: watch::channel(Wants::default()).0, faults };
+        thread::spawn(move || while writer.send(Arc::default()).is_ok() {});
+        thread::spawn(move || {
+            let planner = Planner::new(host, Arc::default());
+            done.send((0..20_000).all(|_| tests.found(&planner).faulty.is_empty())).unwrap();
+        });
+        assert_eq!(ended.recv_timeout(Duration::from_secs(30)), Ok(true));
     }
 }
