@@ -230,7 +230,8 @@ mod tests {
             links: BTreeMap::new(),
             names: BTreeMap::new(),
         };
-        let ((writer, faults), (done, ended)) = (watch::channel(Arc::default()), mpsc::channel());
+        let ((writer, faults), (done, ended)) =
+            (watch::channel(Arc::default()), mpsc::sync_channel(1));
         let tests = PathTests { wants: watch::channel(Wants::default()).0, faults };
         thread::spawn(move || while writer.send(Arc::default()).is_ok() {});
         thread::spawn(move || {

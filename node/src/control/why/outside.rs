@@ -188,8 +188,8 @@ async fn silent_backends(
     port: u16,
     from_outside: &Probed,
 ) -> Vec<Step> {
-    let probes = all.iter().map(|it| backends::probe_from_its_host(control, it, port));
-    let probes = join_all(probes.collect::<Vec<_>>()).await;
+    let attempts = all.iter().map(|it| backends::probe_from_its_host(control, it, port));
+    let results = join_all(attempts.collect::<Vec<_>>()).await;
     let step = |(container, probed): (&&Container, Option<Probed>)| {
         let (name, probed) = (cluster.describe(container), probed.filter(Probed::is_failure)?);
         let detail =
@@ -197,7 +197,7 @@ async fn silent_backends(
         let advice = format!("Check the firewall rules inside {}.", container.endpoint.name);
         Some(Step::fail("connect", "inside-container", detail).with_advice(advice))
     };
-    let steps: Vec<Step> = all.iter().zip(probes).filter_map(step).collect();
+    let steps: Vec<Step> = all.iter().zip(results).filter_map(step).collect();
     // If one works all the same, the hosts only restrict their own connections.
     if steps.len() == all.len() && !from_outside.is_failure() { Vec::new() } else { steps }
 }
