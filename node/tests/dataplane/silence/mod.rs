@@ -266,7 +266,9 @@ fn raw_socket(to: IpAddr, protocol: Protocol) -> Socket {
 /// Whether the sender's routing table or packet filter rejected the packet. Any other error is a fault of the test.
 fn is_rejection(error: &io::Error) -> bool {
     use ErrorKind::{HostUnreachable, NetworkUnreachable, PermissionDenied};
+    // WireGuard rejects packets for a peer whose address it doesn't know.
     matches!(error.kind(), NetworkUnreachable | HostUnreachable | PermissionDenied)
+        || error.raw_os_error() == Some(nix::libc::EDESTADDRREQ)
 }
 
 /// The network namespaces that the test and its daemons have mounted. They are all in temporary folders; the machine's own
