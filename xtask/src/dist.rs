@@ -29,6 +29,8 @@ const BUILD_LIMIT: Duration = Duration::from_hours(1);
 /// dependency in `node/Cargo.toml` has the same version.
 const TARGET: &str = "x86_64-unknown-linux-gnu";
 const GLIBC: &str = "2.31";
+/// The Cargo profile of the programs in packages.
+const PROFILE: &str = "shipped";
 /// The version of all packages in the tree.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The plugin of container runtimes, which runs from where CNI plugins are; the package has a link to it for Podman 5.
@@ -61,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let shell = Shell::new("dist", Instant::now() + BUILD_LIMIT, false);
     if !options.dev {
         println!(
-            "Building the release programs: about a quarter of an hour on two cores the first time. \
+            "Building the release programs: about 25 minutes on two cores the first time. \
              `--dev` packs the development build instead."
         );
     }
@@ -85,13 +87,13 @@ pub(crate) fn build(shell: &Shell) -> Result<Binaries> {
     let remaps = [remap(&cargo_home()?, "/cargo"), remap(root(), "/netdb")].join(", ");
     let path = env::var_os("PATH").unwrap_or_default();
     let path = env::join_paths([zig].into_iter().chain(env::split_paths(&path)))?;
-    let mut build = cargo(["zigbuild", "--release", "--locked"]);
+    let mut build = cargo(["zigbuild", "--profile", PROFILE, "--locked"]);
     build.args(["--package", "netnode", "--package", "netnode-cli", "--package", PLUGIN]);
     build.args(["--target", &format!("{TARGET}.{GLIBC}")]);
     // In addition to the flags in the tree's configuration, which $RUSTFLAGS would replace.
     build.args(["--config", &format!("build.rustflags = [{remaps}]")]).env("PATH", path);
     shell.run(&mut build)?;
-    Binaries::within(&target_dir().join(TARGET).join("release"))
+    Binaries::within(&target_dir().join(TARGET).join(PROFILE))
 }
 
 /// Creates the installed file tree in a folder.
