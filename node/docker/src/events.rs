@@ -188,7 +188,9 @@ impl Plugin {
                 if has_labels {
                     self.containers_changed.notify_one();
                 }
-                if action == "destroy" {
+                // A container that was starting when the events began had its `connect` event before, and was not listed as
+                // running.
+                if action == "start" || action == "destroy" {
                     looks.want(event.actor.id, News::default());
                 }
             }

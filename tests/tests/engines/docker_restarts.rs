@@ -1,6 +1,6 @@
 //! Restarts of the engine and of netnode, in any order, and many containers one after the other.
 
-use std::fs;
+use std::{fs, os::unix::fs::PermissionsExt};
 
 use anyhow::{Context, Result, ensure};
 use netdb_tests::{
@@ -115,6 +115,43 @@ async fn containers_are_back_by_name_whatever_starts_first() {
         wait_ping(b, "far", "c1").await;
         wait_ping(a, "c2", "far").await;
     }
+}
+
+#[tokio::test]
+async fn a_container_that_is_starting_when_netnode_connects_to_the_engine_gets_its_name() {
+    let test = "a_container_that_is_starting_when_netnode_connects_to_the_engine_gets_its_name";
+    let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&mut engines.cluster.nodes[0], &mut engines.machines[0]);
+    // This runtime holds a container back after Docker has connected it to its networks.
+    let [runtime, held] = ["runtime", "held"].map(|name| machine.folder().join(name));
+    let wait = format!("touch {0}; while [ -e {0} ]; do sleep 0.05; done", held.display());
+    let script =
+        format!("#!/bin/sh\ncase \"$*\" in *' start '*) {wait};; esac\nexec runc \"$@\"\n");
+    fs::write(&runtime, script).unwrap();
+    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755)).unwrap();
+    machine.start_docker(&[&format!("--add-runtime=held={}", runtime.display())]).await.unwrap();
+    machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
+    machine.container("first", &["--network=web"], &[]).await.unwrap();
+    wait_endpoints(node, &["first"]).await;
+
+    machine.shell("mv /run/docker.sock /run/hidden.sock").await.unwrap();
+    node.kill().unwrap();
+    node.start().await.unwrap();
+    machine.container("listed", &["--network=web"], &[]).await.unwrap();
+    let connects = async {
+        until("the container is held", async || Ok(fs::metadata(&held)?)).await.unwrap();
+        machine.shell("mv /run/hidden.sock /run/docker.sock").await.unwrap();
+        until("netnode has listed the containers", async || {
+            ensure!(node.client().endpoints().await?.iter().any(|it| it.name == "listed"));
+            Ok(())
+        })
+        .await
+        .unwrap();
+        fs::remove_file(&held).unwrap();
+    };
+    let starts = machine.container("starting", &["--network=web", "--runtime=held"], &[]);
+    tokio::join!(starts, connects).0.unwrap();
+    wait_endpoints(node, &["first", "listed", "starting"]).await;
 }
 
 #[tokio::test]

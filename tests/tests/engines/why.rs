@@ -31,7 +31,9 @@ async fn dockers_ports_gateway_and_states_are_explained() {
     // Endpoints get the names of their containers a moment after the start.
     until("both containers have their names", async || {
         let ended = node.netdbctl(&["why", "app", "web:80"]).await?;
-        ensure!(ended.code == Some(0), "{}{}", ended.stdout, ended.stderr);
+        // DNS knows a container's name before its endpoint does.
+        let is_named = ended.code == Some(0) && ended.stdout.contains("web listens");
+        ensure!(is_named, "{}{}", ended.stdout, ended.stderr);
         Ok(())
     })
     .await
