@@ -461,6 +461,11 @@ impl Gossip {
         self.links.rtt(id)
     }
 
+    /// The shortest round trip to `id` that was measured. Unlike [`rtt`](Self::rtt), it doesn't grow when the peer is busy.
+    pub fn min_rtt(&self, id: NodeId) -> Option<Duration> {
+        self.links.min_rtt(id)
+    }
+
     /// State of the link to `id`, if there is one.
     pub fn link(&self, id: NodeId) -> Option<LinkInfo> {
         self.links.info(id)

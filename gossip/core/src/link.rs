@@ -211,6 +211,10 @@ impl Links {
         self.peers.get(&id)?.rtt.smoothed()
     }
 
+    pub(crate) fn min_rtt(&self, id: NodeId) -> Option<Duration> {
+        self.peers.get(&id)?.rtt.shortest()
+    }
+
     /// Whether `id` confirmed the latest packets.
     pub(crate) fn is_responsive(&self, id: NodeId) -> bool {
         self.peers.get(&id).is_none_or(|peer| peer.is_responsive())

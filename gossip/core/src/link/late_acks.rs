@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeMap;
 
+use super::ack::Ack;
 use crate::time::Time;
 
 /// The most packets remembered; at the limit, every second one is forgotten.
@@ -21,6 +22,11 @@ impl LateAcks {
             });
         }
         self.0.insert(number, sent);
+    }
+
+    /// The number of packets below the largest that this ack confirms, though they had timed out.
+    pub(super) fn covered_earlier(&self, ack: &Ack) -> u32 {
+        self.0.range(..ack.largest).map(|(number, _)| u32::from(ack.covers(*number))).sum()
     }
 
     /// The latest time at which the acknowledged packet can have been sent, if its ack came late.

@@ -388,13 +388,16 @@ impl Peer {
                 self.sample(now.since(flight.sent), stats);
             }
         }
+        // A busy peer confirms a packet together with its retransmissions. None of them was lost.
+        let mut not_lost = self.late_acks.covered_earlier(ack);
         if let Some(sent) = self.late_acks.confirmed(ack.largest) {
             // A slow peer needs a longer timeout, not more retransmissions. But one late ack may come
             // from a pause, so the sample is bounded.
             let most = self.rtt.timeout(0, &Rtt::default(), config) * OVERDUE_STRETCH;
             self.sample(now.since(sent).min(most), stats);
-            self.loss = self.loss.saturating_sub(WHOLE >> LOSS_SHIFT);
+            not_lost += 1;
         }
+        self.loss = self.loss.saturating_sub(not_lost * (WHOLE >> LOSS_SHIFT));
         self.free_if_empty();
         true
     }

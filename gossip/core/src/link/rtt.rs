@@ -16,11 +16,13 @@ const MAX_RTO: Duration = Duration::from_mins(1);
 pub(crate) struct Rtt {
     /// Smoothed round trip and its mean deviation.
     estimate: Option<(Duration, Duration)>,
+    shortest: Option<Duration>,
 }
 
 impl Rtt {
     pub(crate) fn sample(&mut self, rtt: Duration) {
         let rtt = rtt.min(MAX_RTO);
+        self.shortest = Some(self.shortest.map_or(rtt, |shortest| shortest.min(rtt)));
         self.estimate = Some(match self.estimate {
             None => (rtt, rtt / 2),
             Some((smoothed, deviation)) => {
@@ -32,6 +34,10 @@ impl Rtt {
 
     pub(crate) fn smoothed(&self) -> Option<Duration> {
         self.estimate.map(|(smoothed, _)| smoothed)
+    }
+
+    pub(crate) fn shortest(&self) -> Option<Duration> {
+        self.shortest
     }
 
     /// The timeout after `backoff` timeouts in a row. A peer without samples is assumed to be like the
@@ -70,5 +76,6 @@ mod tests {
         assert_eq!(rtt.timeout(99, &unknown, &config), ms(5 * 64));
         (0..20).for_each(|_| rtt.sample(Duration::MAX));
         assert_eq!(rtt.timeout(6, &unknown, &config), MAX_RTO);
+        assert_eq!(rtt.shortest(), Some(ms(1)));
     }
 }

@@ -181,6 +181,23 @@ fn the_timeout_soon_adapts_to_a_peer_that_became_slow() {
 }
 
 #[test]
+fn packets_that_are_confirmed_with_their_retransmissions_do_not_count_as_lost() {
+    let mut net = pair(3);
+    for token in 0..50 {
+        send(&mut net, token).unwrap();
+        net.run(5 * MS);
+    }
+    net.pause(1);
+    send(&mut net, 99).unwrap();
+    net.run(50 * MS);
+    net.wake(1);
+    net.run(50 * MS);
+    let gossip = &net.nodes[0].gossip;
+    assert!(gossip.stats().link.frames_repeated > 0);
+    assert_eq!(gossip.link(id(1)).unwrap().loss, 0);
+}
+
+#[test]
 fn frames_to_a_dead_peer_are_lost_after_backing_off() {
     let mut net = pair(3);
     (0..50).for_each(|token| {
