@@ -2,7 +2,12 @@
 //!
 //! Must never wait for the owner or for a full socket: packets that don't fit are dropped and counted.
 
-use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use socket2::SockRef;
 use tokio::{net::UdpSocket, sync::mpsc};
@@ -37,39 +42,39 @@ pub(crate) async fn receive(
             () = stop.wait() => return,
             ready = socket.readable() => if ready.is_err() { return },
         }
-        if !drain(&socket, &mut buffer, &channel, &counters) {
-            tokio::time::sleep(ERROR_PAUSE).await;
+        match drain(&socket, &mut buffer, &channel, &counters) {
+            Ok(()) => tokio::task::yield_now().await,
+            // The task is about to wait anyway. Yielding first would poll the reactor and wake another thread.
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(_) => {
+                counters.packet_errors.add(1);
+                tokio::time::sleep(ERROR_PAUSE).await;
+            }
         }
-        tokio::task::yield_now().await;
     }
 }
 
-/// Receives one batch; false if the system reported an error.
+/// Receives one batch. Fails with [`ErrorKind::WouldBlock`] if the socket is empty before the batch is full.
 fn drain(
     socket: &UdpSocket,
     buffer: &mut [u8],
     channel: &mpsc::Sender<Packet>,
     counters: &Counters,
-) -> bool {
+) -> io::Result<()> {
     for _ in 0..BATCH {
-        match socket.try_recv_from(buffer) {
-            Ok((len, _)) if len > MAX_DATAGRAM => counters.packets_oversized.add(1),
-            Ok((len, from)) => {
-                counters.packets_received.add(1);
-                counters.packet_bytes_received.add(len as u64);
-                let bytes = buffer.get(..len).unwrap_or_default().to_vec();
-                if channel.try_send((canonical(from), bytes)).is_err() {
-                    counters.packets_not_taken.add(1);
-                }
-            }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-            Err(_) => {
-                counters.packet_errors.add(1);
-                return false;
-            }
+        let (len, from) = socket.try_recv_from(buffer)?;
+        if len > MAX_DATAGRAM {
+            counters.packets_oversized.add(1);
+            continue;
+        }
+        counters.packets_received.add(1);
+        counters.packet_bytes_received.add(len as u64);
+        let bytes = buffer.get(..len).unwrap_or_default().to_vec();
+        if channel.try_send((canonical(from), bytes)).is_err() {
+            counters.packets_not_taken.add(1);
         }
     }
-    true
+    Ok(())
 }
 
 /// Sends one packet, or drops and counts it.
