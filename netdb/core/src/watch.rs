@@ -110,6 +110,11 @@ impl Watchers {
         }
     }
 
+    /// Whether any watcher is interested in a row.
+    pub(crate) fn select(&self, network: &Name, row: &RowKey) -> bool {
+        self.watchers.values().any(|watcher| watcher.filter.selects(network, row))
+    }
+
     /// The next event of a watcher.
     pub fn poll(&mut self, id: WatchId) -> Option<Event> {
         self.watchers.get_mut(&id)?.poll()

@@ -8,6 +8,7 @@ use axum::{
     body::{Body, BodyDataStream},
     extract::{Query, State, rejection::QueryRejection},
 };
+use bytes::BytesMut;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use netdb::{Receipt, Table, WriteError};
 use netnode_api::{
@@ -37,7 +38,7 @@ pub(super) async fn load(
     query: Result<Query<Load>, QueryRejection>,
     body: Body,
 ) -> Result<Json<Loaded>, Refused> {
-    let mut lines = Lines { body: body.into_data_stream(), buffer: Vec::new(), number: 0 };
+    let mut lines = Lines { body: body.into_data_stream(), buffer: BytesMut::new(), number: 0 };
     let loaded = match begin(&control, query).await {
         Ok((table, load, _place)) => {
             let mut loading = Loading::new(table, &load);
@@ -185,13 +186,13 @@ impl Outcome {
 struct Lines {
     body: BodyDataStream,
     /// Received, but not split into lines yet.
-    buffer: Vec<u8>,
+    buffer: BytesMut,
     number: u64,
 }
 
 impl Lines {
     /// The next line that is not blank; `None` at the end of the body.
-    async fn next(&mut self) -> Result<Option<Vec<u8>>, Refused> {
+    async fn next(&mut self) -> Result<Option<BytesMut>, Refused> {
         loop {
             let Some(line) = self.next_line().await? else { return Ok(None) };
             self.number += 1;
@@ -201,14 +202,13 @@ impl Lines {
         }
     }
 
-    async fn next_line(&mut self) -> Result<Option<Vec<u8>>, Refused> {
+    async fn next_line(&mut self) -> Result<Option<BytesMut>, Refused> {
         let mut searched = 0;
         loop {
             let unsearched = self.buffer.get(searched..).unwrap_or_default();
             if let Some(end) = unsearched.iter().position(|byte| *byte == b'\n') {
-                let rest = self.buffer.split_off(searched + end + 1);
-                let mut line = std::mem::replace(&mut self.buffer, rest);
-                line.pop();
+                let mut line = self.buffer.split_to(searched + end + 1);
+                line.truncate(searched + end);
                 return Ok(Some(line));
             }
             searched = self.buffer.len();
@@ -265,15 +265,15 @@ mod tests {
     fn lines(pieces: Vec<Vec<u8>>) -> Lines {
         let pieces = pieces.into_iter().map(Ok::<_, std::convert::Infallible>);
         let body = Body::from_stream(stream::iter(pieces)).into_data_stream();
-        Lines { body, buffer: Vec::new(), number: 0 }
+        Lines { body, buffer: BytesMut::new(), number: 0 }
     }
 
     #[tokio::test]
     async fn lines_are_cut_from_any_pieces_and_counted_with_the_blank_ones() {
         let mut lines = lines(vec![b"a".to_vec(), b"b\n\n".to_vec(), b"c".to_vec()]);
-        assert_eq!(lines.next().await.unwrap().unwrap(), b"ab");
+        assert_eq!(lines.next().await.unwrap().unwrap(), "ab");
         assert_eq!(lines.number, 1);
-        assert_eq!(lines.next().await.unwrap().unwrap(), b"c");
+        assert_eq!(lines.next().await.unwrap().unwrap(), "c");
         assert_eq!(lines.number, 3);
         assert!(lines.next().await.unwrap().is_none());
     }

@@ -69,7 +69,9 @@ impl Node {
         self.gossip.contact(now, &others);
         self.drain_gossip(now);
         for entry in writes {
-            self.handle_row(now, &name, entry, Duration::ZERO);
+            if self.handle_row(now, &name, entry, Duration::ZERO) {
+                self.expect_replacement(now, &name, entry.dot.writer.node);
+            }
         }
         for (writer, sequence) in received.iter().filter(|(writer, _)| writer.node != self.id) {
             if let Some(network) = self.networks.get_mut(&name)

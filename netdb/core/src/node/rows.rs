@@ -175,6 +175,10 @@ impl Node {
                 self.stats.entries_known += 1;
             }
         }
+        let runs = fresh.chunk_by(|one, next| one.dot.writer.node == next.dot.writer.node);
+        for entry in runs.filter_map(<[_]>::first) {
+            self.expect_replacement(now, name, entry.dot.writer.node);
+        }
         if !fresh.is_empty() {
             self.compare_written(now, name);
             self.watch_gaps(now, from, name, &fresh);
@@ -238,7 +242,6 @@ impl Node {
         }
         if let Some(change) = applied.change {
             self.row_changed(now, name, &change, DeleteReason::Deleted);
-            self.expect_replacement(now, name, entry.dot.writer.node);
         }
         applied.fresh
     }

@@ -41,7 +41,7 @@ impl Node {
 
     /// Sends a changed row to the watchers.
     pub(super) fn show_change(&mut self, name: &Arc<Name>, change: &Change, reason: DeleteReason) {
-        if self.watchers.is_empty() {
+        if !change.entry().is_some_and(|entry| self.watchers.select(name, &entry.row)) {
             return;
         }
         let seen = |entry: &Option<Arc<Entry>>| {

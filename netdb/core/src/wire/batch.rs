@@ -1,6 +1,6 @@
 //! Packed writes: each writer and table name once, then runs of consecutive writes, then the writes.
 
-use alloc::{collections::BTreeMap, string::String, sync::Arc, vec::Vec};
+use alloc::{borrow::ToOwned, collections::BTreeMap, string::String, sync::Arc, vec::Vec};
 use core::time::Duration;
 
 use netdb_gossip_core::{codec::Malformed, identity::Name, time::micros};
@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::manifests::{self, Include, Packer, Unchecked};
 use crate::{
     digest::MAX_SEQUENCE,
-    entry::{Dot, Entry, MAX_GENERATION, MAX_KEY, MAX_VALUE, RowKey, Writer, manifest::Manifest},
+    entry::{
+        Dot, Entry, KeyBytes, MAX_GENERATION, MAX_KEY, MAX_VALUE, RowKey, Writer,
+        manifest::Manifest,
+    },
 };
 
 /// Writes in their encoded form.
@@ -57,11 +60,11 @@ struct Packed {
     /// Length of the prefix that the key shares with the previous one.
     shared: u32,
     /// The rest of the key.
-    #[serde(with = "serde_bytes")]
-    key: Vec<u8>,
+    #[serde(with = "super::bytes")]
+    key: KeyBytes,
     /// The value; empty for a tombstone.
-    #[serde(with = "serde_bytes")]
-    value: Vec<u8>,
+    #[serde(with = "super::bytes")]
+    value: Arc<[u8]>,
 }
 
 /// Marks a write as a tombstone; in the order of the writes.
@@ -126,7 +129,7 @@ impl Batch {
                 let (value, age_ms) = match tombstone {
                     Some(Tombstone { age_ms, .. }) if write.value.is_empty() => (None, age_ms),
                     Some(_) => return Err(Malformed),
-                    None => (Some(write.value.into()), 0),
+                    None => (Some(write.value), 0),
                 };
                 let entry = Entry::new(row, Dot { writer, sequence }, stamp, value);
                 unpacked.push(checked(entry, age_ms)?);
@@ -351,7 +354,7 @@ impl BatchBuilder {
             self.batch.writers.push(entry.dot.writer);
         }
         self.last.advance(writer, (step, later));
-        self.last.key = entry.row.key.to_vec();
+        entry.key().clone_into(&mut self.last.key);
         if known_table.is_none() {
             self.tables.insert(entry.row.table.clone(), table);
             self.batch.tables.push((*entry.row.table).into());
@@ -366,8 +369,8 @@ impl BatchBuilder {
         self.batch.writes.push(Packed {
             later,
             shared: index(shared),
-            key: entry.row.key.get(shared..).unwrap_or_default().to_vec(),
-            value: entry.value.as_deref().unwrap_or_default().to_vec(),
+            key: entry.row.key.get(shared..).unwrap_or_default().into(),
+            value: entry.value.clone().unwrap_or_default(),
         });
         true
     }

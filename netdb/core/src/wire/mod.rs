@@ -1,6 +1,7 @@
 //! The messages between nodes about tables. Plain data without behaviour.
 
 mod batch;
+mod bytes;
 pub mod inspect;
 mod manifests;
 mod tally;
