@@ -92,7 +92,7 @@ impl Default for Limits {
             inbound_streams_per_peer: 2,
             inbound_streams: 512,
             outbound_streams: 512,
-            queue_messages: 16,
+            queue_messages: 256,
             queue_bytes: 4 * 1024 * 1024,
             joins: 32,
             joins_per_source: 8,

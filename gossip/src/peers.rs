@@ -216,6 +216,16 @@ impl Peers {
         Some(message)
     }
 
+    /// The peers that have at least `count` messages queued or not acknowledged yet.
+    pub(crate) fn behind_by(&self, count: usize) -> Vec<NodeId> {
+        let pending = |peer: &Peer| {
+            let sent = peer.streams.values().map(|control| control.unacknowledged());
+            sent.fold(peer.queue.len(), usize::saturating_add)
+        };
+        let table = lock(&self.table);
+        table.peers.iter().filter(|(_, peer)| pending(peer) >= count).map(|(id, _)| *id).collect()
+    }
+
     /// Registers a stream that this node opened, as the carrier.
     pub(crate) fn dialled(&self, to: NodeId, control: &Arc<StreamControl>) -> Option<StreamId> {
         let mut table = lock(&self.table);

@@ -106,6 +106,12 @@ impl StreamControl {
         self.cut.load(SeqCst)
     }
 
+    /// The number of messages that were sent and are not acknowledged yet.
+    pub(crate) fn unacknowledged(&self) -> usize {
+        let flow = lock(&self.flow);
+        usize::try_from(flow.sent.saturating_sub(flow.confirmed)).unwrap_or(usize::MAX)
+    }
+
     /// Makes the writing half look for its next action.
     pub(crate) fn wake(&self) {
         self.wake.notify_one();

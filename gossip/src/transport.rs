@@ -133,6 +133,11 @@ impl Transport {
         Ok(())
     }
 
+    /// The peers that have at least `count` stream messages queued or not acknowledged yet.
+    pub fn peers_behind_by(&self, count: usize) -> Vec<NodeId> {
+        self.running.0.peers.behind_by(count)
+    }
+
     /// From now on, refuses joiners that do not speak this protocol version, and tells them why.
     pub fn require_version(&self, version: u8) {
         self.running.0.oldest.store(version, Ordering::Relaxed);

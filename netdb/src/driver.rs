@@ -8,6 +8,7 @@
 mod acks;
 mod address;
 mod backlog;
+mod bulk;
 mod finish;
 mod incoming;
 mod questions;
@@ -51,6 +52,8 @@ use crate::{
 
 /// Inputs handled between two drains of the outputs. More would save packets and delay answers.
 const INPUT_BATCH: usize = 256;
+/// The same for bytes of stream messages, each of which may have the rows of many packets.
+const STREAM_BATCH: usize = 64 * 1024;
 
 /// The parts of a running node.
 pub(crate) struct Parts {
@@ -192,11 +195,15 @@ impl Driver {
 
     /// Handles all other inputs that are ready, then the timers: inputs never hold those back.
     fn handle_ready(&mut self) -> Option<Stop> {
+        let mut stream_bytes = 0;
         for _ in 0..INPUT_BATCH {
             let command = self.commands.try_recv().ok();
             let incoming = self.inbox.try_recv();
             if command.is_none() && incoming.is_none() {
                 break;
+            }
+            if let Some(Incoming::Stream { message, .. }) = &incoming {
+                stream_bytes += message.len();
             }
             if let Some(incoming) = incoming {
                 self.handle_incoming(incoming);
@@ -205,6 +212,9 @@ impl Driver {
                 command.and_then(|command| self.handle(Input::Command(Some(command))))
             {
                 return Some(stop);
+            }
+            if stream_bytes >= STREAM_BATCH {
+                break;
             }
         }
         self.handle_timeout();

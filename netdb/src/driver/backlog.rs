@@ -4,7 +4,8 @@
 //! other writer, not for all that these have to write. Rows of one node are still sent in the order of their sequences, since
 //! a receiver asks for every gap at once.
 //!
-//! Each network has its own backlog, so a slow peer holds back only the networks that it is attached to.
+//! Each network has its own backlog, so a slow peer holds back only the networks that it is attached to. A long backlog may be
+//! sent [in bulk](super::bulk).
 //!
 //! Must never stop writers for good: a peer that confirms slowly on purpose only slows them to [`LEAST_RATE`].
 
@@ -20,7 +21,11 @@ use netdb_gossip_core::{
 };
 use tokio::time::Instant;
 
-use super::{Driver, requests::WriteReply};
+use super::{
+    Driver,
+    bulk::{self, Action, Mode},
+    requests::WriteReply,
+};
 
 /// Bytes that are written between two looks at the links.
 const BURST: i64 = 4 * 1024;
@@ -66,6 +71,7 @@ struct Backlog<T> {
     /// Bytes that may be written, and when they were last added to.
     credit: i64,
     credited: Instant,
+    mode: Mode,
 }
 
 impl<T> Backlog<T> {
@@ -76,6 +82,7 @@ impl<T> Backlog<T> {
             count: 0,
             credit: BURST,
             credited: now,
+            mode: Mode::Packets { until: now },
         }
     }
 
@@ -85,7 +92,7 @@ impl<T> Backlog<T> {
 
     /// Adds a write of so many bytes. Returns one that is to be made at once.
     fn push(&mut self, writer: WriterId, bytes: usize, write: T) -> Option<T> {
-        if self.count == 0 && self.credit > 0 {
+        if self.count == 0 && self.credit > 0 && !self.mode.is_bulk(Instant::now()) {
             self.spend(bytes);
             return Some(write);
         }
@@ -113,18 +120,36 @@ impl<T> Backlog<T> {
         if self.credit > 0 { self.take() } else { None }
     }
 
+    /// The next writes for one batch in bulk mode, which needs no credit.
+    fn pop_batch(&mut self) -> Vec<T> {
+        let (mut batch, mut size) = (Vec::new(), 0);
+        while batch.len() < bulk::BATCH_WRITES
+            && size < bulk::BATCH_BYTES
+            && let Some((bytes, write)) = self.next_in_turn()
+        {
+            size += bytes;
+            batch.push(write);
+        }
+        batch
+    }
+
     fn take(&mut self) -> Option<T> {
+        let (bytes, write) = self.next_in_turn()?;
+        self.spend(bytes);
+        Some(write)
+    }
+
+    fn next_in_turn(&mut self) -> Option<(usize, T)> {
         let writer = self.turns.pop_front()?;
         let queue = self.waiting.get_mut(&writer)?;
-        let (bytes, write) = queue.pop_front()?;
+        let next = queue.pop_front()?;
         if queue.is_empty() {
             self.waiting.remove(&writer);
         } else {
             self.turns.push_back(writer);
         }
         self.count -= 1;
-        self.spend(bytes);
-        Some(write)
+        Some(next)
     }
 
     /// The debt is bounded: one large row must not hold up all that follow.
@@ -152,25 +177,41 @@ impl Driver {
 
     /// Makes the writes that there is room for. The outputs have to be drained before, and again if this returns true.
     pub(super) fn release_writes(&mut self) -> bool {
-        let mut due = Vec::new();
+        let mut has_written = false;
         for name in self.backlogs.waiting() {
-            let (now, has_room) = (Instant::now(), self.links_have_room(&name));
-            self.round_trips.0.retain(|_, (_, at)| now - *at <= REMEMBERED);
-            if let Some(backlog) = self.backlogs.0.get_mut(&name) {
-                backlog.refill(now, has_room);
-                due.extend(std::iter::from_fn(|| backlog.pop()));
-            }
-        }
-        let has_written = !due.is_empty();
-        for write in due {
-            self.write_due(write);
+            let Some(mut backlog) = self.backlogs.0.remove(&name) else { continue };
+            has_written |= self.release_from(&name, &mut backlog);
+            self.backlogs.0.insert(name, backlog);
         }
         has_written
     }
 
+    fn release_from(&mut self, name: &Name, backlog: &mut Backlog<(Write, WriteReply)>) -> bool {
+        let (now, waiting) = (Instant::now(), backlog.len());
+        let links_are_good = || self.links_are_good(name);
+        match backlog.mode.decide(now, waiting, links_are_good, || self.streams_have_room(name)) {
+            Action::SendPackets => {
+                backlog.refill(now, self.links_have_room(name));
+                self.round_trips.0.retain(|_, (_, at)| now - *at <= REMEMBERED);
+                while let Some(write) = backlog.pop() {
+                    self.write_due(write);
+                }
+            }
+            Action::SendBatch => {
+                backlog.credited = now;
+                for write in backlog.pop_batch() {
+                    self.write_due(write);
+                }
+                self.node.send_in_bulk(self.now(), name);
+            }
+            Action::Wait => {}
+        }
+        backlog.len() < waiting
+    }
+
     /// Waits until further writes may be released, if no input comes before; for ever if none waits.
     pub(super) fn next_release(&mut self) -> impl Future<Output = ()> + use<> {
-        let has_room = self.backlogs.waiting().iter().map(|name| self.links_have_room(name)).max();
+        let has_room = self.backlogs.waiting().iter().map(|name| self.can_release(name)).max();
         async move {
             match has_room {
                 Some(true) => tokio::task::yield_now().await,
@@ -178,6 +219,36 @@ impl Driver {
                 None => std::future::pending().await,
             }
         }
+    }
+
+    fn can_release(&mut self, name: &Name) -> bool {
+        match self.backlogs.0.get(name) {
+            Some(Backlog { mode: Mode::Bulk { .. }, count, .. }) => {
+                *count >= bulk::BATCH_WRITES && self.streams_have_room(name)
+            }
+            _ => self.links_have_room(name),
+        }
+    }
+
+    /// Ends bulk mode in the networks of a peer whose stream has failed.
+    pub(super) fn end_bulk_mode(&mut self, peer: NodeId) {
+        for (name, backlog) in &mut self.backlogs.0 {
+            if self.node.peers(name).contains(&peer) {
+                backlog.mode.stream_failed(Instant::now());
+            }
+        }
+    }
+
+    fn links_are_good(&self, network: &Name) -> bool {
+        let gossip = self.node.gossip();
+        // The load itself makes peers busy, which raises the smoothed round trips.
+        let link = |peer| Some(LinkInfo { rtt: gossip.min_rtt(peer), ..gossip.link(peer)? });
+        bulk::are_good(&self.node.peers(network).into_iter().filter_map(link).collect::<Vec<_>>())
+    }
+
+    fn streams_have_room(&self, network: &Name) -> bool {
+        let behind = self.transport.peers_behind_by(bulk::WINDOW);
+        !behind.into_iter().any(|peer| self.node.is_attached(network, peer))
     }
 
     /// Makes all writes that wait: the node is about to stop.

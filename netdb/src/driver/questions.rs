@@ -87,6 +87,7 @@ impl Driver {
         let now = self.now();
         self.node.handle_stream_failed(now, peer);
         self.questions.broken(peer);
+        self.end_bulk_mode(peer);
     }
 }
 

@@ -1,6 +1,6 @@
-//! A manifest: what a writer signs for one packet of its writes.
+//! A manifest: what a writer signs for one message of its writes.
 //!
-//! It signs two hashes. The *news* is over the writes of that packet. The *inventory* is over all its live `Owner` rows at
+//! It signs two hashes. The *news* is over the writes of that message. The *inventory* is over all its live `Owner` rows at
 //! that moment. So the latest manifest proves how far a writer has come, which of its rows are gone, and, for whoever fetches
 //! them all, each row by one signature.
 

@@ -406,7 +406,7 @@ impl Node {
         match message {
             // A peer that does not know yet that this node left the network relies on it to forward the
             // push.
-            Message::Push(push) => self.handle_push(now, from, push),
+            Message::Push(push) => self.handle_push(now, from, push, channel),
             Message::Pull(pull) if absent => {
                 self.send(now, from, &Message::NotAttached(pull.network));
             }

@@ -51,8 +51,12 @@ pub(super) struct Network {
     pub(super) compared: RecentPeers,
     /// The running bulk pull; one at a time.
     pub(super) pull: Option<PullState>,
+    /// Whether the last pull timed out. The next pull is then requested on a stream.
+    pub(super) pull_timed_out: bool,
     /// The peer to ask for the gaps in the sequences, and when.
     pub(super) gap: Option<(Time, NodeId)>,
+    /// Gaps are not requested before this time, because bulk pushes are arriving.
+    pub(super) gaps_wait_until: Time,
     /// Nodes whose older generation is still in view, with the time when it goes.
     pub(super) replacing: BTreeMap<NodeId, Time>,
     /// The first `Owner` writer of each node that counts; rows of older ones are stale.
@@ -148,7 +152,9 @@ impl Network {
             schedule: Schedule { at: now, interval: config.compare_interval, busy_until: now },
             compared: RecentPeers::default(),
             pull: None,
+            pull_timed_out: false,
             gap: None,
+            gaps_wait_until: Time::default(),
             replacing: BTreeMap::new(),
             replaced: Shared::default(),
             refused: BTreeMap::new(),

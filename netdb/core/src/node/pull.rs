@@ -5,7 +5,7 @@ use alloc::{
     sync::Arc,
     vec::Vec,
 };
-use core::time::Duration;
+use core::{mem, time::Duration};
 
 use netdb_gossip_core::{
     identity::{Name, NodeId},
@@ -63,9 +63,11 @@ impl Node {
         self.next_pull += 1;
         let id = self.next_pull;
         let message = Message::Pull(Pull { network: name.clone(), id, what });
-        // To a peer that this node does not know as admitted, send on a stream: it could not open one
-        // for its answer.
-        let sent = if self.admits(peer) {
+        // The request opens a stream if the peer may be unable to open one for its answer: the peer is not known as
+        // admitted, or a firewall blocks incoming connections.
+        let network = self.networks.get_mut(name);
+        let timed_out = network.is_some_and(|network| mem::take(&mut network.pull_timed_out));
+        let sent = if self.admits(peer) && !timed_out {
             self.send(now, peer, &message)
         } else {
             self.send_on_stream(peer, wire::encode(&message))
@@ -263,11 +265,9 @@ impl Node {
 
     pub(super) fn pull_due(&mut self, now: Now, name: &Arc<Name>) {
         let Some(network) = self.networks.get_mut(name) else { return };
-        let Some((id, deadline)) = network.pull.as_ref().map(|pull| (pull.id, pull.deadline))
-        else {
-            return;
-        };
+        let Some(PullState { id, deadline, .. }) = network.pull else { return };
         if deadline <= now.mono {
+            network.pull_timed_out = true;
             self.drop_pull(now, name, id);
         } else {
             self.timers.set(deadline, Timer::Pull(Arc::clone(name)));
@@ -311,6 +311,7 @@ impl Node {
     pub(super) fn gap_due(&mut self, now: Now, name: &Arc<Name>) {
         let Some(network) = self.networks.get_mut(name) else { return };
         let Some((at, from)) = network.gap else { return };
+        let at = at.max(network.gaps_wait_until);
         if at > now.mono {
             self.timers.set(at, Timer::Gap(Arc::clone(name)));
             return;

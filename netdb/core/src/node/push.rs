@@ -14,7 +14,7 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 
-use super::{Node, forgeries::Checked, timers::Timer};
+use super::{Channel, Node, forgeries::Checked, timers::Timer};
 use crate::wire::{self, Batch, BatchBuilder, Include, MANIFEST_COST, Message, Push, Unpacked};
 
 /// The most writes that wait until the attachments of other nodes are known; comparisons find the rest.
@@ -22,6 +22,13 @@ const MAX_EARLY: usize = 65_536;
 
 /// Writes within this time share packets, unless they fill one sooner.
 const GATHER: Duration = Duration::from_millis(1);
+
+/// The most bytes of writes under one signature in a bulk push.
+const BULK_ROOM: usize = 64 * 1024;
+
+/// How long after a bulk push gaps are not requested. Packets overtake stream messages, so the missing writes are probably on
+/// their way.
+const BULK_LAG: Duration = Duration::from_millis(200);
 
 /// A write waiting to be sent.
 #[derive(Debug)]
@@ -79,6 +86,21 @@ impl Outbox {
 }
 
 impl Node {
+    /// Sends the writes that this node has made in a network since its outputs were last drained, in bulk: up to 128 of them
+    /// share one signature and one stream message. Otherwise each packet of writes has its own signature.
+    ///
+    /// This costs all nodes much less CPU time. But no node routes around a lost stream message, so its writes arrive only with
+    /// the next comparison. Use it for many writes on good links.
+    pub fn send_in_bulk(&mut self, now: Now, network: &Name) {
+        self.sign_waiting_in(network, BULK_ROOM);
+        self.flush_outbox(now);
+    }
+
+    /// The bytes of a packet that are left for the writes of a push.
+    pub(super) fn packet_room(&self, network: &Name) -> usize {
+        self.gossip.max_frame().saturating_sub(wire::push_overhead(network))
+    }
+
     /// Sends the waiting writes if they fill a packet, or if nothing was sent a moment ago.
     pub(super) fn flush_when_due(&mut self, now: Now) {
         let Outbox { waiting, bytes, last, open_at, .. } = &self.outbox;
@@ -137,7 +159,7 @@ impl Node {
 
     /// Sends writes to some nodes, each with the span that it has to forward them to.
     pub(super) fn send_along(&mut self, now: Now, name: &Name, writes: &[Unpacked], hops: &[Hop]) {
-        let room = self.gossip.max_frame().saturating_sub(wire::push_overhead(name));
+        let room = self.packet_room(name);
         for batch in batches(writes, room) {
             let bytes = codec::encode(&batch);
             for hop in hops {
@@ -154,9 +176,13 @@ impl Node {
     /// Handles a push, and forwards all of its writes to its span. Even writes that this node knew
     /// already (by comparing, or from another peer) may be new there. A repeated push is not forwarded
     /// again.
-    pub(super) fn handle_push(&mut self, now: Now, from: NodeId, push: Push) {
+    pub(super) fn handle_push(&mut self, now: Now, from: NodeId, push: Push, channel: Channel) {
         let checked = self.unpack(now, Some(from), &push.network, push.batch);
         let Some(Checked { network: name, rows, .. }) = checked else { return };
+        let is_bulk = channel == Channel::Stream && rows.len() > 1;
+        if is_bulk && let Some(network) = self.networks.get_mut(&name) {
+            network.gaps_wait_until = now.mono + BULK_LAG;
+        }
         if let Some(span) = push.span
             && self.relayed_pushes.is_first((from, &name, span), &rows)
         {

@@ -1,6 +1,6 @@
 //! Signing this node's writes, from version 6 of the protocol on.
 //!
-//! A write takes effect here at once, and is signed when it leaves: together with the others that share its packet. Must never
+//! A write takes effect here at once, and is signed when it leaves: together with the others that share its message. Must never
 //! hand out an own row without [`Node::sign_waiting`] before.
 
 use alloc::{
@@ -28,7 +28,7 @@ use crate::{
     hash::Hash,
     inventory::Tree,
     records,
-    wire::{self, BatchBuilder, KEYS_COST, MANIFEST_COST},
+    wire::{BatchBuilder, KEYS_COST, MANIFEST_COST},
 };
 
 /// The table of tombstones that are written only for their signature.
@@ -112,22 +112,32 @@ impl Node {
         }
     }
 
-    /// Signs all writes of this node that are not signed yet.
+    /// Signs all writes of this node that are not signed yet, with one manifest for each packet.
     pub(super) fn sign_waiting(&mut self) {
         for name in core::mem::take(&mut self.signing.waiting) {
-            let Some(network) = self.networks.get_mut(&name) else { continue };
-            let is_owned = |entry: &Arc<Entry>| entry.row.lifetime == Lifetime::Owner;
-            let (owned, shared): (Vec<_>, Vec<_>) =
-                network.own.unsigned.drain(..).partition(is_owned);
-            let inventory = owned.last().map(|last| network.own.inventory.root(last.dot.sequence));
-            self.sign_all(&name, &owned, inventory);
-            self.sign_all(&name, &shared, None);
+            self.sign_waiting_in(&name, self.packet_room(&name));
         }
     }
 
-    /// Signs writes of one writer, a packet at a time. The inventory is that after the last one.
-    fn sign_all(&mut self, name: &Arc<Name>, mut writes: &[Arc<Entry>], inventory: Option<Hash>) {
-        let room = self.gossip.max_frame().saturating_sub(wire::push_overhead(name));
+    /// Signs this node's unsigned writes in one network, with one manifest for each `room` bytes.
+    pub(super) fn sign_waiting_in(&mut self, name: &Name, room: usize) {
+        let Some(network) = self.networks.get_mut(name) else { return };
+        let is_owned = |entry: &Arc<Entry>| entry.row.lifetime == Lifetime::Owner;
+        let (owned, shared): (Vec<_>, Vec<_>) = network.own.unsigned.drain(..).partition(is_owned);
+        let inventory = owned.last().map(|last| network.own.inventory.root(last.dot.sequence));
+        let name = Arc::clone(&network.name);
+        self.sign_all(&name, &owned, inventory, room);
+        self.sign_all(&name, &shared, None, room);
+    }
+
+    /// Signs writes of one writer, `room` bytes at a time. The inventory is that after the last one.
+    fn sign_all(
+        &mut self,
+        name: &Arc<Name>,
+        mut writes: &[Arc<Entry>],
+        inventory: Option<Hash>,
+        room: usize,
+    ) {
         while !writes.is_empty() {
             let (packet, rest) = writes.split_at(fitting(writes, room));
             let Some(last) = packet.last().map(|last| last.dot) else { return };
@@ -195,7 +205,7 @@ impl Node {
                 (unsigned, (!is_proven).then_some((*writer, progress.contiguous())))
             });
             for (unsigned, end) in own.collect::<Vec<_>>() {
-                self.sign_all(&name, &unsigned, None);
+                self.sign_all(&name, &unsigned, None, self.packet_room(&name));
                 if let Some(end) = end {
                     self.sign(&name, end, &[], None);
                 }
@@ -252,7 +262,7 @@ impl Node {
     }
 }
 
-/// How many of these writes share a manifest: those that fit a packet, and at least one.
+/// How many of these writes share a manifest: those that fit `room` bytes, and at least one.
 fn fitting(writes: &[Arc<Entry>], room: usize) -> usize {
     let is_first = writes.first().is_some_and(|first| first.dot.sequence == 1);
     let reserved = MANIFEST_COST + if is_first { KEYS_COST } else { 0 };

@@ -1,6 +1,8 @@
 //! First tests of the protocol: a few nodes in virtual time. The simulator covers the rest.
 
 mod absences;
+mod budget;
+mod bulk;
 mod clocks;
 mod diff;
 mod evictions;

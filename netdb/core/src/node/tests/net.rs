@@ -8,7 +8,7 @@ use alloc::{
     sync::Arc,
     vec::Vec,
 };
-use core::{net::SocketAddr, time::Duration};
+use core::{net::SocketAddr, ops::Range, time::Duration};
 
 use netdb_gossip_core::{
     identity::{Identity, Name, NodeId},
@@ -74,9 +74,18 @@ pub(super) struct Net {
     pub(super) hosts: Vec<Host>,
     wire: BTreeMap<(Time, u64), (usize, Arrival)>,
     sequence: u64,
+    /// The number of packets and stream messages that were sent, and their bytes.
+    pub(super) messages_sent: u64,
+    pub(super) bytes_sent: u64,
     pub(super) cut: BTreeSet<(usize, usize)>,
+    /// How long a stream message takes.
+    pub(super) stream_delay: Duration,
     /// Hosts that no stream reaches.
     pub(super) no_streams: BTreeSet<usize>,
+    /// Hosts that accept no streams, but receive on the streams that they have opened.
+    pub(super) firewalled: BTreeSet<usize>,
+    /// Pairs of hosts of which the first has opened a stream to the second.
+    pub(super) dialled: BTreeSet<(usize, usize)>,
     /// Every address that anything was sent to.
     pub(super) contacted: BTreeSet<SocketAddr>,
     pub(super) config: Config,
@@ -127,8 +136,13 @@ impl Net {
             hosts: Vec::new(),
             wire: BTreeMap::new(),
             sequence: 0,
+            messages_sent: 0,
+            bytes_sent: 0,
             cut: BTreeSet::new(),
+            stream_delay: DELAY * 3,
             no_streams: BTreeSet::new(),
+            firewalled: BTreeSet::new(),
+            dialled: BTreeSet::new(),
             contacted: BTreeSet::new(),
             config: Config::lan(),
             seed: 0,
@@ -261,17 +275,23 @@ impl Net {
             let (to, delay, arrival) = match output {
                 Output::Packet { to, bytes } => (to, DELAY, Arrival::Packet { from, bytes }),
                 Output::Stream { addr, message, .. } => {
-                    (addr, DELAY * 3, Arrival::Stream { from: id, message })
+                    (addr, self.stream_delay, Arrival::Stream { from: id, message })
                 }
                 _ => continue,
             };
             self.contacted.insert(to);
+            let (Arrival::Packet { bytes, .. } | Arrival::Stream { message: bytes, .. }) = &arrival;
+            self.messages_sent += 1;
+            self.bytes_sent += bytes.len() as u64;
             for target in 0..self.hosts.len() {
                 let is_there =
                     self.hosts[target].addr == to || (to == EVERYBODY && target != index);
-                let is_barred =
-                    matches!(arrival, Arrival::Stream { .. }) && self.no_streams.contains(&target);
+                let is_stream = matches!(arrival, Arrival::Stream { .. });
+                let is_closed =
+                    self.firewalled.contains(&target) && !self.dialled.contains(&(target, index));
+                let is_barred = is_stream && (is_closed || self.no_streams.contains(&target));
                 if is_there && !is_barred && !self.cut.contains(&(index, target)) {
+                    self.dialled.extend(is_stream.then_some((index, target)));
                     self.sequence += 1;
                     let arrival = (target, arrival.clone());
                     self.wire.insert((self.now + delay, self.sequence), arrival);
@@ -342,6 +362,24 @@ impl Net {
             value: value.into(),
         };
         self.call(index, |node, now| node.write(now, &write))
+    }
+
+    /// Writes one row of 100 bytes for each of these numbers, and sends them in bulk.
+    pub(super) fn write_in_bulk(&mut self, index: usize, lifetime: Lifetime, numbers: Range<u32>) {
+        self.call(index, |node, now| {
+            for number in numbers {
+                let write = Write {
+                    network: name("net"),
+                    table: name("t"),
+                    lifetime,
+                    key: format!("row-{number:012}").into_bytes(),
+                    operation: Operation::Upsert,
+                    value: [1; 100].into(),
+                };
+                node.write(now, &write).unwrap();
+            }
+            node.send_in_bulk(now, &name("net"));
+        });
     }
 
     pub(super) fn values(&self, index: usize) -> Vec<(Vec<u8>, Vec<u8>)> {

@@ -1,0 +1,204 @@
+//! Decides when the writes of a network are sent in bulk: in large batches on streams, instead of in packets.
+//!
+//! A batch has one signature, where its packets would have one each, and every node has to verify these. That only matters on
+//! links that are faster than signatures are verified. On all others, packets are better: they are routed around failures, and
+//! writers slow down before the link's queue delays probes. So bulk mode needs a long backlog and good links, and it ends with
+//! the first sign of trouble.
+
+use std::time::Duration;
+
+use netdb_gossip_core::gossip::LinkInfo;
+use tokio::time::Instant;
+
+/// The writes in a full batch, which is the most that one signature covers. Bulk mode begins when so many are waiting.
+pub(super) const BATCH_WRITES: usize = 128;
+/// A batch ends early when it has this many bytes.
+pub(super) const BATCH_BYTES: usize = 32 * 1024;
+/// Writers wait while a peer has not acknowledged this many stream messages.
+pub(super) const WINDOW: usize = 8;
+
+/// How long an incomplete batch waits for further writes.
+const LINGER: Duration = Duration::from_millis(4);
+/// Bulk mode ends after this time without a full batch.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
+/// Bulk mode fails when a peer takes longer than this to acknowledge a window of batches.
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long packets are used after bulk mode has failed, and after the links were found too slow.
+const RETRY_AFTER_FAILURE: Duration = Duration::from_mins(1);
+const RETRY_AFTER_CHECK: Duration = Duration::from_secs(1);
+/// The longest round trip of a good link, and its highest packet loss in thousandths.
+const MAX_RTT: Duration = Duration::from_millis(10);
+const MAX_LOSS: u16 = 50;
+
+/// Whether the links to the peers of a network are good enough for bulk mode: most of them respond, are fast and lose little.
+/// A pause of one peer spoils the estimates for its link for a long time, so a minority doesn't count.
+pub(super) fn are_good(links: &[LinkInfo]) -> bool {
+    let is_bad = |link: &&LinkInfo| {
+        !link.responsive || link.loss > MAX_LOSS || link.rtt.is_some_and(|rtt| rtt > MAX_RTT)
+    };
+    let bad = links.iter().filter(is_bad).count();
+    bad == 0 || bad * 2 < links.len()
+}
+
+/// How the writes of one network are sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Mode {
+    Packets {
+        /// Bulk mode doesn't begin before this time.
+        until: Instant,
+    },
+    Bulk {
+        /// When the latest full batches were sent, the oldest first.
+        sent: [Instant; WINDOW],
+        /// When the incomplete batch that is waiting has to be sent.
+        due: Option<Instant>,
+    },
+}
+
+/// What to do with the waiting writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    SendPackets,
+    SendBatch,
+    Wait,
+}
+
+impl Mode {
+    /// Whether a new write has to join the backlog, even if that is empty.
+    pub(super) fn is_bulk(self, now: Instant) -> bool {
+        matches!(self, Self::Bulk { sent: [.., last], .. } if now < last + IDLE_TIMEOUT)
+    }
+
+    /// Decides about `waiting` writes, of which there is at least one.
+    pub(super) fn decide(
+        &mut self,
+        now: Instant,
+        waiting: usize,
+        links_are_good: impl FnOnce() -> bool,
+        streams_have_room: impl FnOnce() -> bool,
+    ) -> Action {
+        let is_full = waiting >= BATCH_WRITES;
+        let full_batch = |mut sent: [Instant; WINDOW]| {
+            sent[0] = now;
+            sent.rotate_left(1);
+            (Self::Bulk { sent, due: None }, Action::SendBatch)
+        };
+        let packets_for = |time| (Self::Packets { until: now + time }, Action::SendPackets);
+        let (mode, action) = match *self {
+            Self::Packets { until } if !is_full || now < until => (*self, Action::SendPackets),
+            Self::Packets { .. } if links_are_good() => full_batch([now; WINDOW]),
+            Self::Packets { .. } => packets_for(RETRY_AFTER_CHECK),
+            Self::Bulk { sent: [oldest, ..], .. } if !streams_have_room() => {
+                let is_stalled = now >= oldest + STALL_TIMEOUT;
+                if is_stalled { packets_for(RETRY_AFTER_FAILURE) } else { (*self, Action::Wait) }
+            }
+            // After a pause, the links have to be checked again.
+            Self::Bulk { sent: [.., last], .. } if now >= last + 2 * STALL_TIMEOUT => {
+                (Self::Packets { until: now }, Action::Wait)
+            }
+            Self::Bulk { sent, .. } if is_full => full_batch(sent),
+            Self::Bulk { .. } if !self.is_bulk(now) => packets_for(Duration::ZERO),
+            Self::Bulk { sent, due: Some(due) } if due <= now => {
+                (Self::Bulk { sent, due: None }, Action::SendBatch)
+            }
+            Self::Bulk { sent, due } => {
+                (Self::Bulk { sent, due: due.or(Some(now + LINGER)) }, Action::Wait)
+            }
+        };
+        *self = mode;
+        action
+    }
+
+    /// Handles that stream messages to a peer of the network were lost.
+    pub(super) fn stream_failed(&mut self, now: Instant) {
+        if matches!(self, Self::Bulk { .. }) {
+            *self = Self::Packets { until: now + RETRY_AFTER_FAILURE };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bulk(now: Instant) -> Mode {
+        let mut mode = Mode::Packets { until: now };
+        assert_eq!(mode.decide(now, BATCH_WRITES, || true, || true), Action::SendBatch);
+        mode
+    }
+
+    #[test]
+    fn a_minority_of_slow_links_is_tolerated() {
+        let link = |rtt_ms, loss, responsive| LinkInfo {
+            queued: 0,
+            bytes: 0,
+            in_flight: 0,
+            window: 64,
+            rtt: Some(Duration::from_millis(rtt_ms)),
+            late: 0,
+            responsive,
+            loss,
+        };
+        let (fast, slow, lossy) = (link(1, 0, true), link(40, 0, true), link(1, 100, true));
+        assert!(are_good(&[fast]) && are_good(&[fast, fast, slow]));
+        assert!(!are_good(&[fast, slow]) && !are_good(&[fast, slow, lossy]));
+        assert!(!are_good(&[fast, link(1, 0, false)]));
+    }
+
+    #[test]
+    fn bulk_mode_needs_a_long_backlog_and_good_links() {
+        let now = Instant::now();
+        let mut mode = Mode::Packets { until: now };
+        assert_eq!(mode.decide(now, BATCH_WRITES - 1, || true, || true), Action::SendPackets);
+        assert_eq!(mode.decide(now, BATCH_WRITES, || false, || true), Action::SendPackets);
+        assert_eq!(mode.decide(now, BATCH_WRITES, || true, || true), Action::SendPackets);
+        let later = now + RETRY_AFTER_CHECK;
+        assert_eq!(mode.decide(later, BATCH_WRITES, || true, || true), Action::SendBatch);
+    }
+
+    #[test]
+    fn the_last_writes_linger_and_single_writes_return_to_packets() {
+        let now = Instant::now();
+        let mut mode = bulk(now);
+        let mut one_write = |after| mode.decide(now + after, 1, || true, || true);
+        assert_eq!(one_write(LINGER), Action::Wait);
+        assert_eq!(one_write(LINGER * 2), Action::SendBatch);
+        assert_eq!(one_write(IDLE_TIMEOUT), Action::SendPackets);
+        assert!(!bulk(now).is_bulk(now + IDLE_TIMEOUT));
+    }
+
+    #[test]
+    fn a_stalled_or_broken_stream_ends_bulk_mode() {
+        let now = Instant::now();
+        let (mut stalled, mut broken) = (bulk(now), bulk(now));
+        let mut no_room = |after| stalled.decide(now + after, BATCH_WRITES, || true, || false);
+        assert_eq!(no_room(IDLE_TIMEOUT), Action::Wait);
+        assert_eq!(no_room(STALL_TIMEOUT), Action::SendPackets);
+        broken.stream_failed(now);
+        for mut mode in [stalled, broken] {
+            let mut healthy = |after| mode.decide(now + after, BATCH_WRITES, || true, || true);
+            assert_eq!(healthy(RETRY_AFTER_FAILURE / 2), Action::SendPackets);
+            assert_eq!(healthy(RETRY_AFTER_FAILURE * 2), Action::SendBatch);
+        }
+    }
+
+    #[test]
+    fn a_stream_that_is_slow_but_steady_ends_bulk_mode() {
+        let now = Instant::now();
+        let mut mode = bulk(now);
+        let mut decide =
+            |after, has_room| mode.decide(now + after, BATCH_WRITES, || true, || has_room);
+        for step in 1..=4 {
+            assert_eq!(decide(STALL_TIMEOUT / 4 * step, true), Action::SendBatch);
+        }
+        assert_eq!(decide(STALL_TIMEOUT, false), Action::SendPackets);
+    }
+
+    #[test]
+    fn links_are_checked_again_after_a_pause() {
+        let now = Instant::now();
+        let (mut mode, later) = (bulk(now), now + Duration::from_mins(5));
+        let actions = [(); 2].map(|()| mode.decide(later, BATCH_WRITES, || false, || true));
+        assert_eq!(actions, [Action::Wait, Action::SendPackets]);
+    }
+}
