@@ -253,11 +253,11 @@ fn idle(world: &mut World) -> Outcome {
     let sent: Vec<u64> = sites.internet()?.kernels.iter().map(|kernel| kernel.bytes.0).collect();
     let passed = if hosts > EARLY { EARLY } else { PUBLIC };
     let behind = sent.iter().skip(passed).sum::<u64>() / (hosts - passed) as u64;
-    let first = sent.first().copied().unwrap_or_default();
+    let relay = sent.iter().take(PUBLIC).copied().max().unwrap_or_default();
     for (name, bytes) in [
         ("of gossip alone", gossip),
         ("by a host behind NAT", behind),
-        ("by the first relay", first),
+        ("by the busiest relay", relay),
     ] {
         world.figures.number(&format!("idle bytes per second {name}"), bytes / SPAN.as_secs());
     }

@@ -39,6 +39,8 @@ pub(super) const MAX_RELAYS: usize = 3;
 pub(super) const MAX_MORE_RELAYS: usize = 8;
 /// The most bytes of a row, with room for fields of later releases.
 const MAX_ROW: usize = 2048;
+/// The flag for [`Announcement::spreads`].
+const SPREADS: u8 = 1;
 const SIGNATURE: usize = 64;
 const LABEL: &[u8] = b"netnode wireguard v1";
 
@@ -78,6 +80,9 @@ pub struct Announcement {
     pub relays: Vec<NodeId>,
     /// Further ones, which it shares with hosts that have none of those.
     pub more_relays: Vec<NodeId>,
+    /// Whether it spreads its relayed paths over all equally good relays. This is a flag in a byte after the record.
+    #[serde(skip)]
+    pub(super) spreads: bool,
 }
 
 /// Why bytes are no announcement of a node.
@@ -131,12 +136,14 @@ impl Keys {
             is_filtered: false,
             relays: Vec::new(),
             more_relays: Vec::new(),
+            spreads: false,
         }
     }
 
     /// The value of a row: the announcement, and both signatures.
     pub fn sign(&self, announcement: &Announcement) -> Vec<u8> {
-        let body = codec::encode(announcement);
+        let mut body = codec::encode(announcement);
+        body.extend(announcement.spreads.then_some(SPREADS));
         let message = signed(self.cluster, &body);
         let signatures = [self.identity.sign(&message), self.wireguard.sign(&message).to_bytes()];
         [body, signatures.concat()].concat()
@@ -156,7 +163,9 @@ impl Announcement {
         let parts = row.split_last_chunk::<SIGNATURE>().filter(|_| row.len() <= MAX_ROW);
         let (rest, of_key) = parts.ok_or(Invalid::Malformed)?;
         let (body, of_node) = rest.split_last_chunk::<SIGNATURE>().ok_or(Invalid::Malformed)?;
-        let (found, _later): (Self, _) = codec::decode_prefix(body).or(Err(Invalid::Malformed))?;
+        let (mut found, flags): (Self, _) =
+            codec::decode_prefix(body).or(Err(Invalid::Malformed))?;
+        found.spreads = flags.first().is_some_and(|flags| flags & SPREADS != 0);
         if !found.is_within_limits() {
             return Err(Invalid::Malformed);
         }
@@ -256,6 +265,16 @@ mod tests {
         }
         let elsewhere = Announcement::open(ClusterId([8; 16]), &honest.sign(&own));
         assert_eq!(elsewhere, Err(Invalid::Forged));
+    }
+
+    #[test]
+    fn the_flag_follows_the_record_that_earlier_releases_read() {
+        let (keys, plain) = (keys(1), keys(1).announcement(5, 7941));
+        let spreading = Announcement { spreads: true, ..plain.clone() };
+        let (record, row) = (codec::encode(&plain), keys.sign(&spreading));
+        assert_eq!(keys.sign(&plain).len(), record.len() + 2 * SIGNATURE);
+        assert!(row.starts_with(&record));
+        assert_eq!(Announcement::open(CLUSTER, &row), Ok(spreading));
     }
 
     #[test]

@@ -324,7 +324,7 @@ impl Peers {
             (true, false) => Detour::Trying,
             (true, true) => Detour::Failed,
         };
-        match (host.link.state, self.relays.to(node, &host.member.announcement)) {
+        match (host.link.state, self.relay_to(node, host)) {
             (State::Up, _) => Way::Direct(host.link.endpoint()),
             (State::Relayed, Some(relay)) if host.member.is_live => Way::By(relay, detour),
             _ => Way::None,
@@ -378,6 +378,8 @@ impl Peers {
         let is_anchored =
             self.relays.has_public || self.own.is_public && !self.relays.preferred.is_empty();
         self.unanchored = (!is_anchored).then(|| self.unanchored.unwrap_or(now));
+        // It stays when the cluster shrinks: all relayed pairs would change their relays at the same moment.
+        self.own.spreads |= self.hosts.len() >= SMALL_CLUSTER;
         self.own.relays.clone_from(&self.relays.preferred);
         self.own.more_relays.clone_from(&self.relays.more);
         let observed = [true, false].into_iter().filter_map(|is_v4| self.observed(is_v4)).collect();
@@ -423,7 +425,11 @@ impl Peers {
     }
 
     fn relay(&self, node: NodeId, host: &Host) -> Option<&Host> {
-        self.hosts.get(&self.relays.to(node, &host.member.announcement)?)
+        self.hosts.get(&self.relay_to(node, host)?)
+    }
+
+    fn relay_to(&self, node: NodeId, host: &Host) -> Option<NodeId> {
+        self.relays.between((self.node, &self.own), (node, &host.member.announcement))
     }
 
     fn send_all(&mut self) {
@@ -471,7 +477,7 @@ impl<'a> Context<'a> {
             other,
             named,
             is_live: *is_live,
-            has_relay: self.relays.to(node, other).is_some(),
+            has_relay: self.relays.between((self.node, self.own), (node, other)).is_some(),
             unanchored: self.unanchored,
             options: self.options,
         }

@@ -14,7 +14,7 @@ use super::{
     message::{Direct, Message, Relayed},
 };
 
-fn host(seed: u16) -> Announcement {
+pub(super) fn host(seed: u16) -> Announcement {
     let mut bytes = [7; Identity::LEN];
     bytes[..2].copy_from_slice(&seed.to_be_bytes());
     let keys = Keys::new(ClusterId([1; 16]), &Identity::from_bytes(&bytes));
