@@ -162,7 +162,7 @@ impl Follower {
         if paths.is_empty() {
             return;
         }
-        let there = locals.filtered(|_, local| !local.is_waiting() && paths.contains(&local.netns));
+        let there = locals.filtered(|_, local| paths.contains(&local.netns) && !local.is_waiting());
         self.listed.set_containers(&paths, &there);
         let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for local in there.values() {

@@ -115,12 +115,19 @@ impl Filters {
         steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())
     }
 
-    /// How what contradicts the rules of the host is ended, once they are as they are wanted. Where rules were missing
-    /// (`mended`), something may have passed them by, at a start as well.
-    pub(super) fn end_led(&mut self, wanted: &firewall::Wanted, mended: bool) -> Option<Action> {
+    /// How what contradicts the rules of the host is ended, once they are as they are wanted. If rules were missing,
+    /// something may have passed them by, at a start as well.
+    pub(super) fn end_led(
+        &mut self,
+        wanted: &firewall::Wanted,
+        rules_were_missing: bool,
+    ) -> Option<Action> {
         let now = ConntrackFlush::of(wanted.get(&Netns::Host)?);
-        let ends = self.flush.as_ref().and_then(|before| now.ends_of(before));
-        let Some(flush) = ends.or_else(|| now.untranslated().filter(|_| mended)) else {
+        let mut ends = self.flush.as_ref().and_then(|before| now.ends_of(before));
+        if ends.is_none() && rules_were_missing {
+            ends = now.untranslated();
+        }
+        let Some(flush) = ends else {
             self.flush = Some(now);
             return None;
         };

@@ -71,13 +71,13 @@ fn compare(
         // Rules come before the links that they guard.
         let filters = firewalls(kernel, &wanted.firewalls, seen)?;
         report.pending = plan_filters(&wanted.firewalls, &filters, seen);
-        let mended = !report.pending.is_empty();
+        let rules_were_missing = !report.pending.is_empty();
         let plan = view.plan(&wanted.links);
         report.obstacles = plan.obstacles;
         let mut steps = kept.plan(kernel, &wanted.firewalls, &view)?;
         report.pending.extend(in_order(plan.actions, &mut steps));
         report.pending.extend(rules(kernel, wanted, seen)?);
-        let end_led = kept.end_led(&wanted.firewalls, mended);
+        let end_led = kept.end_led(&wanted.firewalls, rules_were_missing);
         report.pending.extend(end_led.clone());
         let settled = report.is_settled();
         if settled {

@@ -101,6 +101,9 @@ impl Endpoints {
 
     /// Withdraws the endpoints of all sandboxes that have ended, and releases the sandboxes that are not needed any more.
     pub(super) async fn let_go_of_ended(&self) {
+        if self.held.sandboxes.is_empty() && self.locals().is_empty() {
+            return;
+        }
         // Without the lock: this looks at every sandbox, and an attach would wait for it.
         let Ok(there) = self.sandboxes_there(None).await else { return };
         self.withdraw_ended(|local| !there.contains(&local.netns)).await;

@@ -25,7 +25,7 @@ use super::path_tests::PathFaults;
 pub(crate) struct Shown {
     pub(crate) locals: Arc<Locals>,
     /// Of endpoints that a report was about.
-    pub(crate) states: BTreeMap<EndpointId, State>,
+    pub(crate) states: Arc<BTreeMap<EndpointId, State>>,
     /// MTU of each overlay on this node, in bytes.
     pub(crate) mtus: BTreeMap<NetworkId, u32>,
     /// Bytes of an inner packet that this node's underlay lets through a tunnel.

@@ -108,7 +108,7 @@ impl Planning {
         let Some(told) = self.report() else { return };
         let sealed = self.protection.faults(&self.planner);
         let faults = &self.planner.latest().faults;
-        let mut states = BTreeMap::new();
+        let mut states = Vec::new();
         for (id, local) in self.planner.locals().iter() {
             let fault = sealed.get(id).or_else(|| faults.get(id));
             let state = match (&told.report, fault) {
@@ -123,8 +123,9 @@ impl Planning {
                 }
                 (Ok(report), None) => state_of(&told.wanted, report, *id, local),
             };
-            states.insert(*id, state);
+            states.push((*id, state));
         }
+        let states = Arc::new(BTreeMap::from_iter(states));
         let settled = told.report.as_ref().is_ok_and(Report::is_at_its_end);
         if self.is_settled() {
             self.planner.handle_settled();

@@ -1,11 +1,6 @@
 //! The loop of the planning task, and the way of a new plan to everybody who needs it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
 
 use netdb::{NetDb, NodeId, Stopped};
 use netnode_plan::{
@@ -264,7 +259,7 @@ impl Planning {
             hosted: plan.ports.given.clone(),
             program_ports: self.ports.of_programs.except_dockers(),
             mesh: plan.mesh.clone(),
-            states: BTreeMap::new(),
+            states: Arc::default(),
             entrances: IngressPorts::new(),
             settled: !is_new,
             paths: self.paths.found(&self.planner),
@@ -272,7 +267,7 @@ impl Planning {
             forwarding: Arc::clone(&self.shown.borrow().forwarding),
         };
         self.shown.send_modify(|shown| {
-            let (states, settled) = (shown.states.clone(), shown.settled && news.settled);
+            let (states, settled) = (Arc::clone(&shown.states), shown.settled && news.settled);
             let entrances = shown.entrances.clone();
             *shown = Arc::new(Shown { states, settled, entrances, ..news });
         });

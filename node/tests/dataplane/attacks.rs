@@ -86,7 +86,10 @@ pub(crate) fn claim(container: &Path, addresses: &[IpAddr]) -> io::Result<()> {
         let link = link.ok_or(io::ErrorKind::NotFound)?;
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
         for address in addresses {
-            let frame = reconcile::frame((*address, Mac(link.addr().unwrap())));
+            let frame = reconcile::frame(
+                (*address, Mac(link.addr().unwrap())),
+                reconcile::ArpForm::Request,
+            );
             sendto(socket.as_raw_fd(), &frame, &link, MsgFlags::empty())?;
         }
         Ok(())

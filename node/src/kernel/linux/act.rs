@@ -10,10 +10,10 @@ use std::{
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::{
     host::{
-        links::{Kind, Link, Netns},
+        links::{Kind, Link, Netns, Setting},
         overlay::VXLAN,
         policy,
-        reconcile::{Action, LinkChange},
+        reconcile::{Action, LinkChange, frame},
     },
     records::LinkName,
 };
@@ -288,10 +288,12 @@ impl Entered {
         let mut announcements = Announcements::new();
         let mut first = None;
         for action in run {
-            let Action::Change { name, change: LinkChange::Announce(told), .. } = action else {
+            let Action::Change { name, change: LinkChange::Announce(told, form), .. } = action
+            else {
                 continue;
             };
-            announcements.entry(name.clone()).or_default().extend(told);
+            let frames = told.iter().map(|neighbour| frame(*neighbour, *form));
+            announcements.entry(name.clone()).or_default().extend(frames);
             first = first.or(Some(action));
         }
         Some((first?, announce(&self.file, announcements).err()?))
@@ -299,7 +301,7 @@ impl Entered {
 
     fn request(&mut self, action: &Action) -> io::Result<Option<Request>> {
         let Action::Change { name, change, .. } = action else { return Ok(None) };
-        if matches!(change, LinkChange::Setting(..) | LinkChange::Announce(_)) {
+        if matches!(change, LinkChange::Announce(..)) || sysctl(change).is_some() {
             return Ok(None);
         }
         let index = self.indexes.of(&mut self.socket, name)?;
@@ -312,8 +314,8 @@ impl Entered {
 
     fn set<'a>(&self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
         let settings = run.iter().filter_map(|action| match action {
-            Action::Change { name, change: LinkChange::Setting(setting, value), .. } => {
-                Some((action, name, *setting, *value))
+            Action::Change { name, change, .. } => {
+                sysctl(change).map(|(setting, value)| (action, name, setting, value))
             }
             _ => None,
         });
@@ -322,10 +324,11 @@ impl Entered {
             return Vec::new();
         }
         let done = inside(&self.file, || {
+            let mut writer = settings::Writer::default();
             settings
                 .iter()
                 .filter_map(|(action, name, setting, value)| {
-                    Some((*action, settings::write(name, *setting, *value).err()?))
+                    Some((*action, writer.write(name, *setting, *value).err()?))
                 })
                 .collect()
         });
@@ -334,6 +337,12 @@ impl Entered {
             Err(error) => settings.iter().map(|(action, ..)| (*action, same(&error))).collect(),
         }
     }
+}
+
+/// The setting and its value, if this change has to be written to `/proc/sys`.
+fn sysctl(change: &LinkChange) -> Option<(Setting, u32)> {
+    let LinkChange::Setting(setting, value) = *change else { return None };
+    settings::neighbour_parameter(setting, value).is_none().then_some((setting, value))
 }
 
 /// Whether two actions in a row are applied together: changes in one namespace, or removals of links in one.
@@ -361,6 +370,10 @@ fn is_done(action: &Action, error: &io::Error) -> bool {
         Action::Change { change: LinkChange::PutRoute(_) | LinkChange::Restore(_), .. }
     ) {
         return error.raw_os_error() == Some(Errno::EEXIST as i32);
+    }
+    if matches!(action, Action::Change { change: LinkChange::Setting(..), .. }) {
+        // A kernel or a link without IPv6 doesn't have its settings.
+        return error.kind() == io::ErrorKind::NotFound;
     }
     let goes = match action {
         Action::RemoveNamespace(_) | Action::RemoveLink { .. } => true,

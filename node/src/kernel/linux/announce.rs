@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, fs::File, io, os::fd::AsRawFd, thread, time::Duration};
 
-use netnode_plan::{
-    host::reconcile::{Neighbour, frame},
-    records::LinkName,
-};
+use netnode_plan::records::LinkName;
 use nix::{
     ifaddrs::getifaddrs,
     net::if_::InterfaceFlags,
@@ -14,8 +11,8 @@ use nix::{
 
 use super::namespace::inside;
 
-/// The addresses to announce over each link.
-pub(super) type Announcements = BTreeMap<LinkName, Vec<Neighbour>>;
+/// The Ethernet frames to send over each link.
+pub(super) type Announcements = BTreeMap<LinkName, Vec<Vec<u8>>>;
 
 /// Looks whether a link is running: a new one is a moment after it was set up.
 const LOOKS: u32 = 20;
@@ -56,9 +53,9 @@ fn send(announcements: &Announcements) -> io::Result<()> {
         found = links()?;
     }
     for (_, at, told) in found {
-        for neighbour in told {
+        for frame in told {
             // Errors don't matter: a link that is down has no neighbours.
-            let _ = sendto(fd.as_raw_fd(), &frame(*neighbour), &at, MsgFlags::empty());
+            let _ = sendto(fd.as_raw_fd(), frame, &at, MsgFlags::empty());
         }
     }
     Ok(())

@@ -4,38 +4,31 @@
 //! Only links with routes are touched, and only if they don't forward yet. Forwarding is never switched off again:
 //! another program may rely on it by then.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs, io,
-};
+use std::{collections::BTreeSet, fs, io};
 
 use netnode_plan::{
-    host::links::SeenLink,
+    host::links::Setting,
     records::{Family, LinkName},
 };
 
-use super::{nets, read, socket::Socket};
+use super::{nets, read, settings, socket::Socket};
 
 const CONF: &str = "/proc/sys/net/ipv6/conf";
 
 /// Works in the namespace that the thread is in. Returns the links that were changed.
-pub(super) fn forward(
-    families: &BTreeSet<Family>,
-    links: &BTreeMap<LinkName, SeenLink>,
-) -> io::Result<BTreeSet<LinkName>> {
+pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkName>> {
     let mut socket = Socket::route()?;
     let mut changed = BTreeSet::new();
     for family in families {
-        let uplinks = read::uplinks(&mut socket, *family)?;
-        // A VPN's link may be newer than what is known of the host.
-        let theirs = uplinks.into_iter().filter_map(|index| {
-            match links.iter().find(|(_, link)| link.index == index) {
-                Some((name, link)) => link.mark.is_none().then(|| name.clone()),
-                None => nets::foreign(&mut socket, index),
-            }
-        });
-        for name in theirs.filter(|name| name.as_str() != "lo") {
+        for index in read::uplinks(&mut socket, *family)? {
+            let Some(link) = nets::foreign(&mut socket, index) else { continue };
+            let Some(name) = read::name(&link).filter(|name| name.as_str() != "lo") else {
+                continue;
+            };
+            let forwards =
+                settings::of_link(&link.attributes).get(&Setting::Forwarding) == Some(&1);
             let done = match family {
+                Family::V4 if forwards => false,
                 Family::V4 => switch_on(&format!("/proc/sys/net/ipv4/conf/{name}/forwarding"))?,
                 Family::V6 => forward_v6(&name)?,
             };

@@ -295,12 +295,12 @@ impl Kernel for Linux {
     }
 
     fn forward(&mut self, families: &BTreeSet<Family>, seen: &Seen) -> Result<(), KernelError> {
-        let Some(links) = seen.get(&Netns::Host).filter(|_| !families.is_empty()) else {
+        if families.is_empty() || !seen.contains_key(&Netns::Host) {
             return Ok(());
-        };
+        }
         let host = self.namespaces.open(&Netns::Host);
         let done = host
-            .and_then(|host| namespace::inside(&host, || forwarding::forward(families, links)))
+            .and_then(|host| namespace::inside(&host, || forwarding::forward(families)))
             .flatten();
         let failed = |error| KernelError::new("making the host's links forward", error);
         for link in done.map_err(failed)? {

@@ -17,6 +17,9 @@ use nix::{
 
 use super::{mounts::Mounts, sandboxes::Sandboxes};
 
+/// The network namespace of the calling thread.
+const OF_THREAD: &str = "/proc/thread-self/ns/net";
+
 /// Finds, creates and removes namespaces.
 #[derive(Debug)]
 pub(super) struct Namespaces {
@@ -96,7 +99,7 @@ impl Namespaces {
                 unshare(CloneFlags::CLONE_NEWNET)?;
                 self.mounts.enter()?;
                 let nothing = None::<&Path>;
-                let own = Path::new("/proc/thread-self/ns/net");
+                let own = Path::new(OF_THREAD);
                 Ok(mount(Some(own), &path, nothing, MsFlags::MS_BIND, nothing)?)
             });
             made.join().unwrap_or_else(|panicked| panic::resume_unwind(panicked))
@@ -122,8 +125,13 @@ impl Namespaces {
     }
 }
 
-/// Does the work on a thread of its own that is in this namespace.
+/// Does the work on a thread that is in this namespace: the calling thread if it is there already, or else a new one. The work
+/// must not change the namespaces of its thread.
 pub(super) fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let id = |file: fs::Metadata| (file.dev(), file.ino());
+    if fs::metadata(OF_THREAD).map(id).ok() == Some(id(namespace.metadata()?)) {
+        return Ok(work());
+    }
     thread::scope(|scope| {
         let done = scope.spawn(|| {
             setns(namespace, CloneFlags::CLONE_NEWNET)?;

@@ -72,18 +72,19 @@ pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)
     let mut links: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
     nets.for_each(|(index, net)| links.entry(index).or_default().push(net));
     // Few links have an address: hundreds of a host's may be ports of bridges.
-    let foreign =
-        links.into_iter().filter_map(|(index, nets)| Some((foreign(socket, index)?, nets)));
+    let foreign = links
+        .into_iter()
+        .filter_map(|(index, nets)| Some((read::name(&foreign(socket, index)?)?, nets)));
     let all = foreign.flat_map(|(name, nets)| nets.into_iter().map(move |net| (name.clone(), net)));
     Ok(all.collect())
 }
 
-/// The name of a link that is not ours; `None` if it is ours or gone.
-pub(super) fn foreign(socket: &mut Socket, index: u32) -> Option<LinkName> {
+/// A link that is not ours; `None` if it is ours or gone.
+pub(super) fn foreign(socket: &mut Socket, index: u32) -> Option<LinkMessage> {
     let mut message = LinkMessage::default();
     message.header.index = index;
     match socket.ask(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST).ok()? {
-        Some(RouteNetlinkMessage::NewLink(link)) if !is_ours(&link) => read::name(&link),
+        Some(RouteNetlinkMessage::NewLink(link)) if !is_ours(&link) => Some(link),
         _ => None,
     }
 }

@@ -94,12 +94,13 @@ fn ask(
     // none.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{LINK}/accept_dad"), "0");
     // The link must neither solicit routers nor take an address from them.
-    settings::write(&name, Setting::AcceptRa, 0)?;
+    let mut writer = settings::Writer::default();
+    writer.write(&name, Setting::AcceptRa, 0)?;
     let counts = [(Setting::McastSolicit, MCAST_SOLICIT), (Setting::McastSolicitV6, MCAST_SOLICIT)];
     let intervals =
         [(Setting::RetransTime, RETRANS_TIME_MS), (Setting::RetransTimeV6, RETRANS_TIME_MS)];
     for (setting, value) in counts.into_iter().chain(intervals) {
-        settings::write(&name, setting, value)?;
+        writer.write(&name, setting, value)?;
     }
     let mut socket = Socket::route()?;
     let index = Indexes::default().of(&mut socket, &name)?;

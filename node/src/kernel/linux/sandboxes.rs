@@ -125,6 +125,11 @@ impl Sandboxes {
         held.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
+    /// Whether no sandbox is held.
+    pub fn is_empty(&self) -> bool {
+        self.held().is_empty()
+    }
+
     /// Those of the selected sandboxes that still exist. This may examine every process of the host.
     pub fn look(&self, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let of = |(path, held): (&String, &OpenSandbox)| {

@@ -1,6 +1,12 @@
-//! Settings of links: read by netlink, written in `/proc/sys/net`, which shows those of the thread's namespace.
+//! Settings of links: read by netlink, and mostly written in `/proc/sys/net`, which shows those of the thread's namespace.
 
-use std::{collections::BTreeMap, fs, io, path::Path, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    fs::{self, File},
+    io::{self, Write},
+    path::Path,
+    sync::LazyLock,
+};
 
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -8,16 +14,20 @@ use netlink_packet_route::{
     neighbour_table::{NeighbourTableAttribute, NeighbourTableMessage, NeighbourTableParameter},
 };
 use netnode_plan::{host::links::Setting, records::LinkName};
+use rustix::fs::{Mode, OFlags, openat};
 
-use super::socket::Socket;
+use super::socket::{Request, Socket};
 
 /// Settings that all bridges of a namespace share.
 const OF_BRIDGES: [Setting; 3] =
     [Setting::BridgeFilter, Setting::BridgeFilterV6, Setting::BridgeFilterArp];
 
-fn path(link: &LinkName, setting: Setting) -> String {
-    let of_bridges = |what| format!("/proc/sys/net/bridge/bridge-nf-call-{what}");
-    let of_neighbours = |family, name| format!("/proc/sys/net/{family}/neigh/{link}/{name}");
+const ROOT: &str = "/proc/sys/net";
+
+/// The directory of a setting in [`ROOT`], and its path in that directory.
+fn path(link: &LinkName, setting: Setting) -> (&'static str, String) {
+    let of_bridges = |what| ("bridge", format!("bridge-nf-call-{what}"));
+    let of_neighbours = |family, name| (family, format!("neigh/{link}/{name}"));
     let (family, name) = match setting {
         Setting::BridgeFilter => return of_bridges("iptables"),
         Setting::BridgeFilterV6 => return of_bridges("ip6tables"),
@@ -35,7 +45,7 @@ fn path(link: &LinkName, setting: Setting) -> String {
         Setting::SrcValidMark => ("ipv4", "src_valid_mark"),
         Setting::RouteLocalnet => ("ipv4", "route_localnet"),
     };
-    format!("/proc/sys/net/{family}/conf/{link}/{name}")
+    (family, format!("conf/{link}/{name}"))
 }
 
 type Values = BTreeMap<Setting, u32>;
@@ -85,7 +95,8 @@ pub(super) fn of_link(attributes: &[LinkAttribute]) -> Values {
 /// Settings of the bridges in the thread's namespace, where `br_netfilter` is loaded.
 pub(super) fn of_bridges(name: &LinkName) -> Values {
     let value = |setting| {
-        let text = fs::read_to_string(path(name, setting)).ok()?;
+        let (directory, file) = path(name, setting);
+        let text = fs::read_to_string(format!("{ROOT}/{directory}/{file}")).ok()?;
         Some((setting, text.trim().parse().ok()?))
     };
     OF_BRIDGES.into_iter().filter_map(value).collect()
@@ -127,10 +138,63 @@ pub(super) fn of_neighbours(socket: &mut Socket) -> io::Result<BTreeMap<u32, Val
     Ok(links)
 }
 
-/// Changes a setting. One that the kernel doesn't have is skipped.
-pub(super) fn write(link: &LinkName, setting: Setting, value: u32) -> io::Result<()> {
-    match fs::write(path(link, setting), value.to_string()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+/// The family and parameter of a neighbour discovery setting. Netlink can change these, which is cheaper than a [`Writer`].
+pub(super) fn neighbour_parameter(
+    setting: Setting,
+    value: u32,
+) -> Option<(AddressFamily, NeighbourTableParameter)> {
+    use NeighbourTableParameter::{McastProbes, RetransTime};
+    Some(match setting {
+        Setting::RetransTime => (AddressFamily::Inet, RetransTime(value.into())),
+        Setting::RetransTimeV6 => (AddressFamily::Inet6, RetransTime(value.into())),
+        Setting::McastSolicit => (AddressFamily::Inet, McastProbes(value)),
+        Setting::McastSolicitV6 => (AddressFamily::Inet6, McastProbes(value)),
+        _ => return None,
+    })
+}
+
+/// The request that changes a neighbour discovery setting of a link; `None` for other settings.
+pub(super) fn request(index: u32, setting: Setting, value: u32) -> Option<Request> {
+    let (family, parameter) = neighbour_parameter(setting, value)?;
+    let table = if family == AddressFamily::Inet { "arp_cache" } else { "ndisc_cache" };
+    let mut message = NeighbourTableMessage::default();
+    message.header.family = family;
+    message.attributes = vec![
+        NeighbourTableAttribute::Name(table.to_owned()),
+        NeighbourTableAttribute::Parms(vec![NeighbourTableParameter::Ifindex(index), parameter]),
+    ];
+    Some((RouteNetlinkMessage::SetNeighbourTable(message), 0))
+}
+
+/// Changes settings in the thread's namespace.
+///
+/// It opens each directory of [`ROOT`] once, because the kernel finds one by comparing those of all namespaces.
+#[derive(Default)]
+pub(super) struct Writer {
+    directories: BTreeMap<&'static str, File>,
+}
+
+impl Writer {
+    /// Changes a setting. One that the kernel doesn't have is skipped.
+    pub(super) fn write(
+        &mut self,
+        link: &LinkName,
+        setting: Setting,
+        value: u32,
+    ) -> io::Result<()> {
+        match self.open(link, setting) {
+            Ok(mut file) => file.write_all(value.to_string().as_bytes()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn open(&mut self, link: &LinkName, setting: Setting) -> io::Result<File> {
+        let (name, file) = path(link, setting);
+        let directory = match self.directories.entry(name) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(File::open(Path::new(ROOT).join(name))?),
+        };
+        Ok(openat(&*directory, file, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 }

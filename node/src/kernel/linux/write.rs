@@ -142,12 +142,13 @@ pub(super) fn remove_group(group: u32) -> Request {
     (RouteNetlinkMessage::DelLink(message), 0)
 }
 
-/// The request for a change; `None` for settings and announcements, which rtnetlink doesn't make. `bridge` is the
+/// The request for a change; `None` for most settings and for announcements, which rtnetlink doesn't make. `bridge` is the
 /// index of the bridge that the link becomes a port of.
 pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Option<Request> {
     let replace = NLM_F_CREATE | NLM_F_REPLACE;
     Some(match change {
-        LinkChange::Setting(..) | LinkChange::Announce(_) => return None,
+        LinkChange::Setting(setting, value) => super::settings::request(index, *setting, *value)?,
+        LinkChange::Announce(..) => return None,
         LinkChange::Mark(mark) => {
             set(index, [LinkAttribute::IfAlias(mark.to_string()), LinkAttribute::Group(GROUP)])
         }

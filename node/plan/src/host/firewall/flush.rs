@@ -79,8 +79,11 @@ impl ConntrackFlush {
     /// The flush after a change from `before`; `None` if there is nothing to flush. Past subnets count, and so do
     /// connections that came before their port had a backend.
     pub fn ends_of(&self, before: &Self) -> Option<Self> {
-        let falls =
-            |(at, kept): (&IpAddr, &Kept)| self.endpoints.get(at).is_none_or(|now| now < kept);
+        // Both maps are sorted, so one pass over each is enough.
+        let mut present = self.endpoints.iter();
+        let falls = |(at, kept): (&IpAddr, &Kept)| {
+            present.find(|(address, _)| *address == at).is_none_or(|(_, now)| now < kept)
+        };
         let gone = &before.attached - &self.attached;
         let ends = before.endpoints.iter().any(falls)
             || !gone.is_empty()

@@ -91,8 +91,13 @@ pub struct Attached {
 impl Attached {
     /// Whether the interface waits on the host for a container runtime.
     pub fn is_waiting(&self) -> bool {
-        self.handed_over && self.netns == HOST
+        is_waiting(self.handed_over, &self.netns)
     }
+}
+
+/// Whether an interface in this namespace still has to be moved by a container runtime.
+pub(crate) fn is_waiting(handed_over: bool, netns: &str) -> bool {
+    handed_over && netns == HOST
 }
 
 /// The kind of a link. It can't be changed: another kind needs another link.

@@ -11,7 +11,7 @@ use crate::{
     cow_map::CowMap,
     host::{
         firewall::Bandwidth,
-        links::{Attached, Identity},
+        links::{Attached, Identity, is_waiting},
         publish::Published,
     },
     records::{Aliases, Backend, EndpointId, EndpointRecord, LinkName, Mac, NetworkId},
@@ -196,7 +196,7 @@ impl Local {
 
     /// Whether its interface waits on the host for a container runtime.
     pub fn is_waiting(&self) -> bool {
-        self.attached().is_waiting()
+        is_waiting(self.handed_over, &self.netns)
     }
 
     /// The networks that it is on: its own, and the gateway's.

@@ -5,7 +5,7 @@ use core::{fmt, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::Neighbour;
+use super::{ArpForm, Neighbour};
 use crate::{
     host::{
         firewall::{ConntrackFlush, Edits},
@@ -112,7 +112,7 @@ impl Action {
                 | LinkChange::PutNeighbour(..)
                 | LinkChange::RemoveNeighbour(..)
                 | LinkChange::CorrectNeighbour(..)
-                | LinkChange::Announce(_)
+                | LinkChange::Announce(..)
         )
     }
 }
@@ -180,7 +180,7 @@ pub enum LinkChange {
     /// Corrects the neighbour entry that the host learnt for an address, if there is one.
     CorrectNeighbour(IpAddr, Mac),
     /// Announces these addresses on the link, by ARP and neighbour advertisements.
-    Announce(Vec<Neighbour>),
+    Announce(Vec<Neighbour>, ArpForm),
 }
 
 impl fmt::Display for LinkChange {
@@ -207,7 +207,7 @@ impl fmt::Display for LinkChange {
             Self::PutNeighbour(address, _) => write!(f, "adding the neighbour {address}"),
             Self::RemoveNeighbour(address) => write!(f, "removing the neighbour {address}"),
             Self::CorrectNeighbour(address, _) => write!(f, "correcting the neighbour {address}"),
-            Self::Announce(_) => f.write_str("telling the neighbours"),
+            Self::Announce(..) => f.write_str("telling the neighbours"),
         }
     }
 }

@@ -27,6 +27,15 @@ const ICMPV6: u8 = 58;
 /// An IP address and its new hardware address.
 pub type Neighbour = (IpAddr, Mac);
 
+/// The two forms of gratuitous ARP (RFC 5227, section 3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ArpForm {
+    /// For physical networks, where some devices ignore unsolicited replies.
+    Request,
+    /// For our own bridges. Linux accepts both forms, but a request costs a route lookup in every container.
+    Reply,
+}
+
 /// A wanted link beside its present state.
 pub(super) type Kept<'a> = (&'a Netns, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
 
@@ -71,13 +80,13 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
                 });
                 let put: Vec<Neighbour> = put.collect();
                 if !put.is_empty() {
-                    tell(at, bridge, LinkChange::Announce(put));
+                    tell(at, bridge, LinkChange::Announce(put, ArpForm::Reply));
                 }
             }
             (Kind::Macvlan { .. }, _) => {
                 let own = own(link, changes);
                 if !own.is_empty() {
-                    tell(at, name, LinkChange::Announce(own));
+                    tell(at, name, LinkChange::Announce(own, ArpForm::Request));
                 }
             }
             (Kind::VethEnd, _) => {
@@ -91,7 +100,7 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
                     tell(bridge_at, bridge, LinkChange::CorrectNeighbour(*address, *mac));
                 }
                 if !port.isolated && !own.is_empty() {
-                    tell(at, name, LinkChange::Announce(own));
+                    tell(at, name, LinkChange::Announce(own, ArpForm::Reply));
                 }
             }
             _ => {}
@@ -112,20 +121,25 @@ fn own(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
     link.addresses.iter().filter(is_new).map(|net| (net.addr(), mac)).collect()
 }
 
-/// The Ethernet frame of an announcement: an ARP request for the own address (RFC 5227, section 3), or an unsolicited
+/// The Ethernet frame of an announcement: gratuitous ARP in this form, or an unsolicited
 /// neighbour advertisement that overrides older entries (RFC 4861, section 7.2.6).
-pub fn frame((address, mac): Neighbour) -> Vec<u8> {
+pub fn frame((address, mac): Neighbour, form: ArpForm) -> Vec<u8> {
     match address {
-        IpAddr::V4(address) => arp(address, mac),
+        IpAddr::V4(address) => arp(address, mac, form),
         IpAddr::V6(address) => advertisement(address, mac),
     }
 }
 
-fn arp(address: Ipv4Addr, Mac(mac): Mac) -> Vec<u8> {
+fn arp(address: Ipv4Addr, Mac(mac): Mac, form: ArpForm) -> Vec<u8> {
     let address = address.octets();
-    // Ethernet and IPv4, with addresses of 6 and 4 bytes; opcode "request".
-    let kind = [0, 1, 8, 0, 6, 4, 0, 1];
-    let body = [&kind[..], &mac, &address, &[0; 6], &address].concat();
+    // Linux treats a reply as gratuitous only if the target's hardware address is the sender's.
+    let (opcode, target) = match form {
+        ArpForm::Request => (1, [0; 6]),
+        ArpForm::Reply => (2, mac),
+    };
+    // Ethernet and IPv4, with addresses of 6 and 4 bytes.
+    let kind = [0, 1, 8, 0, 6, 4, 0, opcode];
+    let body = [&kind[..], &mac, &address, &target, &address].concat();
     [&[0xff; 6][..], &mac, &ARP, &body].concat()
 }
 
@@ -163,7 +177,7 @@ mod tests {
 
     #[test]
     fn arp_asks_for_its_own_address() {
-        let frame = frame(([10, 0, 0, 7].into(), MAC));
+        let frame = frame(([10, 0, 0, 7].into(), MAC), ArpForm::Request);
         assert_eq!(frame.len(), 14 + 28);
         assert_eq!(frame[..14], [255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 7, 8, 6]);
         assert_eq!(
@@ -173,9 +187,16 @@ mod tests {
     }
 
     #[test]
+    fn a_gratuitous_reply_has_the_sender_as_its_target() {
+        let frame = frame(([10, 0, 0, 7].into(), MAC), ArpForm::Reply);
+        assert_eq!(frame[20..32], [0, 2, 2, 0, 0, 0, 0, 7, 10, 0, 0, 7]);
+        assert_eq!(frame[32..], frame[22..32]);
+    }
+
+    #[test]
     fn an_advertisement_sums_up() {
         let address: Ipv6Addr = "fd00::7".parse().unwrap();
-        let frame = frame((address.into(), MAC));
+        let frame = frame((address.into(), MAC), ArpForm::Reply);
         assert_eq!(frame.len(), 14 + 40 + 32);
         let (header, message) = frame[14..].split_at(40);
         assert_eq!((header[7], &header[8..24]), (255, &address.octets()[..]));

@@ -11,7 +11,7 @@ mod part;
 mod tests;
 
 pub use action::{Action, LinkChange};
-pub use announce::{Neighbour, frame};
+pub use announce::{ArpForm, Neighbour, frame};
 pub use diff::{Obstacle, Plan, plan};
 pub use filters::plan_filters;
 pub use model::Model;

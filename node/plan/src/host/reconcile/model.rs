@@ -183,6 +183,6 @@ fn apply_change(link: &mut SeenLink, change: &LinkChange) {
         }
         LinkChange::RemoveNeighbour(address) => drop(link.neighbours.remove(address)),
         // Neighbour caches of others, and what the host learnt by itself, are not modelled.
-        LinkChange::CorrectNeighbour(..) | LinkChange::Announce(_) => {}
+        LinkChange::CorrectNeighbour(..) | LinkChange::Announce(..) => {}
     }
 }

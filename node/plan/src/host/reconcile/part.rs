@@ -5,7 +5,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 
 use super::{Plan, plan};
 use crate::{
-    host::links::{LOOPBACK, Link, Links, Mark, Netns, Seen, SeenLink, Wanted},
+    host::links::{Kind, LOOPBACK, Links, Mark, Netns, Seen, SeenLink, Wanted},
     records::LinkName,
 };
 
@@ -22,13 +22,14 @@ impl Part {
     /// What a change of the wanted links is about.
     pub fn new(before: &Wanted, now: &Wanted) -> Self {
         let (mut names, mut marks) = changed(before, now);
-        let of_sandboxes = now.iter().filter(|(at, links)| {
-            matches!(at, Netns::Sandbox(_)) && links.values().any(|link| marks.contains(&link.mark))
-        });
-        let beside: BTreeSet<Mark> =
-            of_sandboxes.flat_map(|(_, links)| links.values().map(|link| link.mark)).collect();
-        marks.extend(beside.into_iter().chain([Mark::UNFINISHED]));
+        let is_sandbox = |at: &Netns| matches!(at, Netns::Sandbox(_));
+        let sandboxes = names.keys().filter(|at| is_sandbox(at)).filter_map(|at| now.get(at));
+        marks.extend(sandboxes.flat_map(|links| links.values().map(|link| link.mark)));
+        marks.insert(Mark::UNFINISHED);
         for (at, links) in now {
+            if is_sandbox(at) && !names.contains_key(at) {
+                continue;
+            }
             for (name, link) in links.iter().filter(|(_, link)| marks.contains(&link.mark)) {
                 let bridge = link.port_of.iter().map(|(bridge, _)| bridge);
                 let own = names.entry(at.clone()).or_default();
@@ -40,7 +41,10 @@ impl Part {
             names.extend(LinkName::new(LOOPBACK));
         }
         let of = |(at, names): (&Netns, &BTreeSet<LinkName>)| {
-            Some((at.clone(), now.get(at)?.filtered(|name, _| names.contains(name))))
+            let links = now.get(at)?;
+            let links =
+                names.iter().filter_map(|name| Some((name.clone(), links.get(name)?.clone())));
+            Some((at.clone(), links.collect()))
         };
         Self { wanted: names.iter().filter_map(of).collect(), names, marks }
     }
@@ -61,19 +65,25 @@ impl Part {
     }
 }
 
-/// The links that differ and their marks, and the namespaces that come or go.
+/// The links that differ and their marks, the namespaces that these links lead to, and those that come or go.
 fn changed(before: &Wanted, now: &Wanted) -> (BTreeMap<Netns, BTreeSet<LinkName>>, BTreeSet<Mark>) {
-    let (mut names, mut marks) = (BTreeMap::new(), BTreeSet::new());
+    let mut names: BTreeMap<Netns, BTreeSet<LinkName>> = BTreeMap::new();
+    let mut marks = BTreeSet::new();
     let none = Links::new();
     for (at, was, is) in now.changes_since(before) {
         let differ = is.unwrap_or(&none).differences(was.unwrap_or(&none));
         if differ.is_empty() && was.is_some() == is.is_some() {
             continue;
         }
-        let names: &mut BTreeSet<LinkName> = names.entry(at.clone()).or_default();
-        for (name, was, is) in differ {
-            names.insert(name.clone());
-            marks.extend([was, is].into_iter().flatten().map(|link: &Link| link.mark));
+        names
+            .entry(at.clone())
+            .or_default()
+            .extend(differ.iter().map(|(name, ..)| (*name).clone()));
+        for link in differ.into_iter().flat_map(|(_, was, is)| [was, is]).flatten() {
+            marks.insert(link.mark);
+            if let Kind::Veth { peer_at, .. } = &link.kind {
+                names.entry(peer_at.clone()).or_default();
+            }
         }
     }
     (names, marks)

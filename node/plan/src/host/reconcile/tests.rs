@@ -257,7 +257,9 @@ fn neighbours_are_told_of_another_hardware_address() {
     let mut model = model();
     let told = |actions: Vec<Action>| -> Vec<(LinkName, Vec<Neighbour>)> {
         let told = actions.into_iter().filter_map(|action| match action {
-            Action::Change { name, change: LinkChange::Announce(told), .. } => Some((name, told)),
+            Action::Change { name, change: LinkChange::Announce(told, _), .. } => {
+                Some((name, told))
+            }
             _ => None,
         });
         told.collect()
