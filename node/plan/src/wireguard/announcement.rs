@@ -46,6 +46,7 @@ const LABEL: &[u8] = b"netnode wireguard v1";
 
 /// The row of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "independent facts in a wire format")]
 pub struct Announcement {
     identity: PublicIdentity,
     /// The WireGuard key, in its Edwards form.
