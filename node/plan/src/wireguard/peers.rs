@@ -378,8 +378,9 @@ impl Peers {
         let is_anchored =
             self.relays.has_public || self.own.is_public && !self.relays.preferred.is_empty();
         self.unanchored = (!is_anchored).then(|| self.unanchored.unwrap_or(now));
-        // It stays when the cluster shrinks: all relayed pairs would change their relays at the same moment.
-        self.own.spreads |= self.hosts.len() >= SMALL_CLUSTER;
+        // The flag stays when the cluster shrinks, so that pairs keep their relays. After a restart, the other hosts have it.
+        self.own.spreads |= self.hosts.len() >= SMALL_CLUSTER
+            || self.hosts.values().any(|host| host.member.announcement.spreads);
         self.own.relays.clone_from(&self.relays.preferred);
         self.own.more_relays.clone_from(&self.relays.more);
         let observed = [true, false].into_iter().filter_map(|is_v4| self.observed(is_v4)).collect();

@@ -105,7 +105,7 @@ impl Relays {
     ) -> Option<NodeId> {
         let is_shared = |relay| relay != node && (other.relays.is_empty() || other.lists(relay));
         let mut shared = self.ranked.iter().filter(|(relay, _)| is_shared(*relay));
-        let chosen = if own.spreads && other.spreads {
+        let chosen = if own.spreads && other.spreads && !other.relays.is_empty() {
             shared.min_by_key(|(relay, class)| (*class, weight([own_node, node], *relay)))
         } else {
             shared.next()

@@ -418,3 +418,11 @@ fn the_mtu_of_a_relay_ends_with_the_last_public_host() {
     rig.members(&[]);
     assert_eq!(rig.peers.mtu_of_relays(), Some(super::MAX_MTU));
 }
+
+#[test]
+fn a_host_that_restarts_in_a_shrunken_cluster_still_spreads_its_relays() {
+    let mut other = host(2);
+    assert!(!Rig::new(core::slice::from_ref(&other)).peers.own().spreads);
+    other.spreads = true;
+    assert!(Rig::new(&[other]).peers.own().spreads);
+}
