@@ -72,6 +72,8 @@ struct Backlog<T> {
     credit: i64,
     credited: Instant,
     mode: Mode,
+    /// The transport's count of delivered messages once the latest stream probes have arrived.
+    delivered_with_probes: u64,
 }
 
 impl<T> Backlog<T> {
@@ -83,6 +85,7 @@ impl<T> Backlog<T> {
             credit: BURST,
             credited: now,
             mode: Mode::Packets { until: now },
+            delivered_with_probes: 0,
         }
     }
 
@@ -189,13 +192,28 @@ impl Driver {
     fn release_from(&mut self, name: &Name, backlog: &mut Backlog<(Write, WriteReply)>) -> bool {
         let (now, waiting) = (Instant::now(), backlog.len());
         let links_are_good = || self.links_are_good(name);
-        match backlog.mode.decide(now, waiting, links_are_good, || self.streams_have_room(name)) {
+        let is_probing = matches!(backlog.mode, Mode::Probing { .. });
+        let streams_are_ready = || {
+            if is_probing {
+                // A failed stream has no pending messages either, and its failure may not be reported yet.
+                self.transport.stats().messages_delivered >= backlog.delivered_with_probes
+                    && self.streams_are_below(name, 1)
+            } else {
+                self.streams_are_below(name, bulk::WINDOW)
+            }
+        };
+        match backlog.mode.decide(now, waiting, links_are_good, streams_are_ready) {
             Action::SendPackets => {
                 backlog.refill(now, self.links_have_room(name));
                 self.round_trips.0.retain(|_, (_, at)| now - *at <= REMEMBERED);
                 while let Some(write) = backlog.pop() {
                     self.write_due(write);
                 }
+            }
+            Action::SendProbes => {
+                let probes = self.node.probe_streams(name) as u64;
+                backlog.delivered_with_probes = self.transport.stats().messages_delivered + probes;
+                self.flush();
             }
             Action::SendBatch => {
                 backlog.credited = now;
@@ -224,8 +242,9 @@ impl Driver {
     fn can_release(&mut self, name: &Name) -> bool {
         match self.backlogs.0.get(name) {
             Some(Backlog { mode: Mode::Bulk { .. }, count, .. }) => {
-                *count >= bulk::BATCH_WRITES && self.streams_have_room(name)
+                *count >= bulk::BATCH_WRITES && self.streams_are_below(name, bulk::WINDOW)
             }
+            Some(Backlog { mode: Mode::Probing { .. }, .. }) => false,
             _ => self.links_have_room(name),
         }
     }
@@ -246,8 +265,9 @@ impl Driver {
         bulk::are_good(&self.node.peers(network).into_iter().filter_map(link).collect::<Vec<_>>())
     }
 
-    fn streams_have_room(&self, network: &Name) -> bool {
-        let behind = self.transport.peers_behind_by(bulk::WINDOW);
+    /// Whether each peer of the network has fewer than `pending` stream messages left to acknowledge.
+    fn streams_are_below(&self, network: &Name, pending: usize) -> bool {
+        let behind = self.transport.peers_behind_by(pending);
         !behind.into_iter().any(|peer| self.node.is_attached(network, peer))
     }
 

@@ -4,6 +4,9 @@
 //! links that are faster than signatures are verified. On all others, packets are better: they are routed around failures, and
 //! writers slow down before the link's queue delays probes. So bulk mode needs a long backlog and good links, and it ends with
 //! the first sign of trouble.
+//!
+//! A signed batch doesn't fit into packets any more, and a firewall or a wrong MTU can break streams while packets arrive. So the
+//! streams are probed before the first batch.
 
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ pub(super) const WINDOW: usize = 8;
 const LINGER: Duration = Duration::from_millis(4);
 /// Bulk mode ends after this time without a full batch.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Bulk mode fails when a peer takes longer than this to acknowledge a window of batches.
+/// Bulk mode fails when a peer takes longer than this to acknowledge a probe or a window of batches.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long packets are used after bulk mode has failed, and after the links were found too slow.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_mins(1);
@@ -47,6 +50,8 @@ pub(super) enum Mode {
         /// Bulk mode doesn't begin before this time.
         until: Instant,
     },
+    /// Writers wait until the peers have acknowledged the probes on their streams.
+    Probing { deadline: Instant },
     Bulk {
         /// When the latest full batches were sent, the oldest first.
         sent: [Instant; WINDOW],
@@ -59,6 +64,7 @@ pub(super) enum Mode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     SendPackets,
+    SendProbes,
     SendBatch,
     Wait,
 }
@@ -75,7 +81,7 @@ impl Mode {
         now: Instant,
         waiting: usize,
         links_are_good: impl FnOnce() -> bool,
-        streams_have_room: impl FnOnce() -> bool,
+        streams_are_ready: impl Fn() -> bool,
     ) -> Action {
         let is_full = waiting >= BATCH_WRITES;
         let full_batch = |mut sent: [Instant; WINDOW]| {
@@ -86,9 +92,14 @@ impl Mode {
         let packets_for = |time| (Self::Packets { until: now + time }, Action::SendPackets);
         let (mode, action) = match *self {
             Self::Packets { until } if !is_full || now < until => (*self, Action::SendPackets),
-            Self::Packets { .. } if links_are_good() => full_batch([now; WINDOW]),
+            Self::Packets { .. } if links_are_good() => {
+                (Self::Probing { deadline: now + STALL_TIMEOUT }, Action::SendProbes)
+            }
             Self::Packets { .. } => packets_for(RETRY_AFTER_CHECK),
-            Self::Bulk { sent: [oldest, ..], .. } if !streams_have_room() => {
+            Self::Probing { .. } if streams_are_ready() => full_batch([now; WINDOW]),
+            Self::Probing { deadline } if now < deadline => (*self, Action::Wait),
+            Self::Probing { .. } => packets_for(RETRY_AFTER_FAILURE),
+            Self::Bulk { sent: [oldest, ..], .. } if !streams_are_ready() => {
                 let is_stalled = now >= oldest + STALL_TIMEOUT;
                 if is_stalled { packets_for(RETRY_AFTER_FAILURE) } else { (*self, Action::Wait) }
             }
@@ -111,7 +122,7 @@ impl Mode {
 
     /// Handles that stream messages to a peer of the network were lost.
     pub(super) fn stream_failed(&mut self, now: Instant) {
-        if matches!(self, Self::Bulk { .. }) {
+        if matches!(self, Self::Probing { .. } | Self::Bulk { .. }) {
             *self = Self::Packets { until: now + RETRY_AFTER_FAILURE };
         }
     }
@@ -123,8 +134,18 @@ mod tests {
 
     fn bulk(now: Instant) -> Mode {
         let mut mode = Mode::Packets { until: now };
-        assert_eq!(mode.decide(now, BATCH_WRITES, || true, || true), Action::SendBatch);
+        let actions = [(); 2].map(|()| mode.decide(now, BATCH_WRITES, || true, || true));
+        assert_eq!(actions, [Action::SendProbes, Action::SendBatch]);
         mode
+    }
+
+    #[test]
+    fn no_batch_is_sent_unless_the_probes_arrive() {
+        let now = Instant::now();
+        let mut mode = Mode::Packets { until: now };
+        let actions = [Duration::ZERO, LINGER, STALL_TIMEOUT]
+            .map(|after| mode.decide(now + after, BATCH_WRITES, || true, || false));
+        assert_eq!(actions, [Action::SendProbes, Action::Wait, Action::SendPackets]);
     }
 
     #[test]
@@ -153,7 +174,7 @@ mod tests {
         assert_eq!(mode.decide(now, BATCH_WRITES, || false, || true), Action::SendPackets);
         assert_eq!(mode.decide(now, BATCH_WRITES, || true, || true), Action::SendPackets);
         let later = now + RETRY_AFTER_CHECK;
-        assert_eq!(mode.decide(later, BATCH_WRITES, || true, || true), Action::SendBatch);
+        assert_eq!(mode.decide(later, BATCH_WRITES, || true, || true), Action::SendProbes);
     }
 
     #[test]
@@ -178,7 +199,7 @@ mod tests {
         for mut mode in [stalled, broken] {
             let mut healthy = |after| mode.decide(now + after, BATCH_WRITES, || true, || true);
             assert_eq!(healthy(RETRY_AFTER_FAILURE / 2), Action::SendPackets);
-            assert_eq!(healthy(RETRY_AFTER_FAILURE * 2), Action::SendBatch);
+            assert_eq!(healthy(RETRY_AFTER_FAILURE * 2), Action::SendProbes);
         }
     }
 

@@ -3,7 +3,7 @@
 use futures_util::{StreamExt, stream};
 use netdb::{Farewell, Lifetime, Table};
 
-use crate::cluster::{BOTH, Cluster, attach_all, soon, until, until_value};
+use crate::cluster::{BOTH, Cluster, attach_all, soon, until};
 
 const ROWS: usize = 1_000;
 
@@ -22,25 +22,21 @@ async fn until_loaded(table: &Table) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_backlog_is_sent_on_streams() {
     let cluster = Cluster::start(2).await;
-    let networks = attach_all(&cluster.nodes, "web").await;
+    let mut attempts = 0;
     for lifetime in BOTH {
-        let [writer, reader] = [0, 1].map(|index| networks[index].table("t", lifetime).unwrap());
-        let mut singles = 0;
-        // A busy machine can make the link look too slow. Single writes measure its round trip again.
+        // If a busy machine stalls a stream, its network rightly uses packets for a minute. So each attempt has its own network.
         until("a load is pushed on a stream", async || {
+            attempts += 1;
+            let networks = attach_all(&cluster.nodes, &format!("web-{attempts}")).await;
+            let table = |index: usize| networks[index].table("t", lifetime).unwrap();
             let before = cluster.nodes[0].stats().await.unwrap();
-            load(&writer).await;
-            for _ in 0..20 {
-                singles += 1;
-                writer.upsert("single", singles.to_string()).await.unwrap();
-                until_value(&reader, "single", Some(&singles.to_string())).await;
-            }
+            load(&table(0)).await;
+            until_loaded(&table(1)).await;
             let after = cluster.nodes[0].stats().await.unwrap();
             let streamed = after.transport.message_bytes_sent - before.transport.message_bytes_sent;
             streamed > ROWS as u64 * 50 && after.node.chunks_served == before.node.chunks_served
         })
         .await;
-        until_loaded(&reader).await;
     }
     cluster.stop().await;
 }

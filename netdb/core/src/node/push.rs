@@ -15,7 +15,10 @@ use netdb_gossip_core::{
 };
 
 use super::{Channel, Node, forgeries::Checked, timers::Timer};
-use crate::wire::{self, Batch, BatchBuilder, Include, MANIFEST_COST, Message, Push, Unpacked};
+use crate::{
+    entry::{Lifetime, Writer},
+    wire::{self, Batch, BatchBuilder, Include, MANIFEST_COST, Message, Push, Unpacked},
+};
 
 /// The most writes that wait until the attachments of other nodes are known; comparisons find the rest.
 const MAX_EARLY: usize = 65_536;
@@ -25,6 +28,11 @@ const GATHER: Duration = Duration::from_millis(1);
 
 /// The most bytes of writes under one signature in a bulk push.
 const BULK_ROOM: usize = 64 * 1024;
+
+/// The size of a stream probe in bytes: more than a jumbo frame, so that the probe finds a wrong MTU.
+const PROBE_BYTES: usize = 10_000;
+/// The most peers whose streams are probed at once.
+const MAX_PROBES: usize = 64;
 
 /// How long after a bulk push gaps are not requested. Packets overtake stream messages, so the missing writes are probably on
 /// their way.
@@ -90,10 +98,22 @@ impl Node {
     /// share one signature and one stream message. Otherwise each packet of writes has its own signature.
     ///
     /// This costs all nodes much less CPU time. But no node routes around a lost stream message, so its writes arrive only with
-    /// the next comparison. Use it for many writes on good links.
+    /// the next comparison, and only on a stream. Use it for many writes, after [`Node::probe_streams`] has succeeded.
     pub fn send_in_bulk(&mut self, now: Now, network: &Name) {
         self.sign_waiting_in(network, BULK_ROOM);
         self.flush_outbox(now);
+    }
+
+    /// Sends a large stream message without any effect to the peers of a network, at most 64. Returns the number of these peers.
+    /// If the transport delivers all of the messages, it can probably carry bulk writes too.
+    pub fn probe_streams(&mut self, network: &Name) -> usize {
+        let padding = Batch::padding(Writer::first_of(self.id, Lifetime::Owner), PROBE_BYTES);
+        let message = wire::encode_push(network, None, &codec::encode(&padding));
+        let peers = self.targets(network);
+        for peer in peers.iter().take(MAX_PROBES) {
+            self.send_on_stream(*peer, message.clone());
+        }
+        peers.len().min(MAX_PROBES)
     }
 
     /// The bytes of a packet that are left for the writes of a push.

@@ -84,6 +84,11 @@ pub struct Unpacked {
 }
 
 impl Batch {
+    /// A batch without writes that takes about this many bytes, because it repeats a writer that no write refers to.
+    pub(crate) fn padding(writer: Writer, bytes: usize) -> Self {
+        Self { writers: alloc::vec![writer; bytes / width_of_writer(&writer)], ..Self::default() }
+    }
+
     /// Number of writes.
     pub fn len(&self) -> usize {
         self.writes.len()

@@ -72,3 +72,13 @@ fn a_host_that_accepts_no_streams_fetches_the_batches_that_it_missed() {
     net.run(SECOND * 5);
     wait_for_rows(&mut net, 256);
 }
+
+#[test]
+fn a_stream_probe_is_larger_than_a_jumbo_frame_and_has_no_effect() {
+    let mut net = cluster(3);
+    net.bytes_sent = 0;
+    assert_eq!(net.call(0, |node, _| node.probe_streams(&name("net"))), 2);
+    assert!(net.bytes_sent > 2 * 9_000);
+    wait_for_rows(&mut net, 0);
+    assert_eq!(total(&net, |stats| stats.malformed), 0);
+}
