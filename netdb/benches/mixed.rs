@@ -68,11 +68,11 @@ async fn measure(nodes: &[NetDb], networks: &[Network], name: &str) {
         while writers.try_join_next().is_some() {}
     }
     times.sort_unstable();
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100];
-    let (all, lost) = (began.elapsed(), frames_lost(nodes).await - lost);
+    let at = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
+    let (all, lost) = (began.elapsed().as_secs_f64(), frames_lost(nodes).await - lost);
     let (count, p50, p99) = (times.len(), at(50), at(99));
     println!(
-        "{count} single rows: p50 {p50:.1?}, p99 {p99:.1?}; all rows everywhere after {all:.2?}; {lost} frames lost"
+        "single rows: p50 {p50:.1} ms, p99 {p99:.1} ms of {count} rows; all rows everywhere after {all:.2} s; {lost} frames lost"
     );
 }
 

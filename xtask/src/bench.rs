@@ -1,18 +1,21 @@
 //! `cargo xtask bench NAME`: measures, and prints one table that compares the figures with their
 //! targets.
 //!
-//! Progress goes to standard error, the table (or JSON) to standard output. Must never need more rights
-//! than a user has.
+//! Progress goes to standard error, the table (or JSON) to standard output. Only the benchmarks that start
+//! Docker need root.
 
 mod anchors;
 mod cluster;
 mod core;
 mod dataplane;
 mod dns;
+mod docs;
 mod engines;
 mod figure;
 mod lines;
 pub(crate) mod netns;
+mod programs;
+mod release;
 mod services;
 mod simulated;
 mod stages;
@@ -38,7 +41,9 @@ Examples:
   cargo xtask bench dataplane --swarm
   cargo xtask bench dns
   cargo xtask bench dns --rounds 0 --changes 200
+  cargo xtask bench docs --only cluster,dns
   cargo xtask bench engines
+  cargo xtask bench release
   cargo xtask bench services";
 
 #[derive(Args)]
@@ -69,9 +74,15 @@ enum What {
     /// Lookups of local names under load, beside unbound and dnsmasq; and how soon a change is known
     #[command(after_help = EXAMPLES)]
     Dns(dns::Options),
+    /// Run all benchmarks, and regenerate the tables in the README and the manual
+    #[command(after_help = EXAMPLES)]
+    Docs(docs::Options),
     /// Containers that Docker starts on two hosts: how soon they are found and reached, beside swarm
     #[command(after_help = EXAMPLES)]
     Engines(engines::Options),
+    /// Compare the working tree with the latest release
+    #[command(after_help = EXAMPLES)]
+    Release(release::Options),
     /// Load balancing: rules of many services, connections by a virtual address, how soon a backend is used
     #[command(after_help = EXAMPLES)]
     Services(services::Options),
@@ -83,14 +94,18 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Some(What::Core(options)) => core::run(options),
         Some(What::Dataplane(options)) => dataplane::run(options),
         Some(What::Dns(options)) => dns::run(options),
+        Some(What::Docs(options)) => docs::run(options),
         Some(What::Engines(options)) => engines::run(options),
+        Some(What::Release(options)) => release::run(options),
         Some(What::Services(options)) => services::run(options),
         None => {
             println!("{:<10} {}", "cluster", cluster::ABOUT);
             println!("{:<10} {}", "core", core::ABOUT);
             println!("{:<10} {}", "dataplane", dataplane::ABOUT);
             println!("{:<10} {}", "dns", dns::ABOUT);
+            println!("{:<10} {}", "docs", docs::ABOUT);
             println!("{:<10} {}", "engines", engines::ABOUT);
+            println!("{:<10} {}", "release", release::ABOUT);
             println!("{:<10} {}", "services", services::ABOUT);
             Ok(ExitCode::SUCCESS)
         }

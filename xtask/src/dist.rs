@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The time limit of the build: longer than any first build.
-const BUILD_LIMIT: Duration = Duration::from_hours(1);
+pub(crate) const BUILD_LIMIT: Duration = Duration::from_hours(1);
 /// The target, and the oldest glibc that it supports: that of Debian 11 and Ubuntu 20.04. The
 /// dependency in `node/Cargo.toml` has the same version.
 const TARGET: &str = "x86_64-unknown-linux-gnu";
@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let shell = Shell::new("dist", Instant::now() + BUILD_LIMIT, false);
     if !options.dev {
         println!(
-            "Building the release programs: about 25 minutes on two cores the first time. \
+            "Building the release programs: about 15 minutes on two cores the first time. \
              `--dev` packs the development build instead."
         );
     }
@@ -93,7 +93,12 @@ pub(crate) fn build(shell: &Shell) -> Result<Binaries> {
     // In addition to the flags in the tree's configuration, which $RUSTFLAGS would replace.
     build.args(["--config", &format!("build.rustflags = [{remaps}]")]).env("PATH", path);
     shell.run(&mut build)?;
-    Binaries::within(&target_dir().join(TARGET).join(PROFILE))
+    Binaries::within(&build_directory())
+}
+
+/// The directory in which [`build`] leaves the programs.
+pub(crate) fn build_directory() -> PathBuf {
+    target_dir().join(TARGET).join(PROFILE)
 }
 
 /// Creates the installed file tree in a folder.

@@ -10,7 +10,7 @@ mod nextest;
 pub(crate) mod package;
 mod simulator;
 mod suites;
-mod upgrade;
+pub(crate) mod upgrade;
 mod vm;
 
 use std::{

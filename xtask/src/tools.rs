@@ -51,6 +51,8 @@ const CLIENTS: [Tool; 14] = [
 ];
 /// Servers that the tests of the data plane try netnode with.
 const SERVERS: [Tool; 2] = [("prometheus", "prometheus"), ("caddy", "caddy")];
+/// The load generator and the peer of the DNS benchmark.
+const DNS_BENCHMARK: [Tool; 2] = [("dnsperf", "dnsperf"), ("unbound", "unbound")];
 /// The browser that the dashboard is tested with. Ubuntu has none as a package.
 const BROWSER: [Tool; 2] = [("chromium", "chromium"), ("chromedriver", "chromium-driver")];
 /// The tools and files of the demo.
@@ -219,6 +221,16 @@ pub(crate) fn debian(shell: &Shell) {
 /// The same for `tests/vm/run`, which reports missing tools itself.
 pub(crate) fn machine(shell: &Shell) {
     try_install(shell, &MACHINE);
+}
+
+/// The same for all benchmarks, which report missing tools themselves.
+pub(crate) fn benchmarks(shell: &Shell) {
+    try_install(shell, &CLIENTS);
+    try_install(shell, &MACHINE);
+    if may_start_services() {
+        try_install(shell, &ENGINES);
+        try_install(shell, &DNS_BENCHMARK);
+    }
 }
 
 /// Installs the container engines; the error says what is missing, and what to type.

@@ -120,14 +120,22 @@ impl Pair {
                         _ => {}
                     }
                 }
+                let is_bulk = writes.len() > 1;
                 for write in writes.drain(..) {
                     node.write(now, &write).unwrap();
+                }
+                if is_bulk {
+                    node.send_in_bulk(now, &network());
                 }
                 node.handle_timeout(now);
                 while let Some(output) = node.poll_output(now) {
                     match &output {
                         Output::Commit { id, .. } => node.handle_committed(now, *id),
-                        Output::Packet { bytes, .. } if index == 0 => sent += bytes.len(),
+                        Output::Packet { bytes, .. } | Output::Stream { message: bytes, .. }
+                            if index == 0 =>
+                        {
+                            sent += bytes.len();
+                        }
                         _ => {}
                     }
                     inbox.push((from, output));

@@ -5,18 +5,18 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, ExitCode},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
 use clap::Args;
-use netdb_tests::binaries::Binaries;
 use nix::sys::{prctl::set_pdeathsig, signal::Signal};
 
 use super::{
     netns::{self, Wire},
+    programs::{Programs, build_shell},
     simulated::{Simulations, simulate},
     stages::{self, Stage},
     table,
@@ -31,8 +31,6 @@ use crate::{
 pub(super) const ABOUT: &str =
     "real netnode processes on the loopback beside the simulator, without and with lost packets";
 
-/// The time limit of the build: longer than any first build.
-const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// The time limit without the build, for the real clusters and the simulations.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The part of it for the simulations.
@@ -45,7 +43,7 @@ const APART: &str = "apart";
 const LOSSLESS_SHARE: u32 = 3;
 const LOSSY_SHARE: u32 = 2;
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(crate) struct Options {
     /// Processes
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u16).range(2..=100))]
@@ -65,6 +63,11 @@ pub(crate) struct Options {
     /// The version of the protocol that the real processes follow [default: the last]
     #[arg(long, value_name = "N")]
     protocol: Option<u8>,
+    /// Leave out the simulator
+    #[arg(long)]
+    only_real: bool,
+    #[command(flatten)]
+    programs: Programs,
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
@@ -86,10 +89,10 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         let budget = Duration::from_secs(seconds.parse().context("seconds")?);
         return inside(options, Path::new(file), budget, place == APART);
     }
-    eprintln!("Building netnode, netdbctl and netdb-sim (release).");
-    let shell = Shell::new("bench", Instant::now() + BUILD_LIMIT, false).aside();
-    let packages = ["--package=netnode", "--package=netnode-cli", "--package=netdb-sim"];
-    shell.run(cargo(["build", "--release"]).args(packages))?;
+    options.programs.build()?;
+    if !options.only_real {
+        build_shell().run(&mut cargo(["build", "--release", "--package=netdb-sim"]))?;
+    }
     let began = Instant::now();
     let missing = netns::missing();
     let mut runs = Vec::new();
@@ -102,10 +105,10 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         runs.push(Run { loss: *loss, measured, simulations: Simulations::default() });
     }
     let shell = Shell::new("bench", began + LIMIT, false).aside();
-    for run in &mut runs {
+    for run in runs.iter_mut().filter(|_| !options.only_real) {
         let figures = run.measured.samples.keys().copied();
         let nodes = usize::from(options.nodes);
-        run.simulations = simulate(&shell, &release(), figures, nodes, run.loss);
+        run.simulations = simulate(&shell, &target_dir().join("release"), figures, nodes, run.loss);
     }
     let text = if options.json {
         table::json(usize::from(options.nodes), &runs)?
@@ -120,8 +123,10 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn release() -> PathBuf {
-    target_dir().join("release")
+/// Runs some stages on a cluster of these programs, without packet loss.
+pub(super) fn measure_programs(programs: Programs, nodes: u16, stages: &[Stage]) -> Measured {
+    let options = Options { nodes, only: stages.to_vec(), programs, ..Options::default() };
+    real(&options, 0, LIMIT, netns::missing().as_deref())
 }
 
 /// The time for the next loss, of the time that is left.
@@ -173,6 +178,7 @@ fn again(
     let place = if apart { APART } else { "here" };
     command.args(options.only.iter().flat_map(|stage| ["--only".to_owned(), stage.name()]));
     command.args(options.protocol.map(|version| format!("--protocol={version}")));
+    command.arg("--programs").arg(options.programs.directory());
     command.arg("--inside").arg(file).args([&seconds, place]);
     Shell::new("bench", Instant::now() + budget, false).aside().run(&mut command)?;
     let text = fs::read_to_string(file).context("reading what was measured")?;
@@ -196,7 +202,7 @@ fn inside(options: &Options, file: &Path, budget: Duration, apart: bool) -> Resu
 
 async fn measure(options: &Options, loss: u8, apart: bool, end: Instant) -> Result<Measured> {
     let wire = if apart { Some(Wire::up().await?) } else { None };
-    let binaries = Binaries::within(&release())?;
+    let binaries = options.programs.binaries()?;
     let testbed =
         Testbed::start(usize::from(options.nodes), binaries, wire, options.protocol).await?;
     stages::run(testbed, &stages::chosen(&options.only, loss), loss, end).await

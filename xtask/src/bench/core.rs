@@ -224,7 +224,7 @@ fn table(figures: &[Figure]) -> String {
     figures::table(head, figures.iter().map(cells)).trim_end().to_owned()
 }
 
-fn shown(figure: f64, unit: &str) -> String {
+pub(super) fn shown(figure: f64, unit: &str) -> String {
     match unit {
         "ns" if figure >= 1e3 => Unit::Microseconds.show(figure / 1e3),
         _ => format!("{figure:.0} {unit}"),

@@ -8,20 +8,15 @@ mod delays;
 mod swarm;
 pub(super) mod wire;
 
-use std::{
-    path::{Path, PathBuf},
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::Args;
 use netdb_tests::{
-    binaries::Binaries,
     cluster::Cluster,
     endpoints::{addresses, create_overlay, plug},
     hosts::Hosts,
-    node::{FAST_DETECTION, Node},
+    node::{LAN_PROFILE, Node},
 };
 use netnode_api::endpoints::Endpoint;
 use tokio::runtime::Runtime;
@@ -30,14 +25,11 @@ use self::{
     swarm::Swarm,
     wire::{Layers, Way},
 };
-use super::{lines, lines::Line, netns};
-use crate::shell::{Shell, cargo, target_dir};
+use super::{lines, lines::Line, netns, programs::Programs};
 
 pub(super) const ABOUT: &str =
     "containers on three hosts: how soon they reach each other, and how fast";
 
-/// The time limit of the build: longer than any first build.
-const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// The time limit without the build.
 const LIMIT: Duration = Duration::from_mins(20);
 const HOSTS: u8 = 3;
@@ -61,9 +53,8 @@ pub(crate) struct Options {
     /// Only compare a full host with an empty one
     #[arg(long, conflicts_with = "swarm")]
     only_crowd: bool,
-    /// Measure netnode and netdbctl of this directory (absolute, or from the root of the tree), and build nothing
-    #[arg(long, value_name = "DIR")]
-    programs: Option<PathBuf>,
+    #[command(flatten)]
+    programs: Programs,
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
@@ -84,12 +75,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         eprintln!("SKIPPED: {why}");
         return Ok(ExitCode::FAILURE);
     }
-    if options.programs.is_none() {
-        eprintln!("Building netnode and netdbctl (release).");
-        let shell = Shell::new("bench", Instant::now() + BUILD_LIMIT, false).aside();
-        let packages = ["--package=netnode", "--package=netnode-cli"];
-        shell.run(cargo(["build", "--release"]).args(packages))?;
-    }
+    options.programs.build()?;
     netns::again(LIMIT)
 }
 
@@ -104,10 +90,7 @@ pub(super) struct Testbed {
 fn apart(options: &Options) -> Result<ExitCode> {
     let runtime = Runtime::new().context("starting a runtime")?;
     runtime.block_on(async {
-        let mut testbed = match &options.programs {
-            Some(programs) => Testbed::with_programs(programs).await?,
-            None => Testbed::make().await?,
-        };
+        let mut testbed = Testbed::make(&options.programs).await?;
         let measured = testbed.measure(options).await;
         if measured.is_err() {
             eprintln!("{}", testbed.cluster.tails());
@@ -119,14 +102,9 @@ fn apart(options: &Options) -> Result<ExitCode> {
 }
 
 impl Testbed {
-    pub(super) async fn make() -> Result<Self> {
-        Self::with_programs(&target_dir().join("release")).await
-    }
-
-    async fn with_programs(directory: &Path) -> Result<Self> {
+    pub(super) async fn make(programs: &Programs) -> Result<Self> {
         let hosts = Hosts::new(HOSTS)?;
-        let binaries = Binaries::within(directory)?;
-        let cluster = Cluster::on_hosts(binaries, &hosts.hosts, FAST_DETECTION).await?;
+        let cluster = Cluster::on_hosts(programs.binaries()?, &hosts.hosts, LAN_PROFILE).await?;
         let mut testbed = Self { hosts, cluster, sandboxes: Vec::new() };
         create_overlay(&testbed.cluster.nodes, NETWORK).await?;
         for place in 0..testbed.cluster.nodes.len() {

@@ -11,11 +11,7 @@ mod load;
 mod servers;
 mod table;
 
-use std::{
-    path::PathBuf,
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -26,14 +22,14 @@ use self::{
     load::{Load, Measured},
     servers::{Server, Work},
 };
-use super::netns;
-use crate::shell::{Shell, cargo, target_dir};
+use super::{
+    netns,
+    programs::{Programs, build_shell},
+};
+use crate::shell::{cargo, target_dir};
 
 pub(super) const ABOUT: &str =
     "the cost of a lookup of a local name, beside unbound and dnsmasq; how soon a change is known";
-
-/// The time limit of the build: longer than any first build.
-const BUILD_LIMIT: Duration = Duration::from_mins(30);
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -49,6 +45,8 @@ pub(crate) struct Options {
     /// Endpoints that come and go; 0 leaves them out
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(..=2_000))]
     changes: u16,
+    #[command(flatten)]
+    programs: Programs,
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
@@ -65,16 +63,15 @@ pub(super) struct Row {
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
     if let Some(file) = &options.apart {
-        return changes::apart(file, options.changes);
+        return changes::apart(file, &options.programs, options.changes);
     }
     let missing = (options.rounds > 0).then(servers::missing).flatten();
     if let Some(why) = missing.or_else(|| (options.changes > 0).then(netns::missing).flatten()) {
         eprintln!("SKIPPED: {why}");
         return Ok(ExitCode::FAILURE);
     }
-    let shell = Shell::new("bench", Instant::now() + BUILD_LIMIT, false).aside();
-    let rows = if options.rounds > 0 { rows(options, &shell)? } else { Vec::new() };
-    let told = if options.changes > 0 { Some(changes::measure(&shell)?) } else { None };
+    let rows = if options.rounds > 0 { rows(options)? } else { Vec::new() };
+    let told = if options.changes > 0 { Some(changes::measure(&options.programs)?) } else { None };
     println!(
         "{}",
         if options.json { table::json(&rows, told.as_ref())? } else { text(&rows, told.as_ref()) }
@@ -90,10 +87,10 @@ fn text(rows: &[Row], told: Option<&ChangeTimes>) -> String {
 }
 
 /// Measures all servers, several times in turn.
-fn rows(options: &Options, shell: &Shell) -> Result<Vec<Row>> {
+fn rows(options: &Options) -> Result<Vec<Row>> {
     eprintln!("Building the example server (release).");
     let example = ["--package=netnode-dns", "--example=names"];
-    shell.run(cargo(["build", "--release"]).args(example))?;
+    build_shell().run(cargo(["build", "--release"]).args(example))?;
     let work = Work::new(&target_dir().join("bench-dns"), options.names)?;
     let load = Load { queries: work.queries.clone(), time: Duration::from_secs(options.seconds) };
     let mut addresses = Addresses::apart();

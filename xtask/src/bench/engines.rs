@@ -18,19 +18,21 @@ use netdb_tests::{
     engines::{Engines, IMAGE, Machine},
     hosts::Host,
     namespaces::inside,
+    node::LAN_PROFILE,
     ping::first_answer,
     wait::until,
 };
 use tokio::runtime::Builder;
 
-use super::lines::{self, Line, Unit};
-use crate::shell::{Shell, cargo, own_program, target_dir};
+use super::{
+    lines::{self, Line, Unit},
+    programs::Programs,
+};
+use crate::shell::{Shell, own_program};
 
 pub(super) const ABOUT: &str =
     "`docker run` on two hosts: how soon a container is found and reached, beside swarm";
 
-/// The time limit of the build: longer than any first build.
-const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// The time limit without the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The network of netnode, which all four engines get, and the one of swarm.
@@ -50,6 +52,8 @@ pub(crate) struct Options {
     /// Containers that come and go on each network
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=500))]
     rounds: u16,
+    #[command(flatten)]
+    programs: Programs,
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
@@ -62,13 +66,10 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     if options.apart {
         return measure(options);
     }
-    eprintln!("Building netnode and netdbctl (release).");
-    let shell = Shell::new("bench", Instant::now() + BUILD_LIMIT, false).aside();
-    let packages = ["--package=netnode", "--package=netnode-cli"];
-    shell.run(cargo(["build", "--release"]).args(packages))?;
+    options.programs.build()?;
     let mut again = std::process::Command::new(own_program()?);
     again.args(std::env::args_os().skip(1)).arg("--apart");
-    again.env("NETDB_BINARIES", target_dir().join("release"));
+    again.env("NETDB_BINARIES", options.programs.directory());
     Shell::new("bench", Instant::now() + LIMIT, false).aside().run(&mut again)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -81,6 +82,13 @@ fn measure(options: &Options) -> Result<ExitCode> {
         let Some(mut engines) = Engines::start("bench engines", 4).await? else {
             return Ok(ExitCode::FAILURE);
         };
+        // Tests start the daemons with shorter timers than users get.
+        for node in &mut engines.cluster.nodes {
+            node.terminate().await?;
+            node.add_flags(LAN_PROFILE);
+            node.start().await?;
+        }
+        engines.cluster.wait_whole().await?;
         refuse_names(&engines.hosts.add()?)?;
         let [one, two, three, four] = &engines.machines[..] else {
             return Ok(ExitCode::FAILURE);

@@ -24,13 +24,12 @@ use super::{
     dataplane::{NETWORK, Testbed, wire},
     lines::{self, Line, Unit},
     netns,
+    programs::{Programs, build_shell},
 };
-use crate::shell::{Shell, cargo, target_dir};
+use crate::shell::{cargo, target_dir};
 
 pub(super) const ABOUT: &str = "load balancing: rules of many services, connections by a virtual address, how soon a backend is used";
 
-/// The time limit of the build: longer than any first build.
-const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// The time limit without the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// Targets in microseconds: for adding or removing one backend, and until another host uses a new backend.
@@ -52,6 +51,8 @@ pub(crate) struct Options {
     /// Seconds of TCP streams by the virtual address, and as many without
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u64).range(1..=60))]
     seconds: u64,
+    #[command(flatten)]
+    programs: Programs,
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
@@ -80,12 +81,10 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         eprintln!("SKIPPED: {why}");
         return Ok(ExitCode::FAILURE);
     }
-    eprintln!("Building netnode, netdbctl and the example that loads rules (release).");
-    let shell = Shell::new("bench", Instant::now() + BUILD_LIMIT, false).aside();
-    let packages = ["--package=netnode", "--package=netnode-cli", "--bins"];
-    shell.run(cargo(["build", "--release"]).args(packages))?;
+    options.programs.build()?;
+    eprintln!("Building the example that loads rules (release).");
     let example = ["--package=netnode", "--example=balance"];
-    shell.run(cargo(["build", "--release"]).args(example))?;
+    build_shell().run(cargo(["build", "--release"]).args(example))?;
     netns::again(LIMIT)
 }
 
@@ -94,7 +93,7 @@ fn apart(options: &Options) -> Result<ExitCode> {
     let mut lines = rules()?;
     let runtime = Runtime::new().context("starting a runtime")?;
     runtime.block_on(async {
-        let testbed = Testbed::make().await?;
+        let testbed = Testbed::make(&options.programs).await?;
         let measured = on_hosts(&testbed, options).await;
         if measured.is_err() {
             eprintln!("{}", testbed.cluster.tails());

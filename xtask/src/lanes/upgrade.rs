@@ -19,10 +19,12 @@ use crate::{
 
 /// The tests that need released programs.
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
+/// The commit of the latest release.
+pub(crate) const LATEST_RELEASE: &str = "220cd37";
 /// The commits that count as released versions, the latest first, and whether the cluster first moves to their last
 /// version of the protocol.
 const RUNS: [(&str, bool); 4] =
-    [("220cd37", false), ("ede4904", false), ("ede4904", true), ("2d38d57", false)];
+    [(LATEST_RELEASE, false), ("ede4904", false), ("ede4904", true), ("2d38d57", false)];
 /// The environment variable with a directory of a netnode and netdbctl: for the test, and for this lane in place of all
 /// released ones.
 const NAMED: &str = "NETDB_RELEASED";
@@ -75,16 +77,22 @@ fn lacking(commit: &str, why: &anyhow::Error) -> String {
     )
 }
 
-/// A directory with the released programs: unpacked, or built from the history.
+/// Unpacks the published programs of a release, if they lie beside the clone. Returns their directory.
+pub(crate) fn unpack(shell: &Shell, commit: &str) -> Result<Option<PathBuf>> {
+    let packed = root().join(PACKED_BESIDE).join(commit).join("binaries-x86_64.tar.xz");
+    if !cfg!(target_arch = "x86_64") || !packed.is_file() {
+        return Ok(None);
+    }
+    let folder = target_dir().join("released").join(commit);
+    fs::create_dir_all(&folder)?;
+    shell.run(Command::new("tar").arg("-xJf").arg(packed).arg("-C").arg(&folder))?;
+    Ok(Some(folder))
+}
+
+/// A directory with the released programs: left from an earlier run, unpacked, or built from the history.
 fn released(shell: &Shell, commit: &str) -> Result<PathBuf> {
     let folder = target_dir().join("released").join(commit);
-    let packed = root().join(PACKED_BESIDE).join(commit).join("binaries-x86_64.tar.xz");
-    if Binaries::within(&folder).is_ok() {
-        // Left from an earlier run.
-    } else if cfg!(target_arch = "x86_64") && packed.is_file() {
-        fs::create_dir_all(&folder)?;
-        shell.run(Command::new("tar").arg("-xJf").arg(packed).arg("-C").arg(&folder))?;
-    } else {
+    if Binaries::within(&folder).is_err() && unpack(shell, commit)?.is_none() {
         println!(
             "version {commit} is built from the history, once: a quarter of an hour on two cores"
         );

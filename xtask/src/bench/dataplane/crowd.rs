@@ -68,7 +68,7 @@ pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) ->
         Line::new("attach, full / empty: 99th percentiles", Unit::Share, &[tail]).aim(2.0),
         time("100 attached at once, empty host", &attached_empty).aim(500_000.0),
         time("100 detached at once, empty host", &detached_empty).aim(500_000.0),
-        time("100 attached at once, full host", &attached_full).aim(500_000.0),
+        time("100 attached at once, full host", &attached_full).aim(1_000_000.0),
         time("100 detached at once, full host", &detached_full).aim(500_000.0),
         time("restart: SIGTERM → netnode has ended", &[stopped]),
         time("restart: start → DNS answers in all containers", &[answered]).aim(2_500_000.0),

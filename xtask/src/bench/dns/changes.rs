@@ -20,8 +20,9 @@ use super::super::{
     dataplane::{NETWORK, Testbed},
     lines::{self, Line, Unit},
     netns,
+    programs::Programs,
 };
-use crate::shell::{Shell, cargo, own_program, target_dir};
+use crate::shell::{Shell, own_program, target_dir};
 
 /// The time limit without the build.
 const LIMIT: Duration = Duration::from_mins(10);
@@ -36,10 +37,8 @@ pub(super) struct ChangeTimes {
     pub(super) held: bool,
 }
 
-pub(super) fn measure(shell: &Shell) -> Result<ChangeTimes> {
-    eprintln!("Building netnode and netdbctl (release).");
-    let packages = ["--package=netnode", "--package=netnode-cli"];
-    shell.run(cargo(["build", "--release"]).args(packages))?;
+pub(super) fn measure(programs: &Programs) -> Result<ChangeTimes> {
+    programs.build()?;
     let file = target_dir().join("bench-dns-changes.json");
     let mut again = netns::enter();
     again.arg(own_program()?);
@@ -52,10 +51,10 @@ pub(super) fn measure(shell: &Shell) -> Result<ChangeTimes> {
 }
 
 /// The measurement itself, in its own namespaces.
-pub(super) fn apart(file: &Path, changes: u16) -> Result<ExitCode> {
+pub(super) fn apart(file: &Path, programs: &Programs, changes: u16) -> Result<ExitCode> {
     let runtime = Runtime::new().context("starting a runtime")?;
     runtime.block_on(async {
-        let testbed = Testbed::make().await?;
+        let testbed = Testbed::make(programs).await?;
         eprintln!("{changes} endpoints come and go");
         let measured = come_and_go(&testbed, changes).await;
         if measured.is_err() {

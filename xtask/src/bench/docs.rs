@@ -1,0 +1,141 @@
+//! `bench docs`: runs the benchmarks, and regenerates the tables of figures in the README and the manual.
+//!
+//! `docs/figures.json` is the only source of these figures. It is saved after each benchmark, so a run that fails halfway
+//! can be continued with `--only`.
+
+mod results;
+mod tables;
+
+use std::{
+    fs::{self, File},
+    process::{Command, ExitCode},
+};
+
+use anyhow::{Context, Result};
+use clap::{Args, builder::PossibleValuesParser};
+
+use self::{results::Figures, tables::AllFigures};
+use super::programs::{Programs, build_shell};
+use crate::{
+    shell::{cargo, own_program, root, target_dir},
+    tools,
+};
+
+pub(super) const ABOUT: &str =
+    "all benchmarks, to regenerate the tables in the README and the manual";
+
+const SOURCE: &str = "docs/figures.json";
+const PAGES: [&str; 3] = ["README.md", "docs/performance.md", "docs/comparison.md"];
+
+/// A name, a command in which `DIR` is the directory of the shipped programs, and the parser of its output.
+type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
+
+const BENCHMARKS: [Benchmark; 11] = [
+    (
+        "cluster",
+        "xtask bench cluster --json --loss 0 --only-real --only idle,create,burst --programs DIR",
+        results::cluster,
+    ),
+    (
+        "faults",
+        "xtask bench cluster --json --loss 0 --only-real --only kill,heal --programs DIR",
+        results::cluster,
+    ),
+    ("dataplane", "xtask bench dataplane --json --swarm --programs DIR", results::lines),
+    ("engines", "xtask bench engines --json --programs DIR", results::lines),
+    ("services", "xtask bench services --json --programs DIR", results::lines),
+    ("dns", "xtask bench dns --json --programs DIR", results::dns),
+    ("dashboard", "tests/dashboard-bench DIR", results::text),
+    ("wireguard", "tests/vm/run -t 600 -- tests/vm/wireguard-bench DIR", results::text),
+    ("core", "xtask bench core --json", results::core),
+    ("mixed", "cargo bench --package netdb --bench mixed", results::text),
+    (
+        "relays",
+        "cargo run --release --package netdb-sim -- run --json --scenario routers-idle",
+        results::simulation,
+    ),
+];
+
+#[derive(Args)]
+pub(crate) struct Options {
+    /// Run only these benchmarks, and keep the other figures [default: all, which takes half an hour and needs root]
+    #[arg(
+        long,
+        value_name = "NAME,NAME",
+        value_delimiter = ',',
+        value_parser = PossibleValuesParser::new(BENCHMARKS.map(|(name, ..)| name))
+    )]
+    only: Vec<String>,
+    /// Measure nothing, and write the tables from docs/figures.json
+    #[arg(long, conflicts_with = "only")]
+    render: bool,
+    #[command(flatten)]
+    programs: Programs,
+}
+
+pub(super) fn run(options: &Options) -> Result<ExitCode> {
+    let mut figures = load()?;
+    if !options.render {
+        options.programs.build()?;
+        tools::benchmarks(&build_shell());
+        for benchmark @ (name, ..) in BENCHMARKS {
+            if options.only.is_empty() || options.only.iter().any(|only| only == name) {
+                let measured = measure(benchmark, &options.programs).with_context(|| {
+                    format!("benchmark {name} failed. The figures before it are saved; continue with --only")
+                })?;
+                figures.insert(name.to_owned(), measured);
+                write(SOURCE, &(serde_json::to_string_pretty(&figures)? + "\n"))?;
+            }
+        }
+    }
+    for page in PAGES {
+        write(page, &tables::regenerate(&read(page)?, &figures).context(page)?)?;
+    }
+    println!("The tables in {} are up to date.", PAGES.join(", "));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn measure((name, line, parse): Benchmark, programs: &Programs) -> Result<Figures> {
+    let mut words = line.split(' ');
+    let mut command = match words.next().unwrap_or_default() {
+        "xtask" => Command::new(own_program()?),
+        "cargo" => cargo([]),
+        script => Command::new(root().join(script)),
+    };
+    command.args(words.map(|word| if word == "DIR" { programs.directory() } else { word.into() }));
+    // The packaged service has this setting.
+    command.env("MALLOC_ARENA_MAX", "2");
+    let output = target_dir().join(format!("bench-docs-{name}.txt"));
+    let status = build_shell().run(command.stdout(File::create(&output)?));
+    // Some benchmarks fail if they miss a target. Their figures are published too, if they are complete.
+    let figures = parse(&fs::read_to_string(&output)?);
+    figures
+        .and_then(|figures| tables::select(name, &figures))
+        .or_else(|error| status.and(Err(error)))
+}
+
+fn load() -> Result<AllFigures> {
+    serde_json::from_str(&read(SOURCE)?).with_context(|| format!("failed to parse {SOURCE}"))
+}
+
+fn read(path: &str) -> Result<String> {
+    fs::read_to_string(root().join(path)).with_context(|| format!("failed to read {path}"))
+}
+
+fn write(path: &str, text: &str) -> Result<()> {
+    fs::write(root().join(path), text).with_context(|| format!("failed to write {path}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pages_show_the_saved_figures() {
+        for page in PAGES {
+            let text = read(page).unwrap();
+            let is_current = tables::regenerate(&text, &load().unwrap()).unwrap() == text;
+            assert!(is_current, "{page} is outdated: run `cargo xtask bench docs --render`");
+        }
+    }
+}
