@@ -1,4 +1,4 @@
-//! A second implementation of the stream protocol in docs/protocol.md. Fuzz targets can change every
+//! A second implementation of the stream protocol in docs/internals/protocol.md. Fuzz targets can change every
 //! part of a handshake or record, and differences between the two implementations show up.
 
 use netdb_gossip::{Config, Inbox, Incoming, Limits, Refusal, TokenAnswer, Transport};

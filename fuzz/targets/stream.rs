@@ -95,7 +95,7 @@ fn parts(mut about: &[u8]) -> Vec<Vec<u8>> {
     records
 }
 
-/// The protocol of docs/protocol.md as a model: records in, messages out.
+/// The protocol of docs/internals/protocol.md as a model: records in, messages out.
 #[derive(Default)]
 struct Model {
     messages: Vec<Vec<u8>>,

@@ -3,7 +3,7 @@
 //!
 //! A thin tokio shell without knowledge of members and tables. [`Transport`] moves bytes; decisions (is
 //! this peer a member? is this token valid?) are the owner's, who gets them as questions through its
-//! [`Inbox`]. The wire format of streams is in `docs/protocol.md`.
+//! [`Inbox`]. The wire format of streams is in `docs/internals/protocol.md`.
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
 mod accept;

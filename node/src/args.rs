@@ -41,9 +41,9 @@ pub(crate) enum Action {
     /// The configuration file that the package installs.
     ConfigTemplate,
     Cleanup,
-    /// What `docs/configuration.md` holds.
+    /// What `docs/reference/configuration.md` holds.
     ConfigManual,
-    /// What `docs/metrics.md` holds.
+    /// What `docs/reference/metrics.md` holds.
     Metrics,
     /// What `docs/openapi.json` holds.
     Openapi,

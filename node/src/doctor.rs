@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn each_cause_has_its_place_in_the_manual() {
-        let manual = include_str!("../../docs/troubleshooting.md");
+        let manual = include_str!("../../docs/guides/troubleshooting.md");
         let headings: Vec<&str> =
             manual.lines().filter_map(|line| line.strip_prefix("### ")).collect();
         let causes: Vec<&str> = Cause::ALL.iter().map(|cause| cause.name()).collect();

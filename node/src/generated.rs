@@ -50,11 +50,11 @@ Each setting is a key of `/etc/netnode/netnode.toml`, an environment variable an
 | apply all changes; containers stay connected | `systemctl restart netnode` |
 | see what a running node uses, and who set it | `netdbctl config show` |
 
-Defaults are those of the profile `lan`. This page is made by `netnode config manual > docs/configuration.md`, and a test
+Defaults are those of the profile `lan`. This page is made by `netnode config manual > docs/reference/configuration.md`, and a test
 compares the two.
 ";
 
-/// `docs/configuration.md`.
+/// `docs/reference/configuration.md`.
 pub(crate) fn manual() -> String {
     use std::fmt::Write as _;
 
@@ -100,9 +100,8 @@ mod tests {
 
     #[test]
     fn the_page_in_docs_is_up_to_date() {
-        let there = include_str!("../../docs/configuration.md");
-        let how =
-            "docs/configuration.md is out of date: netnode config manual > docs/configuration.md";
+        let there = include_str!("../../docs/reference/configuration.md");
+        let how = "docs/reference/configuration.md is out of date: netnode config manual > docs/reference/configuration.md";
         assert!(there == manual(), "{how}");
     }
     use crate::settings::Sources;

@@ -2,7 +2,7 @@
 //!
 //! One seed decides everything. The [`world`] has a network, disks, clocks and faults; a [`scenario`] is a
 //! script of a few lines that runs in it; the [`check`]s hold during and after every run. See
-//! `docs/simulation.md`.
+//! `docs/internals/simulation.md`.
 //!
 //! Programs that build on the cores can use this crate in their own tests. Unoptimized builds run
 //! several times slower: `[profile.dev.package."*"]` with `opt-level = 1` in your `Cargo.toml` helps.

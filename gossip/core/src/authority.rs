@@ -146,7 +146,7 @@ mod tests {
         assert!(!authority.id().has_signed(b"out", &signature[..63]));
     }
 
-    /// The id as `docs/protocol.md` describes it (computed by another program).
+    /// The id as `docs/internals/protocol.md` describes it (computed by another program).
     #[test]
     fn the_id_of_a_cluster_stays_as_it_is() {
         assert_eq!(AuthorityId([5; 32]).cluster().to_string(), "6e646131d9427d91ced01d5e635b4882");

@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(open_sealed(&node(1), b"toast", &sealed), Err(SealedError::NotOpened));
     }
 
-    /// Bytes sealed by another program, as `docs/protocol.md` describes them.
+    /// Bytes sealed by another program, as `docs/internals/protocol.md` describes them.
     #[test]
     fn the_bytes_of_a_sealed_message_stay_as_they_are() {
         let receiver = Identity::from_bytes(&[4; 64]);

@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(format!("  {}\n", text.to_uppercase()).parse(), Ok(token()));
     }
 
-    /// The values in `docs/protocol.md`, computed by another program.
+    /// The values in `docs/internals/protocol.md`, computed by another program.
     #[test]
     fn the_text_and_the_derived_values_stay_as_they_are() {
         assert_eq!(

@@ -64,7 +64,7 @@ pub enum Place {
     Both,
 }
 
-/// The cause of a finding, a heading in `docs/troubleshooting.md`. The most likely ones come first.
+/// The cause of a finding, a heading in `docs/guides/troubleshooting.md`. The most likely ones come first.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]

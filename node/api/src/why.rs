@@ -48,7 +48,7 @@ pub struct Step {
     pub check: String,
     /// Its result.
     pub result: StepResult,
-    /// For programs, a short name of what is wrong, such as `listen-address`. `docs/troubleshooting.md` lists them.
+    /// For programs, a short name of what is wrong, such as `listen-address`. `docs/guides/troubleshooting.md` lists them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The observation in words.

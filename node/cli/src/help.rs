@@ -72,7 +72,7 @@ Examples:
   netdbctl doctor --fix
 
 Takes some seconds, in which it tests the tunnels to every other host in both
-directions. What it finds is explained in docs/troubleshooting.md. Exit code 1
+directions. What it finds is explained in docs/guides/troubleshooting.md. Exit code 1
 means that there are faults; notes alone are none.";
 
 pub(crate) const WHY: &str = "\

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `table` | every metric: its name, its meaning, and its source |
 //! | `text` | the text format 0.0.4 of Prometheus |
-//! | `page` | the same table as a page, `docs/metrics.md` |
+//! | `page` | the same table as a page, `docs/reference/metrics.md` |
 //!
 //! Hand-written rather than on `prometheus-client`: that crate wants live counters, or a new description at each
 //! scrape, while these values are read from snapshots and one table must also make the page. Must never count

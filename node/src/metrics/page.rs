@@ -1,4 +1,4 @@
-//! `docs/metrics.md`: the table for people. `netnode metrics` prints it.
+//! `docs/reference/metrics.md`: the table for people. `netnode metrics` prints it.
 
 use std::fmt::{self, Write};
 
@@ -16,7 +16,7 @@ process, and describe the cluster as this node sees it.
 Alert rules and a dashboard for Grafana are in `node/package/monitoring`, and with the package in
 `/usr/share/doc/netnode/monitoring`.
 
-This page is made by `netnode metrics > docs/metrics.md`, and a test compares the two.
+This page is made by `netnode metrics > docs/reference/metrics.md`, and a test compares the two.
 
 | metric | kind | labels | meaning |
 | --- | --- | --- | --- |

@@ -1,4 +1,4 @@
-//! The table of metrics. Its texts are in every scrape and in `docs/metrics.md`.
+//! The table of metrics. Its texts are in every scrape and in `docs/reference/metrics.md`.
 //!
 //! Names end in their unit, and those of counters in `_total`. Label values come from small fixed sets, or are the
 //! names of networks, of which a node has few: never those of members, tables or keys.

@@ -351,6 +351,9 @@ fn names_follow_the_conventions() {
 
 #[test]
 fn the_page_is_up_to_date() {
-    let there = include_str!("../../../docs/metrics.md");
-    assert!(there == page(), "docs/metrics.md is out of date: netnode metrics > docs/metrics.md");
+    let there = include_str!("../../../docs/reference/metrics.md");
+    assert!(
+        there == page(),
+        "docs/reference/metrics.md is out of date: netnode metrics > docs/reference/metrics.md"
+    );
 }

@@ -1,4 +1,4 @@
-//! The command of the `DaemonSet` in docs/kubernetes.md, through an update as Kubernetes makes it.
+//! The command of the `DaemonSet` in docs/guides/kubernetes.md, through an update as Kubernetes makes it.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ use crate::{
     lab::{Lab, inside},
 };
 
-const PAGE: &str = include_str!("../../../docs/kubernetes.md");
+const PAGE: &str = include_str!("../../../docs/guides/kubernetes.md");
 
 /// The first process of a container. With it all others of the container end.
 struct Container(Child);

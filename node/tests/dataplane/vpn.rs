@@ -1,4 +1,4 @@
-//! A cluster over a VPN that people have, as in `docs/vpn.md`: plain `wg-quick`, and the same with the routing rules, packet
+//! A cluster over a VPN that people have, as in `docs/guides/vpn.md`: plain `wg-quick`, and the same with the routing rules, packet
 //! filter and MTU of Tailscale.
 
 use std::{fs, path::Path, process::Command};

@@ -106,7 +106,7 @@ mod tests {
         value::{Unit, ratio},
     };
 
-    const PAGE: &str = include_str!("../../../docs/convergence.md");
+    const PAGE: &str = include_str!("../../../docs/internals/convergence.md");
 
     fn not_run(row: &Row) -> Finding {
         row.judge(None, false)

@@ -8,7 +8,7 @@ use super::Machine;
 use crate::{binaries::Binaries, node::Node};
 
 /// The page for users has the configuration that is tested.
-const KUBERNETES: &str = include_str!("../../../docs/kubernetes.md");
+const KUBERNETES: &str = include_str!("../../../docs/guides/kubernetes.md");
 /// A plugin that containerd runs for every pod. Also on hosts whose own programs don't have it.
 const LOOPBACK: &str = "/usr/lib/cni/loopback";
 

@@ -22,7 +22,7 @@ use netnode_api::{
 use nix::sys::signal::Signal;
 
 /// A test of netnode holds this page to the code.
-const PAGE: &str = include_str!("../../../docs/metrics.md");
+const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
 /// Enough that writes are passed on.
 const NODES: usize = 5;

@@ -55,14 +55,14 @@ fn operations_do_what_they_say() {
     // It is about the cluster of the first page.
     typed(
         "operations",
-        &[("docs/getting-started.md", Some(CLEANING)), ("docs/operations.md", None)],
+        &[("docs/getting-started.md", Some(CLEANING)), ("docs/guides/operations.md", None)],
     );
 }
 
 #[test]
 fn settings_on_pages_are_accepted() {
     let netnode = Binaries::find().unwrap().netnode;
-    let page = read("docs/operations.md");
+    let page = read("docs/guides/operations.md");
     let blocks: Vec<&str> = page.split("```toml\n").skip(1).collect();
     assert!(!blocks.is_empty());
     for block in blocks {

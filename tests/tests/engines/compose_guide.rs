@@ -1,4 +1,4 @@
-//! Follows `docs/compose.md` with the real Caddy and Traefik. The application and its database are stand-ins.
+//! Follows `docs/guides/compose.md` with the real Caddy and Traefik. The application and its database are stand-ins.
 
 use std::{env, fs};
 
@@ -9,7 +9,7 @@ use netdb_tests::{
     wait::until,
 };
 
-const GUIDE: &str = include_str!("../../../docs/compose.md");
+const GUIDE: &str = include_str!("../../../docs/guides/compose.md");
 /// The application needs its database and a second to start. It serves for another second after its stop signal.
 const SHOP: &str = "until nc db 5432 </dev/null; do sleep 1; done; sleep 1; echo shop $0 > /www/index.html; httpd -h /www; \
                     trap 'sleep 1; exit' TERM; sleep 3600 & wait";

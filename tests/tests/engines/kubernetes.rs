@@ -1,4 +1,4 @@
-//! Pods as docs/kubernetes.md has them: containerd is asked as by the kubelet, and services lead as kube-proxy makes them.
+//! Pods as docs/guides/kubernetes.md has them: containerd is asked as by the kubelet, and services lead as kube-proxy makes them.
 
 use anyhow::{Context, Result};
 use netdb_tests::{

@@ -1,6 +1,6 @@
 //! `bench docs`: runs the benchmarks, and regenerates the tables of figures in the README and the manual.
 //!
-//! `docs/figures.json` is the only source of these figures. It is saved after each benchmark, so a run that fails halfway
+//! `docs/internals/figures.json` is the only source of these figures. It is saved after each benchmark, so a run that fails halfway
 //! can be continued with `--only`.
 
 mod results;
@@ -24,8 +24,9 @@ use crate::{
 pub(super) const ABOUT: &str =
     "all benchmarks, to regenerate the tables in the README and the manual";
 
-const SOURCE: &str = "docs/figures.json";
-const PAGES: [&str; 3] = ["README.md", "docs/performance.md", "docs/comparison.md"];
+const SOURCE: &str = "docs/internals/figures.json";
+const PAGES: [&str; 3] =
+    ["README.md", "docs/internals/performance.md", "docs/reference/comparison.md"];
 
 /// A name, a command in which `DIR` is the directory of the shipped programs, and the parser of its output.
 type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
@@ -66,7 +67,7 @@ pub(crate) struct Options {
         value_parser = PossibleValuesParser::new(BENCHMARKS.map(|(name, ..)| name))
     )]
     only: Vec<String>,
-    /// Measure nothing, and write the tables from docs/figures.json
+    /// Measure nothing, and write the tables from docs/internals/figures.json
     #[arg(long, conflicts_with = "only")]
     render: bool,
     #[command(flatten)]

@@ -42,7 +42,7 @@ pub(super) fn table(nodes: usize, runs: &[Run]) -> String {
         text,
         "\nmedian / 99th percentile, or the largest of fewer than 100 samples; {cores} cores\n\
          simulated with {DELAY_MS} ms one-way delay, like the loopback's; * real and simulated differ by\n\
-         more than 2x: docs/performance.md says why\n\
+         more than 2x: docs/internals/performance.md says why\n\
          a peer: NetworkDB in virtual time with 1 ms, its cut 60 s long, or who is named (@N: of another\n\
          size); = Nx: N times what is real here\n"
     );

@@ -39,7 +39,7 @@ const DRAINED: usize = 1;
 const KILLED: usize = 3;
 /// How long requests go on before and after an event.
 const WHILE: Duration = Duration::from_secs(1);
-/// By then all nodes know of a dead host: they suspect it within 2.5 s (docs/convergence.md).
+/// By then all nodes know of a dead host: they suspect it within 2.5 s (docs/internals/convergence.md).
 const CONVERGED: Duration = Duration::from_secs(3);
 
 pub(super) async fn show(

@@ -89,7 +89,7 @@ fn run(shell: &Shell) -> Result<Verdict> {
 
 /// The commands in the manual's section about a manager.
 fn recipe(name: &str) -> Result<String> {
-    let page = fs::read_to_string(root().join("docs/firewalls.md"))?;
+    let page = fs::read_to_string(root().join("docs/guides/firewalls.md"))?;
     let section = page.split("\n## ").find(|it| it.lines().next() == Some(name));
     let lines = section.with_context(|| format!("the manual has no section {name}"))?.lines();
     Ok(lines.filter_map(|line| line.strip_prefix("    ")).collect::<Vec<_>>().join(" && "))

@@ -46,7 +46,7 @@ fn netdb_sim(shell: &Shell) -> Command {
     run
 }
 
-/// Checks that the pictures of docs/convergence.md are up to date.
+/// Checks that the pictures of docs/internals/convergence.md are up to date.
 fn pictures(shell: &Shell) -> Result<()> {
     let folder = target_dir().join("pictures");
     fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
@@ -56,9 +56,9 @@ fn pictures(shell: &Shell) -> Result<()> {
     for entry in fs::read_dir(&folder)? {
         let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
         if path.extension().is_some_and(|extension| extension == "svg") {
-            let there = fs::read(root().join("docs").join(&name)).unwrap_or_default();
-            let again = "cargo run --release -p netdb-sim -- report --pictures docs";
-            ensure!(there == fs::read(&path)?, "docs/{} is old: `{again}`", name.display());
+            let there = fs::read(root().join("docs/images").join(&name)).unwrap_or_default();
+            let again = "cargo run --release -p netdb-sim -- report --pictures docs/images";
+            ensure!(there == fs::read(&path)?, "docs/images/{} is old: `{again}`", name.display());
         }
     }
     Ok(())

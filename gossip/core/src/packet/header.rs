@@ -10,7 +10,7 @@ use crate::{
 
 /// The protocol version that every release speaks, and that a cluster begins with.
 pub const FIRST_VERSION: u8 = 1;
-/// The highest protocol version that this code speaks. `docs/protocol.md` lists the changes of each,
+/// The highest protocol version that this code speaks. `docs/internals/protocol.md` lists the changes of each,
 /// and how a cluster moves to the next.
 pub const LAST_VERSION: u8 = 6;
 /// The first version in which packets to a known node prove who sealed them.

@@ -80,7 +80,7 @@ fn a_packet_opens_to_what_went_in() {
     assert_eq!(frames, [(3, &b"hello"[..]), (200, b"world"), (0, b"")]);
 }
 
-/// The bytes of protocol version 1, as `docs/protocol.md` describes them (computed by another program).
+/// The bytes of protocol version 1, as `docs/internals/protocol.md` describes them (computed by another program).
 #[test]
 fn the_bytes_of_a_packet_stay_as_they_are() {
     let mut draft = Draft::new(1400, PEER, Generation(1), 2);
@@ -167,7 +167,7 @@ fn a_packet_between_two_nodes_opens_with_their_key_alone() {
     }
 }
 
-/// The key as `docs/protocol.md` describes it (computed by another program).
+/// The key as `docs/internals/protocol.md` describes it (computed by another program).
 #[test]
 fn the_key_of_two_nodes_stays_as_it_is() {
     let epoch = Key::from_secret(1, zeroize::Zeroizing::new([9; 32]));

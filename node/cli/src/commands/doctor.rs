@@ -45,7 +45,7 @@ pub(super) async fn doctor(
     if done.iter().any(|command| is_temporary(command)) {
         writeln!(
             io.err,
-            "warning: a reboot removes rules of nft and iptables. To keep them, see docs/firewalls.md"
+            "warning: a reboot removes rules of nft and iptables. To keep them, see docs/guides/firewalls.md"
         )?;
     }
     if json {
@@ -131,7 +131,7 @@ fn run(io: &mut Io<'_>, command: &str) -> Result<(), Failure> {
     let reason =
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
     Err(Failure::Failed(format!(
-        "`{command}` failed ({}): {reason}\nRun `{FIX}` as root, or add the rules by hand: see docs/firewalls.md",
+        "`{command}` failed ({}): {reason}\nRun `{FIX}` as root, or add the rules by hand: see docs/guides/firewalls.md",
         output.status
     )))
 }

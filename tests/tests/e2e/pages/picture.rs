@@ -1,6 +1,6 @@
 //! Draws what was typed and said as a terminal: the picture in the README.
 //!
-//!     NETDB_PICTURE=docs/terminal.svg cargo test -p netdb-tests --test e2e getting_started
+//!     NETDB_PICTURE=docs/images/terminal.svg cargo test -p netdb-tests --test e2e getting_started
 
 use std::{env, fmt::Write, fs, path::Path};
 
