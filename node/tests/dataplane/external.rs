@@ -156,7 +156,7 @@ fn haproxy_follows_the_backends_of_a_service() {
 
 #[test]
 fn caddy_serves_https_as_the_manual_has_it() {
-    const MANUAL: &str = include_str!("../../../docs/reference/services.md");
+    const MANUAL: &str = include_str!("../../../docs/guides/publish-service.md");
     let test = "caddy_serves_https_as_the_manual_has_it";
     let Some(lab) = Lab::new(test, 1) else { return };
     if ["caddy", "curl"].iter().any(|tool| !is_there(tool)) {
