@@ -85,9 +85,11 @@ async fn nothing_is_dropped_without_a_word(engines: Engines) {
     .await
     .unwrap();
     a.docker(&["rm", "--force", "lone", "guest", "ftp", "proxy"]).await.unwrap();
-    until("doctor is content", async || {
+    // The empty service has a finding of its own until it expires, which takes up to two cleanup periods.
+    until("doctor no longer reports the labels", async || {
         let told = findings(n1, Cause::Container).await;
-        ensure!(told.is_empty(), "{told:?}");
+        let is_stale = |it: &String| it.starts_with("container ") || it.contains("4o05");
+        ensure!(!told.iter().any(is_stale), "{told:?}");
         Ok(())
     })
     .await
