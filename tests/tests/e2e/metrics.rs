@@ -164,10 +164,13 @@ async fn every_metric_is_told_and_set() {
     .await
     .unwrap();
 
+    until("a link has queued frames", async || queue_for_frozen_node(&cluster, &mut watched).await)
+        .await
+        .unwrap();
+
     strangers(&mut cluster).await.unwrap();
     first.rotate_keys().await.unwrap();
     until("every metric was set", async || {
-        // Links have something queued for a moment only: whoever looks too late writes again.
         write_large(&cluster.nodes[0]).await?;
         watched.look(&cluster.nodes).await?;
         ensure!(watched.missing().is_empty(), "not set: {:?}", watched.missing());
@@ -211,6 +214,20 @@ async fn freeze_until_suspected(cluster: &Cluster) -> Result<()> {
     frozen.signal(Signal::SIGCONT)?;
     suspected?;
     cluster.wait_whole().await
+}
+
+/// Reads the metrics while a frame waits for a frozen node. A running node acknowledges frames too quickly for that.
+async fn queue_for_frozen_node(cluster: &Cluster, watched: &mut Watched) -> Result<()> {
+    let (frozen, others) = cluster.nodes.split_last().unwrap();
+    frozen.signal(Signal::SIGSTOP)?;
+    for node in others {
+        Table::owner("web", "t").put(node.client(), "k0", "queued").await.unwrap();
+        watched.look(others).await.unwrap();
+    }
+    frozen.signal(Signal::SIGCONT)?;
+    cluster.wait_whole().await?;
+    ensure!(watched.set.contains("netnode_link_queue_bytes"), "all queues were empty");
+    Ok(())
 }
 
 /// Small writes, which go by packets.
