@@ -147,13 +147,17 @@ pub(crate) fn lay_out(shell: &Shell, programs: &Binaries) -> Result<()> {
         ("node/package/netnode.service", "usr/lib/systemd/system"),
         ("node/package/monitoring/alerts.yml", "usr/share/doc/netnode/monitoring"),
         ("node/package/monitoring/grafana.json", "usr/share/doc/netnode/monitoring"),
+        ("README.md", "usr/share/doc/netnode"),
+        ("CHANGELOG.md", "usr/share/doc/netnode"),
+        ("CONTRIBUTING.md", "usr/share/doc/netnode"),
         ("LICENSE-MIT", "usr/share/doc/netnode"),
         ("LICENSE-APACHE", "usr/share/doc/netnode"),
     ] {
         let from = root().join(file);
         fs::copy(&from, to.join(folder).join(from.file_name().unwrap_or_default()))?;
     }
-    Ok(())
+    // Messages and help texts refer to the manual at this path.
+    shell.run(Command::new("cp").arg("-R").arg(root().join("docs")).arg(share.join("doc/netnode")))
 }
 
 /// Fails if the programs contain paths of this machine.
