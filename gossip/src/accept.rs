@@ -45,7 +45,7 @@ enum Accepted {
 enum Rejected {
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    #[error("not a member")]
+    #[error("rejected a connection from a host that is not in the cluster")]
     NotMember,
     /// A refused joiner; it gets the reason in a reply of this version.
     #[error("{0}")]
@@ -126,7 +126,7 @@ async fn serve(
         }
         Err(_) => {
             shell.counters.handshakes_refused.add(1);
-            tracing::debug!(%from, "handshake not finished in time");
+            tracing::debug!(%from, "handshake timed out");
         }
     }
 }

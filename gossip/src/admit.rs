@@ -39,7 +39,7 @@ pub(crate) async fn serve(
         Ok(false) => shell.counters.joins_refused.add(1),
         Err(error) => {
             shell.counters.joins_refused.add(1);
-            tracing::debug!(joiner = %joiner.identity.node_id(), %error, "join broken off");
+            tracing::debug!(joiner = %joiner.identity.node_id(), %error, "a join attempt was interrupted");
             return;
         }
     }
@@ -67,7 +67,7 @@ async fn exchange(
     let answer = match timeout(shell.limits.join_answer, question).await {
         Ok(Some(Ok(bytes))) if bytes.len() <= MAX_JOIN_ANSWER => Answer::Admitted(bytes),
         Ok(Some(Ok(_))) => {
-            tracing::warn!("the answer to a join is over the limit");
+            tracing::warn!("the response to a join request exceeds the size limit");
             Answer::Refused(Refusal::Busy.into())
         }
         Ok(Some(Err(refusal))) => Answer::Refused(refusal),

@@ -45,7 +45,7 @@ pub enum BindError {
         address: SocketAddr,
     },
     /// Any other system error.
-    #[error("cannot listen on {protocol} {address}: {source}")]
+    #[error("failed to listen on {protocol} {address}: {source}")]
     Other {
         /// The requested address.
         address: SocketAddr,

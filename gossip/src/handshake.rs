@@ -74,25 +74,25 @@ pub(crate) enum HandshakeError {
     #[error("connection lost: {0}")]
     Io(#[from] std::io::Error),
     /// The other side does not speak our protocol.
-    #[error("not our protocol")]
+    #[error("the peer does not use the netdb protocol")]
     NotOurs,
     /// The other side speaks another version of it.
-    #[error("protocol version {0}")]
+    #[error("unsupported protocol version {0}")]
     Version(u8),
     /// The other side refused in clear text.
     #[error("refused: {0}")]
     Refused(Refusal),
     /// Keys, cluster or pre-shared key don't match, or the bytes were changed on the way.
-    #[error("the handshake does not open")]
+    #[error("the handshake could not be decrypted")]
     NotOpened,
     /// The identity is not proven.
-    #[error("the identity is not proven")]
+    #[error("the peer failed to prove its identity")]
     Identity,
     /// Both sides are proven, and then the peer closed.
-    #[error("the peer does not admit us")]
+    #[error("the peer rejected this host")]
     NotAdmitted,
     /// The peer is proven, but it is not the expected node.
-    #[error("the address belongs to another node, {0}")]
+    #[error("the address belongs to a different host, {0}")]
     WrongPeer(NodeId),
 }
 

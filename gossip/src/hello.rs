@@ -62,22 +62,22 @@ pub(crate) enum BadHello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The token is for another cluster.
-    #[error("the node belongs to another cluster than the token")]
+    #[error("the join token is for a different cluster")]
     OtherCluster,
     /// No such token: mistyped, or rotated away.
-    #[error("the token is not known: wrong, or rotated since it was given out")]
+    #[error("the join token is wrong or has been rotated")]
     TokenUnknown,
     /// The token was valid once.
-    #[error("the token has expired")]
+    #[error("the join token has expired")]
     TokenExpired,
     /// The two programs speak different versions of this protocol.
-    #[error("the node speaks another version of the stream protocol")]
+    #[error("the host uses an incompatible version of the stream protocol")]
     Version,
     /// The cluster has reached its maximum size.
     #[error("the cluster is full")]
     ClusterFull,
     /// The node cannot answer now; try again, or another node.
-    #[error("the node is busy")]
+    #[error("the host is busy")]
     Busy,
 }
 

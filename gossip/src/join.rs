@@ -31,16 +31,24 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The request is too large.
-    #[error("the join request has {0} bytes, at most {MAX_JOIN_REQUEST} are allowed")]
+    #[error("the join request is {0} bytes long, but the limit is {MAX_JOIN_REQUEST}")]
     RequestTooLarge(usize),
     /// The host answers, but the port is closed.
-    #[error("nothing listens at {0}: is a node running there, and is the port right?")]
+    #[error(
+        "nothing is listening at {0}; check that netnode is running on that host and that the port is correct"
+    )]
     NothingListens(SocketAddr),
     /// No answer from the host.
-    #[error("no connection to {0} in time: is the host up, and do firewalls let TCP through?")]
+    #[error(
+        "the connection to {0} timed out; check that the host is up and that its firewall allows TCP and UDP \
+         on that port"
+    )]
     NotReached(SocketAddr),
     /// Any other system error.
-    #[error("cannot connect to {addr}: {source}")]
+    #[error(
+        "failed to connect to {addr}: {source}; check that the host is up and that its firewall allows TCP \
+         and UDP on that port"
+    )]
     Connect {
         /// The address.
         addr: SocketAddr,
@@ -49,15 +57,17 @@ pub enum JoinError {
     },
     /// Connected, but no answer.
     #[error(
-        "{0} accepted the connection but did not answer in time: is a node there, or is it overloaded?"
+        "{0} accepted the connection but did not respond in time; check the address, or try again if that \
+         host is overloaded"
     )]
     NoAnswer(SocketAddr),
     /// Another program listens there.
-    #[error("what listens at {0} is not a node: check address and port")]
+    #[error("the program listening at {0} is not netnode; check the address and port")]
     NotNetnode(SocketAddr),
     /// The two programs share no protocol version.
     #[error(
-        "{addr} speaks version {theirs} of the protocol, this program none above {LAST_VERSION}: upgrade the older one, or found the cluster with `netnode init --protocol {LAST_VERSION}`"
+        "{addr} uses protocol version {theirs}, and this host supports versions up to {LAST_VERSION}; \
+         upgrade the older host, or create the cluster with `netnode init --protocol {LAST_VERSION}`"
     )]
     Version {
         /// The node's address.
@@ -67,34 +77,39 @@ pub enum JoinError {
     },
     /// The node belongs to another cluster.
     #[error(
-        "{0} belongs to another cluster than the token: use a token printed by that cluster, or the address of a node of the token's cluster"
+        "the join token is for a different cluster than the host at {0}; check the address, or run `netdbctl \
+         join` on that host to get its token"
     )]
     OtherCluster(SocketAddr),
     /// The token was mistyped or rotated away.
     #[error(
-        "the cluster does not know the token: it is wrong, or has been replaced since: get the current one from a member"
+        "the join token is wrong or has been replaced; run `netdbctl join` on a host in the cluster to get \
+         the current token"
     )]
     TokenUnknown,
     /// The token has expired.
-    #[error("the token has expired: have a member make a new one")]
+    #[error(
+        "the join token has expired; run `netdbctl join` on a host in the cluster to get a new token"
+    )]
     TokenExpired,
     /// The cluster has reached its maximum size.
-    #[error("the cluster is full: it admits no more nodes until one leaves or its limit is raised")]
+    #[error("the cluster is full; remove a host or raise the `max_members` setting")]
     ClusterFull,
     /// The node can't answer now.
-    #[error("{0} is busy: try again, or join through another member")]
+    #[error("{0} is busy; try again, or join through another host")]
     Busy(SocketAddr),
     /// The other side could not prove that it knows the token, or its identity.
     #[error(
-        "{0} failed to prove that it belongs to the cluster: something between you and it may be changing or faking the connection"
+        "{0} failed to prove that it belongs to the cluster; the connection may have been intercepted or modified"
     )]
     NotProven(SocketAddr),
     /// Refused for a reason that the cluster gave as text.
-    #[error("the cluster refused: {0}")]
+    #[error("the cluster refused the request: {0}")]
     Refused(String),
     /// The connection ended during the join.
     #[error(
-        "{0} closed the connection in the middle of the join: it may be restarting or overloaded; try again, or another member"
+        "{0} closed the connection during the join, possibly because it is restarting or overloaded; try \
+         again, or join through another host"
     )]
     Closed(SocketAddr),
 }

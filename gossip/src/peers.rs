@@ -26,16 +26,16 @@ const MAX_REFUSING: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// Over [`MAX_STREAM_MESSAGE`].
-    #[error("the message has {0} bytes, at most {MAX_STREAM_MESSAGE} are allowed")]
+    #[error("the message is {0} bytes long, but the limit is {MAX_STREAM_MESSAGE}")]
     TooLarge(usize),
     /// The peer's queue is full.
-    #[error("the queue for the peer is full")]
+    #[error("the send queue for the peer is full")]
     Full,
     /// The limit of open streams is reached.
     #[error("too many streams are open")]
     TooManyStreams,
     /// The receiver is this node.
-    #[error("the message is addressed to this node itself")]
+    #[error("a host can't send a message to itself")]
     ToSelf,
     /// The transport is shutting down.
     #[error("the transport is shutting down")]

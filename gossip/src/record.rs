@@ -42,13 +42,13 @@ pub(crate) enum RecordError {
     #[error("broken: {0}")]
     Io(#[from] io::Error),
     /// The deadline passed.
-    #[error("too slow")]
+    #[error("the peer is too slow")]
     Slow,
     /// Not a record, or not one that is allowed now.
     #[error("malformed")]
     Malformed,
     /// The announced message is over the limit.
-    #[error("message over the limit")]
+    #[error("the message exceeds the size limit")]
     Oversized,
 }
 

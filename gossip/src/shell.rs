@@ -93,9 +93,9 @@ impl Shell {
                 return running.run(reader, writer, owner).await;
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "the request timed out".to_owned(),
         };
-        tracing::debug!(peer = %to, %addr, error, "no stream");
+        tracing::debug!(peer = %to, %addr, error, "failed to open a stream");
         self.counters.streams_not_opened.add(1);
         if self.peers.not_dialled(to) {
             let _ = owner.send(Incoming::StreamFailed { to }).await;

@@ -51,24 +51,28 @@ const MAX_LEN: usize = 4096;
 pub enum AuthorityError {
     /// This node does not have the key.
     #[error(
-        "this node does not hold the key that evicts nodes: it stays where the cluster was founded, \
-         unless it was exported from there and imported here"
+        "this host does not have the authority key, which is required to evict hosts; use the host that \
+         created the cluster, or export the key there and import it here"
     )]
     NotHere,
     /// The cluster has an authority already.
-    #[error("this cluster obeys authority {0} already")]
+    #[error("this cluster already trusts authority {0}")]
     Exists(AuthorityId),
     /// The imported key belongs to another cluster.
     #[error("this key belongs to another cluster")]
     OtherCluster,
     /// The text is no key.
-    #[error("this is not an exported key: one begins with \"{PREFIX}\"")]
+    #[error("the input is not an exported authority key, which starts with \"{PREFIX}\"")]
     Malformed,
     /// The passphrase is wrong, or the text was changed.
-    #[error("the key does not open: the passphrase is wrong, or the text was mistyped")]
+    #[error(
+        "failed to decrypt the authority key: the passphrase is wrong, or the key was not copied correctly"
+    )]
     NotOpened,
     /// An empty passphrase protects nothing.
-    #[error("give a passphrase: whoever has this text and none could throw out every node")]
+    #[error(
+        "a passphrase is required, because anyone with an unprotected authority key could evict every host"
+    )]
     NoPassphrase,
     /// The file with the key can't be read or written.
     #[error(transparent)]
@@ -263,7 +267,7 @@ async fn blocking<T: Send + 'static>(
 /// Reads the key, if this node holds it.
 pub(crate) fn load(dir: &StateDir, cluster: ClusterId) -> Result<Option<Authority>, StateDirError> {
     let path = dir.authority(cluster);
-    if !path.try_exists().map_err(|error| StateDirError::io("look at", &path, &error))? {
+    if !path.try_exists().map_err(|error| StateDirError::io("access", &path, &error))? {
         return Ok(None);
     }
     check_file(&path)?;

@@ -41,7 +41,9 @@ pub enum ConfigError {
     #[error(transparent)]
     Settings(#[from] InvalidConfig),
     /// The host name is not valid as a node name.
-    #[error("the host name {host:?} can't be the node's name ({error}): set `name`")]
+    #[error(
+        "the system's host name {host:?} can't be used in the cluster ({error}); choose a name with the `name` setting"
+    )]
     HostName {
         /// The host's name.
         host: String,
@@ -49,10 +51,12 @@ pub enum ConfigError {
         error: NameError,
     },
     /// The address is not reachable.
-    #[error("{0} can't be advertised: give an address and port that other nodes can send to")]
+    #[error("{0} can't be advertised; specify an address and port that other hosts can reach")]
     Advertise(SocketAddr),
     /// The host has no default route, and not exactly one address.
-    #[error("cannot tell at which address of this host others can reach it: set `advertise`")]
+    #[error(
+        "failed to detect the address at which other hosts can reach this host; specify it with the `advertise` setting"
+    )]
     NoAddress,
 }
 

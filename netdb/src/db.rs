@@ -51,7 +51,7 @@ const TOKEN_WAIT: Duration = Duration::from_secs(5);
 
 /// The node was stopped, through this handle or another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the node was stopped")]
+#[error("the database on this host has stopped")]
 pub struct Stopped;
 
 /// The stop was not clean. The node is stopped all the same.
@@ -59,7 +59,7 @@ pub struct Stopped;
 pub enum StopError {
     /// Some changes that no caller was told are durable are not on disk. Peers that received them still
     /// hold them.
-    #[error("stopped, but the last changes are not on disk: {0}")]
+    #[error("the latest changes could not be saved to disk before stopping: {0}")]
     NotDurable(#[from] StorageError),
 }
 
@@ -71,7 +71,7 @@ pub enum ChangeError<E: std::error::Error> {
     Refused(E),
     /// The change was made and peers may have it, but a crash would undo it here until it is on disk;
     /// the node keeps trying.
-    #[error("done, but not on disk yet: {0}")]
+    #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
     /// Nothing changed.
     #[error(transparent)]

@@ -30,15 +30,15 @@ const BUSY_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiffError {
     /// No such member.
-    #[error("node {0} is no member of this cluster")]
+    #[error("host {0} is not in this cluster")]
     Unknown(NodeId),
     /// Both ids are the same node.
-    #[error("both are node {0}")]
+    #[error("host {0} can't be compared with itself; specify two different hosts")]
     Same(NodeId),
     /// The member is not running.
-    #[error("node {node} is {}", match state {
+    #[error("host {node} is {}", match state {
         MemberState::Restarting => "restarting",
-        MemberState::Left => "gone: it left",
+        MemberState::Left => "no longer in the cluster",
         _ => "down",
     })]
     Down {
@@ -48,15 +48,16 @@ pub enum DiffError {
         state: MemberState,
     },
     /// No stream to the member could be opened.
-    #[error("node {0} can't be reached on streams (TCP)")]
+    #[error("host {0} is unreachable over TCP; check its firewall")]
     Unreachable(NodeId),
     /// The member is alive but does not answer.
     #[error(
-        "node {0} did not answer within {ANSWER_TIMEOUT:?}: it is overloaded, or too old to be asked"
+        "host {0} did not respond within {ANSWER_TIMEOUT:?}; it may be overloaded, or run a release that \
+         does not support comparisons"
     )]
     Silent(NodeId),
     /// The member is not attached to the network.
-    #[error("node {node} is not attached to network {network}")]
+    #[error("host {node} is not attached to network {network}")]
     NotAttached {
         /// The member.
         node: NodeId,
@@ -64,13 +65,13 @@ pub enum DiffError {
         network: Name,
     },
     /// The answer does not fit the question.
-    #[error("node {0} answered something else than it was asked: is it of another version?")]
+    #[error("host {0} sent an unexpected response; check that it runs a compatible version")]
     Nonsense(NodeId),
     /// This node has too many open questions.
-    #[error("this node compares others already, as often as it may")]
+    #[error("too many comparisons are running on this host; try again in a moment")]
     Busy,
     /// The comparison did not finish in time.
-    #[error("comparing them took longer than {TOTAL_TIMEOUT:?}: compare one network")]
+    #[error("the comparison timed out after {TOTAL_TIMEOUT:?}; compare one network at a time")]
     TooLong,
     /// This node was stopped.
     #[error(transparent)]

@@ -228,7 +228,7 @@ impl Disk {
                 self.stats.transactions += 1;
                 self.stats.times.add(work.took);
                 if self.failure.take().is_some() {
-                    tracing::info!(path = %self.path.display(), "the disk takes writes again");
+                    tracing::info!(path = %self.path.display(), "the disk is writable again");
                 }
                 self.retry_pause = RETRY_MIN;
                 self.retry_at = None;
@@ -244,7 +244,7 @@ impl Disk {
     fn failed(&mut self, error: StorageError) -> Settled {
         self.stats.failures += 1;
         if self.failure() != Some(&error) {
-            tracing::error!(%error, "cannot write to disk; trying again");
+            tracing::error!(%error, "failed to write to disk; retrying");
             let since = self.failure.as_ref().map_or_else(wall, |(_, since)| *since);
             self.failure = Some((error.clone(), since));
         }

@@ -23,17 +23,17 @@ const MAX_LEN: u64 = 4096;
 /// Reads the identity, or `None` if there is none yet.
 pub(crate) fn load(dir: &StateDir) -> Result<Option<Identity>, StateDirError> {
     let path = dir.identity();
-    if !path.try_exists().map_err(|error| StateDirError::io("look at", &path, &error))? {
+    if !path.try_exists().map_err(|error| StateDirError::io("access", &path, &error))? {
         return Ok(None);
     }
     check_file(&path)?;
     let fail = |error| StateDirError::io("read", &path, &error);
     let damaged = |detail| StateDirError::IdentityDamaged { path: path.clone(), detail };
     if fs::metadata(&path).map_err(fail)?.len() > MAX_LEN {
-        return Err(damaged("it is far too long"));
+        return Err(damaged("the file is too large"));
     }
     let bytes = Zeroizing::new(fs::read(&path).map_err(fail)?);
-    let text = std::str::from_utf8(&bytes).map_err(|_| damaged("it is not text"))?;
+    let text = std::str::from_utf8(&bytes).map_err(|_| damaged("the file is not text"))?;
     parse(text).map(Some).map_err(damaged)
 }
 
@@ -80,19 +80,20 @@ fn parse(text: &str) -> Result<Identity, &'static str> {
     match lines.next() {
         Some(HEADER) => {}
         Some(other) if other.starts_with("netdb identity ") => {
-            return Err("it is of a later version of this program");
+            return Err("the file was written by a newer release");
         }
-        _ => return Err("it does not start as an identity file does"),
+        _ => return Err("the header is missing"),
     }
     let node = lines.next().and_then(|line| line.strip_prefix("node "));
-    let node: NodeId = node.and_then(|id| id.parse().ok()).ok_or("it has no node id")?;
-    let keys = lines.next().and_then(|line| line.strip_prefix("keys ")).ok_or("it has no keys")?;
-    let identity = Identity::from_bytes(&*unhex(keys).ok_or("its keys are not whole")?);
+    let node: NodeId = node.and_then(|id| id.parse().ok()).ok_or("the host ID is missing")?;
+    let keys =
+        lines.next().and_then(|line| line.strip_prefix("keys ")).ok_or("the keys are missing")?;
+    let identity = Identity::from_bytes(&*unhex(keys).ok_or("the keys are incomplete")?);
     if lines.next().is_some() {
-        return Err("something follows the keys");
+        return Err("unexpected data follows the keys");
     }
     if identity.node_id() != node {
-        return Err("its keys do not belong to its node id");
+        return Err("the keys do not match the host ID");
     }
     Ok(identity)
 }

@@ -29,8 +29,8 @@ pub enum InitError {
     Config(#[from] ConfigError),
     /// The directory already belongs to a member of a cluster, and stays as it is.
     #[error(
-        "{0} belongs to a cluster already: start the node, or choose another state directory for a \
-         new cluster"
+        "{0} already belongs to a cluster; start netnode to use that cluster, or choose another state \
+         directory for a new cluster"
     )]
     AlreadyMember(String),
     /// The state directory can't be used.
@@ -40,7 +40,7 @@ pub enum InitError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// A bug in this program.
-    #[error("the new cluster can't be read back: this is a fault of netdb ({0})")]
+    #[error("failed to load the newly created cluster ({0}); this is a bug in netdb")]
     Internal(String),
 }
 
@@ -176,5 +176,5 @@ fn read_token(identity: &Identity, name: &Name, ops: &[DiskOp]) -> Result<TokenI
     let node =
         Node::start(trial(identity.clone(), name.clone(), pairs.collect()), Clock::start().now());
     let node = node.map_err(|error| InitError::Internal(error.to_string()))?;
-    node.token().ok_or_else(|| InitError::Internal("it has no token".to_owned()))
+    node.token().ok_or_else(|| InitError::Internal("the join token is missing".to_owned()))
 }

@@ -50,11 +50,11 @@ pub enum JoinError {
     #[error(transparent)]
     Token(#[from] ParseTokenError),
     /// No member to ask was given.
-    #[error("give the address of at least one member of the cluster")]
+    #[error("specify the address of at least one host in the cluster")]
     NoPeers,
     /// The directory already belongs to a member of a cluster, and stays as it is.
     #[error(
-        "{0} belongs to a cluster already: leave that first, or choose another state directory"
+        "{0} already belongs to a cluster; leave that cluster first, or choose another state directory"
     )]
     AlreadyMember(String),
     /// The state directory can't be used.
@@ -73,7 +73,10 @@ pub enum JoinError {
     #[error(transparent)]
     Rejected(#[from] JoinRejected),
     /// The cluster admitted the node, but its state could not be written. Fix that and join again.
-    #[error("admitted, but the state could not be written; mend that and join again: {0}")]
+    #[error(
+        "the cluster accepted this host, but its state could not be saved: {0}. Join again after you have \
+         fixed the problem"
+    )]
     NotWritten(String),
 }
 
@@ -94,7 +97,7 @@ impl fmt::Display for Attempts {
         if let [(_, only)] = self.0.as_slice() {
             return write!(f, "{only}");
         }
-        f.write_str("no member let this node in:")?;
+        f.write_str("failed to join the cluster:")?;
         self.0.iter().try_for_each(|(addr, error)| write!(f, "\n  {addr}: {error}"))
     }
 }
@@ -318,7 +321,11 @@ fn write(
     match identity_file::load(&dir)? {
         None => identity_file::save(&dir, identity).map_err(|error| not_written(&error))?,
         Some(kept) if kept.public() == identity.public() => {}
-        Some(_) => return Err(not_written(&"another node's keys appeared in the state directory")),
+        Some(_) => {
+            return Err(not_written(
+                &"another host's keys appeared in the state directory during the join",
+            ));
+        }
     }
     prepare().map_err(|error| not_written(&error))?;
     store(&dir, adopted.cluster, adopted.ops).map_err(|error| not_written(&error))

@@ -84,7 +84,9 @@ pub(crate) fn hand(
     let refusal = match queue.map(mpsc::Sender::try_reserve) {
         Some(Ok(room)) => return room.send(JoinerQuestion { from, body: body.to_vec(), answer }),
         Some(Err(mpsc::error::TrySendError::Full(()))) => Refusal::Busy.into(),
-        _ => JoinRefusal::Text("no program on this member answers joiners".to_owned()),
+        _ => JoinRefusal::Text(
+            "the contacted host does not handle this kind of request from joining hosts".to_owned(),
+        ),
     };
     // The joiner may have gone away.
     let _ = answer.send(Err(refusal));

@@ -17,13 +17,13 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttachError {
     /// The name is not valid for a network; nothing changed.
-    #[error("not a network name: {0}")]
+    #[error("invalid network name: {0}")]
     Name(#[from] NameError),
     /// The node refused; nothing changed.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The change was made, but a crash would undo it until it is on disk; the node keeps trying.
-    #[error("done, but not on disk yet: {0}")]
+    #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
     /// Nothing changed.
     #[error(transparent)]
@@ -44,7 +44,7 @@ impl From<ChangeError<Refused>> for AttachError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
     /// The node is not attached, or was detached meanwhile.
-    #[error("this node is not attached to network {0}")]
+    #[error("this host is not attached to network {0}")]
     NotAttached(Name),
     /// The node was stopped.
     #[error(transparent)]

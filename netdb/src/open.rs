@@ -33,7 +33,9 @@ pub enum OpenError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The state directory contains no node, or one that has left its cluster.
-    #[error("{0} belongs to no cluster: make one with `init`, or enter one with `join`")]
+    #[error(
+        "{0} does not belong to a cluster yet; create a cluster with `init`, or join one with `join`"
+    )]
     NotAMember(String),
     /// The state directory can't be used, or another node uses it.
     #[error(transparent)]

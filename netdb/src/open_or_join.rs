@@ -73,9 +73,14 @@ impl NetDb {
 /// Logs the warnings that [`NetDb::join`] returns to its caller.
 fn warn(joined: &Joined) {
     if let Some(off_us) = joined.clock_off {
-        tracing::warn!(off_us, "this host's clock differs from the cluster's: set it");
+        tracing::warn!(
+            off_us,
+            "this host's clock differs from the other hosts' clocks; synchronise it with NTP"
+        );
     }
     if joined.name_taken {
-        tracing::warn!("another live node has this node's name: give one of them another");
+        tracing::warn!(
+            "another running host has the same name as this host; change the `name` setting on one of them"
+        );
     }
 }

@@ -21,11 +21,13 @@ pub enum RejoinError {
     #[error(transparent)]
     Join(#[from] JoinError),
     /// The node that answered was evicted or has left.
-    #[error("the host at that address was evicted or has left the cluster: name a current member")]
+    #[error(
+        "the host at that address was evicted or has left the cluster; specify a host that is still in the cluster"
+    )]
     FormerMember,
     /// The only addresses are this node's own.
     #[error(
-        "that is this host's own address: name another member, or run the command on the host that is cut off"
+        "that is this host's own address; specify another host, or run the command on the disconnected host"
     )]
     OwnAddress,
     /// This node is not running.

@@ -15,7 +15,7 @@ pub const MAX_TOPICS: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
     /// The topic is not a valid name. Nothing was sent.
-    #[error("the topic: {0}")]
+    #[error("invalid topic name: {0}")]
     Topic(#[from] NameError),
     /// The request was not sent.
     #[error(transparent)]
@@ -32,13 +32,13 @@ pub enum AskError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
     /// The topic is not a valid name.
-    #[error("the topic: {0}")]
+    #[error("invalid topic name: {0}")]
     Topic(#[from] NameError),
     /// The topic is served already.
-    #[error("topic {0} is served already")]
+    #[error("topic {0} already has a handler")]
     Served(Name),
     /// [`MAX_TOPICS`] is reached.
-    #[error("{MAX_TOPICS} topics are served already")]
+    #[error("the limit of {MAX_TOPICS} topics has been reached")]
     TooMany,
     /// The node was stopped.
     #[error(transparent)]

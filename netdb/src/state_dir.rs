@@ -30,11 +30,12 @@ const OTHERS: u32 = 0o077;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateDirError {
     /// The path exists, but is not a directory.
-    #[error("{} is not a directory: choose another state directory", .0.display())]
+    #[error("{} is not a directory; choose another state directory", .0.display())]
     NotADirectory(PathBuf),
     /// It belongs to another user, who could read the keys.
     #[error(
-        "{} belongs to user {owner}, and this process runs as user {us}: run as its owner, or `chown` it",
+        "{} belongs to user {owner}, but this process runs as user {us}; run as the owner, or change the \
+         owner with `chown`",
         path.display()
     )]
     NotOwner {
@@ -47,7 +48,7 @@ pub enum StateDirError {
     },
     /// Other users may read or write it, although it holds secret keys.
     #[error(
-        "{} is open to other users (mode {mode:04o}), and it holds secret keys: run `chmod {wanted:o} {}`",
+        "{} contains secret keys but is accessible to other users (mode {mode:04o}); run `chmod {wanted:o} {}`",
         path.display(), path.display()
     )]
     Permissions {
@@ -60,7 +61,7 @@ pub enum StateDirError {
     },
     /// Another node uses it.
     #[error(
-        "{} is in use by {}: stop that node first, or choose another state directory",
+        "{} is in use by {}; stop that process first, or choose another state directory",
         path.display(), holder(*pid)
     )]
     Locked {
@@ -71,8 +72,8 @@ pub enum StateDirError {
     },
     /// The identity file is damaged.
     #[error(
-        "the identity file {} is damaged ({detail}): put back a copy of it, or move {} away and join \
-         again as a new node",
+        "the identity file {} is damaged ({detail}); restore it from a backup, or move {} aside and join \
+         again as a new host",
         path.display(), parent(path)
     )]
     IdentityDamaged {
@@ -83,8 +84,8 @@ pub enum StateDirError {
     },
     /// The tables exist, but the node's keys are missing.
     #[error(
-        "the identity file {} is missing, though {} is there: put back a copy of it, or move {} away \
-         and join again as a new node",
+        "the identity file {} is missing, although {} exists; restore the identity file from a backup, or \
+         move {} aside and join again as a new host",
         path.display(), STORE, parent(path)
     )]
     IdentityMissing {
@@ -92,7 +93,7 @@ pub enum StateDirError {
         path: PathBuf,
     },
     /// A system error.
-    #[error("cannot {doing} {}: {detail}", path.display())]
+    #[error("failed to {doing} {}: {detail}", path.display())]
     Io {
         /// The failed operation, as a verb.
         doing: &'static str,
@@ -165,7 +166,7 @@ impl StateDir {
         let found = match fs::metadata(path) {
             Ok(found) => found,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(StateDirError::io("look at", path, &error)),
+            Err(error) => return Err(StateDirError::io("access", path, &error)),
         };
         if !found.is_dir() {
             return Err(StateDirError::NotADirectory(path.to_owned()));
@@ -257,7 +258,7 @@ impl StateDir {
     /// Whether the directory contains a node's tables.
     pub(crate) fn holds_store(&self) -> Result<bool, StateDirError> {
         let path = self.store();
-        path.try_exists().map_err(|error| StateDirError::io("look at", &path, &error))
+        path.try_exists().map_err(|error| StateDirError::io("access", &path, &error))
     }
 
     /// Makes the directory's entries durable.
@@ -270,7 +271,7 @@ impl StateDir {
 
 /// Checks that a file belongs to this user, and that no other can access it.
 pub(crate) fn check_file(path: &Path) -> Result<(), StateDirError> {
-    let found = fs::metadata(path).map_err(|error| StateDirError::io("look at", path, &error))?;
+    let found = fs::metadata(path).map_err(|error| StateDirError::io("access", path, &error))?;
     check_private(path, &found, FILE_MODE)
 }
 

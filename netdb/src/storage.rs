@@ -48,18 +48,18 @@ pub(crate) type Batch = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// The disk is full.
-    #[error("no space is left for {}: free some", .0.display())]
+    #[error("failed to write {}: no space is left on the disk; free some disk space", .0.display())]
     DiskFull(PathBuf),
     /// The file system is mounted read-only, perhaps because the disk fails.
-    #[error("{} is on a read-only file system: mount it writable", .0.display())]
+    #[error("{} is on a read-only file system; remount the file system as writable", .0.display())]
     ReadOnly(PathBuf),
     /// The file's permissions changed.
-    #[error("permission to write {} is denied: give it back to this process's user", .0.display())]
+    #[error("failed to write {}: permission denied; make the file writable for the user that runs this process", .0.display())]
     NotPermitted(PathBuf),
     /// The content does not match its checksums: another program changed it, or the disk returns wrong
     /// data.
     #[error(
-        "{} is damaged ({detail}): put back a copy of the state directory, or move the file away and \
+        "{} is damaged ({detail}); restore the state directory from a backup, or move the file aside and \
          join again; nothing was deleted",
         path.display()
     )]
@@ -70,10 +70,10 @@ pub enum StorageError {
         detail: String,
     },
     /// Another process has it open.
-    #[error("{} is open in another process: stop that first", .0.display())]
+    #[error("{} is open in another process; stop that process first", .0.display())]
     InUse(PathBuf),
     /// A later version of this program wrote the file.
-    #[error("{} was written by a later version (format {version}): use that version", path.display())]
+    #[error("{} was written by a newer release (format {version}); install that release again", path.display())]
     Later {
         /// The file.
         path: PathBuf,
@@ -81,7 +81,7 @@ pub enum StorageError {
         version: u8,
     },
     /// The disk is too slow: too many writes are waiting for it.
-    #[error("{waiting} writes wait for {} already: its disk is too slow or hangs", path.display())]
+    #[error("{waiting} writes to {} are still pending; check whether the disk is overloaded or failing", path.display())]
     Behind {
         /// The file.
         path: PathBuf,
@@ -89,7 +89,7 @@ pub enum StorageError {
         waiting: usize,
     },
     /// Any other system error.
-    #[error("cannot use {}: {detail}", path.display())]
+    #[error("failed to access {}: {detail}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
@@ -173,7 +173,7 @@ impl Storage {
 
     /// The error after a panic of redb.
     pub(crate) fn beyond_repair(&self) -> StorageError {
-        let detail = "the storage engine gave up on it".to_owned();
+        let detail = "the storage engine could not read the file".to_owned();
         StorageError::Damaged { path: self.path.clone(), detail }
     }
 }
@@ -182,7 +182,7 @@ fn open(path: &Path) -> Result<Database, StorageError> {
     // redb treats an empty file as a new database; here it is a truncated store.
     let length = fs::metadata(path).map_err(|error| explain_io(path, &error))?.len();
     if length == 0 {
-        let detail = "it is empty".to_owned();
+        let detail = "the file is empty".to_owned();
         return Err(StorageError::Damaged { path: path.to_owned(), detail });
     }
     Builder::new()
@@ -219,10 +219,10 @@ fn read(path: &Path, database: &Database) -> Result<Contents, StorageError> {
         Some([version]) => {
             return Err(StorageError::Later { path: path.to_owned(), version: *version });
         }
-        _ => return Err(damaged("it does not say what format it has")),
+        _ => return Err(damaged("the format version is missing")),
     }
     let cluster = shell.get(CLUSTER).and_then(|bytes| bytes.as_slice().try_into().ok());
-    let cluster = ClusterId(cluster.ok_or_else(|| damaged("it names no cluster"))?);
+    let cluster = ClusterId(cluster.ok_or_else(|| damaged("the cluster ID is missing"))?);
     Ok(Contents { cluster, pairs })
 }
 

@@ -28,11 +28,11 @@ pub enum WriteError {
     Refused(#[from] Refused),
     /// The disk is failing, and a `Cluster` row has to be stored; nothing changed. Write again when
     /// [`NetDb::info`] reports healthy storage.
-    #[error("the write needs the disk, which takes none: {0}")]
+    #[error("the write was rejected because the disk is not writable: {0}")]
     Storage(StorageError),
     /// The write was made and peers may have it, but the disk failed before it was stored. The node
     /// keeps trying; writing it again does no harm.
-    #[error("the write was made, but is not on disk yet: {error}")]
+    #[error("the write was applied, but is not saved to disk yet: {error}")]
     NotDurable {
         /// The write.
         receipt: Receipt,

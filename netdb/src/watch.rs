@@ -9,7 +9,9 @@ use crate::db::Stopped;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The limit of open watches is reached.
-    #[error("{0} watches are open already, which is the limit: drop some, or share one")]
+    #[error(
+        "the limit of {0} open watches has been reached; close watches that you no longer need"
+    )]
     TooMany(usize),
     /// The node was stopped.
     #[error(transparent)]

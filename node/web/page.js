@@ -196,22 +196,22 @@ function narrow() {
 const CAUSES = {
   conntrack: ['The conntrack table is full on %', 'conntrack table full'],
   address: ['A wrong address is advertised by %', 'wrong address'],
-  copy: ['Hosts share a name, an address or their keys, as seen on %', 'sees a copy'],
-  setting: ['A setting needs attention on %', 'setting trouble'],
+  copy: ['Duplicate host names, addresses or keys were detected by %', 'duplicate host'],
+  setting: ['A setting needs attention on %', 'setting problem'],
   firewall: ['The firewall of % blocks traffic', 'firewall blocks traffic'],
-  wireguard: ['WireGuard has trouble on %', 'WireGuard trouble'],
-  blocked: ['Packets between hosts get lost at %', 'packets get lost'],
-  'cut-off': ['No other host answers %', 'cut off'],
-  mtu: ['Large packets get lost at %', 'loses large packets'],
-  checksums: ['Packets have wrong checksums at %', 'wrong checksums'],
+  wireguard: ['WireGuard has a problem on %', 'WireGuard problem'],
+  blocked: ['Packets are being lost to or from %', 'packet loss'],
+  'cut-off': ['No other host is reachable from %', 'cut off'],
+  mtu: ['Large packets are being lost to or from %', 'loses large packets'],
+  checksums: ['Packets have wrong checksums on %', 'wrong checksums'],
   routes: ['A network overlaps other routes on %', 'routes overlap'],
-  network: ['A network has trouble on %', 'network trouble'],
+  network: ['A network has a problem on %', 'network problem'],
   endpoint: ['Containers have no network on %', 'containers without network'],
-  port: ['A published port doesn’t work on %', 'port trouble'],
-  container: ['Containers lack names or ports on %', 'container trouble'],
-  disk: ['The disk is full, read-only or failing on %', 'disk trouble'],
+  port: ['A published port doesn’t work on %', 'port problem'],
+  container: ['Containers or services need attention on %', 'container problem'],
+  disk: ['The disk is full, read-only or failing on %', 'disk problem'],
   clock: ['The clock is wrong on %', 'wrong clock'],
-  keys: ['Keys or evictions need attention, as seen on %', 'key trouble'],
+  keys: ['Keys or evictions need attention, according to %', 'key problem'],
   down: ['% $ down', 'down'],
 };
 const namesOf = (ids) => ids.map((id) => hostOf(id).name).sort(collator.compare);
@@ -222,9 +222,9 @@ function titled(problem) {
   const names = namesOf(problem.hosts);
   const hosts = !names.length ? 'another host' : names.length > 3 ? count(names.length, 'host') : `${names.length > 1 ? 'hosts' : 'host'} ${listed(names)}`;
   const isDown = problem.cause === 'down';
-  const form = isDown && !problem.is_fault ? 'Only a minority of the hosts is up' : CAUSES[problem.cause]?.[0] ?? 'Trouble on %';
+  const form = isDown && !problem.is_fault ? 'Only a minority of the hosts is up' : CAUSES[problem.cause]?.[0] ?? 'There is a problem on %';
   const lost = count(sum(problem.hosts, (id) => hostOf(id).containers?.length ?? 0), 'container');
-  const what = `${lost} affected. Check that ${names.length > 1 ? 'these machines are' : 'the machine is'} on and connected, and that netnode runs.`;
+  const what = `${lost} affected. Check that ${names.length > 1 ? 'these machines are' : 'the machine is'} on and connected, and that netnode is running.`;
   const title = capital(form.replace('$', names.length > 1 ? 'are' : 'is').replace('%', () => hosts));
   return { ...problem, title, lines: isDown && problem.is_fault ? [{ what }] : problem.lines };
 }
@@ -238,9 +238,9 @@ function problems() {
   const isEffect = unserved.every(({ reported }) => reported.length && reported.every(({ host }) => host.state === 'failed'));
   add(unserved, 'service', 'No backend is ready for', { is_fault: true, isEffect, ...(isEffect ? { lines: [{ what: 'all backends are on hosts that are down' }] } : { commands }) });
   const clashing = cluster.services.filter(({ state }) => state.state === 'conflict');
-  add(clashing, 'service', 'A conflict hinders', { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
+  add(clashing, 'service', 'A conflict affects', { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
   add(cluster.services.filter((it) => !it.all), 'service', 'There is no backend for', { commands });
-  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode there is stopped, can’t be reached from here, or is of an older release' }] });
+  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped, is unreachable from this host, or is an older release' }] });
   return all;
 }
 
@@ -266,7 +266,7 @@ function showVerdict() {
   const others = faults.slice(1).filter((it) => !it.isEffect).length;
   if (faults.length) headline('bad', '✕', faults[0].title + (others ? `, and ${count(others, 'more problem')}` : ''));
   else if (isUnsure) headline('doubtful', '?', warnings.at(-1).title);
-  else if (cluster.is_examining) headline('waiting', '…', 'Examining the hosts');
+  else if (cluster.is_examining) headline('waiting', '…', 'Checking the hosts');
   else headline('good', '✓', 'All is well');
   const figures = [[cluster.hosts.length, 'host'], [sum(cluster.hosts, (host) => host.containers.length), 'container'], [cluster.services.length, 'service']];
   const isOpen = byId('problems').querySelector('details')?.open;
@@ -354,9 +354,9 @@ function showTalk({ flows }) {
   show('talk',
     arrows.length ? make('div', { class: 'graph' }, layers.map((layer) => make('div', { class: 'layer' }, layer.map((box) => talker(box, boxes)))))
       : faint('No traffic between containers right now.'),
-    arrows.length > 0 && (view.host || view.container) && faint('Rates are those of whole services.'),
-    all.length > arrows.length && faint(`The busiest ${arrows.length} of ${count(all.length, 'pair')}. Click a service or use the filter for others.`),
-    cluster.uncounted.length > 0 && faint(`Not counted on ${listed(namesOf(cluster.uncounted.map(({ host }) => host)), 'host')}: ${cluster.uncounted[0].what}`));
+    arrows.length > 0 && (view.host || view.container) && faint('Rates are totals for each service.'),
+    all.length > arrows.length && faint(`Showing the busiest ${arrows.length} of ${count(all.length, 'pair')}. Click a service or use the filter to see the rest.`),
+    cluster.uncounted.length > 0 && faint(`Traffic is not measured on ${listed(namesOf(cluster.uncounted.map(({ host }) => host)), 'host')}: ${cluster.uncounted[0].what}`));
   drawArrows();
 }
 
@@ -431,7 +431,7 @@ function showServices({ services }) {
   show('services',
     all.length ? make('table', {}, make('tr', {}, ['Service', 'Published ports', 'State', 'Backends'].map((title) => make('th', {}, title))), all.slice(0, most).map(serviceRow))
       : faint('No services.'),
-    all.length > most && faint(`And ${count(all.length - most, 'more service')}${toneOf(all[most]) ? '' : ', none in trouble'}: use the filter.`));
+    all.length > most && faint(`And ${count(all.length - most, 'more service')}${toneOf(all[most]) ? '' : ', all healthy'}: use the filter.`));
 }
 
 // What runs where: cards for a few hosts and for those in trouble, tiles for many
@@ -439,7 +439,7 @@ function showServices({ services }) {
 function trouble(host) {
   const problem = cluster.problems.find((it) => it.is_fault && it.hosts.includes(host.id));
   if (problem) return ['bad', CAUSES[problem.cause]?.[1] ?? 'trouble'];
-  if (host.state !== 'alive') return ['doubtful', { suspect: 'doesn’t answer', restarting: 'netnode is stopped' }[host.state] ?? host.state];
+  if (host.state !== 'alive') return ['doubtful', { suspect: 'not responding', restarting: 'netnode is stopped' }[host.state] ?? host.state];
   return host.is_silent ? ['doubtful', 'no report'] : [];
 }
 
@@ -488,7 +488,7 @@ function showHosts({ hosts }) {
     make('div', { class: 'cards' }, cards.map((host) => card(host, hosts.length === 1 ? MOST.tiles : MOST.pills))),
     make('div', { class: 'tiles' }, tiles.slice(0, MOST.tiles).map((host) => tile(host, fullest))),
     tiles.length > MOST.tiles && faint(`And ${count(tiles.length - MOST.tiles, 'more host')}: use the filter.`),
-    !hosts.length && faint('No host has anything like that.'));
+    !hosts.length && faint('Nothing matches the filter.'));
 }
 
 function showLegend() {
@@ -525,7 +525,7 @@ function noteFaults() {
 
 function sentence(group) {
   const [{ kind, name, network, verb, by, at_us: at }] = group;
-  if (kind === 'fault') return make('li', {}, verb === ': over' ? make('span', {}, 'Over: ', whole(name)) : said(whole(name), 'bad'), ago(at));
+  if (kind === 'fault') return make('li', {}, verb === ': over' ? make('span', {}, 'Resolved: ', whole(name)) : said(whole(name), 'bad'), ago(at));
   const distinct = (of) => [...new Set(group.map(of))].sort(collator.compare);
   const [names, hosts, noun] = [distinct((it) => it.name), distinct((it) => it.host.name ?? 'a host'), kind === 'endpoint' ? 'container' : kind];
   const who = names.length > 3 ? count(names.length, noun) : [kind !== 'cluster' && `${capital(noun)}${names.length > 1 ? 's' : ''} `, make('b', {}, whole(listed(names)))];
@@ -551,7 +551,7 @@ function sentences(isWanted, most) {
     if (like >= 0) groups[like].push(it);
     else if (it.verb && groups.length < most) groups.push([it]);
   }
-  return groups.length ? groups.map(sentence) : make('li', { class: 'faint' }, 'Nothing in the last day.');
+  return groups.length ? groups.map(sentence) : make('li', { class: 'faint' }, 'No changes in the last 24 hours.');
 }
 
 function showEvents({ hosts, has }) {
@@ -583,13 +583,13 @@ function hostDetails(host) {
     .sort((one, other) => other.cut_off - one.cut_off || other.loss_permille - one.loss_permille || (other.rtt_us ?? 0) - (one.rtt_us ?? 0));
   const way = (it) => {
     if (it.cut_off || it.way?.kind === 'none') return said('blocked', 'bad');
-    return [it.way?.by ? `by ${it.way.by.name}` : 'direct', it.loss_permille >= 10 && said(`, ${Math.round(it.loss_permille / 10)} % lost`, 'doubtful')];
+    return [it.way?.by ? `relayed by ${it.way.by.name}` : 'direct', it.loss_permille >= 10 && said(`, ${Math.round(it.loss_permille / 10)} % lost`, 'doubtful')];
   };
   return [facts({ State: said(why, tone), Address: host.address, Id: host.id.slice(0, 12) }),
-    ways.length > 0 && [make('h3', {}, ways.length > MOST.ways ? `The worst ${MOST.ways} of its ${ways.length} ways` : 'Ways to other hosts'),
+    ways.length > 0 && [make('h3', {}, ways.length > MOST.ways ? `The worst ${MOST.ways} of ${ways.length} paths` : 'Paths to other hosts'),
       make('table', {}, ways.slice(0, MOST.ways).map((it) => make('tr', {},
         make('td', {}, link({ host: hostOf(it.to).name }, {}, hostOf(it.to).name)), make('td', {}, way(it)), make('td', {}, millis(it.rtt_us)))))],
-    faint('On that host, netdbctl doctor also tells what its kernel lacks, and why a way is not direct.')];
+    faint('Run netdbctl doctor on that host to check its kernel, and to find out why a path is relayed.')];
 }
 
 function containerDetails({ host, endpoints }) {
@@ -598,7 +598,7 @@ function containerDetails({ host, endpoints }) {
     facts({
       State: host.state === 'failed' ? said('its host is down', 'bad') : said(it.fault ?? it.note ?? 'ready', it.fault ? 'bad' : it.note ? 'doubtful' : 'good'),
       Addresses: each(it.addresses), Ports: each(it.published),
-      Serves: it.service && [link({ service: it.service, network: it.network }, {}, it.service), !it.serves && said(' gets no requests', 'doubtful')],
+      Service: it.service && [link({ service: it.service, network: it.network }, {}, it.service), !it.serves && said(' gets no requests', 'doubtful')],
     })])];
 }
 
@@ -631,7 +631,7 @@ function showDetails() {
   ].find(([key]) => view[key]) ?? [];
   byId('details').hidden = !kind;
   show('details', kind && [link({}, { class: 'close' }, 'Close'), make('h2', { id: 'subject', tabindex: -1 }, `${capital(kind)} ${view[kind]}`),
-    found ? details(found) : faint('It is not there any more.')]);
+    found ? details(found) : faint('This item no longer exists.')]);
 }
 
 function showAll() {
@@ -657,7 +657,7 @@ async function askForMore() {
 
 function showLost(...advice) {
   document.body.classList.add('stale');
-  headline('waiting', '?', 'This page has lost its host');
+  headline('waiting', '?', 'The connection to netnode was lost');
   show('problems', make('p', {}, advice));
 }
 
@@ -668,7 +668,7 @@ async function refresh() {
   clearTimeout(timer);
   if (document.hidden) return;
   isAsking = true;
-  timer = setTimeout(showLost, 8000, 'It doesn’t answer. What is shown below is old.');
+  timer = setTimeout(showLost, 8000, 'netnode is not responding. The information below may be out of date.');
   try {
     learn(...await Promise.all([`/overview?after=${cluster.version}`, '/v1/networks', '/v1/services'].map(get)));
     clearTimeout(timer);

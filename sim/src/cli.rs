@@ -52,7 +52,7 @@ Examples:
   netdb-sim report --scenario kill --seed 3 --nodes 10,50 --seeds 5
   netdb-sim report --links zones --loss 2 --set fanout=4";
 
-/// Deterministic clusters: the cores of gossip and netdb under virtual time
+/// Simulate netdb clusters deterministically, in virtual time
 #[derive(Parser)]
 #[command(name = "netdb-sim", version, after_help = EXAMPLES)]
 struct Cli {
@@ -65,7 +65,7 @@ enum Command {
     /// Run one scenario with one seed; the same command always gives the same trace hash
     #[command(after_help = OF_RUN)]
     Run(run::Run),
-    /// The same with its whole trace on standard output, a line per event; the report is on standard error
+    /// Run one scenario and print every event to standard output; the report goes to standard error
     #[command(after_help = OF_REPLAY)]
     Replay(run::Replay),
     /// Run scenarios over many seeds and sizes, or a suite, on all cores
@@ -74,7 +74,7 @@ enum Command {
     /// Write a page with plots: convergence, spread, traffic, the timeline of a run
     #[command(after_help = OF_REPORT)]
     Report(page::Options),
-    /// Name the scenarios, a line each
+    /// List the scenarios
     List,
 }
 
@@ -84,14 +84,14 @@ struct Network {
     /// Datagrams lost, in percent
     #[arg(long, value_name = "P", default_value_t = 0.0, value_parser = numbers::percent, allow_negative_numbers = true)]
     loss: f64,
-    /// One-way delay in milliseconds, a fifth of it jitter; between hosts of one zone or region only, if
-    /// there are several [default: that of the links, 1 in a LAN]
+    /// One-way delay in milliseconds, with 20 % jitter. With zones or regions, it applies only
+    /// within each [default: set by --links, 1 in a LAN]
     #[arg(long, value_name = "MS", value_parser = numbers::delay, allow_negative_numbers = true)]
     delay: Option<f64>,
     /// The network between the hosts
     #[arg(long, default_value = "lan")]
     links: Links,
-    /// Follow the first version of the protocol, as clusters with old releases do
+    /// Use the first version of the protocol, as clusters with old releases do
     #[arg(long)]
     first_protocol: bool,
     /// A setting of every node, such as `fanout=5` or `suspicion=2s`; can be given several times
@@ -102,7 +102,7 @@ struct Network {
 /// The distances between hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Links {
-    /// One room: 1 ms one way, 1 Gbit/s
+    /// One LAN: 1 ms one way, 1 Gbit/s
     #[default]
     Lan,
     /// Three zones of a region: 0.25 ms within one, 1 to 2 ms between them
@@ -222,7 +222,7 @@ fn named(name: &str) -> Option<Vec<Scenario>> {
 
 fn unknown(name: &str) -> ExitCode {
     let known: Vec<&str> = scenario::all().iter().map(|scenario| scenario.name).collect();
-    wrong(&format!("there is no scenario {name:?}; there are: {}", known.join(", ")))
+    wrong(&format!("unknown scenario {name:?}; the scenarios are: {}", known.join(", ")))
 }
 
 /// Reports a request that can't be fulfilled.

@@ -90,7 +90,7 @@ impl fmt::Display for AuthorityId {
 
 /// The text is not the id of an authority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected the id of an authority: 64 hexadecimal digits")]
+#[error("expected an authority ID of 64 hexadecimal digits")]
 pub struct ParseAuthorityIdError;
 
 impl core::str::FromStr for AuthorityId {

@@ -142,7 +142,7 @@ impl Config {
             (
                 self.probe_timeout == clamped.probe_timeout,
                 "probe_timeout",
-                "1 ms to 1 min, three of them at most five probe periods",
+                "1 ms to 1 min, and at most five thirds of the probe period",
             ),
             (self.indirect_probes == clamped.indirect_probes, "indirect_probes", "0 to 16"),
             (

@@ -155,13 +155,13 @@ pub enum Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// Not a member, or this node itself.
-    #[error("the node is no member")]
+    #[error("the host is not in the cluster")]
     Unknown,
     /// The member is down.
-    #[error("the member is down")]
+    #[error("the host is down")]
     Down,
     /// Larger than [`Gossip::max_frame`].
-    #[error("the frame has {len} bytes, a packet carries {max}")]
+    #[error("the frame is {len} bytes long, but a packet can carry only {max}")]
     TooLarge {
         /// Length of the frame.
         len: usize,
@@ -169,7 +169,7 @@ pub enum SendError {
         max: usize,
     },
     /// The peer's queue holds as many bytes as [`Config::queue_bytes`] allows.
-    #[error("the queue to the peer is full")]
+    #[error("the send queue for the peer is full")]
     Full,
 }
 

@@ -212,11 +212,12 @@ pub enum NameError {
     #[error("a name must not be empty")]
     Empty,
     /// Over 64 bytes.
-    #[error("a name has at most 64 bytes, this one has {0}")]
+    #[error("the name is {0} bytes long, but the limit is 64")]
     TooLong(usize),
     /// A character outside the allowed set, or not allowed as the first one.
     #[error(
-        "{0:?} is not allowed there: letters, digits, '.', '_', '-', starting with a letter, a digit or '_'"
+        "the character {0:?} is not allowed at that position; use letters, digits, '.', '_' and '-', and \
+         don't start with '.' or '-'"
     )]
     Character(char),
 }

@@ -38,7 +38,7 @@ pub enum KeyringError {
     #[error("the keyring is full ({MAX_KEYS} keys): remove an old key first")]
     Full,
     /// It ranks below every remembered key.
-    #[error("key {0} is older than every key of a full keyring")]
+    #[error("failed to add key {0}: the keyring is full, and all of its keys are newer")]
     TooOld(KeyId),
     /// It was removed before; a removed key never returns.
     #[error("key {0} was removed from this keyring")]
@@ -50,7 +50,7 @@ pub enum KeyringError {
     #[error("key {0} is older than the primary key")]
     Superseded(KeyId),
     /// The primary key can't be removed: use another first.
-    #[error("key {0} is the primary key: use another one first")]
+    #[error("key {0} is the primary key; make another key primary first")]
     Primary(KeyId),
 }
 

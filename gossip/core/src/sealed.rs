@@ -36,16 +36,16 @@ const INFO: &[u8] = b"netdb sealed v1";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealedError {
     /// Longer than [`MAX_MESSAGE`], or too short to be sealed bytes.
-    #[error("sealed messages have at most {MAX_MESSAGE} bytes")]
+    #[error("the message is too large to encrypt; the limit is {MAX_MESSAGE} bytes")]
     Length,
     /// Sealed by a version that this node does not know.
-    #[error("message sealed by a version that this node does not know")]
+    #[error("the message is encrypted in an unsupported format version")]
     Version,
     /// The other key has a small order: the secret shared with it would be known to everybody.
-    #[error("the X25519 key is not a usable one")]
+    #[error("the X25519 key is invalid")]
     WeakKey,
     /// Damaged, sealed to another key, or for another context.
-    #[error("the sealed message does not open with this key")]
+    #[error("the message could not be decrypted with this key")]
     NotOpened,
 }
 

@@ -55,16 +55,21 @@ pub struct Token {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseTokenError {
     /// It is another kind of text, or a token of another version.
-    #[error("a join token starts with \"{PREFIX}\"")]
+    #[error("a join token must start with \"{PREFIX}\"")]
     Prefix,
     /// Cut short, or too long.
-    #[error("a join token has {TEXT_LEN} characters after \"{PREFIX}\", this one has {0}")]
+    #[error(
+        "a join token must have {TEXT_LEN} characters after \"{PREFIX}\", but this token has {0}; copy the \
+         whole token again"
+    )]
     Length(usize),
     /// A character that no token contains.
-    #[error("a join token has only the letters a to z and the digits 2 to 7, not {0:?}")]
+    #[error(
+        "a join token can't contain {0:?}; only the letters a to z and the digits 2 to 7 are valid"
+    )]
     Character(char),
     /// At least one character is wrong.
-    #[error("the join token was mistyped: its checksum does not match")]
+    #[error("the join token was mistyped: its checksum does not match; copy the token again")]
     Checksum,
 }
 

@@ -43,7 +43,7 @@ impl Driver {
         if from == to {
             return;
         }
-        tracing::warn!(%from, %to, "this node is reached at another address from now on");
+        tracing::warn!(%from, %to, "the advertised address of this host changed");
         let now = self.now();
         self.node.change_address(now, to);
     }

@@ -35,14 +35,14 @@ impl Driver {
             }
         }
         if let Err(error) = &result {
-            tracing::error!(%error, "the last changes are not on disk");
+            tracing::error!(%error, "failed to save the latest changes to disk");
             acks.failed(error);
         }
         if stop.how == Some(Farewell::Leaving)
             && result.is_ok()
             && let Err(error) = lock.wipe()
         {
-            tracing::error!(%error, "the keys of this node are still on disk");
+            tracing::error!(%error, "failed to delete this host's keys from disk");
         }
         drop(lock);
         if let Some(reply) = stop.reply {

@@ -259,7 +259,7 @@ async fn damaged_and_missing_files_are_named_and_left_alone() {
             };
             assert_eq!(named, path);
             let text = error.to_string();
-            assert!(text.contains("put back a copy") && text.contains("join again"), "{text}");
+            assert!(text.contains("from a backup") && text.contains("join again"), "{text}");
             NetDb::init(&cluster.config(0)).await.unwrap_err();
             assert_eq!(fs::read(path).unwrap(), damage, "nothing is deleted or written over");
         }

@@ -62,7 +62,10 @@ impl Attachment {
             let beside: Vec<&Endpoint> = all.iter().filter(|other| self.is_beside(other)).collect();
             if let Some(why) = ports::obstacle(&network, &beside) {
                 // For the runtime's log, if it keeps one.
-                let _ = writeln!(io::stderr(), "no ports are published here: {why}");
+                let _ = writeln!(
+                    io::stderr(),
+                    "the container's ports are not published on this network: {why}"
+                );
                 self.request.published.clear();
             }
         }
@@ -84,7 +87,9 @@ impl Attachment {
     /// Says which names and limits the container doesn't have. Results have no place for that; runtimes log standard error.
     fn tell_left_out(&self, endpoint: &Endpoint) {
         let best = self.names.first().filter(|best| **best != endpoint.name);
-        let taken = best.map(|best| format!("another endpoint of this host has the name {best}"));
+        let taken = best.map(|best| {
+            format!("the name {best} is already used by another endpoint on this host")
+        });
         for why in self.left_out.iter().chain(&taken) {
             let _ = writeln!(io::stderr(), "netnode-cni: endpoint {}: {why}", endpoint.name);
         }
@@ -159,8 +164,8 @@ pub(crate) fn find_network<'a>(all: &'a [Network], named: &str) -> Option<&'a Ne
 }
 
 pub(crate) fn no_network(name: &str) -> Failure {
-    Failure::new(Kind::Config, format!("there is no network {name}"))
-        .with_hint(format!("`netdbctl network create {name}` makes it, on any host"))
+    Failure::new(Kind::Config, format!("network {name} does not exist"))
+        .with_hint(format!("create it with `netdbctl network create {name}` on any host"))
 }
 
 /// Why an endpoint is of no use to its container, if so.

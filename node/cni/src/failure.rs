@@ -78,12 +78,12 @@ impl From<ClientError> for Failure {
             ClientError::Refused(problem) => problem.hint.clone(),
             ClientError::Unreachable { socket, .. } if StartFailure::read(socket).is_some() => error.hint(),
             ClientError::Unreachable { .. } => Some(
-                "is netnode running? `netnode init` or `netnode join` starts it; another socket is named by \"socket\" in \
-                 the network configuration"
+                "check that netnode is running (`netnode init` or `netnode join` starts it). If netnode uses \
+                 a different control socket, set \"socket\" in the network configuration"
                     .to_owned(),
             ),
             ClientError::NotUnderstood(_) => {
-                Some("netnode and netnode-cni have to be of one version".to_owned())
+                Some("install the same version of netnode and netnode-cni".to_owned())
             }
             _ => None,
         };

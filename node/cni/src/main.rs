@@ -36,9 +36,9 @@ use serde_json::Value;
 const MAX_INPUT: u64 = 4 << 20;
 
 const USAGE: &str = "\
-netnode-cni plugs containers into netnode's networks, and is run by container runtimes:
-as a CNI plugin, by the variable CNI_COMMAND, from /opt/cni/bin or /usr/lib/cni;
-as a netavark plugin, by the arguments info, create, setup NETNS or teardown NETNS.";
+netnode-cni attaches containers to netnode networks. Container runtimes run it for you.
+As a CNI plugin, it is installed in /opt/cni/bin or /usr/lib/cni and reads the variable CNI_COMMAND.
+As a netavark plugin, it takes the arguments info, create, setup NETNS or teardown NETNS.";
 
 /// The output of a call, or the error as its protocol has it.
 type Answer = Result<Option<Value>, Value>;
@@ -71,7 +71,9 @@ fn main() -> ExitCode {
 fn input() -> Result<Vec<u8>, Failure> {
     let mut input = Vec::new();
     let read = io::stdin().lock().take(MAX_INPUT).read_to_end(&mut input);
-    read.map_err(|error| Failure::new(Kind::Io, format!("standard input: {error}")))?;
+    read.map_err(|error| {
+        Failure::new(Kind::Io, format!("failed to read standard input: {error}"))
+    })?;
     Ok(input)
 }
 

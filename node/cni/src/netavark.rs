@@ -87,7 +87,7 @@ pub(crate) fn answer(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Fai
         }
         _ => Err(Failure::new(
             Kind::Environment,
-            "expected: info, create, setup NETNS or teardown NETNS",
+            "invalid arguments: expected info, create, setup NETNS or teardown NETNS",
         )),
     };
     done.map_err(|Failure { message, hint, .. }| {
@@ -171,8 +171,9 @@ impl PodmanNetwork {
     fn creation(&self) -> Result<CreateNetwork, Failure> {
         let subnets: Vec<&PodmanSubnet> = self.subnets.iter().flatten().collect();
         if subnets.iter().any(|subnet| subnet.lease_range.is_some()) {
-            let told = "netnode takes a range of addresses as a subnet of its own";
-            let hint = "make the network by `netdbctl network create --ip-range`, then again here";
+            let told = "netnode does not support setting an IP range through Podman";
+            let hint = "create the network with `netdbctl network create --ip-range` first, then create it in \
+                 Podman without the range";
             return Err(Failure::new(Kind::Unsupported, told).with_hint(hint));
         }
         let options = self.options.iter().flatten();
@@ -237,7 +238,7 @@ impl PortMapping {
 
 fn read<T: serde::de::DeserializeOwned>(input: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(input).map_err(|error| {
-        Failure::new(Kind::Decoding, format!("Podman's request can't be read: {error}"))
+        Failure::new(Kind::Decoding, format!("failed to parse Podman's request: {error}"))
     })
 }
 

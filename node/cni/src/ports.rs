@@ -60,11 +60,13 @@ pub(crate) fn obstacle(network: &Network, beside: &[&Endpoint]) -> Option<String
         return Some(format!("network {name} is internal"));
     }
     if !matches!(network.driver.as_str(), "overlay" | "bridge") {
-        return Some(format!("containers of network {name} are reached where they are"));
+        return Some(format!(
+            "containers on network {name} are reached directly at their own addresses"
+        ));
     }
     let leading = beside.iter().find(|endpoint| endpoint.default_route)?;
     let other = leading.network_name.as_ref().unwrap_or(&leading.network);
-    Some(format!("they lead over the container's network {other}"))
+    Some(format!("the ports are published through the container's other network, {other}"))
 }
 
 #[cfg(test)]

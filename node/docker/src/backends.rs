@@ -63,7 +63,8 @@ impl Plugin {
         let has_ports = !serves.publish.is_empty();
         if let Some(plug) = local.into_iter().next().filter(|_| shared.is_empty() && has_ports) {
             plug.notes.push(Note::fault(format!(
-                "the label {PUBLISH} opens no port: its network is on this host alone. Use Docker's own `ports:`"
+                "the label {PUBLISH} has no effect, because the container's network is local to this host. \
+                 Use Docker's own `ports:` instead"
             )));
         }
         let is_new = |plug: &Plug| plug.backend_of(serves).is_none() && health != Health::Unwell;
@@ -71,14 +72,15 @@ impl Plugin {
             return Ok(());
         }
         let (mut services, mut outcome) = (Vec::new(), Ok(()));
-        let unserved = format!("it does not serve {}", serves.service);
+        let unserved = format!("the container is not a backend of service {}", serves.service);
         for plug in &mut shared {
             let (is_new, service) =
                 (is_new(plug), self.service_of(serves, plug, &networks, health).await);
             let service = match service {
                 Err(CallError::EarlierHosts) => {
                     let note = format!(
-                        "{unserved} on this network, and gets requests whatever its health, until all hosts are upgraded"
+                        "{unserved} on this network until all hosts are upgraded, so it receives requests \
+                         even when it is unhealthy"
                     );
                     plug.notes.push(Note::warning(note));
                     Err(CallError::EarlierHosts)
@@ -104,8 +106,9 @@ impl Plugin {
             plug.notes.extend(made_by_hand(first, serves));
             let first = Some(first.clone()).filter(|first| applies && is_of_engines(first));
             let published = self.take_label(first, others, serves).await;
-            outcome =
-                plug.noting(&format!("the label {PUBLISH} is not applied"), published).and(outcome);
+            outcome = plug
+                .noting(&format!("failed to apply the label {PUBLISH}"), published)
+                .and(outcome);
         }
         for (service, _, plug) in services.into_iter().filter(|(_, is_new, _)| *is_new) {
             let enlisted = self.enlist(plug, (service, serves), health).await;
@@ -191,8 +194,8 @@ fn made_by_hand(service: &Service, serves: &Serves) -> Option<Note> {
     let has_all = wrong.is_empty() && wanted.iter().all(|port| service.ports.contains(port));
     (!is_of_engines(service) && !has_all).then(|| {
         Note::fault(format!(
-            "the label {PUBLISH} is not applied: service {0} was created by hand. Publish with `netdbctl service update \
-             {0}`",
+            "the label {PUBLISH} is ignored, because service {0} was created manually. Publish the port with \
+             `netdbctl service update {0}`",
             service.name
         ))
     })

@@ -22,7 +22,7 @@ impl Plugin {
         if let Some(network) = &news.connects_to
             && let Err(error) = self.name_early(id, network).await
         {
-            tracing::debug!(container = id, %error, "a container has no name yet");
+            tracing::debug!(container = id, %error, "failed to register a container's name before it started");
         }
         let container = match self.engine.container(id).await {
             Err(error) if error.is_unknown() => {
@@ -44,7 +44,9 @@ impl Plugin {
         let mut looked = Ok(());
         for plug in &mut plugs {
             let described = self.describe(&container, plug, health).await;
-            looked = plug.noting("its name or health is not set", described).and(looked);
+            looked = plug
+                .noting("failed to update the container's name or health", described)
+                .and(looked);
         }
         if let Some(stop) = stop {
             self.remember_stop(id, stop, now);
@@ -57,7 +59,9 @@ impl Plugin {
         }
         for plug in &mut plugs {
             let weighed = self.weigh(id, plug, health).await;
-            looked = plug.noting("its weight is not set", weighed).and(looked);
+            looked = plug
+                .noting("failed to update the container's load-balancing weight", weighed)
+                .and(looked);
         }
         notes.extend(label_notes(name, labels));
         notes.extend(self.deploy_labels.notes(id, labels).await);
@@ -74,7 +78,7 @@ impl Plugin {
     pub(crate) async fn add_created(&self, id: &str) {
         let described = async { self.described(&self.engine.container(id).await?).await }.await;
         if let Err(error) = &described {
-            tracing::debug!(container = id, %error, "a new container can't be inspected");
+            tracing::debug!(container = id, %error, "failed to inspect a new container");
         }
         self.inventory.add(id, described.ok());
     }
@@ -180,7 +184,7 @@ impl Plugin {
             all.stops.insert(id.to_owned(), stop);
         });
         if let Err(error) = stored {
-            tracing::warn!(container = id, %error, "can't store that a container is stopping");
+            tracing::warn!(container = id, %error, "failed to record that a container is stopping");
         }
     }
 }

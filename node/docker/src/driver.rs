@@ -254,7 +254,7 @@ impl Plugin {
                 Ok(_) => return,
                 Err(error) if is_unknown(&error) => return,
                 Err(error) if Instant::now() > deadline => {
-                    tracing::warn!(endpoint = key, %error, "a container's interface can't be found");
+                    tracing::warn!(endpoint = key, %error, "failed to find a container's interface");
                     return;
                 }
                 Err(_) => sleep(HAND_OVER_RETRY).await,
@@ -294,9 +294,9 @@ impl Plugin {
 /// The error for a network that the cluster has already, with other subnets than netnode chose for it.
 fn chosen_in_vain(name: &str) -> String {
     format!(
-        "the cluster has a network {name} already, and Docker chose another subnet for it. In a Compose file, write \
-         `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next `up`. With `docker network create`, use \
-         `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
+        "network {name} already exists in the cluster, but Docker chose a different subnet for it. In a \
+         Compose file, write `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next \
+         `up`. With `docker network create`, use `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
     )
 }
 

@@ -53,7 +53,7 @@ impl Plugin {
         loop {
             match self.engine.events().await {
                 Ok(events) => {
-                    tracing::info!("connected to Docker's engine");
+                    tracing::info!("connected to Docker");
                     // Networks may have changed before the events began.
                     self.changed.notify_one();
                     self.inventory.set_connected(true);
@@ -66,7 +66,7 @@ impl Plugin {
                     self.notes.set_others(Vec::new());
                     self.engine.note_end();
                 }
-                Err(error) => tracing::trace!(%error, "no engine yet"),
+                Err(error) => tracing::trace!(%error, "Docker is not available yet"),
             }
             sleep(RECONNECT).await;
         }
@@ -83,7 +83,7 @@ impl Plugin {
                     Ok(()) if full => full_at = Instant::now() + self.cleanup_period,
                     Ok(()) => {}
                     Err(error) => {
-                        tracing::debug!(%error, "services can't be compared with containers");
+                        tracing::debug!(%error, "failed to reconcile services with Docker's containers");
                         self.containers_changed.notify_one();
                     }
                 }
@@ -133,7 +133,7 @@ impl Plugin {
                         self.handle(event, &mut looks);
                     }
                     Err(error) => {
-                        tracing::info!(%error, "Docker's engine is gone");
+                        tracing::info!(%error, "disconnected from Docker");
                         return;
                     }
                 },
@@ -144,7 +144,7 @@ impl Plugin {
     async fn look_once(self: Arc<Self>, id: String, news: News) -> Done {
         let looked = self.look(&id, &news).await;
         if let Err(error) = &looked {
-            tracing::debug!(container = id, %error, "a container lacks its name or its service");
+            tracing::debug!(container = id, %error, "failed to register a container's name or service");
         }
         let has_failed = |error| !matches!(error, CallError::EarlierHosts);
         Done::Looked(id, looked.err().map(|error| News { has_failed: has_failed(error), ..news }))
@@ -210,7 +210,7 @@ impl Plugin {
         let now = SystemTime::now();
         let kills = self.engine.kills(now.checked_sub(STOPPING).unwrap_or(now)..now).await;
         let kills = kills.unwrap_or_else(|error| {
-            tracing::debug!(%error, "earlier events can't be read");
+            tracing::debug!(%error, "failed to read past events from Docker");
             Vec::new()
         });
         Done::Wanted(kills.iter().map(|kill| (kill.actor.id.clone(), signalled(kill))).collect())
@@ -221,7 +221,7 @@ impl Plugin {
         let all = loop {
             match self.engine.containers().await {
                 Ok(all) => break all,
-                Err(error) => tracing::debug!(%error, "containers can't be listed"),
+                Err(error) => tracing::debug!(%error, "failed to list Docker's containers"),
             }
             sleep(RECONNECT).await;
         };
@@ -241,13 +241,16 @@ impl Plugin {
             }
             sleep(FORGOTTEN_AFTER).await;
             for key in self.forgotten().await?.intersection(&before) {
-                tracing::info!(endpoint = key, "removing an endpoint that Docker has forgotten");
+                tracing::info!(
+                    endpoint = key,
+                    "removing an endpoint that no longer exists in Docker"
+                );
                 ignore_unknown(self.node.remove_endpoint(key).await)?;
             }
             Ok(())
         };
         if let Err(error) = removed.await {
-            tracing::debug!(%error, "endpoints can't be compared with Docker's");
+            tracing::debug!(%error, "failed to reconcile endpoints with Docker");
         }
         Done::Finished
     }

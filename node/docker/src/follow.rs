@@ -52,7 +52,7 @@ impl Plugin {
                     // An engine that is away is looked for elsewhere, and leads here when it answers.
                     Ok(()) | Err(CallError::Engine(EngineError::Unreachable { .. })) => {}
                     Err(error) => {
-                        tracing::debug!(%error, "Docker's networks can't be compared yet");
+                        tracing::debug!(%error, "failed to reconcile networks with Docker; retrying");
                         sleep(RETRY).await;
                         self.changed.notify_one();
                     }
@@ -91,7 +91,7 @@ impl Plugin {
                 match self.take(step).await {
                     Ok(changed) => has_changed |= changed,
                     Err(error) => {
-                        tracing::info!(step = told, %error, "a network of Docker's engine is not as it should be");
+                        tracing::info!(step = told, %error, "failed to synchronise a network with Docker");
                     }
                 }
             }
@@ -113,11 +113,7 @@ impl Plugin {
                 let created = self.engine.create_network(&self.driver, &spec).await;
                 self.is_following.store(false, Ordering::Relaxed);
                 let id = created?;
-                tracing::info!(
-                    name = spec.name,
-                    network,
-                    "Docker's engine has a network of the cluster now"
-                );
+                tracing::info!(name = spec.name, network, "added a cluster network to Docker");
                 self.state.change(|all| {
                     if let Some(known) = all.networks.get_mut(&id) {
                         known.followed = true;
@@ -174,7 +170,7 @@ impl Plugin {
             return Ok(());
         }
         if let Err(error) = self.drop_network(network).await {
-            tracing::info!(network, %error, "a network stays in the cluster");
+            tracing::info!(network, %error, "a network that was removed from Docker remains in the cluster");
         }
         Ok(())
     }

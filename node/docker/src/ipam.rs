@@ -113,7 +113,8 @@ impl Plugin {
         if let Some(held) = held {
             ignore_unknown(self.node.remove_network(&held).await)?;
         }
-        Err(format!("the cluster allocates subnets such as {free}, and {any} is larger. Name the subnet, or ask for a smaller one").into())
+        Err(format!("the requested subnet {any} is larger than the subnets that the cluster allocates, such as \
+             {free}. Specify an exact subnet, or request a smaller size").into())
     }
 
     fn check_offers(&self) -> Result<(), String> {
@@ -123,8 +124,9 @@ impl Plugin {
         let first = pools.iter().find(|(_, asked)| !asked.offers.is_empty());
         let Some((pool, _)) = first.filter(|_| count >= MAX_OFFERS) else { return Ok(()) };
         let told = format!(
-            "Docker takes none of the subnets that netnode offers, such as {pool}: they overlap a route or a name server \
-             of this host, as with a VPN. Name one with `--subnet`, or use `--ipam-driver null`"
+            "Docker rejected every subnet that netnode proposed, such as {pool}, because they overlap a \
+             route or a name server of this host. A VPN is a common cause. Specify a subnet with `--subnet`, \
+             or use `--ipam-driver null`"
         );
         pools.values_mut().for_each(|asked| asked.offers.clear());
         Err(told)
@@ -177,7 +179,7 @@ impl Plugin {
         let asked = self.pools.lock().unwrap_or_else(PoisonError::into_inner).remove(pool);
         let Some(held) = asked.and_then(|asked| asked.held) else { return };
         if let Err(error) = self.node.remove_network(&held).await {
-            tracing::debug!(pool, %error, "a held subnet can't be given back yet");
+            tracing::debug!(pool, %error, "failed to release a reserved subnet; retrying");
         }
     }
 
@@ -188,7 +190,7 @@ impl Plugin {
         let pool: IpNet = asked
             .pool_id
             .parse()
-            .map_err(|_| format!("{:?} is no subnet that netnode gave", asked.pool_id))?;
+            .map_err(|_| format!("{:?} is not a subnet that netnode allocated", asked.pool_id))?;
         let with_length = |address: &str| format!("{}/{}", bare(address), pool.prefix_len());
         let mac = text(&asked.options, MAC_ADDRESS);
         // The engine asks for the gateway as soon as it has accepted a subnet.
@@ -235,7 +237,7 @@ impl Plugin {
         let all = self.node.networks().await?;
         let gone = || {
             format!(
-                "the cluster has no network with the subnet {pool}: remove this one, and create it again"
+                "no network in the cluster has the subnet {pool}; remove the Docker network and create it again"
             )
         };
         Ok(with_subnet(&all, &subnets).cloned().ok_or_else(gone)?)
@@ -276,7 +278,9 @@ impl Plugin {
         ignore_unknown(self.node.remove_endpoint(&key).await)?;
         let endpoint = self.node.attach_endpoint(&named(all)).await?;
         let own = of_pool(&endpoint, pool, address);
-        Ok(own.ok_or_else(|| format!("network {} gives no address of {pool}", network.name))?)
+        Ok(own.ok_or_else(|| {
+            format!("network {} does not allocate addresses from {pool}", network.name)
+        })?)
     }
 
     /// Gives an address back that no endpoint of the engine took over.
@@ -299,7 +303,7 @@ fn subnet_of(network: &Network, v6: bool) -> Result<String, CallError> {
     let mut own = network.subnets.iter().map(|subnet| &subnet.subnet);
     let found = own.find(|subnet| subnet.contains(':') == v6).cloned();
     let family = if v6 { "IPv6" } else { "IPv4" };
-    Ok(found.ok_or_else(|| format!("network {} has no subnet of {family}", network.name))?)
+    Ok(found.ok_or_else(|| format!("network {} has no {family} subnet", network.name))?)
 }
 
 /// The endpoint's address in a subnet, if it is the one that was asked for, or none was.

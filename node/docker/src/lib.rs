@@ -170,8 +170,7 @@ async fn bound(path: &Path) -> PluginSocket {
         match PluginSocket::bind(path).await {
             Ok(socket) => return socket,
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "Docker's plugin socket can't be opened; the setting \
-                    docker_plugin names another");
+                tracing::warn!(path = %path.display(), %error, "failed to open the Docker plugin socket; choose another path with the `docker_plugin` setting");
                 sleep(BIND_RETRY).await;
             }
         }
@@ -207,10 +206,10 @@ enum CallError {
     Node(#[from] ClientError),
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error("netnode can't store what Docker tells it: {0}")]
+    #[error("netnode failed to save the state of its Docker plugin: {0}")]
     State(#[from] io::Error),
     /// A service on a further network would take all requests from their containers.
-    #[error("hosts of an earlier release run")]
+    #[error("some hosts still run an older release of netnode")]
     EarlierHosts,
     #[error("{0}")]
     Told(String),
@@ -289,11 +288,11 @@ impl Plugin {
         if let Some(answer) = fixed(method) {
             return answer;
         }
-        tracing::debug!(method, body = %String::from_utf8_lossy(body), "Docker asks");
+        tracing::debug!(method, body = %String::from_utf8_lossy(body), "received a request from Docker");
         match self.carry_out(method, body).await {
             Ok(answer) => answer,
             Err(error) => {
-                tracing::warn!(method, %error, "Docker's request is refused");
+                tracing::warn!(method, %error, "rejected a request from Docker");
                 failed(method, &error.to_string())
             }
         }
@@ -329,7 +328,7 @@ impl Plugin {
                 return Ok(json!({ "Address": self.request_address(&read(body)?).await? }));
             }
             "IpamDriver.ReleaseAddress" => self.release_address(&read(body)?).await?,
-            _ => return Err(format!("netnode's plugin has no {method}").into()),
+            _ => return Err(format!("the netnode plugin does not support {method}").into()),
         }
         Ok(json!({}))
     }

@@ -68,9 +68,11 @@ pub(crate) fn called(
     for alias in all {
         if let Err(why) = check_alias(alias) {
             let note = if alias == own {
-                Note::warning(format!("DNS can't carry its name, so it is called {name}"))
+                Note::warning(format!(
+                    "the container's name is not a valid DNS name, so it is registered as {name}"
+                ))
             } else {
-                Note::warning(format!("the alias {alias:?} is left out: {why}"))
+                Note::warning(format!("the alias {alias:?} is ignored: {why}"))
             };
             if !notes.contains(&note) {
                 notes.push(note);
@@ -82,7 +84,9 @@ pub(crate) fn called(
         }
     }
     if surplus > 0 {
-        let what = format!("its last {surplus} aliases are left out: {MAX_ALIASES} at most");
+        let what = format!(
+            "the container's last {surplus} aliases are ignored, because the limit is {MAX_ALIASES}"
+        );
         notes.push(Note::fault(what));
     }
     Called { name, aliases, notes }
@@ -138,7 +142,7 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
     let unknown = ours(labels).map(|(label, _)| label).filter(|label| !is_known(label));
     let unknown = unknown.map(|label| {
         Note::warning(format!(
-            "the label {label} is not known: there are {}",
+            "unknown label {label}; the supported labels are {}",
             KNOWN_LABELS.join(", ")
         ))
     });
@@ -148,15 +152,18 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
             VOLUMES if !intends_volumes(labels) => INTENDED_VOLUMES.join(" or "),
             _ => return None,
         };
-        Some(Note::warning(format!("the label {label} has no effect: set it to {expected}")))
+        Some(Note::warning(format!(
+            "the label {label} has an invalid value and is ignored; set it to {expected}"
+        )))
     });
     let publishes = labels.get(PUBLISH).is_some_and(|ports| !ports.is_empty());
     let of_service = match serves(name, labels) {
         Some(Serves { service, wanted, .. }) if service != wanted => Some(Note::warning(format!(
-            "no service can have the name {wanted:?}, so it serves {service}"
+            "{wanted:?} is not a valid service name, so the service is named {service} instead"
         ))),
         None if publishes && !is_one_off(labels) => Some(Note::fault(format!(
-            "the label {PUBLISH} opens no port: ports lead to a service, and {SERVICE} is empty"
+            "the label {PUBLISH} has no effect, because only services can publish ports and the label \
+             {SERVICE} is empty"
         ))),
         _ => None,
     };
@@ -250,7 +257,7 @@ mod tests {
         let aliases: Vec<_> = (0..MAX_ALIASES).map(|n| format!("a{n}")).collect();
         let found = called(("/shop_web_1", ID), &labels(&WEB), &aliases, "h1");
         assert!(found.aliases.len() == MAX_ALIASES && found.aliases.contains("web"));
-        assert!(found.notes[0].what.starts_with("its last 3 aliases"), "{:?}", found.notes);
+        assert!(found.notes[0].what.contains("last 3 aliases"), "{:?}", found.notes);
     }
 
     #[test]
@@ -291,8 +298,8 @@ mod tests {
     fn labels_without_effect_are_noted() {
         let told = |all: &[(&str, &str)]| label_notes("/c1", &labels(all)).pop().map(|it| it.what);
         assert_eq!(told(&[(PUBLISH, "80"), (SERVICE, "web"), ("other", "x")]), None);
-        assert!(told(&[("netnode.ports", "80")]).unwrap().contains("netnode.ports is not known"));
-        assert!(told(&[(PUBLISH, "80"), (SERVICE, "")]).unwrap().contains("opens no port"));
+        assert!(told(&[("netnode.ports", "80")]).unwrap().contains("unknown label netnode.ports"));
+        assert!(told(&[(PUBLISH, "80"), (SERVICE, "")]).unwrap().contains("has no effect"));
         assert_eq!(told(&[(PREFER_LOCAL, "True"), (VOLUMES, "per-host")]), None);
         assert!(told(&[(PREFER_LOCAL, "local")]).unwrap().ends_with("true or false"));
         assert!(told(&[(VOLUMES, "yes")]).unwrap().ends_with("per-host or shared"));

@@ -11,7 +11,7 @@ use crate::{
 
 const INGRESS: &str = "ingress";
 const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
-const EXPECTED: &str = "PORT:PORT[/udp][@host] is expected, such as 8080:80";
+const EXPECTED: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
 /// The most bytes of a service's label. A longer one of a container is kept in several.
 const MAX_PART: usize = 256;
 /// The most of these parts: room for more ports than a service can have.
@@ -24,7 +24,7 @@ pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
         match port(text) {
             Ok(port) if ports.contains(&port) => {}
             Ok(port) => ports.push(port),
-            Err(why) => wrong.push(format!("{text:?} of the label {PUBLISH} is left out: {why}")),
+            Err(why) => wrong.push(format!("{text:?} in the label {PUBLISH} is ignored: {why}")),
         }
     }
     (ports, wrong)

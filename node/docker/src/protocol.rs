@@ -131,10 +131,10 @@ pub(crate) fn text<'a>(options: &'a Options, name: &str) -> &'a str {
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     if body.trim_ascii().is_empty() {
         // Engines repeat a request whose connection broke, without its body.
-        return Err("netnode was restarted while it was asked: try again".to_owned());
+        return Err("netnode restarted while it was handling the request; try again".to_owned());
     }
     serde_json::from_slice(body)
-        .map_err(|error| format!("netnode does not understand the engine's request: {error}"))
+        .map_err(|error| format!("netnode failed to parse Docker's request: {error}"))
 }
 
 /// The answer to a request that failed.

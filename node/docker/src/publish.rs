@@ -52,7 +52,9 @@ impl Plugin {
             match self.free(&port, all.iter().filter(|other| other.id != service.id), evict).await?
             {
                 Some(holder) => {
-                    notes.push(format!("port {port} is not open: service {holder} has it"));
+                    notes.push(format!(
+                        "port {port} is not published: service {holder} already uses it"
+                    ));
                 }
                 None => free.push(port),
             }
@@ -64,7 +66,7 @@ impl Plugin {
         let there = self.node.service(&service.id).await?.service.ports;
         for port in free.into_iter().filter(|port| !there.contains(port)) {
             let refused = self.add(service, std::slice::from_ref(&port)).await?;
-            notes.extend(refused.map(|why| format!("port {port} is not open: {why}")));
+            notes.extend(refused.map(|why| format!("port {port} is not published: {why}")));
         }
         Ok(notes)
     }

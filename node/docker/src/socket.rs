@@ -50,7 +50,10 @@ impl PluginSocket {
     /// Listens at `path`. What a dead process left there is replaced, without a moment in which there is nothing.
     pub(crate) async fn bind(path: &Path) -> io::Result<Self> {
         if UnixStream::connect(path).await.is_ok() {
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process answers on it"));
+            return Err(io::Error::new(
+                io::ErrorKind::AddrInUse,
+                "another process is listening on the socket",
+            ));
         }
         if let Some(folder) = path.parent() {
             DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
@@ -88,7 +91,7 @@ impl PluginSocket {
             match accepted {
                 Ok((stream, _)) => drop(connections.spawn(connection(stream, answer.clone()))),
                 Err(error) => {
-                    tracing::warn!(%error, "a connection to Docker's plugin socket can't be accepted");
+                    tracing::warn!(%error, "failed to accept a connection on the Docker plugin socket");
                     sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -110,11 +113,11 @@ impl PluginSocket {
         }
         match Self::bind(&self.path).await {
             Ok(new) => {
-                tracing::warn!(path = %self.path.display(), "Docker's plugin socket was removed: it is there again");
+                tracing::warn!(path = %self.path.display(), "recreated the Docker plugin socket, which had been removed");
                 *self = new;
             }
             Err(error) => {
-                tracing::debug!(path = %self.path.display(), %error, "Docker's plugin socket is not ours");
+                tracing::debug!(path = %self.path.display(), %error, "failed to recreate the Docker plugin socket");
             }
         }
     }
@@ -142,7 +145,7 @@ where
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a connection of Docker's engine broke");
+        tracing::debug!(%error, "a connection from Docker failed");
     }
 }
 
@@ -159,9 +162,11 @@ where
         Ok(body) => {
             // A task of its own: it is not left half done if the engine hangs up.
             let done = tokio::spawn(answer(method.clone(), body.to_bytes())).await;
-            done.unwrap_or_else(|error| failed(&method, &format!("a fault of netnode: {error}")))
+            done.unwrap_or_else(|error| {
+                failed(&method, &format!("internal error in netnode: {error}"))
+            })
         }
-        Err(error) => failed(&method, &format!("netnode can't read the request: {error}")),
+        Err(error) => failed(&method, &format!("netnode failed to read the request: {error}")),
     };
     Response::builder()
         .status(StatusCode::OK)

@@ -69,7 +69,7 @@ impl State {
             Err(error) => Err(error),
         };
         let stored = read.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "the state of Docker's networks is lost");
+            tracing::warn!(path = %path.display(), %error, "failed to load the saved state of Docker networks");
             Stored::default()
         });
         Self { path: path.to_owned(), stored: Mutex::new(stored) }

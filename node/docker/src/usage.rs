@@ -44,7 +44,7 @@ impl OnNetwork {
     pub(crate) fn set_closed(&mut self, notes: &[String]) {
         self.closed = notes.iter().take(MAX_LISTED - 1).map(|note| cut(note)).collect();
         if let Some(more @ 1..) = notes.len().checked_sub(self.closed.len()) {
-            self.closed.push(format!("further ports that are not open: {more}"));
+            self.closed.push(format!("additional ports that are not published: {more}"));
         }
     }
 }
@@ -95,9 +95,9 @@ pub(crate) fn unused_labels(containers: &[Listed], ours: impl Fn(&str) -> bool) 
             Some(owner) => {
                 let known = containers.iter().find(|other| other.id == owner);
                 let owner = known.map_or(owner, Listed::name);
-                format!("it uses the network of container {owner}. Put the label there")
+                format!("the container shares the network of container {owner}. Move the label to that container")
             }
-            None => "it is on no network of netnode. Connect it to one".to_owned(),
+            None => "the container is not on a netnode network. Connect it to a network that uses the netnode driver".to_owned(),
         };
         let what = format!("the label {label}={} has no effect: {why}", cut(value));
         Some(Note::fault(what).about(&format!("container {}", container.name())))
@@ -162,8 +162,9 @@ fn split_data(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
     let (hosts, volumes): (Vec<&str>, Vec<&str>) = with_volume.take(MAX_LISTED).unzip();
     let (volume, hosts) = (cut(volumes.first().filter(|_| hosts.len() > 1)?), hosts.join(", "));
     Some(Note::warning(format!(
-        "it has a separate writable volume ({volume}) on each of the hosts {hosts}, so its clients see different data by \
-         turns. Run it on one host only. If this is intended, add the label `netnode.volumes: per-host`"
+        "the service has a separate writable volume ({volume}) on each of the hosts {hosts}, so clients see \
+         different data depending on which host responds. Run the service on one host only. If this is \
+         intended, add the label `netnode.volumes: per-host`"
     )))
 }
 
@@ -175,16 +176,17 @@ fn strangers(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
     };
     let what = if let Some((other, on)) = hosts.iter().find(|(_, on)| on.images != own.images) {
         format!(
-            "it has other images on other hosts: {} on {first}, {} on {other}",
+            "the service's containers run different images: {} on {first}, {} on {other}",
             images(own),
             images(on)
         )
     } else {
         let (other, _) = hosts.iter().find(|(_, on)| on.commands != own.commands)?;
-        format!("its containers run other commands on {first} than on {other}")
+        format!("the service's containers run different commands on {first} and {other}")
     };
     Some(Note::warning(format!(
-        "{what}. They share its requests. If these are unrelated stacks, give each Compose project a `name:` of its own"
+        "{what}. Requests are balanced across all of these containers. If they belong to unrelated stacks, \
+         give each Compose project its own `name:`"
     )))
 }
 
@@ -242,7 +244,7 @@ mod tests {
         let running = ("b", "running");
         assert_eq!(told(running, ("docker.io/library/pg:latest", "serve")), None);
         assert!(told(running, ("mysql", "serve")).unwrap().contains("pg on a, mysql on b"));
-        assert!(told(running, ("pg", "other")).unwrap().contains("other commands on a than on b"));
+        assert!(told(running, ("pg", "other")).unwrap().contains("different commands on a and b"));
         assert_eq!(told(("b", "exited"), ("mysql", "")), None);
         assert_eq!(told(("down", "running"), ("mysql", "")), None);
     }

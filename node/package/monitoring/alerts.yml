@@ -9,7 +9,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "netnode on {{ $labels.instance }} does not answer"
+          summary: "netnode on {{ $labels.instance }} is not responding"
           action: "systemctl status netnode, then journalctl -u netnode"
 
       - alert: NetnodeIsolated
@@ -17,7 +17,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} reaches no other host of the cluster"
+          summary: "{{ $labels.instance }} can't reach any other host in the cluster"
           action: "netdbctl doctor"
 
       - alert: NetnodeHostsFailed
@@ -26,14 +26,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} hosts of the cluster are down"
-          action: "netdbctl members; netdbctl ipam reclaim frees the addresses of one that never returns"
+          action: "Run netdbctl hosts. If a host is permanently lost, netdbctl ipam reclaim frees its addresses"
 
       - alert: NetnodeHostsInConflict
         expr: max(netnode_members_in_conflict) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Hosts share a name or an address, as after cloning a disk"
+          summary: "Hosts share a name or an address, for example because a disk was cloned"
           action: "netdbctl doctor"
 
       - alert: NetnodePathFault
@@ -41,7 +41,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "Packets of containers get lost between {{ $labels.instance }} and {{ $value }} hosts: {{ $labels.cause }}"
+          summary: "Container traffic is being lost between {{ $labels.instance }} and {{ $value }} hosts: {{ $labels.cause }}"
           action: "netdbctl doctor on {{ $labels.instance }}"
 
       - alert: NetnodeEndpointsNotReady
@@ -57,7 +57,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} services have no backend that takes new connections"
+          summary: "{{ $value }} services have no backend that accepts new connections"
           action: "netdbctl service ls"
 
       - alert: NetnodeAddressesScarce
@@ -80,7 +80,7 @@ groups:
         expr: increase(netnode_membership_differences_total[10m]) > 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} and its peers disagree about who is in the cluster"
+          summary: "{{ $labels.instance }} and its peers disagree about which hosts are in the cluster"
           action: "netdbctl doctor"
 
       - alert: NetnodeClockOff
@@ -96,5 +96,5 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Changes don't reach the disk of {{ $labels.instance }}"
+          summary: "netnode can't save changes to the disk of {{ $labels.instance }}"
           action: "journalctl -u netnode; df /var/lib/netnode"

@@ -32,7 +32,7 @@ struct Line<'a> {
 pub(super) fn main(options: &Options) -> ExitCode {
     let chosen: Vec<&Row> = ROWS.iter().filter(|row| is_chosen(options, row)).collect();
     if chosen.is_empty() {
-        return wrong("no row is like that");
+        return wrong("no row of the suite matches the selection");
     }
     let page = options.of_suites.markdown.as_deref();
     if let Some(what) = page.and_then(|page| has_table(page).err()) {

@@ -13,8 +13,8 @@ const LONGEST: Duration = Duration::from_mins(1);
 /// A number of hosts.
 pub(super) fn hosts(text: &str) -> Result<usize, String> {
     match text.parse() {
-        Ok(few) if few < FEWEST => Err(format!("scenarios need {FEWEST} hosts at least")),
-        Ok(many) if many > MOST => Err(format!("{MOST} hosts at most")),
+        Ok(few) if few < FEWEST => Err(format!("scenarios need at least {FEWEST} hosts")),
+        Ok(many) if many > MOST => Err(format!("scenarios support at most {MOST} hosts")),
         Ok(hosts) => Ok(hosts),
         Err(_) => Err("expected a number of hosts".into()),
     }
@@ -42,7 +42,7 @@ pub(super) fn delay(text: &str) -> Result<f64, String> {
 /// A host, as `n3` or `3`.
 pub(super) fn host(text: &str) -> Result<usize, String> {
     let digits = text.strip_prefix('n').unwrap_or(text);
-    digits.parse().map_err(|_| "hosts are n0, n1, …".into())
+    digits.parse().map_err(|_| "expected a host name such as n0 or n1".into())
 }
 
 /// A moment, in virtual seconds.

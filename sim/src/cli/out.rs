@@ -109,7 +109,7 @@ pub(super) fn report(to: To, report: &Report, took: Duration) {
     ));
     if report.settled {
         to.line(format_args!(
-            "  the cluster was settled from the start: its nodes share what they all know"
+            "  the cluster started in a converged state, and its nodes share one copy of their common data"
         ));
     }
     figures(to, &report.times, &report.numbers);

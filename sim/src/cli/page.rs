@@ -33,22 +33,22 @@ pub(super) struct Options {
     /// The page to write
     #[arg(long, value_name = "PAGE", default_value = "report.html")]
     out: PathBuf,
-    /// Write the pictures that compare sizes into this folder as well, as SVG
+    /// Also write the plots to this directory, as SVG
     #[arg(long, value_name = "FOLDER")]
     pictures: Option<PathBuf>,
     /// The run whose timeline and traffic are shown
     #[arg(long, default_value = "churn")]
     scenario: String,
-    /// Its seed, and the first one of the others
+    /// The seed of that run, and the first seed of the comparison runs
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Sizes that are compared, with commas
+    /// Cluster sizes to compare, separated by commas
     #[arg(long, value_name = "N,N", value_delimiter = ',', default_value = "10,25,100", value_parser = numbers::hosts)]
     nodes: Vec<usize>,
-    /// Seeds of each size
+    /// Number of seeds for each size
     #[arg(long, default_value_t = 3, value_parser = numbers::one_or_more::<u64>)]
     seeds: u64,
-    /// Runs at a time [default: one per core]
+    /// Number of parallel runs [default: one per core]
     #[arg(long, value_parser = numbers::one_or_more::<usize>)]
     jobs: Option<usize>,
     #[command(flatten)]

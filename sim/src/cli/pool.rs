@@ -41,7 +41,7 @@ impl Job {
             if again.trace != report.trace && report.ok {
                 report.ok = false;
                 report.broken =
-                    Some(format!("determinism broken: then the trace is {}", again.trace));
+                    Some(format!("determinism broken: a second run has the trace {}", again.trace));
             }
         }
         report

@@ -25,13 +25,13 @@ use super::{
 
 #[derive(Args)]
 struct Which {
-    /// Which scenario; see `list`
+    /// The scenario to run; see `list`
     #[arg(long, default_value = "create")]
     scenario: String,
-    /// Hosts [default: the scenario's own]
+    /// Number of hosts [default: the scenario's own]
     #[arg(long, value_name = "N", value_parser = numbers::hosts)]
     nodes: Option<usize>,
-    /// Decides everything that happens
+    /// The random seed, which determines the whole run
     #[arg(long, default_value_t = 1)]
     seed: u64,
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(super) struct Run {
     /// Print the trace too, as `replay` does
     #[arg(long)]
     trace: bool,
-    /// Draw it as well: a page with its timeline and its traffic
+    /// Also write an HTML page with the run's timeline and traffic
     #[arg(long, value_name = "PAGE", conflicts_with = "trace")]
     page: Option<PathBuf>,
 }
@@ -67,13 +67,13 @@ pub(super) struct Replay {
 /// The filter for the lines of a trace.
 #[derive(Args, Clone, Copy, Default)]
 struct Filter {
-    /// Only what concerns this host, by its number or as `n3`
+    /// Show only events of this host, such as `3` or `n3`
     #[arg(long, value_name = "HOST", value_parser = numbers::host)]
     only: Option<usize>,
-    /// Only from this virtual second on
+    /// Show only events from this virtual second onwards
     #[arg(long, value_name = "S", value_parser = numbers::moment, allow_negative_numbers = true)]
     from: Option<Time>,
-    /// Only until this virtual second
+    /// Show only events up to this virtual second
     #[arg(long, value_name = "S", value_parser = numbers::moment, allow_negative_numbers = true)]
     until: Option<Time>,
 }
@@ -82,7 +82,7 @@ impl Filter {
     /// Refuses a filter that no event of a run with so many hosts passes.
     fn fits(&self, nodes: usize) -> Result<(), String> {
         if let Some(host) = self.only.filter(|host| *host >= nodes) {
-            return Err(format!("there is no n{host}: the hosts are n0 to n{}", nodes - 1));
+            return Err(format!("host n{host} does not exist; the hosts are n0 to n{}", nodes - 1));
         }
         match (self.from, self.until) {
             (Some(from), Some(until)) if until < from => Err("--until is before --from".into()),

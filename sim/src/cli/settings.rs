@@ -55,8 +55,8 @@ impl Setting {
         let (name, value) = self.0.split_once('=').ok_or("expected NAME=VALUE")?;
         let known = || FIELDS.map(|(name, _)| name).join(", ");
         let field = FIELDS.iter().find(|(known, _)| *known == name);
-        let (_, set) =
-            field.ok_or_else(|| format!("there is no {name}; there are: {}", known()))?;
+        let (_, set) = field
+            .ok_or_else(|| format!("unknown setting {name}; the settings are: {}", known()))?;
         set(config, value)
     }
 }

@@ -23,25 +23,25 @@ const SEEDS: u64 = 100;
 
 #[derive(Args)]
 pub(super) struct Options {
-    /// Which scenario, or `all`
+    /// The scenario to run, or `all`
     #[arg(long, default_value = "churn", conflicts_with = "suite")]
     scenario: String,
     /// A fixed set of runs
     #[arg(long)]
     suite: Option<Suite>,
-    /// How many seeds [default: 100; 1,000 for the standard suite; for the anchors at most so many]
+    /// Number of seeds; an upper limit for the anchors suite [default: 100, or 1,000 for the standard suite]
     #[arg(long, value_parser = numbers::one_or_more::<u64>)]
     pub(super) seeds: Option<u64>,
     /// The first seed
     #[arg(long, default_value_t = 1)]
     pub(super) first: u64,
-    /// Sizes, with commas [default: the scenario's own]
+    /// Cluster sizes, separated by commas [default: the scenario's own]
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = numbers::hosts, conflicts_with = "suite")]
     nodes: Vec<usize>,
-    /// Several losses in percent, with commas, each beside each size
+    /// Loss rates in percent, separated by commas; each rate is run with each size
     #[arg(long, value_name = "P,P", value_delimiter = ',', value_parser = numbers::percent, allow_negative_numbers = true, conflicts_with_all = ["suite", "loss"])]
     losses: Vec<f64>,
-    /// Runs at a time [default: one per core]
+    /// Number of parallel runs [default: one per core]
     #[arg(long, value_parser = numbers::one_or_more::<usize>)]
     pub(super) jobs: Option<usize>,
     /// Run each seed twice and compare the traces
@@ -62,16 +62,16 @@ pub(super) struct Options {
 /// The options that only suites have.
 #[derive(Args)]
 pub(super) struct OfSuites {
-    /// A bounded part of a suite: about a minute on two cores
+    /// Run only part of a suite, which takes about a minute on two cores
     #[arg(long)]
     pub(super) quick: bool,
-    /// Anchors: only rows with this in their section, label or scenario; several with commas
+    /// Run only the anchors whose section, label or scenario contains one of these comma-separated texts
     #[arg(long, value_name = "TEXT,TEXT", value_delimiter = ',')]
     pub(super) rows: Vec<String>,
-    /// Only rows and scenarios with at most so many nodes
+    /// Skip rows and scenarios with more nodes than this
     #[arg(long, value_name = "N")]
     pub(super) largest: Option<usize>,
-    /// Anchors: write the table into this page; rows that are left out keep what they have
+    /// Write the table of anchors into this page; skipped rows keep their values
     #[arg(long, value_name = "PAGE", conflicts_with = "quick")]
     pub(super) markdown: Option<std::path::PathBuf>,
 }
@@ -90,7 +90,7 @@ impl OfSuites {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Suite {
-    /// The figures to reach, beside those of others; fails where an aim is missed
+    /// Performance targets, compared with other systems; fails if a target is missed
     Anchors,
     /// Churn over sizes and losses, and each other scenario once
     Standard,
@@ -99,14 +99,14 @@ enum Suite {
 pub(super) fn main(options: &Options) -> ExitCode {
     match options.suite {
         Some(Suite::Anchors) if options.network != Network::default() => {
-            wrong("the anchors have links of their own: leave out --loss, --delay and --links")
+            wrong("--suite anchors defines its own links; remove --loss, --delay and --links")
         }
         Some(Suite::Standard) if options.network.loss > 0.0 => {
-            wrong("--suite standard has losses of its own: leave out --loss")
+            wrong("--suite standard defines its own loss rates; remove --loss")
         }
         Some(Suite::Anchors) => anchors::main(options),
         Some(Suite::Standard) if options.of_suites.asks_for_rows() => {
-            wrong("--rows and --markdown are for --suite anchors")
+            wrong("--rows and --markdown require --suite anchors")
         }
         Some(Suite::Standard) => {
             let (seeds, largest) = if options.of_suites.quick {
@@ -120,7 +120,7 @@ pub(super) fn main(options: &Options) -> ExitCode {
             sweep(options, &runs.iter().map(|run| of_suite(options, run)).collect::<Vec<_>>())
         }
         None if options.of_suites.asks() => {
-            wrong("--quick, --rows, --largest and --markdown are for a --suite")
+            wrong("--quick, --rows, --largest and --markdown require --suite")
         }
         None => {
             let Some(scenarios) = named(&options.scenario) else {

@@ -14,7 +14,7 @@ use crate::{
 
 pub(super) const CHURN: Scenario = Scenario {
     name: "addresses",
-    about: "all nodes take and give back addresses under kills, partitions and loss: none twice",
+    about: "nodes allocate and release addresses during crashes, partitions and loss; no duplicates may occur",
     nodes: 10,
     tune,
     run: churn,
@@ -22,7 +22,7 @@ pub(super) const CHURN: Scenario = Scenario {
 
 pub(super) const FULL: Scenario = Scenario {
     name: "addresses-full",
-    about: "a subnet of which 99 % are in use: every last address is found, and full is full",
+    about: "a subnet is 99 % full; every free address must be allocated before requests are refused",
     nodes: 10,
     tune,
     run: full,
@@ -30,7 +30,7 @@ pub(super) const FULL: Scenario = Scenario {
 
 pub(super) const CROWD: Scenario = Scenario {
     name: "addresses-crowd",
-    about: "99 % of a subnet in use by many nodes, under kills, partitions and loss: none twice, then full again",
+    about: "many nodes share a 99 % full subnet during crashes, partitions and loss; no duplicates may occur",
     nodes: 25,
     tune,
     run: crowd,

@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "all-restart",
-    about: "every node is killed at once and starts again: nothing acknowledged is lost",
+    about: "all nodes are killed together and restart; no acknowledged write may be lost",
     nodes: 10,
     tune: untuned,
     run,

@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const JOIN: Scenario = Scenario {
     name: "join-network",
-    about: "nodes attach to a network of a few rows, one at a time: how long until they hold it",
+    about: "measures how long a node takes to synchronise after attaching to a small network",
     nodes: 10,
     tune: calm,
     run: join,
@@ -18,7 +18,7 @@ pub(super) const JOIN: Scenario = Scenario {
 
 pub(super) const WRITE: Scenario = Scenario {
     name: "write-after-join",
-    about: "nodes attach and write at once: how long until every node sees the row",
+    about: "measures how long a write takes to spread when its node has just attached",
     nodes: 10,
     tune: calm,
     run: write,
@@ -26,7 +26,7 @@ pub(super) const WRITE: Scenario = Scenario {
 
 pub(super) const LEAVE: Scenario = Scenario {
     name: "leave-network",
-    about: "nodes detach from a network: how long until no node shows their rows",
+    about: "measures how long a node's rows take to disappear after it detaches",
     nodes: 10,
     tune: calm,
     run: leave,

@@ -15,7 +15,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "addresses-away",
-    about: "hosts start cut off, some from an old disk, after others used up their addresses: duplicates only until they meet",
+    about: "disconnected hosts start after their addresses were reused; duplicates must end when they reconnect",
     nodes: 5,
     tune: untuned,
     run,
@@ -23,7 +23,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 pub(super) const ROOMY: Scenario = Scenario {
     name: "addresses-alone",
-    about: "a host that was taken over starts alone and allocates, and so do its heirs: none twice while there is room",
+    about: "a reclaimed host allocates while disconnected; no duplicates may occur while addresses are free",
     nodes: 3,
     tune: untuned,
     run: run_roomy,

@@ -11,7 +11,7 @@ use crate::{
 
 pub(super) const KILL: Scenario = Scenario {
     name: "kill-writes",
-    about: "a twentieth of the nodes goes dark at once, the others write during the next 2 s: all see it soon",
+    about: "5 % of the nodes fail together; writes in the next 2 s must still spread quickly",
     nodes: 100,
     tune: untuned,
     run: kill,
@@ -19,7 +19,7 @@ pub(super) const KILL: Scenario = Scenario {
 
 pub(super) const CUT: Scenario = Scenario {
     name: "one-way-cut",
-    about: "one node can't reach one other, writes meanwhile: all see them soon",
+    about: "one node can't send to another; its writes must still spread quickly",
     nodes: 100,
     tune: untuned,
     run: cut,

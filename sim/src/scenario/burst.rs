@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const BURST: Scenario = Scenario {
     name: "burst",
-    about: "10,000 rows of 100 bytes, key and value, written by one node at once",
+    about: "one node writes 10,000 rows of 100 bytes in a burst",
     nodes: 25,
     tune: untuned,
     run: |world| run(world, ROWS, 1),
@@ -18,7 +18,7 @@ pub(super) const BURST: Scenario = Scenario {
 
 pub(super) const ALL_WRITE: Scenario = Scenario {
     name: "all-write",
-    about: "every node writes 400 rows of 100 bytes at once",
+    about: "all nodes write 400 rows of 100 bytes concurrently",
     nodes: 25,
     tune: untuned,
     run: |world| {

@@ -12,7 +12,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "bystanders",
-    about: "half of the hosts is killed, paused and cut off for ten minutes: nobody calls one of the others failed",
+    about: "half of the hosts are killed, paused and disconnected; no other host may be declared failed",
     nodes: 12,
     tune: untuned,
     run,

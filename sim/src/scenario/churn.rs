@@ -12,7 +12,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "churn",
-    about: "two minutes of random writes and faults of every kind, then all must agree",
+    about: "two minutes of random writes and faults of every kind; all nodes must agree afterwards",
     nodes: 10,
     tune,
     run,

@@ -14,7 +14,7 @@ use crate::{
 
 pub(super) const AHEAD: Scenario = Scenario {
     name: "clock-ahead",
-    about: "the founder's clock is ahead, then set right: later hosts get its rows, token and key end in time",
+    about: "the first node's clock is ahead, then corrected; rows must spread, and tokens and keys expire on time",
     nodes: 4,
     tune: untuned,
     run: ahead,
@@ -22,7 +22,7 @@ pub(super) const AHEAD: Scenario = Scenario {
 
 pub(super) const JUMPS: Scenario = Scenario {
     name: "clock-jumps",
-    about: "clocks jump by up to 300 days both ways while hosts join and restart: all show the last write",
+    about: "clocks jump by up to 300 days during joins and restarts; all nodes must show the last write",
     nodes: 4,
     tune: untuned,
     run: jumps,

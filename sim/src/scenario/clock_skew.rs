@@ -15,7 +15,7 @@ use crate::{
 
 pub(super) const SKEW: Scenario = Scenario {
     name: "clock-skew",
-    about: "all clocks off by up to 25 s, drifting and jumping: every write replaces the one before",
+    about: "clocks drift and jump by up to 25 s; every write must replace the previous write",
     nodes: 10,
     tune: untuned,
     run: skew,
@@ -23,7 +23,7 @@ pub(super) const SKEW: Scenario = Scenario {
 
 pub(super) const OFF: Scenario = Scenario {
     name: "clock-off",
-    about: "one clock off by up to half an hour: the node is not mute and blocks nobody",
+    about: "one clock is off by up to 30 minutes; writes of all nodes must still apply",
     nodes: 10,
     tune: untuned,
     run: off,

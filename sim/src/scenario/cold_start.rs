@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "cold-start",
-    about: "all nodes start at one moment, joined long ago: how long until all are in sync",
+    about: "measures how long a cluster takes to synchronise when all nodes start together",
     nodes: 25,
     tune: untuned,
     run,

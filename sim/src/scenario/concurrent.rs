@@ -15,7 +15,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "concurrent",
-    about: "100 pairs of concurrent writes of one key: every node settles on the same one",
+    about: "100 pairs of concurrent writes to one key; every node must choose the same winner",
     nodes: 10,
     tune: calm,
     run,

@@ -35,7 +35,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "containers",
-    about: "containers and hosts join and leave networks under kills and partitions: packets get where they are to",
+    about: "containers and hosts join and leave networks during crashes and partitions; packets must be delivered",
     nodes: 4,
     tune: |options| options.all_see_failed = true,
     run,

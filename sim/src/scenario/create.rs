@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const CREATE: Scenario = Scenario {
     name: "create",
-    about: "single writes by random nodes: how long until every node sees one",
+    about: "measures how long a new row takes to reach every node",
     nodes: 10,
     tune: calm,
     run: create,
@@ -18,7 +18,7 @@ pub(super) const CREATE: Scenario = Scenario {
 
 pub(super) const UPDATE: Scenario = Scenario {
     name: "update",
-    about: "single updates of rows that are there: how long until every node sees one",
+    about: "measures how long an update of a row takes to reach every node",
     nodes: 10,
     tune: calm,
     run: update,
@@ -26,7 +26,7 @@ pub(super) const UPDATE: Scenario = Scenario {
 
 pub(super) const DELETE: Scenario = Scenario {
     name: "delete",
-    about: "single deletes by random nodes: how long until no node shows the row any more",
+    about: "measures how long a deleted row takes to disappear from every node",
     nodes: 10,
     tune: calm,
     run: delete,

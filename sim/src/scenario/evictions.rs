@@ -24,7 +24,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "evictions",
-    about: "members that lie are evicted under faults of all kinds: all others stay, none of them returns",
+    about: "malicious nodes are evicted during faults; they must not return, and all other nodes must remain",
     nodes: 8,
     tune,
     run,

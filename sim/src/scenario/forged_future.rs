@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const FEW: Scenario = Scenario {
     name: "forged-future",
-    about: "a node whose clock leaps ahead writes keys: 100 later updates by others are seen all the same",
+    about: "a node writes with a clock far ahead; 100 later updates by other nodes must still apply",
     nodes: 10,
     tune: untuned,
     run: |world| run(world, 10),
@@ -18,7 +18,7 @@ pub(super) const FEW: Scenario = Scenario {
 
 pub(super) const MANY: Scenario = Scenario {
     name: "forged-flood",
-    about: "the same with 100 keys written in the future",
+    about: "a node writes 100 keys with a clock far ahead; later updates must still apply",
     nodes: 10,
     tune: untuned,
     run: |world| run(world, 100),

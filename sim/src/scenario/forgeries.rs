@@ -30,7 +30,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: NAME,
-    about: "a quarter of the members lie in rows and claims: no honest row is changed or lost, nobody leaves",
+    about: "a quarter of the nodes forge rows and claims; honest nodes and their rows must be unaffected",
     nodes: 8,
     tune,
     run,

@@ -11,7 +11,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "forgotten",
-    about: "a few nodes return just when the others begin to forget them: all rows are back everywhere",
+    about: "nodes return just as the others start to forget them; all rows must reappear",
     nodes: 10,
     tune,
     run,

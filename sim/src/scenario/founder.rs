@@ -14,7 +14,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "addresses-founder",
-    about: "the host that made a subnet dies at any moment: nobody is refused while others have free addresses",
+    about: "the host that created a subnet dies; allocation must succeed while other hosts have free addresses",
     nodes: 6,
     tune: untuned,
     run,

@@ -7,7 +7,7 @@ use crate::{broken::Outcome, world::World};
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "idle",
-    about: "five minutes in which nothing happens: bytes per node, and nobody is suspected",
+    about: "measures the traffic of an idle cluster for five minutes; no node may be suspected",
     nodes: 50,
     tune: calm,
     run: |world| {

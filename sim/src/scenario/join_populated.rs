@@ -18,7 +18,7 @@ pub(super) const JOIN: Scenario = Scenario {
 
 pub(super) const IDLE: Scenario = Scenario {
     name: "idle-populated",
-    about: "five minutes in which nothing happens to a network of 10,000 rows: bytes per node",
+    about: "measures the traffic of an idle network with 10,000 rows for five minutes",
     nodes: 25,
     tune: calm,
     run: |world| {

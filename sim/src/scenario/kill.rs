@@ -12,7 +12,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "kill",
-    about: "a host goes dark: suspected and hidden on all others; it returns and its rows are visible again",
+    about: "a host fails and returns; its rows must disappear and reappear on all other hosts",
     nodes: 25,
     tune: untuned,
     run,

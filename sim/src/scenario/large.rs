@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "large",
-    about: "10 networks of 100 entries, each node in one, 10 minutes with now and then a write or a kill -9",
+    about: "10 networks of 100 rows run for 10 minutes with occasional writes and crashes",
     nodes: 1_000,
     tune: untuned,
     run,

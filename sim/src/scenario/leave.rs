@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "leave",
-    about: "a node leaves the cluster, one is shut down, one detaches: their rows go, shared rows stay",
+    about: "nodes leave, shut down or detach; their own rows must disappear and shared rows must remain",
     nodes: 10,
     tune: untuned,
     run,

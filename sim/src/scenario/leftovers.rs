@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "leftovers",
-    about: "rows and networks come and go, hosts are off while tombstones expire: disks keep none of them",
+    about: "hosts are off while tombstones expire; deleted rows and networks must not remain on disk",
     nodes: 4,
     tune: |options| options.config.tombstone_life = TOMBSTONE_LIFE,
     run,

@@ -13,7 +13,7 @@ use crate::{
 
 pub(super) const MINORITY: Scenario = Scenario {
     name: "addresses-given-up",
-    about: "a minority is cut off until it is given up: it allocates throughout, and finds the others again",
+    about: "a minority is disconnected until it expires; it must keep allocating, and reconnect later",
     nodes: 5,
     tune,
     run: minority,
@@ -21,7 +21,7 @@ pub(super) const MINORITY: Scenario = Scenario {
 
 pub(super) const MOVED: Scenario = Scenario {
     name: "addresses-moved",
-    about: "addresses move to a host that is then cut off, and all others restart: none twice",
+    about: "a host receives addresses and is disconnected while all others restart; no duplicates may occur",
     nodes: 4,
     tune,
     run: moved,

@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "long-partition",
-    about: "apart longer than tombstones live: deletes, overwrites, creates of the same keys on both sides",
+    about: "a partition outlasts the tombstones while both sides change the same keys",
     nodes: 10,
     tune,
     run,

@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "lost-push",
-    about: "a network of 3 nodes, every push of its last write is lost: comparing repairs it",
+    about: "every push of the last write is lost; anti-entropy must repair the tables",
     nodes: 25,
     tune: untuned,
     run,

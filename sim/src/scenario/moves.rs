@@ -32,7 +32,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "moves",
-    about: "endpoints move under kills, partitions and loss: packets go where each one is",
+    about: "endpoints move during crashes, partitions and loss; packets must follow each endpoint",
     nodes: 10,
     tune,
     run,

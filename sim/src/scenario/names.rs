@@ -22,7 +22,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "names",
-    about: "endpoints and services come and go under kills and partitions: each is found, by name and by address",
+    about: "endpoints and services change during crashes and partitions; names and addresses must resolve",
     nodes: 10,
     tune,
     run,

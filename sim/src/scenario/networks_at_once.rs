@@ -19,7 +19,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "networks-at-once",
-    about: "networks with one VNI or subnet are made in partitions: all hosts put the same ones in conflict",
+    about: "partitions create networks with the same VNI or subnet; all hosts must report the same conflicts",
     nodes: 5,
     tune: untuned,
     run,

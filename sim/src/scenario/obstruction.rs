@@ -28,7 +28,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "obstruction",
-    about: "members stall rotations and claim addresses, one that left vouches: keys change, no stranger gets in",
+    about: "malicious nodes stall rotations and claim addresses; keys must rotate and no outsider may join",
     nodes: 8,
     tune,
     run,

@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "old-disk",
-    about: "a node starts from an older copy of its disk: nothing deleted returns, nothing is lost",
+    about: "a node starts from an old copy of its disk; no deleted row may return and no row be lost",
     nodes: 10,
     tune: untuned,
     run,

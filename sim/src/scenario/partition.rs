@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "partition",
-    about: "60 s half/half, writes and deletes of both lifetimes on both sides; all agree after the heal",
+    about: "both halves of a 60 s partition write and delete rows; all nodes must agree afterwards",
     nodes: 25,
     tune: untuned,
     run,

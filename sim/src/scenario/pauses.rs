@@ -11,7 +11,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "pauses",
-    about: "24 h with 1 % loss: 2 s pauses remove nobody, 10 s pauses once, and rows return soon",
+    about: "nodes pause during 24 h with 1 % loss; a 2 s pause must not fail a node, and a 10 s pause only once",
     nodes: 100,
     tune,
     run,

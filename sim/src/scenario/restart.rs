@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "restart",
-    about: "SIGTERM and kill -9, back within a second, 400 rows published again: no event elsewhere",
+    about: "a node restarts within a second and republishes 400 rows; other nodes must see no event",
     nodes: 10,
     tune: untuned,
     run,

@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "rolling-restart",
-    about: "every node is restarted in turn, writes go on: no row of a restarted node leaves a view",
+    about: "nodes restart in turn during writes; their rows must stay visible",
     nodes: 10,
     tune: untuned,
     run,

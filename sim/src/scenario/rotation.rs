@@ -12,7 +12,7 @@ use crate::{
 
 pub(super) const LOAD: Scenario = Scenario {
     name: "rotation",
-    about: "the key is rotated twice under load: nothing is lost, nobody is locked out",
+    about: "the key is rotated twice under load; no write may be lost and no node locked out",
     nodes: 10,
     tune: untuned,
     run: load,
@@ -20,7 +20,7 @@ pub(super) const LOAD: Scenario = Scenario {
 
 pub(super) const ASLEEP: Scenario = Scenario {
     name: "rotation-asleep",
-    about: "a node sleeps through two rotations: it reads the cluster again soon after it wakes",
+    about: "a node misses two key rotations; it must recover soon after it returns",
     nodes: 10,
     tune: short,
     run: asleep,
@@ -28,7 +28,7 @@ pub(super) const ASLEEP: Scenario = Scenario {
 
 pub(super) const APART: Scenario = Scenario {
     name: "rotation-apart",
-    about: "two halves rotate on their own: they find together again",
+    about: "both halves of a partition rotate the key; they must reconnect afterwards",
     nodes: 10,
     tune: short,
     run: apart,

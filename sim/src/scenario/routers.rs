@@ -22,7 +22,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "routers",
-    about: "hosts behind NAT get new addresses, move, and lose their relay: no pair stays dark while a way exists",
+    about: "hosts behind NAT change addresses and lose their relay; every pair must connect if a path exists",
     nodes: 8,
     tune: untuned,
     run,

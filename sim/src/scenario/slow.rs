@@ -11,7 +11,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "slow",
-    about: "a third of the hosts is slow to take each datagram, another third is killed in turn: the slow keep up",
+    about: "a third of the hosts are slow while another third are killed in turn; the slow hosts must keep up",
     nodes: 12,
     tune: untuned,
     run,

@@ -15,7 +15,7 @@ use crate::{
 
 pub(super) const WEEKS: Scenario = Scenario {
     name: "spot",
-    about: "machines die daily without leaving: new ones get addresses, none twice, nothing grows (also: spot-year)",
+    about: "hosts are lost daily; new hosts must get unique addresses and state must stay bounded (also: spot-year)",
     nodes: LASTING + 2,
     tune: |options| {
         tune(options, 1);

@@ -10,7 +10,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "steady",
-    about: "50 writes per second among all nodes for 10 minutes: bytes per node against payload and idle",
+    about: "measures the traffic overhead of 50 writes per second for 10 minutes",
     nodes: 100,
     tune: calm,
     run,

@@ -11,7 +11,7 @@ use crate::{
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "vast",
-    about: "single writes by random nodes among 10,000 whole ones, and a minute of their life",
+    about: "measures single writes in a cluster of 10,000 fully simulated nodes",
     nodes: 10_000,
     tune,
     run,

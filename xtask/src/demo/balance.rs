@@ -101,14 +101,14 @@ async fn published(
         .await?;
     }
     report.took(
-        &format!("port {PORT} is published: each host leads to each backend"),
+        &format!("port {PORT} is published: every host forwards to every backend"),
         began.elapsed(),
     );
     for (node, host) in cluster.nodes.iter().zip(&hosts.hosts) {
         let at = SocketAddr::new(host.address.into(), PORT);
         let answers = curl(outside, SERVICE, at, OUTSIDE)?;
         let what =
-            format!("{OUTSIDE} times from outside by {}, all backends see {client}", node.name());
+            format!("{OUTSIDE} outside requests via {}: all backends see {client}", node.name());
         let held = answers.seen == [(client, OUTSIDE)].into() && answers.by.len() == PLACES.len();
         report.check(&what, held, &answers.spread());
     }
@@ -137,7 +137,7 @@ async fn drained(
     let by_it = |asked: &&Asked| asked.answer.as_ref() == Ok(&name);
     let last = asked.iter().filter(by_it).map(|asked| asked.at).max();
     let last = last.map(|at| at.saturating_duration_since(began)).unwrap_or_default();
-    report.took(&format!("{name} drains: the last request that it gets"), last);
+    report.took(&format!("{name} is drained: time until its last request"), last);
     let failed = asked.iter().filter(|asked| asked.answer.is_err()).count();
     let found = format!("{failed} of {}", asked.len());
     report.check("requests that failed meanwhile", failed == 0, &found);
@@ -163,7 +163,8 @@ async fn killed(
     let asked = load.end()?;
     let failed: Vec<&Asked> = asked.iter().filter(|asked| asked.answer.is_err()).collect();
     let last = failed.iter().map(|asked| asked.at.saturating_duration_since(began)).max();
-    let what = format!("{} dies: the last request that fails, of {}", node.name(), failed.len());
+    let what =
+        format!("{} dies: time until the last of {} failed requests", node.name(), failed.len());
     report.took(&what, last.unwrap_or_default());
     let later: Vec<&Asked> = asked.iter().filter(|asked| asked.at > began + CONVERGED).collect();
     let late = later.iter().filter(|asked| asked.answer.is_err()).count();

@@ -11,7 +11,7 @@ use super::stage::{READER, Stage};
 const SHOWN: usize = 4;
 
 pub(crate) async fn from_a_reader(stage: &mut Stage) -> Result<()> {
-    stage.report.begin("What a node shows that wrote nothing");
+    stage.report.begin("The tables of a host that wrote nothing");
     let reader = stage.node(READER)?;
     let id = reader.client().status().await?.node;
     let rows = reader.client().rows(&RowQuery::default()).await?.collect().await?;
@@ -24,7 +24,7 @@ pub(crate) async fn from_a_reader(stage: &mut Stage) -> Result<()> {
     println!("   $ netdbctl {}    (on {name})", words.join(" "));
     show(&dump);
     let found = format!("{own} of {count}");
-    let what = format!("rows that {name} holds and that it wrote itself");
+    let what = format!("rows stored on {name} that it wrote itself");
     stage.report.check(&what, own == 0 && count > 0, &found);
     let mut keys = stage.services.rows.keys();
     let all = keys.all(|key| dump.contains(&format!("services\towner\t{key}\t")));

@@ -30,18 +30,18 @@ const GRACE: Duration = Duration::from_millis(500);
 const REQUESTS: usize = 20;
 
 pub(super) async fn show(report: &mut Report) -> Result<()> {
-    report.begin("One compose file on two hosts with Docker");
+    report.begin("One Compose file on two hosts with Docker");
     let began = Instant::now();
     let Some(engines) = Engines::start("Docker's part of the demo", 2).await? else {
         return Ok(());
     };
     let [a, b] = &engines.machines[..] else { return Ok(()) };
-    report.took("two hosts, each with netnode and Docker's engine", began.elapsed());
+    report.took("started two hosts, each with netnode and Docker", began.elapsed());
     let began = Instant::now();
     for machine in [a, b] {
         machine.compose(&[COMPOSE], &[], &["up", "--detach"]).await?;
     }
-    report.took("`docker compose up -d` on each", began.elapsed());
+    report.took("ran `docker compose up -d` on each host", began.elapsed());
     let mut answered = BTreeSet::new();
     until("both hosts answer", async || {
         answered.insert(ask(a).await?);
@@ -49,7 +49,7 @@ pub(super) async fn show(report: &mut Report) -> Result<()> {
         Ok(())
     })
     .await?;
-    report.held("http://web is answered by the containers of both", &format!("{answered:?}"));
+    report.held("containers on both hosts respond at http://web", &format!("{answered:?}"));
     b.docker(&["kill", "shop_web_1"]).await?;
     sleep(GRACE).await;
     let mut answers = 0;
@@ -57,7 +57,11 @@ pub(super) async fn show(report: &mut Report) -> Result<()> {
         answers += usize::from(ask(a).await.is_ok());
     }
     let found = format!("{answers} of {REQUESTS}");
-    report.check("one is killed: half a second later all is answered", answers == REQUESTS, &found);
+    report.check(
+        "requests that succeed 0.5 s after a container is killed",
+        answers == REQUESTS,
+        &found,
+    );
     Ok(())
 }
 

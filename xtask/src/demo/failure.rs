@@ -11,7 +11,7 @@ use super::{
 };
 
 pub(crate) async fn and_return(stage: &mut Stage) -> Result<()> {
-    stage.report.begin("A node is killed and returns");
+    stage.report.begin("A host is killed and comes back");
     let count = stage.services.rows.len();
     let mut logs = Vec::new();
     for node in stage.watchers() {
@@ -22,19 +22,21 @@ pub(crate) async fn and_return(stage: &mut Stage) -> Result<()> {
     let killed = Instant::now();
     owner.kill()?;
     let hidden = last(&logs, "a row of the dead node went", count, is_failed).await?;
-    let what = format!("kill -9 of {name}: its {count} rows have left every view");
+    let what = format!("kill -9 of {name}: its {count} rows are hidden on every host");
     stage.report.took(&what, hidden - killed);
     let started = Instant::now();
     stage.node_mut(OWNER)?.start().await?;
     let back = last(&logs, "a row of it came back", count, is_created).await?;
-    stage.report.took(&format!("{name} was started: they are back in every view"), back - started);
+    stage
+        .report
+        .took(&format!("{name} restarted: its rows are visible on every host"), back - started);
     publish_again(stage).await?;
-    stage.report.took("they are published again and replaced everywhere", started.elapsed());
+    stage.report.took("its rows are republished and replaced everywhere", started.elapsed());
     let mut surplus = 0;
     for log in &logs {
         surplus += log.events()?.len().abs_diff(2 * count);
     }
-    let what = format!("events beyond one leave and one return a row, on {}", BLUE.name);
+    let what = format!("unexpected extra events on {}", BLUE.name);
     stage.report.check(&what, surplus == 0, &surplus.to_string());
     Ok(())
 }

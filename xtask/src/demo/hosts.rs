@@ -68,7 +68,7 @@ pub(super) fn apart(file: &Path) -> Result<ExitCode> {
             report.save(file)?;
             shown.map(|()| ExitCode::SUCCESS)
         },
-        || println!("\nInterrupted: every process was ended."),
+        || println!("\nInterrupted: all processes were stopped."),
     )?;
     Ok(code)
 }
@@ -91,7 +91,7 @@ async fn stage(report: &mut Report) -> Result<()> {
     let members = hosts.hosts.get(..usize::from(HOSTS)).context("there are hosts")?;
     let began = Instant::now();
     let mut cluster = Cluster::on_hosts(binaries, members, FAST_DETECTION).await?;
-    report.took("three hosts, each a network namespace, are a cluster", began.elapsed());
+    report.took("three hosts (network namespaces) form a cluster", began.elapsed());
     let shown = containers(&hosts, &mut cluster, report).await;
     if shown.is_err() {
         println!("\n{}", cluster.tails());
@@ -102,7 +102,7 @@ async fn stage(report: &mut Report) -> Result<()> {
 async fn containers(hosts: &Hosts, cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     let began = Instant::now();
     create_overlay(&cluster.nodes, NETWORK).await?;
-    report.took("an overlay network is made, and known to all", began.elapsed());
+    report.took("a new overlay network is available on all hosts", began.elapsed());
     let began = Instant::now();
     let mut plugged: Vec<(PathBuf, Vec<IpAddr>)> = Vec::new();
     for node in &cluster.nodes {
@@ -113,7 +113,7 @@ async fn containers(hosts: &Hosts, cluster: &mut Cluster, report: &mut Report) -
             plugged.push((sandbox, addresses(&endpoint)?));
         }
     }
-    let what = format!("{} containers are plugged in, {SANDBOXES} on each host", plugged.len());
+    let what = format!("{} containers are attached, {SANDBOXES} on each host", plugged.len());
     report.took(&what, began.elapsed());
     let (mut asked, mut answered) = (0, 0);
     for (from, _) in &plugged {
@@ -123,7 +123,7 @@ async fn containers(hosts: &Hosts, cluster: &mut Cluster, report: &mut Report) -
         }
     }
     let found = format!("{answered} of {asked}");
-    report.check("each pings each, over IPv4 and IPv6", answered == asked, &found);
+    report.check("all containers ping each other over IPv4 and IPv6", answered == asked, &found);
     killed(cluster, &plugged, report)?;
     moved(hosts, cluster, &plugged, report)?;
     let served = names::show(hosts, cluster, NETWORK, report).await?;
@@ -154,7 +154,8 @@ fn moved(
         })
     })?;
     done?;
-    let what = format!("{name} moves from {} to {}: longest gap of a ping", old.name(), new.name());
+    let what =
+        format!("{name} moves from {} to {}: longest gap between pings", old.name(), new.name());
     report.took(&what, gap);
     report.check("it is reached where it went", answers(&last.0, to, PAYLOAD)?, &to.to_string());
     Ok(())

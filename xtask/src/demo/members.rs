@@ -15,18 +15,18 @@ pub(crate) async fn join(
     flags: &[&str],
     report: &mut Report,
 ) -> Result<Cluster> {
-    report.begin("Five nodes become a cluster");
+    report.begin("Five hosts form a cluster");
     let started = Instant::now();
     let mut cluster = Cluster::found(binaries, addresses, flags).await?;
-    report.took("the first has made its keys, founded a cluster and runs", started.elapsed());
+    report.took("the first host created a cluster and is running", started.elapsed());
     for _ in 1..NODES {
         let began = Instant::now();
         cluster.grow().await?;
         let node = cluster.nodes.last().context("no node was added")?;
-        let what = format!("{} at {} was admitted by token and runs", node.name(), node.address());
+        let what = format!("{} at {} joined with the token", node.name(), node.address());
         report.took(&what, began.elapsed());
     }
     cluster.wait_whole().await?;
-    report.took("joined: every node sees all five", started.elapsed());
+    report.took("every host sees all five hosts", started.elapsed());
     Ok(cluster)
 }

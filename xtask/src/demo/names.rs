@@ -60,7 +60,7 @@ pub(super) async fn show(
     network: &str,
     report: &mut Report,
 ) -> Result<Served> {
-    report.begin("Names of containers");
+    report.begin("Container names");
     let client = hosts.namespaces.make(CLIENT)?;
     plug(cluster.nodes.first().context("there is a node")?, network, CLIENT, &client).await?;
     let asker = Asker::within(&client)?;
@@ -70,7 +70,7 @@ pub(super) async fn show(
     }
     let backends = Vec::new();
     let mut names = Names { network, cluster, client, asker, sandboxes, backends };
-    println!("   asked by `dig` in a container of {}", names.node(0)?.name());
+    println!("   queried with `dig` in a container on {}", names.node(0)?.name());
     names.begin(report).await?;
     names = names.detached(report).await?;
     names = names.drained(report).await?;
@@ -112,7 +112,7 @@ impl Names<'_> {
         let vips: Vec<IpAddr> = service.vips.iter().filter_map(|vip| vip.parse().ok()).collect();
         let vip = vips.into_iter().find(IpAddr::is_ipv4).context("it has an IPv4 address")?;
         let found = self.look_up(SERVICE)?;
-        let what = format!("{SERVICE} is its virtual address {vip}");
+        let what = format!("{SERVICE} resolves to its virtual IP {vip}");
         report.check(&what, found == [vip], &words(&found));
         self.all_but(None, "all backends", report)
     }
@@ -157,7 +157,7 @@ impl Names<'_> {
     fn all_but(&self, gone: Option<usize>, who: &str, report: &mut Report) -> Result<()> {
         let found = self.look_up(BACKENDS)?;
         let expected: Vec<IpAddr> = self.but(gone).into_iter().map(IpAddr::V4).collect();
-        report.check(&format!("{BACKENDS} is {who}"), found == expected, &words(&found));
+        report.check(&format!("{BACKENDS} resolves to {who}"), found == expected, &words(&found));
         Ok(())
     }
 
@@ -173,7 +173,7 @@ impl Names<'_> {
             };
             times.push(self.until(left, work).await?);
             if round == ROUNDS {
-                self.all_but(Some(DETACHED), "those that are left", report)?;
+                self.all_but(Some(DETACHED), "the remaining backends", report)?;
             }
             let address = self.serve(DETACHED).await?;
             self.backends.insert(DETACHED, address);
@@ -191,7 +191,7 @@ impl Names<'_> {
             let left = self.but(Some(DRAINED));
             times.push(self.turn(DRAINED, "draining", left).await?);
             if round == ROUNDS {
-                self.all_but(Some(DRAINED), "those that don't drain", report)?;
+                self.all_but(Some(DRAINED), "the backends that are not draining", report)?;
             }
             let all = self.but(None);
             self.turn(DRAINED, "ready", all).await?;
@@ -231,9 +231,8 @@ impl Names<'_> {
         let began = Instant::now();
         node.kill()?;
         let gone = self.asker.wait(BACKENDS, move |found| found == left)?;
-        report
-            .took(&format!("kill -9 of {name}'s netnode: its backend is not named"), gone - began);
-        self.all_but(Some(KILLED), "those of the hosts that live", report)?;
+        report.took(&format!("kill -9 of netnode on {name}: its backend leaves DNS"), gone - began);
+        self.all_but(Some(KILLED), "the backends on running hosts", report)?;
         let asker = self.asker;
         let node = self.cluster.nodes.get_mut(place).context("there is this node")?;
         let began = Instant::now();
@@ -241,7 +240,7 @@ impl Names<'_> {
         let (asker, back, started) =
             asker.wait_during(BACKENDS, move |found| found == all, start).await?;
         started?;
-        report.took(&format!("{name} is started: its backend is named again"), back - began);
+        report.took(&format!("{name} restarted: its backend is back in DNS"), back - began);
         self.asker = asker;
         self.all_but(None, "all backends again", report)?;
         Ok(self)
@@ -255,7 +254,7 @@ fn dig(sandbox: &Path, name: &str) -> Result<String> {
 }
 
 fn lost(what: &str, host: &Node) -> String {
-    format!("{what} on {}: not named on another, median of {ROUNDS}", host.name())
+    format!("{what} on {}: gone from DNS elsewhere, median of {ROUNDS}", host.name())
 }
 
 fn words(found: &[IpAddr]) -> String {

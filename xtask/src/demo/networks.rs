@@ -16,7 +16,7 @@ pub(crate) async fn attach_and_load(stage: &mut Stage) -> Result<()> {
     load(stage).await?;
     stage.live.write(stage.node(0)?.client().clone(), BLUE.name);
     stage.live.write(stage.node(4)?.client().clone(), GREEN.name);
-    println!("   from now on n1 and n5 change {ROWS} rows each, all the time");
+    println!("   from now on, n1 and n5 each update {ROWS} rows continuously");
     Ok(())
 }
 
@@ -33,7 +33,7 @@ async fn attach(stage: &mut Stage) -> Result<()> {
     let outside = agreement::network(stage.node(4)?, BLUE.name).await.is_err()
         && agreement::network(stage.node(0)?, GREEN.name).await.is_err();
     stage.report.check(
-        "n5 holds nothing of blue, n1 nothing of green",
+        "n5 stores no rows of blue, and n1 stores none of green",
         outside,
         &outside.to_string(),
     );
@@ -52,7 +52,7 @@ async fn load(stage: &mut Stage) -> Result<()> {
     let reader = stage.node(READER)?;
     let read = Stage::table().read(reader.client()).await?;
     let equal = read == stage.services.rows;
-    let what = format!("{} reads them as they are in the file", reader.name());
+    let what = format!("the rows on {} match the file", reader.name());
     stage.report.check(&what, equal, &format!("{} rows", read.len()));
     Ok(())
 }

@@ -24,12 +24,12 @@ pub(crate) async fn unnoticed(stage: &mut Stage) -> Result<()> {
     let before = owner.client().status().await?.generation;
     let began = Instant::now();
     owner.terminate().await?;
-    stage.report.took(&format!("{name} was told to stop, and has stopped"), began.elapsed());
+    stage.report.took(&format!("{name} stopped gracefully"), began.elapsed());
     let after = stage.node_mut(OWNER)?.start().await?.generation;
     ensure!(after > before, "the generation went from {before} to {after}");
-    stage.report.took("it runs again", began.elapsed());
+    stage.report.took("the host is running again", began.elapsed());
     publish_again(stage).await?;
-    stage.report.took("its rows are published again and replaced everywhere", began.elapsed());
+    stage.report.took("its rows are republished and replaced everywhere", began.elapsed());
     check_silence(stage, &logs)
 }
 
@@ -66,7 +66,7 @@ fn check_silence(stage: &mut Stage, logs: &[EventLog]) -> Result<()> {
     for log in logs {
         events += log.events().context("watching a restart")?.len();
     }
-    let what = format!("events that {} watchers of its rows were told", logs.len());
+    let what = format!("events sent to the {} watchers of its rows", logs.len());
     stage.report.check(&what, events == 0, &events.to_string());
     Ok(())
 }

@@ -44,12 +44,12 @@ pub(crate) async fn under_load(stage: &mut Stage) -> Result<()> {
         primary(keys).is_some_and(|(epoch, key)| epoch > before.0 && key != before.1)
     })
     .await?;
-    stage.report.took("every node seals with the new key", began.elapsed());
+    stage.report.took("every host encrypts with the new key", began.elapsed());
     all(stage, "has dropped the old key", |keys| {
         keys.rotation == Rotation::Idle && keys.keys.iter().all(|key| key.id != before.1)
     })
     .await?;
-    stage.report.took("every node has dropped the old one", began.elapsed());
+    stage.report.took("every host has removed the old key", began.elapsed());
     let mut acknowledged = Vec::new();
     for writer in writers {
         acknowledged.push(writer.stop().await?);
@@ -65,7 +65,8 @@ pub(crate) async fn under_load(stage: &mut Stage) -> Result<()> {
             lost += rows.iter().filter(|(key, value)| found.get(*key) != Some(value)).count();
         }
         let lifetime = table.lifetime.as_str();
-        let what = format!("written to {} meanwhile ({lifetime} lifetime), lost", network.name);
+        let what =
+            format!("lost writes to {} during the rotation ({lifetime} lifetime)", network.name);
         stage.report.check(&what, lost == 0, &format!("{lost} of {}", rows.len()));
     }
     Ok(())

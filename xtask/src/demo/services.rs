@@ -13,7 +13,7 @@ pub(crate) struct Services {
 
 pub(crate) fn read() -> Result<Services> {
     let text = fs::read_to_string(PATH).with_context(|| {
-        format!("{PATH} can't be read: on Debian `apt-get install netbase` brings it")
+        format!("failed to read {PATH}; on Debian, install it with `apt-get install netbase`")
     })?;
     let rows = rows(&text);
     ensure!(!rows.is_empty(), "{PATH} names no service");

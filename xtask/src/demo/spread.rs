@@ -13,7 +13,7 @@ use crate::figures::show_time;
 const SAMPLES: usize = 50;
 
 pub(crate) async fn measure(stage: &mut Stage) -> Result<()> {
-    stage.report.begin("An update reaches everybody");
+    stage.report.begin("An update reaches every host");
     let table = Table::owner(BLUE.name, "probe");
     let writer = stage.node(OWNER)?.client().clone();
     let mut logs = Vec::new();

@@ -29,7 +29,7 @@ impl fmt::Debug for KeyId {
 
 /// The text is not a key id: 16 hexadecimal digits are expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected a key id of 16 hexadecimal digits")]
+#[error("expected a key ID of 16 hexadecimal digits")]
 pub struct ParseKeyIdError;
 
 impl core::str::FromStr for KeyId {

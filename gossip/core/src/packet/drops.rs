@@ -11,16 +11,16 @@ pub enum DropReason {
     #[error("oversized packet")]
     Oversized,
     /// From a protocol version that this node does not speak yet.
-    #[error("packet of a future version")]
+    #[error("packet uses a newer protocol version")]
     FutureVersion,
     /// From another cluster.
-    #[error("packet of another cluster")]
+    #[error("packet is from another cluster")]
     OtherCluster,
     /// Sealed with a key that this node lacks.
-    #[error("packet sealed with an unknown key")]
+    #[error("packet is encrypted with an unknown key")]
     UnknownKey,
     /// Forged, damaged, or addressed to another node.
-    #[error("packet does not open")]
+    #[error("packet could not be decrypted")]
     NotOpened,
     /// It opened, but its content is not well formed.
     #[error("malformed packet")]
@@ -29,18 +29,18 @@ pub enum DropReason {
     #[error("replayed packet")]
     Replayed,
     /// Its sender has restarted since.
-    #[error("packet of an older generation of its sender")]
+    #[error("packet was sent before its sender last restarted")]
     StaleGeneration,
     /// Sent in this node's own name: reflected, or by a copy of its state directory.
-    #[error("packet in this node's own name")]
+    #[error("packet claims to come from this host")]
     OwnName,
     /// Unaddressed, and not an announcement.
-    #[error("unaddressed packet that is no announcement")]
+    #[error("packet has no recipient and is not an announcement")]
     Unaddressed,
     /// Its generation is above every believable one (see [`Generation::highest_at`]).
     ///
     /// [`Generation::highest_at`]: crate::identity::Generation::highest_at
-    #[error("packet of a generation that no node can have reached")]
+    #[error("packet has an impossibly high generation number")]
     FutureGeneration,
 }
 

@@ -83,8 +83,8 @@ pub struct Adopted {
 /// The welcome was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the answer to the join request is malformed, or names another cluster than the token: do both sides run the same \
-     version, and is that address a member's?"
+    "the response to the join request is malformed or comes from a different cluster; check the address, and \
+     that both hosts run compatible versions"
 )]
 pub struct JoinRejected;
 

@@ -322,7 +322,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
         let Some((kind, rest)) = key.split_first() else { continue };
         match *kind {
             kind::PEER => {
-                let peer: Member = codec::decode(&value).map_err(damaged("record of a peer"))?;
+                let peer: Member = codec::decode(&value).map_err(damaged("peer record"))?;
                 peers.push(Member { generation: believed(peer.generation, now), ..peer });
             }
             kind::ATTACHMENT => {
@@ -337,7 +337,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
                 rows.entry(network).or_default().push(row);
             }
             kind::WRITER => {
-                let what = damaged("record of what was received");
+                let what = damaged("record of received writes");
                 let (network, writer): (Name, Writer) = codec::decode(rest).map_err(&what)?;
                 let stored: StoredWriter = codec::decode(&value).map_err(&what)?;
                 let StoredWriter { contiguous, purged, retired } = stored;
@@ -385,7 +385,7 @@ fn load_attachment(key: &[u8], value: &[u8]) -> Option<(Name, Attachment)> {
 }
 
 fn load_manifest(key: &[u8], value: &[u8]) -> Result<(Name, Arc<Manifest>), StartError> {
-    let what = damaged("signature of rows");
+    let what = damaged("row signature");
     let (network, _) = codec::decode_prefix(key).map_err(&what)?;
     Ok((network, Arc::new(codec::decode(value).map_err(&what)?)))
 }

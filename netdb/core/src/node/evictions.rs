@@ -65,25 +65,27 @@ impl Deref for EvictionState {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EvictError {
     /// The node does not take part yet, or is leaving.
-    #[error("the node is starting, try again in a moment")]
+    #[error("this host is still starting; try again in a moment")]
     Starting,
     /// Older releases can't follow an eviction.
-    #[error("the cluster follows version {0} of the protocol, and evicting needs version 3")]
+    #[error(
+        "the cluster uses protocol version {0}, but eviction requires version 3; upgrade all hosts first"
+    )]
     Version(u8),
     /// The key is not that of the cluster's authority.
-    #[error("this cluster obeys another authority, {0}")]
+    #[error("this cluster trusts a different authority key, {0}")]
     OtherAuthority(AuthorityId),
     /// No node is named.
-    #[error("name at least one node to evict")]
+    #[error("specify at least one host to evict")]
     Nobody,
     /// The node itself is named.
-    #[error("a node can't evict itself: it can leave the cluster")]
+    #[error("a host can't evict itself; leave the cluster instead")]
     Oneself,
     /// There is no such member.
-    #[error("node {0} is no member of this cluster")]
+    #[error("host {0} is not in this cluster")]
     NoMember(NodeId),
     /// More nodes would go than stay.
-    #[error("{stay} of {members} nodes would stay, fewer than half")]
+    #[error("only {stay} of {members} hosts would remain, which is fewer than half")]
     FewWouldStay {
         /// The nodes that would stay.
         stay: usize,
@@ -91,7 +93,7 @@ pub enum EvictError {
         members: usize,
     },
     /// An eviction names all members.
-    #[error("a cluster of more than {MAX_NAMED} nodes can't evict any")]
+    #[error("eviction is not supported in clusters of more than {MAX_NAMED} hosts")]
     TooManyMembers,
 }
 

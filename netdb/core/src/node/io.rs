@@ -49,11 +49,14 @@ pub struct Setup {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     /// The disk belongs to no cluster.
-    #[error("this node belongs to no cluster yet: found one with `init` or enter one with `join`")]
+    #[error(
+        "this host is not in a cluster yet; create a cluster with `init`, or join one with `join`"
+    )]
     NotAMember,
     /// A record on disk does not decode, or belongs to another identity.
     #[error(
-        "the stored {what} is damaged: put back a copy of the state directory, or remove it and join again"
+        "the stored {what} is damaged; restore the state directory from a backup, or move it aside and join \
+         the cluster again"
     )]
     Damaged {
         /// The damaged record.
@@ -253,28 +256,30 @@ pub struct Receipt {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// The node's generation is not on disk yet.
-    #[error("the node is starting, try again in a moment")]
+    #[error("this host is still starting; try again in a moment")]
     Starting,
     /// The node is not attached to the network.
-    #[error("this node is not attached to network {0}: attach first")]
+    #[error("this host is not attached to network {0}; attach it first")]
     NotAttached(Name),
     /// Create of an existing row.
-    #[error("the row exists already: use update or upsert")]
+    #[error("the row already exists; use update or upsert to change it")]
     Exists,
     /// Update or delete of a missing row.
-    #[error("there is no such row of this node: use create or upsert")]
+    #[error("the row does not exist, or belongs to another host; use create or upsert to add it")]
     NotFound,
     /// The table's name starts with an underscore, which is reserved for the node.
-    #[error("table {0} is kept by the node itself and can't be written from outside")]
+    #[error("table {0} is an internal table and is read-only")]
     Reserved(Name),
     /// The key is empty or too long.
-    #[error("a key has 1 to 256 bytes, this one has {0}")]
+    #[error("the key is {0} bytes long, but must be 1 to 256 bytes")]
     KeyLength(usize),
     /// The value is too long.
-    #[error("a value has at most 65536 bytes, this one has {0}")]
+    #[error("the value is {0} bytes long, but the limit is 65536 bytes")]
     ValueTooLarge(usize),
     /// The network's limit of rows is reached.
-    #[error("network {network} is full: {limit} rows (setting max_entries)")]
+    #[error(
+        "network {network} is full: the limit is {limit} rows; delete rows or raise the `max_entries` setting"
+    )]
     TooManyEntries {
         /// The network.
         network: Name,
@@ -282,7 +287,9 @@ pub enum WriteError {
         limit: usize,
     },
     /// The network's limit of bytes is reached.
-    #[error("network {network} is full: {limit} bytes (setting max_bytes)")]
+    #[error(
+        "network {network} is full: the limit is {limit} bytes; delete rows or raise the `max_bytes` setting"
+    )]
     TooManyBytes {
         /// The network.
         network: Name,
@@ -295,19 +302,21 @@ pub enum WriteError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttachError {
     /// The node's generation is not on disk yet.
-    #[error("the node is starting, try again in a moment")]
+    #[error("this host is still starting; try again in a moment")]
     Starting,
     /// Already attached.
-    #[error("this node is attached to network {0} already")]
+    #[error("this host is already attached to network {0}")]
     Attached(Name),
     /// Not attached.
-    #[error("this node is not attached to network {0}")]
+    #[error("this host is not attached to network {0}")]
     NotAttached(Name),
     /// The built-in network, or another name that starts with an underscore.
-    #[error("network {0} is the node's own")]
+    #[error("network {0} is built in and can't be attached or detached")]
     Reserved(Name),
     /// Too many networks.
-    #[error("this node is attached to {0} networks already, which is the limit")]
+    #[error(
+        "this host is already attached to the maximum of {0} networks; detach from a network first"
+    )]
     TooMany(usize),
 }
 
@@ -370,17 +379,22 @@ pub struct KeysInfo {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RotateError {
     /// The node's generation is not on disk yet.
-    #[error("the node is starting, try again in a moment")]
+    #[error("this host is still starting; try again in a moment")]
     Starting,
     /// A rotation is running already.
-    #[error("a rotation is under way already; `keys list` shows what it waits for")]
+    #[error(
+        "a key rotation is already in progress; run `netdbctl keys list` to see which hosts it is waiting for"
+    )]
     UnderWay,
     /// Epochs are 64 bits wide and grow by one: only an insider can have made this key.
-    #[error("a key of the last epoch is in use, so none can follow; found the cluster anew")]
+    #[error(
+        "the cluster key can't be rotated because its epoch counter has reached the maximum; create a new cluster"
+    )]
     NoEpochLeft,
     /// A key is made for admitted nodes only, and this node is not one.
     #[error(
-        "this node is not admitted to the cluster, so it makes no key for it; a token lets it in"
+        "this host can't rotate the cluster key because it is no longer admitted to the cluster; join again \
+         with a join token"
     )]
     NotAdmitted,
 }
@@ -389,13 +403,17 @@ pub enum RotateError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpgradeError {
     /// The node does not take part yet, or is leaving.
-    #[error("the node is starting, try again in a moment")]
+    #[error("this host is still starting; try again in a moment")]
     Starting,
     /// No node speaks a higher version.
-    #[error("the cluster follows version {0} of the protocol, the highest that its nodes speak")]
+    #[error(
+        "the cluster already uses protocol version {0}, the highest version that its hosts support"
+    )]
     Finished(u8),
     /// These live nodes speak no higher version.
-    #[error("not every live node speaks a higher version of the protocol: upgrade netnode there")]
+    #[error(
+        "some running hosts don't support a newer protocol version; upgrade netnode on those hosts first"
+    )]
     Behind(Vec<NodeId>),
 }
 
@@ -428,13 +446,15 @@ pub enum Refusal {
     #[error("the join request is malformed")]
     Malformed,
     /// The node was evicted: it can only come back with new keys.
-    #[error("this node was evicted: leave the cluster, then join as a new node")]
+    #[error("this host was evicted; leave the cluster, then join again as a new host")]
     Evicted,
     /// The limit of admitted nodes is reached.
-    #[error("the cluster is full: {0} nodes (setting max_members)")]
+    #[error(
+        "the cluster is full: the limit is {0} hosts; remove a host or raise the `max_members` setting"
+    )]
     Full(usize),
     /// The answering node is not ready.
-    #[error("the answering node is starting, try again in a moment")]
+    #[error("the contacted host is still starting; try again in a moment")]
     Starting,
 }
 

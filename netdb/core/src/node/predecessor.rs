@@ -40,7 +40,7 @@ struct Candidate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum NoPredecessor {
     /// No member that is down has this name or id.
-    #[error("no member that is down is called {old}: there are {members}")]
+    #[error("no host named {old} is down; the cluster's hosts are {members}")]
     Unknown {
         /// The given name or id.
         old: String,
@@ -48,7 +48,7 @@ pub enum NoPredecessor {
         members: String,
     },
     /// Several ids begin with the given text.
-    #[error("{old} may be any of {count} members: give the whole id")]
+    #[error("{old} matches {count} hosts; specify the full host ID")]
     Ambiguous {
         /// The given text.
         old: String,
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(find(&all, "1"), Err(ambiguous));
         for unknown in ["nosuch", "", &"15".repeat(16), "a", "b", "11", &"14".repeat(16)] {
             let error = find(&all, unknown).unwrap_err().to_string();
-            assert!(error.ends_with("there are a (up), b (up)"), "{error}");
+            assert!(error.ends_with("hosts are a (up), b (up)"), "{error}");
         }
     }
 

@@ -32,16 +32,16 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The node is starting or stopping.
-    #[error("this node is starting or stopping")]
+    #[error("this host is starting or stopping; try again in a moment")]
     NotRunning,
     /// The body is longer than [`MAX_REQUEST`].
-    #[error("a request has at most {MAX_REQUEST} bytes, this one has {0}")]
+    #[error("the request is {0} bytes long, but the limit is {MAX_REQUEST}")]
     TooLarge(usize),
     /// [`MAX_REQUESTS`] or [`MAX_REQUESTS_TO`] is reached.
-    #[error("too many requests wait for their answers already")]
+    #[error("too many requests are waiting for a response; try again in a moment")]
     Busy,
     /// The node is not a member, is down, or its queue is full.
-    #[error("node {0} can't be reached")]
+    #[error("host {0} is unreachable")]
     Unreachable(NodeId),
 }
 
@@ -49,13 +49,15 @@ pub enum RequestError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestFailure {
     /// The other node does not serve the topic, or has too many open requests of this node.
-    #[error("the other node does not serve this topic, or has too many open requests of this node")]
+    #[error(
+        "the other host does not support this kind of request, or has too many pending requests from this host"
+    )]
     Refused,
     /// The connection to the other node broke, or it failed.
-    #[error("the other node can't be reached")]
+    #[error("the other host is unreachable")]
     Unreachable,
     /// No answer within [`REQUEST_TIMEOUT`].
-    #[error("the other node did not answer in time")]
+    #[error("the other host did not respond in time")]
     TimedOut,
 }
 

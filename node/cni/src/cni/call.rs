@@ -49,7 +49,7 @@ impl Command {
             "VERSION" => Self::Version,
             _ => {
                 let told = format!(
-                    "CNI_COMMAND={text}: ADD, DEL, CHECK, GC, STATUS or VERSION is expected"
+                    "invalid CNI_COMMAND={text}: expected ADD, DEL, CHECK, GC, STATUS or VERSION"
                 );
                 return Err(Failure::new(Kind::Environment, told));
             }
@@ -93,15 +93,15 @@ impl Call {
         let (asked, since) = (&self.config.cni_version, self.command.since());
         if self.config.known_version().is_none_or(|version| version < since) {
             let told = format!(
-                "cniVersion {asked:?} of the network configuration: {:?} needs {since} to {}",
+                "unsupported cniVersion {asked:?} in the network configuration: {:?} requires a version from \
+                 {since} to {}",
                 self.command,
                 super::NEWEST
             );
             return Err(Failure::new(Kind::Version, told));
         }
         if !is_id(&self.config.name) {
-            let told =
-                format!("name {:?} of the network configuration is not a name", self.config.name);
+            let told = format!("invalid name {:?} in the network configuration", self.config.name);
             return Err(Failure::new(Kind::Config, told));
         }
         let of_container = !matches!(self.command, Command::Gc | Command::Status);
@@ -112,9 +112,10 @@ impl Call {
             ("CNI_NETNS", &self.netns, in_sandbox && self.netns.is_empty()),
         ];
         match wrong.into_iter().find(|(_, _, is_wrong)| *is_wrong) {
-            Some((name, value, _)) => {
-                Err(Failure::new(Kind::Environment, format!("{name}={value} is missing or wrong")))
-            }
+            Some((name, value, _)) => Err(Failure::new(
+                Kind::Environment,
+                format!("{name}={value} is missing or invalid"),
+            )),
             None => Ok(()),
         }
     }
@@ -130,8 +131,10 @@ impl Call {
             return Err(Failure::new(Kind::Decoding, why.clone()));
         }
         if let Some(kind) = self.config.ipam.get("type") {
-            let told =
-                format!("ipam.type {kind}: netnode gives addresses itself, leave out `ipam`");
+            let told = format!(
+                "ipam.type {kind} is not supported, because netnode allocates addresses itself; remove \
+                     `ipam` from the network configuration"
+            );
             return Err(Failure::new(Kind::Unsupported, told));
         }
         let arg = |name: &str| self.args.get(name).filter(|value| !value.is_empty());

@@ -155,7 +155,7 @@ impl Config {
         let undecodable = |error| {
             Failure::new(
                 Kind::Decoding,
-                format!("the network configuration can't be read: {error}"),
+                format!("failed to parse the network configuration: {error}"),
             )
         };
         let mut json: Value = serde_json::from_slice(input).map_err(undecodable)?;
@@ -188,7 +188,7 @@ impl Config {
     /// The reason why the value of one field is invalid.
     fn fault(name: &str, value: &Value) -> Option<String> {
         let error = Self::deserialize(&json!({ name: value })).err()?;
-        Some(format!("the field {name:?} of the network configuration can't be read: {error}"))
+        Some(format!("failed to parse the field {name:?} of the network configuration: {error}"))
     }
 
     /// The version of the specification that the runtime asks for, if it is spoken here.
@@ -225,13 +225,16 @@ impl Config {
 
     /// The container's bandwidth limits. Notes those that can't be set in `left_out`.
     pub(super) fn bandwidth(&self, left_out: &mut Vec<String>) -> Bandwidth {
-        let mut limit = |own: u64, of_network: u64| {
-            let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
-            // Kubernetes allows a petabit. Lower rates than netnode takes are mistakes, which it refuses.
-            let is_too_high = bps > *Bandwidth::RATES_BPS.end();
-            left_out.extend(is_too_high.then(|| format!("{bps} bit/s is too high to be enforced")));
-            (!is_too_high).then_some(bps)
-        };
+        let mut limit =
+            |own: u64, of_network: u64| {
+                let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
+                // Kubernetes allows a petabit. Lower rates than netnode takes are mistakes, which it refuses.
+                let is_too_high = bps > *Bandwidth::RATES_BPS.end();
+                left_out.extend(is_too_high.then(|| {
+                    format!("a bandwidth limit of {bps} bit/s is too high to be enforced")
+                }));
+                (!is_too_high).then_some(bps)
+            };
         let Rates { ingress, egress } = self.facts.bandwidth;
         Bandwidth {
             ingress_bps: limit(ingress, self.ingress_rate),
@@ -260,7 +263,7 @@ impl Config {
         let valid = self.valid_attachments.as_ref().ok_or_else(|| {
             Failure::new(
                 Kind::Config,
-                "GC lacks the list of attachments, cni.dev/valid-attachments",
+                "the GC request is missing the field cni.dev/valid-attachments",
             )
         })?;
         Ok(valid.iter().map(|it| self.key(&it.container, &it.interface)).collect())
@@ -268,7 +271,8 @@ impl Config {
 
     /// The addresses in the result of ADD.
     pub(super) fn previous_addresses(&self) -> Result<Vec<String>, Failure> {
-        let lacks = || Failure::new(Kind::Config, "CHECK lacks the result of ADD, prevResult");
+        let lacks =
+            || Failure::new(Kind::Config, "the CHECK request is missing the field prevResult");
         let ips = self.prev_result.as_ref().ok_or_else(lacks)?.get("ips").and_then(Value::as_array);
         let addresses = ips.into_iter().flatten().filter_map(|ip| ip.get("address")?.as_str());
         Ok(addresses.map(str::to_owned).collect())

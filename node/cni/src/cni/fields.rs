@@ -54,9 +54,9 @@ pub(super) fn normalize(
         if key == name {
             fields.insert(key, value);
         } else if !key.eq_ignore_ascii_case(name) {
-            review.ignore(&key, &format!("the field is called {name:?}"));
+            review.ignore(&key, &format!("rename it to {name:?}"));
         } else if fields.get(name).is_some_and(|other| *other != value) {
-            review.ignore(&key, &format!("{name:?} has another value"));
+            review.ignore(&key, &format!("{name:?} is also set, to a different value"));
         } else if is_valid(name, &value) {
             fields.insert(name.to_owned(), value);
             review.is_respelled = true;
@@ -86,7 +86,10 @@ impl Review {
     fn ipam(&mut self, ipam: &Value) {
         let keys = ipam.as_object().into_iter().flat_map(Map::keys);
         for key in keys.filter(|key| resembled(&IPAM_SUBNETS, key).is_some()) {
-            self.ignore(&format!("ipam.{key}"), "write \"subnet\" or \"subnets\" beside \"type\"");
+            self.ignore(
+                &format!("ipam.{key}"),
+                "set \"subnet\" or \"subnets\" at the same level as \"type\"",
+            );
         }
     }
 
@@ -96,7 +99,7 @@ impl Review {
         } else if resembled(&["encrypt", "encryption"], key).is_some() {
             self.ignore(key, "write \"options\": {\"encrypted\": true}");
         } else if resembled(&OPTIONS_ELSEWHERE, key).is_some() {
-            self.ignore(key, "the field is called \"options\"");
+            self.ignore(key, "rename it to \"options\"");
         }
     }
 

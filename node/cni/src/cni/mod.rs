@@ -114,15 +114,17 @@ async fn check(call: &Call, client: &Client) -> Result<(), Failure> {
     loop {
         let endpoint = client.endpoint(&call.key()).await.map_err(|error| match error {
             ClientError::Refused(problem) if problem.code == Code::NotFound => {
-                let told =
-                    format!("container {} is not on the network, or has ended", call.container);
+                let told = format!(
+                    "container {} is not attached to the network, or has exited",
+                    call.container
+                );
                 Failure::new(Kind::UnknownContainer, told)
             }
             error => error.into(),
         })?;
         if !is_one_namespace(&endpoint.netns, &call.netns) {
             let told = format!(
-                "endpoint {} is in {}, not in {}",
+                "endpoint {} is in network namespace {}, not in {}",
                 endpoint.name, endpoint.netns, call.netns
             );
             return Err(Failure::new(Kind::Refused, told));
@@ -142,7 +144,7 @@ fn verdict(endpoint: &Endpoint, before: &[String]) -> Option<Failure> {
     let name = &endpoint.name;
     if let Some(address) = endpoint.addresses.iter().find(|address| !before.contains(address)) {
         let told =
-            format!("endpoint {name} has the address {address}, which the result of ADD lacks");
+            format!("endpoint {name} has the address {address}, which is missing from prevResult");
         return Some(Failure::new(Kind::Refused, told));
     }
     match &endpoint.state {

@@ -76,7 +76,7 @@ fn fields_without_an_effect_are_named() {
         (r#""encrypt": true"#, r#"{"encrypted": true}"#),
         (r#""egress_rate": 1000"#, r#"is called "egressRate""#),
         (r#""ipam": {"subnet": "10.1.0.0/24"}"#, r#""ipam.subnet""#),
-        (r#""Internal": true, "internal": false"#, "has another value"),
+        (r#""Internal": true, "internal": false"#, "to a different value"),
         (r#""Internal": "yes""#, "wrong type"),
     ] {
         let ignored = config(fields).review.ignored;

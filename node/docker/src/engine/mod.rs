@@ -36,15 +36,15 @@ const MAX_EVENT: usize = 1 << 20;
 /// Why the engine gave no answer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EngineError {
-    #[error("Docker's engine can't be reached at {}: {error}", socket.display())]
+    #[error("failed to connect to Docker at {}: {error}", socket.display())]
     Unreachable { socket: PathBuf, error: io::Error },
-    #[error("the connection to Docker's engine broke: {0}")]
+    #[error("lost the connection to Docker: {0}")]
     Broken(String),
-    #[error("Docker's engine did not answer within {}s", PATIENCE.as_secs())]
+    #[error("Docker did not respond within {}s", PATIENCE.as_secs())]
     TimedOut,
-    #[error("Docker's engine says: {message}")]
+    #[error("Docker returned an error: {message}")]
     Refused { status: StatusCode, message: String },
-    #[error("Docker's engine answered something that netnode does not understand: {0}")]
+    #[error("failed to parse Docker's response: {0}")]
     NotUnderstood(#[from] serde_json::Error),
 }
 
@@ -179,7 +179,9 @@ impl Engine {
     ) -> Result<Incoming, EngineError> {
         let unreachable = |error| EngineError::Unreachable { socket: self.socket.clone(), error };
         if !self.is_up.load(Ordering::Relaxed) && self.lost.would_start(&self.socket) {
-            return Err(unreachable(io::Error::other("it is stopped, and is not to be started")));
+            return Err(unreachable(io::Error::other(
+                "Docker is stopped, and connecting to its socket would start it",
+            )));
         }
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let shaken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
@@ -215,7 +217,9 @@ impl Events {
                 return Ok(serde_json::from_slice(&line)?);
             }
             if self.read.len() > MAX_EVENT {
-                return Err(EngineError::Broken("an event is over 1 MiB".to_owned()));
+                return Err(EngineError::Broken(
+                    "an event exceeds the size limit of 1 MiB".to_owned(),
+                ));
             }
             match self.body.frame().await {
                 Some(frame) => {
@@ -223,7 +227,7 @@ impl Events {
                         self.read.extend_from_slice(data);
                     }
                 }
-                None => return Err(EngineError::Broken("it ended".to_owned())),
+                None => return Err(EngineError::Broken("the event stream ended".to_owned())),
             }
         }
     }

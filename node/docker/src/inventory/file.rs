@@ -36,7 +36,7 @@ impl Inventory {
                 {
                     Ok(()) => saved = now,
                     Err(error) => {
-                        tracing::debug!(%error, "the descriptions of containers can't be saved");
+                        tracing::debug!(%error, "failed to save the container inventory");
                     }
                 }
             }
