@@ -83,16 +83,16 @@ const BYTES: (&str, Statistic) = ("bytes sent in all", Number(Unit::Bytes));
 const HELD: (&str, Statistic) = ("all rows held by all", Max);
 const IDLE_RATE: (&str, Statistic) = ("idle bytes per second and node", Number(Unit::Rate));
 
-const WRITE: &str = "One write seen by all";
-const PAYLOAD: &str = "Copies of one write's payload sent, per node";
+const WRITE: &str = "One write reaches all nodes";
+const PAYLOAD: &str = "Copies of a write sent per node";
 const ONE_WRITER: &str = "10,000 entries of 100 bytes from one node, 25 nodes";
-const ALL_WRITERS: &str = "25 nodes × 400 entries at once";
-const FRESH: &str = "Fresh node attaches to 10,000 entries, 25 nodes";
-const SILENT: &str = "Silent kill, 25 nodes";
-const UNNOTICED: &str = "Writes under a fault nobody has noticed, 100 nodes";
-const LOST: &str = "3 nodes among 1,000, a push lost everywhere";
-const APART: &str = "60 s half/half partition, 25 nodes, all agree";
-const RIGHT: &str = "What must never happen";
+const ALL_WRITERS: &str = "25 nodes write 400 entries each";
+const FRESH: &str = "A new node fetches 10,000 entries, 25 nodes";
+const SILENT: &str = "One of 25 nodes is killed";
+const UNNOTICED: &str = "Write latency during an undetected fault, 100 nodes";
+const LOST: &str = "All copies of a push are lost, 3 of 1,000 nodes attached";
+const APART: &str = "Convergence after a 60 s partition into halves, 25 nodes";
+const RIGHT: &str = "Correctness";
 const QUIET: &str = "Bytes sent per node";
 const DAY: &str = "24 hours of pauses, 100 nodes, 1 % loss";
 
@@ -111,10 +111,10 @@ pub const ROWS: &[Row] = &[
     row((PAYLOAD, "100 nodes"), CREATE_100, COPIES, most(150), is(3_600), NONE),
     row((PAYLOAD, "25, 20 % loss"), LOSSY_25, COPIES, most(250), NONE, NONE),
     row((PAYLOAD, "100, 20 % loss"), LOSSY_100, COPIES, most(250), NONE, NONE),
-    row((ONE_WRITER, "held by all, max"), BURST, HELD, most(S / 2), is(98 * S), is(2_100 * MS)),
-    row((ONE_WRITER, "bytes in all"), BURST, BYTES, most(33 * MB), is(163 * MB), is(29 * MB)),
-    row((ALL_WRITERS, "held by all, max"), ALL_WRITE, HELD, most(S / 2), is(86 * S), is(800 * MS)),
-    row((ALL_WRITERS, "bytes in all"), ALL_WRITE, BYTES, most(33 * MB), is(199 * MB), is(24 * MB)),
+    row((ONE_WRITER, "replicated, max"), BURST, HELD, most(S / 2), is(98 * S), is(2_100 * MS)),
+    row((ONE_WRITER, "total bytes"), BURST, BYTES, most(33 * MB), is(163 * MB), is(29 * MB)),
+    row((ALL_WRITERS, "replicated, max"), ALL_WRITE, HELD, most(S / 2), is(86 * S), is(800 * MS)),
+    row((ALL_WRITERS, "total bytes"), ALL_WRITE, BYTES, most(33 * MB), is(199 * MB), is(24 * MB)),
     row(
         (FRESH, "in sync, max"),
         JOIN,
@@ -123,7 +123,7 @@ pub const ROWS: &[Row] = &[
         is(600 * MS),
         is(1_100 * MS),
     ),
-    row((FRESH, "bytes in all"), JOIN, BYTES, most(1_200_000), is(88 * MB), is(2_800_000)),
+    row((FRESH, "total bytes"), JOIN, BYTES, most(1_200_000), is(88 * MB), is(2_800_000)),
     row(
         (SILENT, "suspected on all, p50"),
         KILL,
@@ -157,7 +157,7 @@ pub const ROWS: &[Row] = &[
         is(1_630 * MS),
     ),
     row(
-        (SILENT, "back, visible, p50"),
+        (SILENT, "visible on return, p50"),
         KILL,
         ("back, a row visible on all", P50),
         most(S / 5),
@@ -165,7 +165,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (SILENT, "back, visible, max"),
+        (SILENT, "visible on return, max"),
         KILL,
         ("back, a row visible on all", Max),
         most(S),
@@ -207,7 +207,7 @@ pub const ROWS: &[Row] = &[
     row((APART, "p50"), PARTITION, ("healed, all agree", P50), most(2 * S), is(16_400 * MS), NONE),
     row((APART, "max"), PARTITION, ("healed, all agree", Max), most(5 * S), is(30 * S), NONE),
     row(
-        (RIGHT, "quick restart: events"),
+        (RIGHT, "events on quick restart"),
         RESTART,
         ("events elsewhere", Number(Unit::Count)),
         most(0),
@@ -215,7 +215,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (RIGHT, "concurrent writes apart"),
+        (RIGHT, "unresolved conflicts"),
         CONCURRENT,
         ("keys that never agree", Number(Unit::Count)),
         most(0),
@@ -223,7 +223,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (RIGHT, "deleted, alive again"),
+        (RIGHT, "resurrected rows"),
         LONG_PARTITION,
         ("deleted rows alive again", Number(Unit::Count)),
         most(0),
@@ -239,7 +239,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (RIGHT, "asleep for 2 keys, max"),
+        (RIGHT, "2 missed rotations, max"),
         ASLEEP,
         ("awake, a write read", Max),
         most(2 * S),
@@ -256,7 +256,7 @@ pub const ROWS: &[Row] = &[
         is(36_700),
     ),
     row(
-        (QUIET, "1,000: × payload + idle"),
+        (QUIET, "overhead, 1,000 nodes"),
         STEADY,
         ("bytes sent per node over payload and idle, hundredths", Number(Unit::Hundredths)),
         most(200),
@@ -272,7 +272,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (DAY, "once by a 10 s pause"),
+        (DAY, "removed by a 10 s pause"),
         PAUSES,
         ("removed by a long pause", Number(Unit::Count)),
         Aim::AsManyAs("long pauses"),
@@ -283,7 +283,7 @@ pub const ROWS: &[Row] = &[
     Row {
         least: 24,
         ..row(
-            (DAY, "awake, visible, max"),
+            (DAY, "visible on resume, max"),
             PAUSES,
             ("awake, its rows visible again", Max),
             most(S),
