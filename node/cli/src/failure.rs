@@ -40,13 +40,13 @@ pub(crate) enum Failure {
     Stopped,
     #[error("{0}")]
     Failed(String),
-    #[error("the output can't be written: {0}")]
+    #[error("failed to write the output: {0}")]
     Output(io::Error),
     /// A comparison found differences: they are printed already, and the exit code tells.
-    #[error("they differ")]
+    #[error("the hosts have different data")]
     Differs,
     /// An examination found faults: they are printed already, and the exit code tells.
-    #[error("there are faults")]
+    #[error("faults were found")]
     Faults,
     /// A comparison was not possible.
     #[error("{0}")]

@@ -53,6 +53,11 @@ impl Terminal {
         }
     }
 
+    /// Chooses between a released word that scripts may parse and a clearer word for a terminal.
+    pub(crate) fn wording<'a>(self, piped: &'a str, on_terminal: &'a str) -> &'a str {
+        if self.width.is_some() { on_terminal } else { piped }
+    }
+
     /// The same as somebody chose on the command line.
     #[must_use]
     pub fn with_color(mut self, choice: ColorChoice) -> Self {

@@ -1,6 +1,6 @@
 //! Values as text for people: nothing in a row can move the cursor, break a line or turn its direction.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
 use netnode_api::Payload;
 use unicode_width::UnicodeWidthChar;
@@ -96,6 +96,24 @@ pub(crate) fn fit(text: &str, limit: usize, cut: Cut) -> String {
             ['…'].into_iter().chain(kept.into_iter().rev()).collect()
         }
     }
+}
+
+/// Breaks `text` at spaces into lines of at most `limit` columns. A longer word gets its own line.
+pub(crate) fn wrap(text: &str, limit: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if width(line) + width(word) < limit => line.extend([" ", word]),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// A number followed by a regular noun: "1 host", "2 hosts".
+pub(crate) fn counted(number: impl Display, noun: &str) -> String {
+    let text = format!("{number} {noun}");
+    if text.starts_with("1 ") { text } else { text + "s" }
 }
 
 /// The first digits of an id, enough to tell nodes apart.

@@ -20,8 +20,8 @@ const COLUMNS: [Column; 6] = [
     Column::new("VALUE", 10).cut_at_start(),
     Column::new("DEFAULT", 7),
     Column::new("UNIT", 5).first_to_go(),
-    Column::new("LIVE", 4),
-    Column::new("FROM", 7).cut_at_start(),
+    Column::new("LIVE", 4).titled("RELOADABLE").first_to_go(),
+    Column::new("FROM", 7).titled("SOURCE").cut_at_start(),
 ];
 
 pub(super) async fn show(

@@ -30,7 +30,9 @@ pub(super) async fn debug(
         debug.networks.retain(|network| network.name == wanted);
         debug.timers.retain(|timer| timer.network.as_deref() == Some(wanted));
         if debug.networks.is_empty() {
-            let message = format!("this node is not attached to network {wanted}");
+            let message = format!(
+                "this host is not attached to network {wanted}; run `netdbctl scope ls` to list the attached networks"
+            );
             return Err(Failure::NotFound(message));
         }
     }
@@ -55,24 +57,24 @@ pub(super) async fn debug(
 /// Whether somebody was heard of lately.
 fn voice(answers: bool) -> Cell {
     if answers {
-        Cell::new("answers").look(Look::Good)
+        Cell::new("answers").on_terminal("responsive").look(Look::Good)
     } else {
-        Cell::new("silent").look(Look::Bad)
+        Cell::new("silent").on_terminal("unresponsive").look(Look::Bad)
     }
 }
 
 /// Says how many there are besides.
 fn more(io: &mut Io<'_>, shown: usize, all: usize) -> Result<(), Failure> {
     if shown < all {
-        writeln!(io.out, "and {} more (--json shows them, up to a limit)", all - shown)?;
+        writeln!(io.out, "and {} more (use --json for a longer list)", all - shown)?;
     }
     Ok(())
 }
 
 fn queues(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 3] = [
-        Column::new("WAITING", 10),
-        Column::new("NOW", 3).right(),
+        Column::new("WAITING", 10).titled("QUEUE"),
+        Column::new("NOW", 3).titled("LENGTH").right(),
         Column::new("LIMIT", 5).right(),
     ];
     print_items(io, &COLUMNS, wide, &debug.queues, |queue| {
@@ -88,7 +90,7 @@ fn drops(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 2] = [Column::new("REASON", 10), Column::new("PACKETS", 5).right()];
     let some: Vec<_> = debug.drops.iter().filter(|(_, count)| **count > 0).collect();
     if some.is_empty() {
-        return heading(io, "no packet was dropped");
+        return heading(io, "no packets were dropped");
     }
     heading(io, "packets dropped")?;
     print_items(io, &COLUMNS, wide, &some, |(reason, count)| {
@@ -103,9 +105,9 @@ fn networks(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         Column::new("WRITERS", 4).right(),
         Column::new("RETIRED", 4).right(),
         Column::new("ASIDE", 4).right(),
-        Column::new("COMPARE IN", 5).right(),
-        Column::new("EVERY", 5).right(),
-        Column::new("FETCHES", 7),
+        Column::new("COMPARE IN", 5).titled("NEXT SYNC").right(),
+        Column::new("EVERY", 5).titled("INTERVAL").right(),
+        Column::new("FETCHES", 7).titled("FETCHING"),
     ];
     heading(io, "networks")?;
     print_items(io, &COLUMNS, wide, &debug.networks, |network| {
@@ -150,7 +152,7 @@ fn writers(io: &mut Io<'_>, debug: &Debug, wide: bool, limit: usize) -> Result<(
         Column::new("PURGED", 4).right(),
     ];
     let shown = of_networks(debug, limit, |network| &network.writers);
-    heading(io, "how far each writer got here")?;
+    heading(io, "replication progress by writer")?;
     print_items(io, &COLUMNS, wide, &shown, |(network, writer)| {
         let missing = match writer.missing {
             Some(missing) => {
@@ -176,14 +178,14 @@ fn aside(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         Column::new("NETWORK", 8),
         Column::new("TABLE", 8),
         Column::new("KEY", 8),
-        Column::new("WRITE", 12),
+        Column::new("WRITE", 12).titled("WRITE ID"),
         Column::new("AHEAD", 5).right(),
     ];
     let shown = of_networks(debug, SHOWN, |network| &network.aside);
     if shown.is_empty() {
         return Ok(());
     }
-    heading(io, "kept aside, stamped too far ahead")?;
+    heading(io, "writes deferred because their timestamps are in the future")?;
     print_items(io, &COLUMNS, wide, &shown, |(network, aside)| {
         vec![
             Cell::new(*network),
@@ -200,11 +202,11 @@ fn children(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 4] = [
         Column::new("NETWORK", 8),
         Column::new("SENT TO", 8),
-        Column::new("PASSES ON TO", 6).right(),
+        Column::new("PASSES ON TO", 6).titled("RELAYS TO").right(),
         Column::new("STATE", 8),
     ];
     let shown = of_networks(debug, usize::MAX, |network| &network.children);
-    heading(io, "where this node's writes go")?;
+    heading(io, "hosts that receive writes directly from this host")?;
     print_items(io, &COLUMNS, wide, &shown, |(network, child)| {
         let others = Cell::new(child.passes_on_to.to_string());
         vec![Cell::new(*network), Cell::new(called(&child.node)), others, voice(child.trusted)]
@@ -219,13 +221,13 @@ fn links(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         Column::new("BYTES", 4).right(),
         Column::new("IN FLIGHT", 4).right(),
         Column::new("WINDOW", 4).right(),
-        Column::new("LATE", 4).right(),
+        Column::new("LATE", 4).titled("OVERDUE").right(),
         Column::new("STATE", 7),
     ];
     let mut links: Vec<_> = debug.links.iter().collect();
     links.sort_by_key(|link| (std::cmp::Reverse((link.late, link.bytes)), link.rtt_us));
     let shown = links.get(..SHOWN).unwrap_or(&links);
-    heading(io, "links, the busiest first")?;
+    heading(io, "links (busiest first)")?;
     print_items(io, &COLUMNS, wide, shown, |link| {
         vec![
             Cell::new(called(&link.node)),
@@ -242,10 +244,13 @@ fn links(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
 }
 
 fn timers(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
-    const COLUMNS: [Column; 3] =
-        [Column::new("IN", 6).right(), Column::new("DUE", 10), Column::new("NETWORK", 8)];
-    let next = debug.next_deadline_us.map_or_else(|| "never".to_owned(), text::soon);
-    heading(io, &format!("timers; the node acts by itself within {next}"))?;
+    const COLUMNS: [Column; 3] = [
+        Column::new("IN", 6).titled("DUE IN").right(),
+        Column::new("DUE", 10).titled("TIMER").essential(),
+        Column::new("NETWORK", 8),
+    ];
+    let next = debug.next_deadline_us.map_or_else(|| "none".to_owned(), text::soon);
+    heading(io, &format!("timers (next deadline: {next})"))?;
     let shown = debug.timers.get(..SHOWN).unwrap_or(&debug.timers);
     print_items(io, &COLUMNS, wide, shown, |timer| {
         vec![

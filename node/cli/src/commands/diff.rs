@@ -45,15 +45,19 @@ fn print(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
     networks(io, diff, wide)?;
     for network in diff.networks.iter().filter(|network| network.verdict != Verdict::Equal) {
         if !network.writers.is_empty() {
-            heading(io, &format!("writers of network {}", network.network))?;
+            heading(io, &format!("writers in network {}", network.network))?;
             writers(io, network, wide)?;
         }
         if !network.rows.is_empty() {
-            heading(io, &format!("rows of network {}", network.network))?;
+            heading(io, &format!("differing rows in network {}", network.network))?;
             rows(io, diff, network, wide)?;
         }
         if network.more {
-            writeln!(io.out, "There may be more: the first {} are shown.", network.rows.len())?;
+            writeln!(
+                io.out,
+                "Only the first {} differing rows are shown; there may be more.",
+                network.rows.len()
+            )?;
         }
     }
     Ok(())
@@ -65,17 +69,18 @@ fn verdict(verdict: Verdict) -> Cell {
         Verdict::OnItsWay => Look::Doubtful,
         Verdict::Different => Look::Bad,
     };
-    Cell::new(verdict.as_str()).look(look)
+    let cell = Cell::new(verdict.as_str()).look(look);
+    if verdict == Verdict::OnItsWay { cell.on_terminal("in transit") } else { cell }
 }
 
 fn networks(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 6] = [
         Column::new("NETWORK", 10),
         Column::new("VERDICT", 10),
-        Column::new("ROWS LEFT", 4).right(),
-        Column::new("RIGHT", 4).right(),
-        Column::new("HASH LEFT", 8),
-        Column::new("RIGHT", 8),
+        Column::new("ROWS LEFT", 4).titled("LEFT ROWS").right(),
+        Column::new("RIGHT", 4).titled("RIGHT ROWS").right(),
+        Column::new("HASH LEFT", 8).titled("LEFT HASH"),
+        Column::new("RIGHT", 8).titled("RIGHT HASH"),
     ];
     let mut layout = Layout::new(&COLUMNS, io.terminal, wide);
     for network in &diff.networks {
@@ -105,11 +110,11 @@ fn writers(io: &mut Io<'_>, network: &NetworkDiff, wide: bool) -> Result<(), Fai
         Column::new("WRITER", 8),
         Column::new("WRITES", 7),
         Column::new("GENERATION", 4).first_to_go(),
-        Column::new("RECEIVED LEFT", 4).right(),
-        Column::new("RIGHT", 4).right(),
-        Column::new("HELD LEFT", 4).right(),
-        Column::new("RIGHT", 4).right(),
-        Column::new("RECEIVED", 10),
+        Column::new("RECEIVED LEFT", 4).titled("LEFT SEQ").right(),
+        Column::new("RIGHT", 4).titled("RIGHT SEQ").right(),
+        Column::new("HELD LEFT", 4).titled("LEFT ROWS").right(),
+        Column::new("RIGHT", 4).titled("RIGHT ROWS").right(),
+        Column::new("RECEIVED", 10).titled("RESULT").essential(),
     ];
     print_items(io, &COLUMNS, wide, &network.writers, |writer| {
         let number = |figure: Option<u64>| {
@@ -133,8 +138,8 @@ fn rows(io: &mut Io<'_>, diff: &Diff, network: &NetworkDiff, wide: bool) -> Resu
     const COLUMNS: [Column; 6] = [
         Column::new("TABLE", 8),
         Column::new("KEY", 8),
-        Column::new("LEFT", 12),
-        Column::new("RIGHT", 12),
+        Column::new("LEFT", 12).essential(),
+        Column::new("RIGHT", 12).essential(),
         Column::new("AGE", 3).right(),
         Column::new("VERDICT", 10),
     ];
@@ -251,7 +256,7 @@ mod tests {
         for line in text.lines() {
             assert!(text::width(line) <= 80, "{line}");
         }
-        for part in ["not received", "different", "2m"] {
+        for part in ["not received", "different", "Hidden columns: AGE"] {
             assert!(text.contains(part), "{part} is cut from\n{text}");
         }
     }

@@ -6,24 +6,24 @@ use netnode_api::{
     rows::RowState,
 };
 
-use super::{called, heading, print_facts, print_items, print_json};
+use super::{called, heading, print_facts, print_json};
 use crate::{
     Io,
     args::dns::Dns,
     failure::Failure,
-    layout::{Cell, Column},
+    layout::{Cell, Column, print_fitted},
     terminal::Look,
     text,
 };
 
 const PARTS: [Column; 7] = [
-    Column::new("NETWORK", 8),
-    Column::new("WHAT", 8),
+    Column::new("NETWORK", 8).first_to_go(),
+    Column::new("WHAT", 8).titled("TYPE"),
     Column::new("NAME", 8),
     Column::new("ADDRESSES", 12),
     Column::new("NODE", 6),
     Column::new("IS", 5),
-    Column::new("TOLD", 12),
+    Column::new("TOLD", 12).titled("IN ANSWER").essential(),
 ];
 
 pub(super) async fn run(command: Dns, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -52,15 +52,22 @@ fn explain(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
     let mut facts = vec![("status", answer.status.clone())];
     let nobody = answer.resolvers.is_empty();
     facts.push(match (answer.ours, nobody) {
-        (true, _) => ("answered by", "the rows of its networks".to_owned()),
+        (true, _) => ("answered by", "netnode".to_owned()),
+        // The daemon reports a timeout and an upstream failure in the same way.
+        (false, false) if answer.status == "SERVFAIL" => (
+            "answered by",
+            format!("none (no usable response from {})", answer.resolvers.join(", ")),
+        ),
         (false, false) => ("answered by", answer.resolvers.join(", ")),
-        (false, true) => ("answered by", "nobody: its networks are internal".to_owned()),
+        (false, true) => {
+            ("answered by", "none (internal networks have no upstream resolver)".to_owned())
+        }
     });
     facts.extend(answer.networks.iter().map(|on| ("network", network(on))));
     print_facts(io, 12, &facts)?;
     if !answer.parts.is_empty() {
-        heading(io, "called so")?;
-        print_items(io, &PARTS, false, &answer.parts, part)?;
+        heading(io, "matches")?;
+        print_fitted(io.out, &PARTS, io.terminal, answer.parts.iter().map(part))?;
     }
     if !answer.records.is_empty() {
         heading(io, "answer")?;
@@ -69,7 +76,7 @@ fn explain(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
 }
 
 fn network(on: &DnsNetwork) -> String {
-    let synced = if on.synced { "" } else { ", not all rows are here yet: nothing is denied" };
+    let synced = if on.synced { "" } else { ", still syncing (NXDOMAIN is not returned yet)" };
     let internal = if on.internal { ", internal" } else { "" };
     format!("{}{internal}{synced}", on.name)
 }

@@ -21,6 +21,7 @@ const MENDING: Duration = Duration::from_secs(20);
 const MAX_COMMANDS: usize = 64;
 /// Time between two examinations.
 const PAUSE: Duration = Duration::from_millis(500);
+const FIREWALL_GUIDE: &str = "/usr/share/doc/netnode/docs/guides/firewalls.md";
 
 /// Prints what is wrong and what to do; the exit code says whether there are faults. With `fix`, runs the commands that
 /// are safe.
@@ -45,7 +46,7 @@ pub(super) async fn doctor(
     if done.iter().any(|command| is_temporary(command)) {
         writeln!(
             io.err,
-            "warning: a reboot removes rules of nft and iptables. To keep them, see docs/guides/firewalls.md"
+            "warning: rules added with nft or iptables are lost on reboot. To make them permanent, see {FIREWALL_GUIDE}"
         )?;
     }
     if json {
@@ -62,30 +63,46 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
         let (label, look) =
             if finding.is_fault { ("fault", Look::Bad) } else { ("note", Look::Aside) };
         let label = look.paint(&format!("{label} {}", finding.cause.name()), io.terminal.color);
-        writeln!(io.out, "{label}: {}", text::harmless(&finding.told()))?;
+        let message = text::harmless(&finding.told());
+        writeln!(
+            io.out,
+            "{label}: {}",
+            io.terminal.wording(&message, without_cause(finding.cause, &message))
+        )?;
     }
     if !diagnosis.findings.iter().any(|finding| finding.is_fault) {
         writeln!(io.out, "{}", without_faults(diagnosis))?;
     }
     if diagnosis.findings.iter().any(|finding| finding.is_safe) {
-        writeln!(io.err, "`{FIX}` adds these firewall rules.")?;
+        writeln!(io.err, "Run `{FIX}` to add these firewall rules.")?;
     }
     Ok(())
+}
+
+/// Removes a prefix that would only repeat the label before the message.
+fn without_cause(cause: Cause, message: &str) -> &str {
+    let prefix = match cause {
+        Cause::Endpoint => "endpoint ",
+        Cause::CutOff => "cut off: ",
+        _ => "",
+    };
+    message.strip_prefix(prefix).unwrap_or(message)
 }
 
 /// The last line if there are no faults: a member that is down is none of this host.
 fn without_faults(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> String {
     match (members, down) {
-        (0, 0) => "no faults: this host is the only member".to_owned(),
-        (0, 1) => "no faults on this host; the only other member is down".to_owned(),
+        (0, 0) => "no faults: this is the only host; run `netdbctl join` to see how to add another"
+            .to_owned(),
+        (0, 1) => "no faults on this host; the only other host is down".to_owned(),
         (_, 0) => {
-            let (others, them) = if members == 1 { ("member", "it") } else { ("members", "them") };
-            let ways = if paths == 1 { "path" } else { "paths" };
-            format!("no faults: {members} other {others}, {paths} {ways} to {them} by tunnels")
+            let (hosts, paths) =
+                (text::counted(members, "other host"), text::counted(paths, "tunnel"));
+            format!("no faults: {hosts} up, {paths} tested")
         }
         _ => {
             let are = if down == 1 { "is" } else { "are" };
-            format!("no faults on this host; {down} of {} other members {are} down", members + down)
+            format!("no faults on this host; {down} of {} other hosts {are} down", members + down)
         }
     }
 }
@@ -112,7 +129,7 @@ fn mend(
     }
     let has_run = done.len() > before;
     if has_run {
-        writeln!(io.err, "testing again, for {} s at most", MENDING.as_secs())?;
+        writeln!(io.err, "checking again for up to {} seconds", MENDING.as_secs())?;
     }
     Ok(has_run)
 }
@@ -123,15 +140,16 @@ fn run(io: &mut Io<'_>, command: &str) -> Result<(), Failure> {
     // The firewall tools are outside of the PATH of some root shells.
     let script = format!("PATH=$PATH:/usr/sbin:/sbin; {command}");
     let output = Command::new("sh").arg("-c").arg(script).output();
-    let output = output
-        .map_err(|error| Failure::Failed(format!("`{command}` can't be started: {error}")))?;
+    let output =
+        output.map_err(|error| Failure::Failed(format!("failed to run `{command}`: {error}")))?;
     if output.status.success() {
         return Ok(());
     }
     let reason =
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
     Err(Failure::Failed(format!(
-        "`{command}` failed ({}): {reason}\nRun `{FIX}` as root, or add the rules by hand: see docs/guides/firewalls.md",
+        "`{command}` failed ({}): {reason}\nRun `{FIX}` as root, or add the rules manually as \
+         described in {FIREWALL_GUIDE}",
         output.status
     )))
 }
@@ -201,11 +219,14 @@ mod tests {
         let line = |members, down, paths| {
             without_faults(&Diagnosis { members, down, paths, ..Diagnosis::default() })
         };
-        assert_eq!(line(2, 0, 3), "no faults: 2 other members, 3 paths to them by tunnels");
-        assert_eq!(line(0, 0, 0), "no faults: this host is the only member");
-        assert_eq!(line(1, 0, 1), "no faults: 1 other member, 1 path to it by tunnels");
-        assert_eq!(line(1, 1, 1), "no faults on this host; 1 of 2 other members is down");
-        assert_eq!(line(1, 2, 1), "no faults on this host; 2 of 3 other members are down");
-        assert_eq!(line(0, 1, 0), "no faults on this host; the only other member is down");
+        assert_eq!(line(2, 0, 3), "no faults: 2 other hosts up, 3 tunnels tested");
+        assert_eq!(
+            line(0, 0, 0),
+            "no faults: this is the only host; run `netdbctl join` to see how to add another"
+        );
+        assert_eq!(line(1, 0, 1), "no faults: 1 other host up, 1 tunnel tested");
+        assert_eq!(line(1, 1, 1), "no faults on this host; 1 of 2 other hosts is down");
+        assert_eq!(line(1, 2, 1), "no faults on this host; 2 of 3 other hosts are down");
+        assert_eq!(line(0, 1, 0), "no faults on this host; the only other host is down");
     }
 }

@@ -39,7 +39,11 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
                 writeln!(io.out, "{} {}", called(node), node.id)?;
             }
             if !evictions.unconfirmed.is_empty() {
-                writeln!(io.err, "not told yet: {}", list(&evictions.unconfirmed))?;
+                writeln!(
+                    io.err,
+                    "hosts that have not yet confirmed every eviction: {}",
+                    list(&evictions.unconfirmed)
+                )?;
             }
             Ok(())
         }
@@ -52,29 +56,44 @@ fn list(nodes: &[Who]) -> String {
 
 fn ask(io: &mut Io<'_>, plan: &Evicted) -> Result<(), Failure> {
     if !io.terminal.interactive {
-        let refused = "nobody can be asked here: say --yes to evict them for good";
+        let refused = "cannot ask for confirmation without a terminal; pass --yes to evict these hosts permanently";
         return Err(Failure::Usage(refused.to_owned()));
     }
     if !plan.let_in.is_empty() {
         let (out, let_in) = (list(&plan.evicted), list(&plan.let_in));
-        writeln!(io.err, "{out} let in {let_in}: they stay unless you add --with-let-in.")?;
+        writeln!(
+            io.err,
+            "{let_in} joined through {out} and will stay in the cluster unless you add --with-let-in."
+        )?;
     }
-    let (out, staying) = (list(&plan.evicted), plan.staying);
-    confirm(io, &format!("Evict {out} for good? {staying} stay, and the join token changes."))
+    let (out, staying) = (list(&plan.evicted), text::counted(plan.staying, "host"));
+    confirm(
+        io,
+        &format!(
+            "{staying} will remain, and the join token will be rotated. Permanently evict {out}?"
+        ),
+    )
 }
 
 fn print_evicted(io: &mut Io<'_>, evicted: &Evicted) -> Result<(), Failure> {
     writeln!(io.out, "evicted {}", list(&evicted.evicted))?;
     if !evicted.let_in.is_empty() {
-        writeln!(io.err, "still members, and let in by them: {}", list(&evicted.let_in))?;
+        writeln!(
+            io.err,
+            "These hosts joined through an evicted host and are still in the cluster: {}",
+            list(&evicted.let_in)
+        )?;
     }
     let names: Vec<String> = evicted.evicted.iter().map(called).collect();
     writeln!(
         io.err,
-        "their addresses can be given again after: netdbctl ipam reclaim {}",
+        "To reuse the addresses of the evicted hosts, run: netdbctl ipam reclaim {}",
         names.join(" ")
     )?;
-    Ok(writeln!(io.err, "`netdbctl node evicted` says who has not heard of it yet")?)
+    Ok(writeln!(
+        io.err,
+        "To see which hosts have not yet confirmed the eviction, run: netdbctl host evicted"
+    )?)
 }
 
 pub(super) async fn authority(
@@ -88,8 +107,9 @@ pub(super) async fn authority(
             let others = client.authority().await?.others_obey;
             if !force && !others.is_empty() {
                 return Err(Failure::Usage(format!(
-                    "{} obey a key already. If you made it, `netdbctl authority show` on that host prints the command to \
-                     run here; if not, say --force",
+                    "an authority key is already trusted by {}; if you created that key, run \
+                     `netdbctl authority show` on the host that holds it and follow the \
+                     instructions; otherwise, pass --force to create a new key",
                     list(&others)
                 )));
             }
@@ -100,8 +120,8 @@ pub(super) async fn authority(
         }
         Command::Export { remove, json } => {
             if !client.authority().await?.here {
-                let told =
-                    "this host does not hold the key that evicts nodes: run this where it is";
+                let told = "cannot export the authority key because it is not on this host; run \
+                    this command on the host that holds the key";
                 return Err(Failure::NotFound(told.to_owned()));
             }
             let passphrase = passphrase(io, true)?;
@@ -115,7 +135,11 @@ pub(super) async fn authority(
             io.out.flush()?;
             if remove {
                 client.forget_authority().await?;
-                writeln!(io.err, "the key is no longer on this host: this text is the only copy")?;
+                writeln!(
+                    io.err,
+                    "The authority key was removed from this host. Keep the exported key safe, \
+                     because it may be the only copy."
+                )?;
             }
             return Ok(());
         }
@@ -146,12 +170,16 @@ fn summary(authority: &Authority) -> String {
     let id = authority.id.as_deref().map(text::short);
     match (authority.missing, authority.here, id) {
         (true, ..) => {
-            "this host obeys no key that evicts nodes: `netdbctl authority create` makes one, and `trust` takes that of \
-             another host".to_owned()
+            "this host does not trust an authority key, which is required to evict hosts; create \
+             a key with `netdbctl authority create`, or trust another host's key with `netdbctl \
+             authority trust`"
+                .to_owned()
         }
-        (_, true, Some(id)) => format!("this host can evict nodes, with key {id}"),
-        (_, _, Some(id)) => format!("another host holds key {id}, which evicts nodes"),
-        (_, _, None) => "the host that founded the cluster can evict nodes".to_owned(),
+        (_, true, Some(id)) => format!("this host holds authority key {id} and can evict hosts"),
+        (_, _, Some(id)) => {
+            format!("this host cannot evict hosts because it does not hold authority key {id}")
+        }
+        (_, _, None) => "the host that created the cluster can evict hosts".to_owned(),
     }
 }
 
@@ -163,8 +191,8 @@ fn passphrase(io: &mut Io<'_>, is_new: bool) -> Result<String, Failure> {
         return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
     }
     let first = unseen(io, "Passphrase: ")?;
-    if is_new && unseen(io, "Once more: ")? != first {
-        return Err(Failure::Usage("the two passphrases differ".to_owned()));
+    if is_new && unseen(io, "Confirm passphrase: ")? != first {
+        return Err(Failure::Usage("the passphrases do not match".to_owned()));
     }
     Ok(first)
 }

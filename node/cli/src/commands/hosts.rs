@@ -65,7 +65,10 @@ pub(super) async fn dashboard(
         print_line(io.out, &Dashboard { url: opened.url.clone() })?;
     } else {
         writeln!(io.out, "{}", opened.url)?;
-        writeln!(io.err, "Open this link in a browser on this host. Ctrl-C closes the page.")?;
+        writeln!(
+            io.err,
+            "Open this link in a browser on this host. Press Ctrl-C to stop the dashboard."
+        )?;
     }
     io.out.flush()?;
     opened.closed().await;
@@ -79,7 +82,10 @@ fn tell_silent(io: &mut Io<'_>, silent: &[Who]) -> Result<(), Failure> {
     }
     let names: Vec<String> = silent.iter().map(called).collect();
     let names = names.join(", ");
-    Ok(writeln!(io.err, "netdbctl: no answer from {names}: down, or of an older release")?)
+    Ok(writeln!(
+        io.err,
+        "netdbctl: results may be incomplete: no response from {names} (down, or running an older release)"
+    )?)
 }
 
 pub(super) async fn find(
@@ -102,7 +108,7 @@ pub(super) async fn find(
     tell_silent(io, &all.silent)?;
     if all.found.is_empty() {
         let what = text::escaped(what);
-        return Err(Failure::NotFound(format!("nothing in the cluster has {what}")));
+        return Err(Failure::NotFound(format!("nothing in the cluster matches {what}")));
     }
     Ok(())
 }
@@ -126,7 +132,7 @@ pub(super) async fn events(
     if !no_follow && count.is_none() {
         writeln!(
             io.err,
-            "Following events until Ctrl-C. `--since 1h --no-follow` ends after those of the past."
+            "Following events; press Ctrl-C to stop. To print past events and exit, use `--since 1h --no-follow`."
         )?;
     }
     let mut left = count;

@@ -4,16 +4,16 @@ mod reclaim;
 
 use netnode_api::{
     client::Client,
-    ipam::{NodeUsage, SpaceUsage, Usage},
+    ipam::{SpaceUsage, Usage},
     node::Who,
 };
 
-use super::{called, print_items, print_json, print_list};
+use super::{called, print_json, print_list};
 use crate::{
     Io,
     args::{Format, ipam::Ipam},
     failure::Failure,
-    layout::{Cell, Column},
+    layout::{Cell, Column, print_table},
     terminal::Look,
     text,
 };
@@ -24,17 +24,17 @@ const SPACES: [Column; 8] = [
     Column::new("SIZE", 4).right(),
     Column::new("IN USE", 6).right(),
     Column::new("FREE", 4).right(),
-    Column::new("FULL", 4).right(),
+    Column::new("FULL", 4).titled("USE%").essential().right(),
     Column::new("RANGES", 6).right(),
     Column::new("NODES", 5).right(),
 ];
 
-const NODES: [Column; 7] = [
+pub(super) const NODES: [Column; 7] = [
     Column::new("NETWORK", 8),
     Column::new("SPACE", 16),
     Column::new("NODE", 8),
     Column::new("IN USE", 6).right(),
-    Column::new("HOLDS", 5).right(),
+    Column::new("HOLDS", 5).titled("OWNED").right(),
     Column::new("FREE", 4).right(),
     Column::new("RANGES", 6).right(),
 ];
@@ -58,7 +58,13 @@ pub(super) async fn run(command: Ipam, client: &Client, io: &mut Io<'_>) -> Resu
 
 fn show(io: &mut Io<'_>, usage: &Usage, nodes: bool, format: Format) -> Result<(), Failure> {
     if nodes {
-        print_nodes(io, &usage.spaces, format.wide)?;
+        print_table(
+            io.out,
+            &NODES,
+            io.terminal,
+            format.wide,
+            node_rows(&usage.spaces, format.wide),
+        )?;
     } else {
         print_list(io, format, &SPACES, &usage.spaces, |space| cells(space, format.wide))?;
     }
@@ -78,20 +84,15 @@ pub(super) fn tell_warnings(
     if !silent.is_empty() {
         let silent: Vec<String> = silent.iter().map(called).collect();
         let silent = silent.join(", ");
-        writeln!(io.err, "{label} not answered: {silent}; theirs is counted as far as known here")?;
+        writeln!(io.err, "{label} no response from {silent}; usage figures may be incomplete")?;
     }
     Ok(())
 }
 
 /// Each node's part, space after space.
-pub(super) fn print_nodes(
-    io: &mut Io<'_>,
-    spaces: &[SpaceUsage],
-    wide: bool,
-) -> Result<(), Failure> {
-    let lines: Vec<(&SpaceUsage, &NodeUsage)> =
-        spaces.iter().flat_map(|space| space.nodes.iter().map(move |node| (space, node))).collect();
-    print_items(io, &NODES, wide, &lines, |(space, node)| {
+pub(super) fn node_rows(spaces: &[SpaceUsage], wide: bool) -> impl Iterator<Item = Vec<Cell>> {
+    let lines = spaces.iter().flat_map(|space| space.nodes.iter().map(move |node| (space, node)));
+    lines.map(move |(space, node)| {
         let count = |number: &str| Cell::new(count(number, wide));
         vec![
             Cell::new(space.network.as_deref().unwrap_or("-")),
@@ -133,7 +134,7 @@ fn look(percent: u8) -> Look {
 
 #[cfg(test)]
 mod tests {
-    use netnode_api::ipam::SpaceKind;
+    use netnode_api::ipam::{NodeUsage, SpaceKind};
 
     use super::*;
     use crate::terminal::Terminal;
@@ -178,7 +179,7 @@ mod tests {
             assert!(out.lines().all(|line| text::width(line) <= 80), "{out}");
             assert!(out.contains("web") && out.contains("fd12:3456:789a:1::/64"), "{out}");
             assert!(out.contains("1.8e19") && out.contains("host-1") == nodes, "{out}");
-            assert!(err.contains("web is 75 % full") && err.contains("not answered: host-1"));
+            assert!(err.contains("web is 75 % full") && err.contains("no response from host-1"));
         }
     }
 }

@@ -30,7 +30,7 @@ const COLUMNS: [Column; 4] = [
     Column::new("KEY", 8),
     Column::new("EPOCH", 5).right(),
     Column::new("USE", 9),
-    Column::new("HELD BY", 7),
+    Column::new("HELD BY", 7).titled("HOSTS"),
 ];
 
 pub(super) async fn run(command: Keys, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -51,9 +51,9 @@ async fn list(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fa
             Cell::new(&*key.id),
             Cell::new(key.epoch.to_string()),
             if key.primary {
-                Cell::new("seals").look(Look::Good)
+                Cell::new("seals").on_terminal("primary").look(Look::Good)
             } else {
-                Cell::new("opens only").look(Look::Aside)
+                Cell::new("opens only").on_terminal("decrypt only").look(Look::Aside)
             },
             Cell::new(held),
         ]
@@ -63,7 +63,10 @@ async fn list(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fa
     }
     writeln!(io.out, "{}", step(&keys.rotation))?;
     if let Some(hosts) = stragglers(&keys) {
-        writeln!(io.out, "not taken in time by {hosts}: the rotation goes on without them")?;
+        writeln!(
+            io.out,
+            "the rotation is continuing without {hosts}, which did not install the key in time"
+        )?;
     }
     Ok(())
 }
@@ -91,7 +94,10 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
         if json {
             return print_json(io, &now);
         }
-        return Ok(writeln!(io.out, "the rotation is under way; `keys list` shows how far")?);
+        return Ok(writeln!(
+            io.out,
+            "key rotation started; run `netdbctl keys list` to see its progress"
+        )?);
     }
     let mut told = String::new();
     while !has_ended(&now) || epoch(&now) <= epoch(&before) {
@@ -107,8 +113,12 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
         return print_json(io, &now);
     }
     let key = now.keys.iter().find(|key| key.primary).map_or("?", |key| &key.id);
-    let but = stragglers(&now).map(|hosts| format!(" but {hosts}")).unwrap_or_default();
-    Ok(writeln!(io.out, "every live node{but} seals with key {key} (epoch {})", epoch(&now))?)
+    let but = stragglers(&now).map(|hosts| format!(" except {hosts}")).unwrap_or_default();
+    Ok(writeln!(
+        io.out,
+        "every running host{but} now encrypts with key {key} (epoch {})",
+        epoch(&now)
+    )?)
 }
 
 /// The epoch of the key that seals.
@@ -124,18 +134,18 @@ fn step(rotation: &Rotation) -> String {
         } else {
             format!("waiting for {}", nodes.join(", "))
         };
-        format!("rotation: {what} key {}, {rest}", text::short(&step.key))
+        format!("rotation: {what} key {}; {rest}", text::short(&step.key))
     };
     match rotation {
-        Rotation::Idle => "rotation: about to begin".to_owned(),
-        Rotation::Installing(step) => waiting("installing", step, "every live node holds it"),
+        Rotation::Idle => "rotation: starting".to_owned(),
+        Rotation::Installing(step) => waiting("installing", step, "every running host has the key"),
         Rotation::Using(step) => waiting(
-            "changing over to",
+            "switching to",
             step,
-            "every live node seals with it; older ones open what is under way for key_retire_after",
+            "every running host now uses the key, and old keys are accepted until `key_retire_after` has elapsed",
         ),
         Rotation::Removing(step) => {
-            waiting("removing the keys before", step, "every live node has dropped them")
+            waiting("removing keys older than", step, "every running host has removed the old keys")
         }
     }
 }
@@ -162,8 +172,8 @@ fn show(io: &mut Io<'_>, token: &JoinToken, json: bool) -> Result<(), Failure> {
     writeln!(io.out, "{}", token.text)?;
     io.out.flush()?;
     match token.expires_us {
-        Some(us) => Ok(writeln!(io.err, "token {}, good until {}", token.id, text::moment(us))?),
-        None => Ok(writeln!(io.err, "token {}, good until it is rotated", token.id)?),
+        Some(us) => Ok(writeln!(io.err, "token {} is valid until {}", token.id, text::moment(us))?),
+        None => Ok(writeln!(io.err, "token {} is valid until it is rotated", token.id)?),
     }
 }
 
@@ -174,22 +184,28 @@ pub(super) async fn join(client: &Client, io: &mut Io<'_>, json: bool) -> Result
     }
     writeln!(io.out, "netnode join {} {}", token.text, token.address)?;
     io.out.flush()?;
-    writeln!(io.err, "Run this on the new host. Where netnode is a service, that starts it.")?;
+    writeln!(
+        io.err,
+        "Run this command on the new host. It also starts the netnode service, if one is installed."
+    )?;
     if let Ok(address) = token.address.parse::<SocketAddr>()
         && client.wireguard().await.is_ok_and(|wireguard| wireguard.on)
     {
         let reach = match address.ip() {
             IpAddr::V4(ip) if ip.is_private() => {
-                "is private, so hosts elsewhere need the public address, or better"
+                "is private, so hosts at other sites must use the public address or, preferably,"
             }
-            _ => "may change, so prefer",
+            _ => "may change, so consider using",
         };
         writeln!(
             io.err,
-            "The address {} {reach} a DNS name. Set `wireguard_endpoint` on the public host to have it printed here.",
+            "The address {} {reach} a DNS name. To include that name in this command, set \
+             `wireguard_endpoint` on the public host.",
             address.ip()
         )?;
     }
-    let until = token.expires_us.map(|us| writeln!(io.err, "It works until {}.", text::moment(us)));
+    let until = token
+        .expires_us
+        .map(|us| writeln!(io.err, "The token is valid until {}.", text::moment(us)));
     Ok(until.unwrap_or(Ok(()))?)
 }

@@ -6,12 +6,12 @@ use netnode_api::{
     rows::RowState,
 };
 
-use super::{called, heading, print_items, print_json};
+use super::{called, heading, print_json};
 use crate::{
     Io,
     args::lb::Lb,
     failure::Failure,
-    layout::{Cell, Column},
+    layout::{Cell, Column, print_fitted},
     terminal::Look,
 };
 
@@ -21,8 +21,8 @@ const BACKENDS: [Column; 7] = [
     Column::new("NODE", 6),
     Column::new("IS", 5),
     Column::new("WEIGHT", 4).right(),
-    Column::new("SHARE", 6).right(),
-    Column::new("WHY NOT", 12),
+    Column::new("SHARE", 6).essential().right(),
+    Column::new("WHY NOT", 12).titled("EXCLUDED BECAUSE").essential(),
 ];
 
 pub(super) async fn run(command: Lb, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -35,13 +35,13 @@ pub(super) async fn run(command: Lb, client: &Client, io: &mut Io<'_>) -> Result
 }
 
 fn show(io: &mut Io<'_>, of: &VirtualAddress) -> Result<(), Failure> {
-    let network = of.network.as_deref().unwrap_or("a network that is gone");
+    let network = of.network.as_deref().unwrap_or("a removed network");
     let how = if !of.balanced {
-        ": no container of this host is on it"
+        ": no container on this host is attached to that network"
     } else if of.backends.is_empty() {
-        ": nobody serves it, it is refused"
+        ": the service has no backends, so connections are refused"
     } else if of.backends.iter().all(|backend| backend.why.is_some()) {
-        ": nobody takes anything new, it is refused"
+        ": no backend is ready, so new connections are refused"
     } else {
         ""
     };
@@ -49,7 +49,7 @@ fn show(io: &mut Io<'_>, of: &VirtualAddress) -> Result<(), Failure> {
     if of.backends.is_empty() {
         return Ok(());
     }
-    print_items(io, &BACKENDS, false, &of.backends, cells)
+    Ok(print_fitted(io.out, &BACKENDS, io.terminal, of.backends.iter().map(cells))?)
 }
 
 fn cells(backend: &BackendShare) -> Vec<Cell> {

@@ -37,7 +37,8 @@ pub(super) async fn load(
     let mut opened;
     let (input, source): (&mut dyn BufRead, String) = match file {
         Some(path) => {
-            let failed = |error| Failure::Failed(format!("{}: {error}", path.display()));
+            let failed =
+                |error| Failure::Failed(format!("failed to open {}: {error}", path.display()));
             opened = BufReader::new(File::open(path).map_err(failed)?);
             (&mut opened, format!("{}: ", path.display()))
         }
@@ -74,13 +75,18 @@ pub(super) async fn load(
         tell(io, &load, &loaded)?;
     }
     if keyless > 0 {
-        let first = format!("the first is line {first_keyless}");
-        writeln!(io.err, "netdbctl: lines without a key, passed over: {keyless}; {first}")?;
+        let skipped = text::counted(keyless, "line");
+        writeln!(
+            io.err,
+            "netdbctl: skipped {skipped} without a key (first at line {first_keyless})"
+        )?;
     }
     let refused = loaded.refused + bad as u64;
     match (stopped, loaded.unsaved) {
         (Some(failure), _) => Err(failure),
-        (None, _) if refused > 0 => Err(Failure::Failed(format!("{refused} rows were refused"))),
+        (None, _) if refused > 0 => {
+            Err(Failure::Failed(format!("failed to load {}", text::counted(refused, "row"))))
+        }
         (None, Some(unsaved)) => Err(ClientError::Refused(unsaved.error).into()),
         (None, None) => Ok(()),
     }
@@ -90,7 +96,11 @@ fn tell(io: &mut Io<'_>, load: &Load, loaded: &Loaded) -> Result<(), Failure> {
     let Load { network, table, .. } = load;
     writeln!(io.out, "{} rows written to table {table} of network {network}", loaded.written)?;
     if let Some(unsaved) = &loaded.unsaved {
-        writeln!(io.err, "netdbctl: {} of them are not on disk yet", unsaved.rows)?;
+        writeln!(
+            io.err,
+            "netdbctl: {} of these rows could not be saved to disk yet",
+            unsaved.rows
+        )?;
     }
     for refusal in &loaded.refusals {
         let message = text::escaped(&refusal.error.message);

@@ -11,14 +11,14 @@ use netnode_api::{
 
 use super::{
     endpoint, heading,
-    ipam::{print_nodes, tell_warnings},
-    print_facts, print_items, print_json, print_list, remove_each,
+    ipam::{NODES, node_rows, tell_warnings},
+    print_facts, print_json, print_list, remove_each,
 };
 use crate::{
     Io,
     args::network::{Create, Network},
     failure::Failure,
-    layout::{Cell, Column},
+    layout::{Cell, Column, print_fitted},
     terminal::Look,
     text,
 };
@@ -68,7 +68,9 @@ async fn create(wanted: Create, client: &Client, io: &mut Io<'_>) -> Result<(), 
     let mut aux_addresses = BTreeMap::new();
     for (name, address) in wanted.aux_address {
         if let Some(first) = aux_addresses.insert(name.clone(), address.clone()) {
-            let told = format!("--aux-address {name} is {first} and {address}: name each apart");
+            let told = format!(
+                "--aux-address {name} is specified twice ({first} and {address}); use a different name for each address"
+            );
             return Err(Failure::Usage(told));
         }
     }
@@ -111,7 +113,7 @@ fn state(network: &Shown) -> Cell {
         return Cell::new("ready").look(Look::Good);
     };
     let with = text::short(&conflict.with);
-    Cell::new(format!("conflict: {with} has {}", conflict.claim)).look(Look::Bad)
+    Cell::new(format!("conflict: network {with} already uses {}", conflict.claim)).look(Look::Bad)
 }
 
 fn endpoint_cells(endpoint: &Endpoint) -> Vec<Cell> {
@@ -149,17 +151,19 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
         facts.extend(aux_addresses.iter().map(|aux| ("  aux", named(aux))));
     }
     for conflict in &network.conflicts {
-        let state = format!("conflict: network {} has {}", conflict.with, conflict.claim);
+        let state = format!("conflict: network {} already uses {}", conflict.with, conflict.claim);
         facts.push(("state", state));
     }
-    facts.extend(detail.obstacle.iter().map(|why| ("state", format!("not on this host: {why}"))));
+    facts.extend(
+        detail.obstacle.iter().map(|why| ("state", format!("unavailable on this host: {why}"))),
+    );
     if network.conflicts.is_empty() && detail.obstacle.is_none() {
         facts.push(("state", "ready".to_owned()));
     }
     print_facts(io, 12, &facts)?;
     if !detail.endpoints.is_empty() {
-        heading(io, "endpoints of this host")?;
-        print_items(io, &ENDPOINTS, false, &detail.endpoints, endpoint_cells)?;
+        heading(io, "endpoints on this host")?;
+        print_fitted(io.out, &ENDPOINTS, io.terminal, detail.endpoints.iter().map(endpoint_cells))?;
     }
     // Every node of the cluster holds free ones; `ipam usage --nodes` lists those as well.
     let mut usage = detail.usage.clone();
@@ -167,8 +171,8 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
         space.nodes.retain(|node| node.used != "0");
     }
     if usage.iter().any(|space| !space.nodes.is_empty()) {
-        heading(io, "addresses in use by node")?;
-        print_nodes(io, &usage, false)?;
+        heading(io, "addresses in use per host")?;
+        print_fitted(io.out, &NODES, io.terminal, node_rows(&usage, false))?;
     }
     tell_warnings(io, &detail.usage, &detail.silent)
 }

@@ -20,16 +20,16 @@ use crate::{
     text,
 };
 
-/// Every column that there is. The minimums and the gaps add up to 80.
+/// The columns of a dump.
 const COLUMNS: [Column; 10] = [
     Column::new("NETWORK", 5),
-    Column::new("TABLE", 5),
+    Column::new("TABLE", 5).essential(),
     Column::new("LIFE", 5),
     Column::new("KEY", 6),
     Column::new("VALUE", 10),
     Column::new("OWNER", 6),
-    Column::new("DOT", 7).cut_at_start().first_to_go(),
-    Column::new("STAMP", 8),
+    Column::new("DOT", 7).titled("WRITE ID").first_to_go(),
+    Column::new("STAMP", 8).titled("WRITTEN"),
     Column::new("AGE", 4).right(),
     Column::new("STATE", 6),
 ];
@@ -111,7 +111,7 @@ pub(super) async fn get(
     let rows = client.rows(&query.with_key(&key)).await?;
     let missing = || {
         let (key, table, network) = (text::payload(&key), &place.table, &place.network);
-        Failure::NotFound(format!("there is no key {key} in table {table} of network {network}"))
+        Failure::NotFound(format!("key {key} was not found in table {table} of network {network}"))
     };
     if !value {
         let count = print_rows(rows, io, format, false).await?;
@@ -122,7 +122,7 @@ pub(super) async fn get(
         [] => Err(missing()),
         [row] => Ok(io.out.write_all(&row.value.0)?),
         several => Err(Failure::Failed(format!(
-            "{} nodes have a row with this key: without --value all are shown",
+            "{} hosts have a row with this key, but --value can print only one; omit --value to list them all",
             several.len()
         ))),
     }
@@ -131,7 +131,7 @@ pub(super) async fn get(
 /// Bytes from the command line.
 pub(super) fn bytes(text: &str, hex: bool, what: &str) -> Result<Payload, Failure> {
     let encoding = if hex { Encoding::Hex } else { Encoding::Text };
-    let usage = |error| Failure::Usage(format!("{what} {}: {error}", text::escaped(text)));
+    let usage = |error| Failure::Usage(format!("invalid {what} {}: {error}", text::escaped(text)));
     encoding.decode(text).map(Payload).map_err(usage)
 }
 

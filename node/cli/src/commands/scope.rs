@@ -80,7 +80,7 @@ async fn ls(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fail
     for network in elsewhere {
         let unknown = || Cell::new("-").look(Look::Aside);
         let peers = Cell::new(network.nodes.to_string());
-        let state = Cell::new("elsewhere").look(Look::Aside);
+        let state = Cell::new("elsewhere").on_terminal("not attached").look(Look::Aside);
         let name = Cell::new(&*network.name);
         layout.row(io.out, vec![name, state, unknown(), unknown(), unknown(), peers, unknown()])?;
     }
@@ -103,7 +103,7 @@ async fn attach(
     if !json && scope == network {
         writeln!(io.out, "attached to network {network}")?;
     } else if !json {
-        writeln!(io.out, "attached to network {network}, whose tables are called {scope}")?;
+        writeln!(io.out, "attached to network {network} (scope {scope})")?;
     }
     if !wait {
         return Ok(());
@@ -116,12 +116,17 @@ async fn attach(
                 return Ok(writeln!(io.out, "in sync: {} rows", found.entries)?);
             }
             Some(found) if found.aside > 0 => {
-                let told = format!("network {network} has rows set aside: see `netdbctl doctor`");
+                let told = format!(
+                    "network {network} cannot finish syncing because some rows have timestamps in \
+                     the future; run `netdbctl doctor` to check the clocks"
+                );
                 return Err(Failure::Failed(told));
             }
             Some(_) => tokio::time::sleep(POLL).await,
             None => {
-                let gone = format!("network {network} was detached meanwhile");
+                let gone = format!(
+                    "this host was detached from network {network} before it finished syncing"
+                );
                 return Err(Failure::NotFound(gone));
             }
         }
@@ -138,5 +143,5 @@ pub(super) async fn complete(
     if json {
         return print_json(io, &json!({ "complete": network }));
     }
-    Ok(writeln!(io.out, "this node's rows in network {network} are whole")?)
+    Ok(writeln!(io.out, "marked this host's rows in network {network} as complete")?)
 }

@@ -43,7 +43,9 @@ pub(super) fn row(out: &mut dyn Write, row: &Row) -> Result<(), Failure> {
 
 fn write(out: &mut dyn Write, cells: &[String]) -> Result<(), Failure> {
     let mut writer = csv::Writer::from_writer(out);
-    writer.write_record(cells).map_err(|error| Failure::Failed(error.to_string()))?;
+    writer
+        .write_record(cells)
+        .map_err(|error| Failure::Failed(format!("failed to write CSV: {error}")))?;
     Ok(writer.flush()?)
 }
 
@@ -94,7 +96,7 @@ impl Columns {
             })
         });
         found.ok_or_else(|| {
-            "the first line must name the columns, `key` and `value` among them".to_owned()
+            "the first line must name the columns, including `key` and `value`".to_owned()
         })
     }
 
@@ -106,7 +108,10 @@ impl Columns {
             "hex" => Encoding::Hex,
             "text" | "" => Encoding::Text,
             other => {
-                return Err(format!("encoding {}: expected text or hex", text::escaped(other)));
+                return Err(format!(
+                    "unknown encoding {}: expected text or hex",
+                    text::escaped(other)
+                ));
             }
         };
         let lifetime = match self.lifetime.map_or("", at) {
@@ -120,8 +125,8 @@ impl Columns {
             network: named(self.network),
             table: named(self.table),
             lifetime,
-            key: decoded(self.key).map_err(|error| format!("key: {error}"))?,
-            value: decoded(self.value).map_err(|error| format!("value: {error}"))?,
+            key: decoded(self.key).map_err(|error| format!("invalid key: {error}"))?,
+            value: decoded(self.value).map_err(|error| format!("invalid value: {error}"))?,
         })
     }
 }
@@ -134,12 +139,12 @@ fn cells(record: &[u8], separator: u8) -> Result<Vec<String>, String> {
     let mut records = reader.records();
     let first = records.next();
     if records.next().is_some() {
-        return Err("a quote within a cell: quote the whole cell, and double the quote".to_owned());
+        return Err("unexpected quote in a cell; enclose the cell in quotes and double each quote inside it".to_owned());
     }
     match first {
         Some(Ok(record)) => Ok(record.iter().map(ToOwned::to_owned).collect()),
         Some(Err(error)) if matches!(error.kind(), csv::ErrorKind::Utf8 { .. }) => {
-            Err("not in UTF-8: choose that when saving".to_owned())
+            Err("invalid UTF-8; save the file with UTF-8 encoding".to_owned())
         }
         Some(Err(error)) => Err(error.to_string()),
         None => Ok(Vec::new()),

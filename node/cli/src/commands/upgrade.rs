@@ -13,7 +13,7 @@ pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
     if json {
         return print_json(io, &upgrade);
     }
-    Ok(writeln!(io.out, "{}", summary(&upgrade))?)
+    Ok(writeln!(io.out, "{}{}", io.terminal.wording("", "protocol version "), summary(&upgrade))?)
 }
 
 /// The version that the cluster follows, and what the next one waits for.
@@ -21,7 +21,7 @@ pub(super) fn summary(upgrade: &Upgrade) -> String {
     let Upgrade { protocol, speaks, behind, moves_in_ms } = upgrade;
     if let Some(left) = moves_in_ms {
         return format!(
-            "{protocol}; every host speaks the next version, used in about {}",
+            "{protocol}; all hosts support the next version, and the cluster will switch in about {}",
             text::span(*left)
         );
     }
@@ -35,7 +35,7 @@ pub(super) fn summary(upgrade: &Upgrade) -> String {
             format!("{} ({})", text::escaped(name), host.state.as_str())
         })
         .collect();
-    format!("{protocol}; version {speaks} waits for {}", hosts.join(", "))
+    format!("{protocol}; version {speaks} requires upgrading netnode on {}", hosts.join(", "))
 }
 
 #[cfg(test)]
@@ -59,10 +59,13 @@ mod tests {
         ];
         let waits = Upgrade { protocol: 1, speaks: 2, behind, moves_in_ms: None };
         let said = summary(&waits);
-        assert!(said.starts_with("1; version 2 waits for db-1 (alive), "), "{said}");
+        assert!(
+            said.starts_with("1; version 2 requires upgrading netnode on db-1 (alive), "),
+            "{said}"
+        );
         assert!(said.contains("cccccccc") && !said.contains('\u{1b}'), "{said}");
         let soon = Upgrade { behind: Vec::new(), moves_in_ms: Some(60_000), ..waits.clone() };
-        assert!(summary(&soon).contains("used in"), "{}", summary(&soon));
+        assert!(summary(&soon).contains("will switch in"), "{}", summary(&soon));
         let done = Upgrade { protocol: 2, behind: Vec::new(), ..waits };
         assert_eq!(summary(&done), "2");
     }

@@ -9,7 +9,13 @@ use super::{
     print_line,
     rows::{owner, value},
 };
-use crate::{Io, args::table::Select, failure::Failure, terminal::Look, text};
+use crate::{
+    Io,
+    args::table::Select,
+    failure::Failure,
+    terminal::{Look, Terminal},
+    text,
+};
 
 /// Format and duration of a watch.
 #[derive(Clone, Copy)]
@@ -39,7 +45,7 @@ pub(super) async fn watch(
         if view.jsonl {
             print_line(io.out, &event)?;
         } else {
-            writeln!(io.out, "{}", line(&event, view.raw, io.terminal.color))?;
+            writeln!(io.out, "{}", line(&event, view.raw, io.terminal))?;
         }
         // A reader in a pipe gets each line at once.
         io.out.flush()?;
@@ -48,7 +54,8 @@ pub(super) async fn watch(
     Ok(())
 }
 
-fn line(event: &WatchEvent, raw: bool, color: bool) -> String {
+fn line(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
+    let color = terminal.color;
     let of = |row: &Row| {
         let (table, key) = (text::escaped(&row.table), text::payload(&row.key));
         format!("{} {table} {key} ({})", row.network, owner(row))
@@ -72,8 +79,15 @@ fn line(event: &WatchEvent, raw: bool, color: bool) -> String {
             Look::Bad.paint(&text, color)
         }
         WatchEvent::Snapshot => {
-            Look::Aside.paint("= everything that was there has been told", color)
+            // Scripts wait for this line.
+            let released = "= everything that was there has been told";
+            Look::Aside.paint(
+                terminal.wording(released, "= end of existing rows; watching for changes"),
+                color,
+            )
         }
-        WatchEvent::End => Look::Aside.paint("= netnode stops", color),
+        WatchEvent::End => {
+            Look::Aside.paint(terminal.wording("= netnode stops", "= netnode is stopping"), color)
+        }
     }
 }

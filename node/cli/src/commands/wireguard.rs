@@ -9,15 +9,12 @@ use netnode_api::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{print_json, print_list};
+use super::print_json;
 use crate::{
     Io,
-    args::{
-        Format,
-        wireguard::{Switch, WireGuard as Command},
-    },
+    args::wireguard::{Switch, WireGuard as Command},
     failure::Failure,
-    layout::{Cell, Column},
+    layout::{Cell, Column, print_fitted},
     terminal::Look,
     text,
 };
@@ -32,7 +29,7 @@ const HOSTS: [Column; 6] = [
     Column::new("WAY", 6),
     Column::new("ENDPOINT", 8),
     Column::new("PORT", 5).right(),
-    Column::new("SITE", 6),
+    Column::new("SITE", 6).titled("REACHABILITY"),
 ];
 
 pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -49,7 +46,7 @@ pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         return Ok(());
     }
     state.hosts.sort_by(|one, other| one.node.name.cmp(&other.node.name));
-    print_list(io, Format::default(), &HOSTS, &state.hosts, cells)
+    Ok(print_fitted(io.out, &HOSTS, io.terminal, state.hosts.iter().map(cells))?)
 }
 
 async fn switch(
@@ -61,12 +58,16 @@ async fn switch(
     let mut state = client.switch_wireguard(SwitchWireGuard { on, force: how.force }).await?;
     let until = Instant::now() + PATIENCE;
     if !how.no_wait && !behind(&state).is_empty() {
-        writeln!(io.err, "the hosts follow step by step; after Ctrl-C they go on all the same")?;
+        writeln!(
+            io.err,
+            "Waiting for all hosts to switch. If you press Ctrl-C, the switch continues in the background."
+        )?;
     }
     while !how.no_wait && !behind(&state).is_empty() {
         if Instant::now() > until {
-            let help = "containers talk as before, and the switch goes on when that is mended: run `netdbctl doctor` there";
-            return Err(Failure::Failed(format!("{}; {help}", summary(&state))));
+            let help = "run `netdbctl doctor` on the affected hosts. Container traffic is not \
+                interrupted, and the switch resumes once the problem is fixed";
+            return Err(Failure::Failed(format!("timed out: {}; {help}", summary(&state))));
         }
         sleep(PERIOD).await;
         state = client.wireguard().await?;
@@ -86,9 +87,11 @@ fn summary(state: &WireGuard) -> String {
     let waits_for: Vec<&str> = state.waits_for.iter().map(name).collect();
     let behind = if waits_for.is_empty() { behind(state) } else { waits_for };
     match (&state.obstacle, state.mtu) {
-        (Some(obstacle), _) => format!("WireGuard is {goal}, but on this host {obstacle}"),
+        (Some(obstacle), _) => {
+            format!("WireGuard is {goal}, but there is a problem on this host: {obstacle}")
+        }
         _ if !behind.is_empty() => {
-            format!("WireGuard is being switched {goal}, and waits for {}", behind.join(", "))
+            format!("WireGuard is being switched {goal} (waiting for {})", behind.join(", "))
         }
         (None, Some(mtu)) => format!("WireGuard is {goal}, with an MTU of {mtu} on this host"),
         (None, None) => format!("WireGuard is {goal}"),
@@ -119,7 +122,10 @@ fn cells(host: &WireGuardHost) -> Vec<Cell> {
 pub(super) fn way(way: Option<&Way>) -> Cell {
     match way {
         Some(Way::Direct { .. }) => Cell::new("direct").look(Look::Good),
-        Some(Way::Relayed { by }) => Cell::new(format!("by {}", text::escaped(name(by)))),
+        Some(Way::Relayed { by }) => {
+            let relay = text::escaped(name(by));
+            Cell::new(format!("by {relay}")).on_terminal(&format!("via {relay}"))
+        }
         Some(Way::None) => Cell::new("none").look(Look::Bad),
         None => Cell::new("-"),
     }

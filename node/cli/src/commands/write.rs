@@ -80,11 +80,11 @@ async fn send(
 
 fn read_value(input: &mut dyn BufRead) -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
-    let failed = |error| Failure::Failed(format!("standard input can't be read: {error}"));
+    let failed = |error| Failure::Failed(format!("failed to read standard input: {error}"));
     input.take(MAX_INPUT + 1).read_to_end(&mut value).map_err(failed)?;
     if value.len() as u64 > MAX_INPUT {
         return Err(Failure::Failed(format!(
-            "the value on standard input is over {MAX_INPUT} bytes"
+            "the value on standard input exceeds the limit of {MAX_INPUT} bytes"
         )));
     }
     Ok(value)

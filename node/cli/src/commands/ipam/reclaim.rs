@@ -24,7 +24,7 @@ const COLUMNS: [Column; 6] = [
     Column::new("SPACE", 16),
     Column::new("FROM", 8),
     Column::new("TO", 8),
-    Column::new("NUMBERS", 7).right(),
+    Column::new("NUMBERS", 7).titled("SIZE").right(),
     Column::new("RANGES", 6).right(),
 ];
 
@@ -53,7 +53,7 @@ pub(super) async fn reclaim(
 ) -> Result<(), Failure> {
     if nodes.is_empty() {
         let none = Takeovers { ranges: Vec::new(), waits_for: Vec::new() };
-        return tell(io, &none, how.json, "no host has failed");
+        return tell(io, &none, how.json, "nothing to reclaim: no host has failed");
     }
     let wanted = Reclaim { nodes, check: true };
     let lost = client.reclaim(&wanted).await?;
@@ -62,35 +62,48 @@ pub(super) async fn reclaim(
     }
     let taken = client.reclaim(&Reclaim { check: false, ..wanted }).await?;
     if taken.ranges.is_empty() {
-        return tell(io, &taken, how.json, "they held nothing that is to be taken over");
+        return tell(
+            io,
+            &taken,
+            how.json,
+            "nothing to reclaim: the specified hosts own no address, subnet or VNI ranges",
+        );
     }
     if !how.wait {
-        return tell(io, &taken, how.json, "the heirs take it once all others are there");
+        return tell(
+            io,
+            &taken,
+            how.json,
+            "the ranges will be reassigned once all remaining hosts are up",
+        );
     }
     wait(client, io, &taken).await?;
-    tell(io, &taken, how.json, "taken over")
+    tell(io, &taken, how.json, "the ranges have been reclaimed")
 }
 
 /// The assumption behind a takeover, the damage if it is wrong, and the ranges.
 fn ask(io: &mut Io<'_>, nodes: &[String], lost: &Takeovers) -> Result<(), Failure> {
     if !io.terminal.interactive {
-        let refused = "nobody can be asked here: say --yes if these hosts are down for good";
+        let refused = "cannot ask for confirmation without a terminal; pass --yes only if these \
+            hosts are permanently down";
         return Err(Failure::Usage(refused.to_owned()));
     }
+    let verb = if nodes.len() == 1 { "Is" } else { "Are" };
     let nodes = text::escaped(&nodes.join(", "));
     let ranges: u64 = lost.ranges.iter().map(|takeover| takeover.ranges).sum();
     writeln!(
         io.err,
-        "This assumes that {nodes} is down for good. If it still ran, cut off, it would go on giving\n\
-         numbers that others give as well. It counts as a node that left, and {ranges} ranges go to nodes\n\
-         that are there:\n"
+        "Only reclaim from hosts that are permanently down. A host that is unreachable\n\
+         but still running would allocate duplicate addresses, subnets and VNIs.\n\n\
+         This marks {nodes} as having left the cluster and reassigns {}:\n",
+        text::counted(ranges, "range")
     )?;
     let mut shown = Vec::new();
     let terminal = io.terminal;
     let mut aside = Io { out: &mut shown, err: &mut *io.err, input: &mut *io.input, terminal };
     table(&mut aside, &lost.ranges)?;
     io.err.write_all(&shown)?;
-    confirm(io, &format!("\nIs {nodes} down for good?"))
+    confirm(io, &format!("\n{verb} {nodes} permanently down?"))
 }
 
 /// Until the heirs have taken it. Whoever has seen enough may go: the cluster does not need this command.
@@ -106,9 +119,9 @@ async fn wait(client: &Client, io: &mut Io<'_>, taken: &Takeovers) -> Result<(),
         }
         let absent: Vec<String> = now.waits_for.iter().map(called).collect();
         let what = if absent.is_empty() {
-            "waiting until all others have been there for a while".to_owned()
+            "waiting until all remaining hosts have been up long enough to sync".to_owned()
         } else {
-            format!("waiting for {} to be there", absent.join(", "))
+            format!("waiting for {} to come online", absent.join(", "))
         };
         if what != told {
             writeln!(io.err, "{what}")?;
@@ -127,7 +140,8 @@ fn tell(io: &mut Io<'_>, taken: &Takeovers, json: bool, what: &str) -> Result<()
 }
 
 fn table(io: &mut Io<'_>, ranges: &[Takeover]) -> Result<(), Failure> {
-    print_items(io, &COLUMNS, false, ranges, |takeover| {
+    // A reclaim can't be repeated to see hidden columns.
+    print_items(io, &COLUMNS, true, ranges, |takeover| {
         vec![
             Cell::new(takeover.network.as_deref().unwrap_or("-")),
             Cell::new(&*takeover.space),

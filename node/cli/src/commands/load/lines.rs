@@ -151,7 +151,7 @@ impl<'a> Lines<'a> {
                 }
             }
             if record.len() as u64 > limit {
-                return Err(format!("longer than {limit} bytes"));
+                return Err(format!("the line is longer than {limit} bytes"));
             }
             // Quotes within a quoted cell are doubled.
             let news = record.iter().skip(before);
@@ -160,7 +160,7 @@ impl<'a> Lines<'a> {
                 return Ok(Some(record));
             }
             if read == 0 {
-                return Err("a quoted cell has no end".to_owned());
+                return Err("a quoted cell has no closing quote".to_owned());
             }
         }
     }
@@ -177,7 +177,7 @@ impl<'a> Lines<'a> {
                 let tab = record.iter().position(|byte| *byte == b'\t');
                 let (key, value) = tab
                     .and_then(|tab| record.split_at_checked(tab))
-                    .ok_or("no tab between key and value; `--from` takes csv and jsonl")?;
+                    .ok_or("no tab between key and value; for other formats, use `--from csv` or `--from jsonl`")?;
                 let value = value.get(1..).unwrap_or_default();
                 let (key, value) = (key.into(), value.into());
                 Ok(Some(Dumped { key, value, ..Dumped::default() }))
@@ -206,14 +206,14 @@ impl<'a> Lines<'a> {
         {
             let (was, other) = (lifetime.as_str(), assumed.as_str());
             return Err(format!(
-                "the row was in a table of the lifetime {was}: add `--lifetime {was}`, or \
-                 `--lifetime {other}` to change it"
+                "the row was dumped with lifetime `{was}`; pass `--lifetime {was}` to keep that \
+                 lifetime, or `--lifetime {other}` to change it"
             ));
         }
         match &self.origin {
             Some(first) if *first != origin => {
-                Err("a row of another table than those before: a file is loaded into one \
-                 table, so dump each by `--network`, `--table` and `--lifetime`"
+                Err("the file contains rows from more than one table; dump each table separately \
+                    with `--network`, `--table` and `--lifetime`"
                     .to_owned())
             }
             _ => {
@@ -228,13 +228,13 @@ impl<'a> Lines<'a> {
 fn not_lines(first: &[u8]) -> Option<&'static str> {
     if UTF_16.iter().any(|mark| first.starts_with(mark)) && first.contains(&0) {
         return Some(
-            "this is UTF-16: save it as UTF-8, or pipe it through `iconv -f UTF-16 -t UTF-8`",
+            "the input is UTF-16; save it as UTF-8, or pipe it through `iconv -f UTF-16 -t UTF-8`",
         );
     }
     let ends = first.ends_with(b"\n");
     let within = first.strip_suffix(b"\r").unwrap_or(first);
     (!ends && within.contains(&b'\r'))
-        .then_some("lines end in a carriage return (CR) alone: pipe it through `tr '\\r' '\\n'`")
+        .then_some("lines end in a carriage return (CR) without a line feed; pipe the input through `tr '\\r' '\\n'`")
 }
 
 #[cfg(test)]
@@ -280,7 +280,7 @@ mod tests {
         // Elsewhere these bytes are somebody's.
         assert_eq!(read(b"a\t\n\xef\xbb\xbf\t").unwrap()[1].1, b"\xef\xbb\xbf");
         let utf16: Vec<u8> = "\u{feff}k\tv\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert!(read(&utf16).unwrap_err().contains("line 1: this is UTF-16"));
+        assert!(read(&utf16).unwrap_err().contains("line 1: the input is UTF-16"));
         assert!(read(b"k1\tv1\rk2\tv2\r").unwrap_err().contains("carriage return"));
         assert_eq!(read(b"k\tv\r"), Ok(vec![(1, b"k".to_vec(), b"v".to_vec())]));
     }
@@ -300,7 +300,9 @@ mod tests {
     fn a_bad_line_is_named() {
         assert_eq!(
             read(b"a\t1\nb 2\n"),
-            Err("line 2: no tab between key and value; `--from` takes csv and jsonl".to_owned())
+            Err("line 2: no tab between key and value; for other formats, use `--from csv` or \
+                `--from jsonl`"
+                .to_owned())
         );
         let limit = usize::try_from(MAX_LINE).unwrap();
         let mut line = vec![b'x'; limit];
@@ -308,7 +310,7 @@ mod tests {
         line[limit - 1] = b'\n';
         assert!(read(&line).is_ok());
         line.insert(1, b'x');
-        assert_eq!(read(&line), Err(format!("line 1: longer than {MAX_LINE} bytes")));
+        assert_eq!(read(&line), Err(format!("line 1: the line is longer than {MAX_LINE} bytes")));
     }
 
     #[test]
@@ -352,12 +354,12 @@ mod tests {
         }
         for (text, why) in [
             (&b"a,1\n"[..], "line 1: the first line must name the columns"),
-            (b"key,value\na,\"1\n", "line 2: a quoted cell has no end"),
-            (b"key,value\nk,\xfc\n", "line 2: not in UTF-8"),
-            (b"key,value\na,5\" pipe\nb,6\" pipe\n", "line 2: a quote within a cell"),
-            (b"key,value,encoding\nk,x,hex\n", "line 2: key: the text is not valid hexadecimal"),
-            (b"table,key,value\na,k,1\nb,k,2\n", "line 3: a row of another table"),
-            (b"lifetime,key,value\nowner,k,1\n", "line 2: the row was in a table of the lifetime"),
+            (b"key,value\na,\"1\n", "line 2: a quoted cell has no closing quote"),
+            (b"key,value\nk,\xfc\n", "line 2: invalid UTF-8"),
+            (b"key,value\na,5\" pipe\nb,6\" pipe\n", "line 2: unexpected quote in a cell"),
+            (b"key,value,encoding\nk,x,hex\n", "line 2: invalid key:"),
+            (b"table,key,value\na,k,1\nb,k,2\n", "line 3: the file contains rows from more"),
+            (b"lifetime,key,value\nowner,k,1\n", "line 2: the row was dumped with lifetime"),
         ] {
             let told = rows_of(RowFormat::Csv, text).unwrap_err();
             assert!(told.starts_with(why), "{told}");

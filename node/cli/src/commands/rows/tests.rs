@@ -41,27 +41,25 @@ fn printed(terminal: Terminal, wide: bool) -> Vec<String> {
 }
 
 #[test]
-fn every_column_fits_into_80() {
+fn at_80_columns_are_hidden_and_the_key_is_whole() {
     let lines = printed(Terminal { width: Some(80), ..Terminal::default() }, false);
     assert!(lines.iter().all(|line| width(line) <= 80), "{lines:#?}");
     let heading: Vec<_> = lines[0].split_whitespace().collect();
-    let expected = "NETWO… TABLE LIFE KEY VALUE OWNER DOT STAMP AGE STATE";
-    assert_eq!(heading, expected.split(' ').collect::<Vec<_>>());
-    assert_eq!(
-        lines[1],
-        "front…  endp…  owner  eth0-…  10.0.12.7…  host-…  …1#4711  03:46:40   1m  suspe…"
+    assert_eq!(heading, ["NETWORK", "TABLE", "KEY", "VALUE", "STATE"]);
+    assert!(
+        lines[1].starts_with("frontend  endpoints  eth0-very-long-endpoint-name  10.0.12.7/24")
     );
-    assert!(lines[2].contains("0xfffffff…"));
+    assert!(lines[3].starts_with("Hidden columns: LIFETIME, OWNER"));
 }
 
 #[test]
-fn at_120_the_long_ones_give_way_first() {
+fn at_120_only_the_value_is_truncated() {
     let lines = printed(Terminal { width: Some(120), ..Terminal::default() }, false);
     assert!(lines.iter().all(|line| width(line) <= 120), "{lines:#?}");
-    for whole in ["frontend", "endpoints", "owner", "03:46:40", "suspect"] {
+    for whole in ["frontend", "endpoints", "owner", "host-3.example", "suspect"] {
         assert!(lines[1].contains(whole), "{whole} in {}", lines[1]);
     }
-    assert!(lines[1].contains("#4711"));
+    assert_eq!(lines[1].matches('…').count(), 1);
 }
 
 #[test]

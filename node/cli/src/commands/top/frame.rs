@@ -6,7 +6,7 @@ use super::sample::{Frame, Sample};
 use crate::{
     commands::sync_state,
     failure::Failure,
-    layout::{Cell, Column, print_table},
+    layout::{Cell, Column, print_fitted},
     terminal::{Look, Terminal},
     text,
 };
@@ -18,17 +18,17 @@ pub(super) fn lines(
     terminal: Terminal,
 ) -> Result<Vec<String>, Failure> {
     let color = terminal.color;
-    let mut lines = vec![heading(now)];
+    let mut lines = vec![cut(&heading(now, terminal), terminal)];
     let members: Vec<String> = frame
         .members
         .iter()
         .map(|(state, count)| look(*state).paint(&format!("{count} {}", state.as_str()), color))
         .collect();
-    lines.push(format!("members  {}", members.join(", ")));
+    lines.push(format!("{:<8} {}", terminal.wording("members", "hosts"), members.join(", ")));
     for warning in &now.status.warnings {
         lines.push(Look::Bad.paint(&cut(&text::escaped(warning), terminal), color));
     }
-    lines.extend(rates(frame));
+    lines.extend(rates(frame, terminal));
     lines.push(String::new());
     table(&mut lines, terminal, &PEERS, frame.slowest.iter().map(peer))?;
     lines.push(String::new());
@@ -38,7 +38,7 @@ pub(super) fn lines(
     let waiting: Vec<String> =
         waiting.map(|queue| format!("{} {}", queue.depth, queue.name)).collect();
     let waiting = if waiting.is_empty() { "nothing".to_owned() } else { waiting.join(", ") };
-    lines.push(cut(&format!("waiting  {waiting}"), terminal));
+    lines.push(cut(&format!("{:<8} {waiting}", terminal.wording("waiting", "queued")), terminal));
     Ok(lines)
 }
 
@@ -46,7 +46,7 @@ fn cut(line: &str, terminal: Terminal) -> String {
     terminal.width.map_or_else(|| line.to_owned(), |width| text::fit(line, width, text::Cut::End))
 }
 
-fn heading(now: &Sample) -> String {
+fn heading(now: &Sample, terminal: Terminal) -> String {
     let status = &now.status;
     let health = match status.local_health {
         0 => "well".to_owned(),
@@ -54,10 +54,14 @@ fn heading(now: &Sample) -> String {
     };
     let cluster = text::short(&status.cluster);
     let (name, up) = (text::escaped(&status.name), text::span(status.uptime_ms));
+    if terminal.width.is_some() {
+        let slow = if status.local_health > 0 { ", responding slowly" } else { "" };
+        return format!("host     {name} in cluster {cluster}, up {up}{slow}");
+    }
     format!("node     {name} of cluster {cluster}, up {up}, {health}")
 }
 
-fn rates(frame: &Frame) -> [String; 3] {
+fn rates(frame: &Frame, terminal: Terminal) -> [String; 3] {
     let rates = &frame.rates;
     [
         format!(
@@ -68,8 +72,9 @@ fn rates(frame: &Frame) -> [String; 3] {
         ),
         format!("out      {} packets/s, {}/s", number(rates.packets_out), bytes(rates.bytes_out)),
         format!(
-            "writes   {}/s here, {}/s received, {} commits/s, {} events/s",
+            "writes   {}/s {}, {}/s received, {} commits/s, {} events/s",
             number(rates.writes_here),
+            terminal.wording("here", "local"),
             number(rates.writes_received),
             number(rates.commits),
             number(rates.watch_events)
@@ -97,12 +102,12 @@ fn look(state: MemberState) -> Look {
 }
 
 const PEERS: [Column; 6] = [
-    Column::new("SLOWEST PEER", 12),
+    Column::new("SLOWEST PEER", 12).titled("SLOWEST HOSTS"),
     Column::new("STATE", 7),
     Column::new("RTT", 8).right(),
     Column::new("IN FLIGHT", 4).right(),
-    Column::new("LATE", 4).right(),
-    Column::new("BYTES WAITING", 5).right(),
+    Column::new("LATE", 4).titled("OVERDUE").right(),
+    Column::new("BYTES WAITING", 5).titled("PENDING BYTES").right(),
 ];
 
 fn peer(peer: &super::sample::Peer) -> Vec<Cell> {
@@ -146,7 +151,7 @@ fn table(
     rows: impl Iterator<Item = Vec<Cell>>,
 ) -> Result<(), Failure> {
     let mut bytes = Vec::new();
-    print_table(&mut bytes, columns, terminal, false, rows)?;
+    print_fitted(&mut bytes, columns, terminal, rows)?;
     lines.extend(String::from_utf8_lossy(&bytes).lines().map(ToOwned::to_owned));
     Ok(())
 }
@@ -167,7 +172,7 @@ mod tests {
         }
         let text = lines.join("\n");
         for part in
-            ["node     me of", "2 alive, 2 failed", "look at this", "dead", "waiting  3 calls"]
+            ["host     me in", "2 alive, 2 failed", "look at this", "dead", "queued   3 calls"]
         {
             assert!(text.contains(part), "no {part} in\n{text}");
         }

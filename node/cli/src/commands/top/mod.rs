@@ -34,7 +34,7 @@ pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: View) -> Result<
     let mut before = Sample::take(client).await?;
     let mut screen = if live { Some(Screen::open(io.out)?) } else { None };
     if live {
-        screen::show(io, &["gathering the first figures".to_owned()])?;
+        screen::show(io, &["Collecting statistics. Press q to quit.".to_owned()])?;
     }
     let mut end = End::listen()?;
     loop {

@@ -1,0 +1,186 @@
+//! The table of hosts, for `members` and `scope peers`.
+
+use netnode_api::{
+    client::Client,
+    hosts::AllEndpoints,
+    node::{Member, MemberState},
+    traffic::HostLink,
+};
+
+use super::overview::{count_containers, from_all_hosts, own_links, percent};
+use crate::{
+    Io,
+    args::Format,
+    commands::{print_list, wireguard},
+    failure::Failure,
+    layout::{Cell, Column},
+    terminal::Look,
+    text,
+};
+
+/// Packet loss is highlighted from this level on, as on the dashboard.
+const NOTABLE_LOSS_PERMILLE: u16 = 10;
+
+pub(in crate::commands) async fn members(
+    client: &Client,
+    io: &mut Io<'_>,
+    format: Format,
+) -> Result<(), Failure> {
+    let mut members = client.members().await?;
+    let rank = |member: &Member| match member.state {
+        MemberState::Alive | MemberState::Suspect | MemberState::Restarting => 0,
+        MemberState::Failed | MemberState::Unknown => 1,
+        MemberState::Left => 2,
+    };
+    members.sort_by(|one, other| (rank(one), &one.name).cmp(&(rank(other), &other.name)));
+    if format.json || format.jsonl {
+        return print_members(io, format, &members);
+    }
+    let own_id = members.iter().find(|member| member.is_self).map_or("", |member| &member.id);
+    let live = members.iter().filter(|member| member.state == MemberState::Alive).count();
+    let (links, endpoints) =
+        tokio::join!(own_links(client, own_id, live), from_all_hosts(live, client.all_endpoints()));
+    let figures = Figures { links: links.unwrap_or_default(), endpoints };
+    print(io, format, &members, Some(&figures))?;
+    let has_problem = |it: &Member| {
+        it.conflict
+            || matches!(it.state, MemberState::Failed | MemberState::Suspect)
+            || figures.link(it).is_some_and(|link| link.cut_off)
+    };
+    let problems = members.iter().filter(|member| has_problem(member)).count();
+    if problems > 0 && io.terminal.width.is_some() {
+        let subject = if problems == 1 { "host needs" } else { "hosts need" };
+        writeln!(io.out, "{problems} {subject} attention. Run `netdbctl doctor` for details.")?;
+    }
+    Ok(())
+}
+
+/// Prints hosts without their containers and packet loss.
+pub(in crate::commands) fn print_members(
+    io: &mut Io<'_>,
+    format: Format,
+    members: &[Member],
+) -> Result<(), Failure> {
+    print(io, format, members, None)
+}
+
+fn print(
+    io: &mut Io<'_>,
+    format: Format,
+    members: &[Member],
+    figures: Option<&Figures>,
+) -> Result<(), Failure> {
+    use Field::{Address, Containers, Generation, Id, Loss, Name, Path, Rtt, ShortId, State};
+    let is_piped = io.terminal.width.is_none();
+    let mut fields = match (is_piped, format.wide) {
+        (true, _) => vec![Name, State, Address, Id, Generation, Rtt, Path, Loss, Containers],
+        (false, true) => vec![Name, State, Address, Containers, Loss, Rtt, Path, Id, Generation],
+        (false, false) => vec![Name, State, Address, Containers, Loss, Rtt, Path, ShortId],
+    };
+    fields.retain(|field| match field {
+        Containers | Loss => figures.is_some(),
+        // Only WireGuard has paths, but the columns that follow in a pipe need fixed positions.
+        Path => {
+            (is_piped && figures.is_some()) || members.iter().any(|member| member.way.is_some())
+        }
+        _ => true,
+    });
+    let columns: Vec<_> = fields.iter().map(|field| field.column()).collect();
+    print_list(io, format, &columns, members, |member| {
+        let cells = fields.iter().map(|field| field.cell(member, figures));
+        cells.map(|cell| cell.unwrap_or_else(|| Cell::new("-"))).collect()
+    })
+}
+
+/// The figures that the member list lacks.
+struct Figures {
+    links: Vec<HostLink>,
+    endpoints: Option<AllEndpoints>,
+}
+
+impl Figures {
+    fn link(&self, member: &Member) -> Option<&HostLink> {
+        self.links.iter().find(|link| link.to == member.id)
+    }
+
+    fn containers(&self, member: &Member) -> Option<usize> {
+        let all = self.endpoints.as_ref()?;
+        let responded =
+            member.state != MemberState::Left && all.silent.iter().all(|host| host.id != member.id);
+        let on_host = all.endpoints.iter().filter(|it| it.host.id == member.id);
+        responded.then(|| count_containers(on_host.map(|it| &it.endpoint)))
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Field {
+    Name,
+    State,
+    Address,
+    Id,
+    ShortId,
+    Generation,
+    Rtt,
+    Path,
+    Loss,
+    Containers,
+}
+
+impl Field {
+    fn column(self) -> Column {
+        match self {
+            Self::Name => Column::new("NAME", 8),
+            Self::State => Column::new("STATE", 5),
+            Self::Address => Column::new("ADDRESS", 15),
+            Self::Id | Self::ShortId => Column::new("ID", 8),
+            Self::Generation => Column::new("GENERATION", 10).right(),
+            Self::Rtt => Column::new("RTT", 6).right(),
+            Self::Path => Column::new("WAY", 6).essential(),
+            Self::Loss => Column::new("LOSS", 4).right(),
+            Self::Containers => Column::new("CONTAINERS", 4).right(),
+        }
+    }
+
+    /// The cell, if its value is known.
+    fn cell(self, member: &Member, figures: Option<&Figures>) -> Option<Cell> {
+        let name = || text::escaped(member.name.as_deref().unwrap_or("-"));
+        Some(match self {
+            Self::Name if member.is_self => {
+                Cell::new(name() + " (this node)").on_terminal(&(name() + " (this host)"))
+            }
+            Self::Name => Cell::new(name()),
+            Self::State => {
+                let conflict = if member.conflict { " (conflict)" } else { "" };
+                Cell::new(format!("{}{conflict}", member.state.as_str())).look(look(member.state))
+            }
+            // No address is known of a member that never ran.
+            Self::Address if member.address == "0.0.0.0:0" => return None,
+            Self::Address => Cell::new(&*member.address),
+            Self::Id => Cell::new(&*member.id),
+            Self::ShortId => Cell::new(text::short(&member.id)),
+            Self::Generation => Cell::new(member.generation.to_string()),
+            Self::Rtt => Cell::new(text::millis(member.rtt_us?)),
+            Self::Path => wireguard::way(member.way.as_ref()),
+            Self::Loss => loss(figures?.link(member)?),
+            Self::Containers => Cell::new(figures?.containers(member)?.to_string()),
+        })
+    }
+}
+
+fn loss(link: &HostLink) -> Cell {
+    let cell = Cell::new(percent(link.loss_permille));
+    match link.loss_permille {
+        _ if link.cut_off => cell.on_terminal("blocked").look(Look::Bad),
+        NOTABLE_LOSS_PERMILLE.. => cell.look(Look::Doubtful),
+        _ => cell,
+    }
+}
+
+fn look(state: MemberState) -> Look {
+    match state {
+        MemberState::Alive => Look::Good,
+        MemberState::Suspect | MemberState::Restarting => Look::Doubtful,
+        MemberState::Failed => Look::Bad,
+        MemberState::Left | MemberState::Unknown => Look::Aside,
+    }
+}

@@ -1,0 +1,54 @@
+//! Optional figures for `status` and `members`: containers and packet loss.
+//!
+//! A figure that is not available promptly is unknown. It must never make the command fail or hang.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use netnode_api::{
+    client::{Client, ClientError},
+    endpoints::Endpoint,
+    traffic::HostLink,
+};
+use tokio::time::timeout;
+
+/// The daemon waits for seconds on a host that was just switched off; these commands don't.
+const FIGURE_TIMEOUT: Duration = Duration::from_millis(500);
+/// In a larger cluster, querying every host is too expensive for a routine command.
+pub(super) const MAX_QUERIED_HOSTS: usize = 64;
+
+/// The response, unless the request is slow, fails, or is unknown to an older daemon.
+pub(super) async fn optional<T>(
+    request: impl Future<Output = Result<T, ClientError>>,
+) -> Option<T> {
+    timeout(FIGURE_TIMEOUT, request).await.ok()?.ok()
+}
+
+/// Like [`optional`], for a request that the daemon forwards to all live hosts.
+pub(super) async fn from_all_hosts<T>(
+    live_hosts: usize,
+    request: impl Future<Output = Result<T, ClientError>>,
+) -> Option<T> {
+    if live_hosts > MAX_QUERIED_HOSTS { None } else { optional(request).await }
+}
+
+/// The measured links from the host `own_id` to the hosts that respond.
+pub(super) async fn own_links(
+    client: &Client,
+    own_id: &str,
+    live_hosts: usize,
+) -> Option<Vec<HostLink>> {
+    let all = from_all_hosts(live_hosts, client.links()).await?;
+    let mut links = all.hosts.into_iter().find(|it| it.host.id == own_id)?.links;
+    links.retain(|link| link.rtt_us.is_some() && all.silent.iter().all(|host| host.id != link.to));
+    Some(links)
+}
+
+/// Counts the containers behind one host's endpoints. The routing mesh has an endpoint in the host's own namespace.
+pub(super) fn count_containers<'a>(endpoints: impl IntoIterator<Item = &'a Endpoint>) -> usize {
+    let namespaces = endpoints.into_iter().map(|endpoint| endpoint.netns.as_str());
+    namespaces.filter(|netns| *netns != "host").collect::<BTreeSet<_>>().len()
+}
+
+pub(super) fn percent(permille: u16) -> String {
+    format!("{}.{}%", permille / 10, permille % 10)
+}
