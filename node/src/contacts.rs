@@ -43,7 +43,7 @@ impl Contacts {
     pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
         // The node knows the last addresses of its peers without this file.
         let Content { peers } = StateFile::new(state_dir, FILE).load().unwrap_or_else(|error| {
-            tracing::warn!("the addresses of `netnode join` are ignored: {error}");
+            tracing::warn!("failed to load the addresses saved by `netnode join`; continuing without them: {error}");
             Content::default()
         });
         let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
@@ -107,7 +107,9 @@ pub(crate) async fn resolve_all(peers: &[String]) -> Result<(Vec<Given>, Vec<Str
 /// Refuses a token among addresses: looking it up as a name would send it to a resolver.
 pub(crate) fn refuse_tokens(peers: &[String]) -> Result<(), Failure> {
     if peers.iter().any(|peer| peer.starts_with(TOKEN_PREFIX)) {
-        let told = Failure::new("a join token is in the place of an address: TOKEN comes first");
+        let told = Failure::new(
+            "expected an address but found a join token; the order is `netnode join TOKEN ADDRESS`",
+        );
         return Err(Failure { code: EXIT_USAGE, ..told });
     }
     Ok(())
@@ -122,11 +124,11 @@ fn resolve(text: &str) -> Result<Vec<SocketAddr>, Failure> {
     }
     let named = if text.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") };
     let failed = |error: &dyn std::fmt::Display| {
-        Failure::new(format!("the address {text} can't be used: {error}"))
-            .with_hint("an address or a host name, with or without a port: 10.0.0.1, host-1:7940")
+        Failure::new(format!("failed to resolve {text}: {error}"))
+            .with_hint("specify an IP address or host name with an optional port, for example 10.0.0.1 or host-1:7940")
     };
     let found: Vec<_> = named.to_socket_addrs().map_err(|error| failed(&error))?.collect();
-    if found.is_empty() { Err(failed(&"the name has no address")) } else { Ok(found) }
+    if found.is_empty() { Err(failed(&"no addresses were found")) } else { Ok(found) }
 }
 
 #[cfg(test)]

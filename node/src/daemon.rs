@@ -48,8 +48,8 @@ pub(crate) use waiting::refuse_docker;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The hint on a host that is in no cluster.
-const NO_CLUSTER: &str =
-    "`netnode init` makes a new cluster, `netnode join TOKEN ADDRESS` enters one";
+const NO_CLUSTER: &str = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an \
+     existing cluster";
 
 /// The signals that netnode handles.
 struct Signals {
@@ -112,7 +112,7 @@ pub(crate) async fn run(
             }
             Some(order) = ordered.recv() => match order {
                 Order::Leave(reply) => {
-                    tracing::info!("leaving the cluster for good");
+                    tracing::info!("leaving the cluster permanently");
                     service::stopping();
                     let state_dir = &live.resolved.settings.state_dir;
                     // The client may have gone away.
@@ -143,7 +143,7 @@ pub(crate) async fn run(
 
 /// Tells the log and the service manager that the node runs. Returns the line that the latter shows.
 fn tell_ready(db: &NetDb, settings: &Settings) -> String {
-    let status = format!("node {} at {}", db.id(), db.local_addr());
+    let status = format!("host {} listening on {}", db.id(), db.local_addr());
     tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
         socket = %settings.socket.display(), "running");
     service::ready(&status);
@@ -178,22 +178,23 @@ async fn start_parts(
     let networks = Networks::start(db, founding, settings);
     let networks = networks
         .await
-        .map_err(|error| Failure::new(format!("networks can't be started: {error}")))?;
+        .map_err(|error| Failure::new(format!("failed to initialise networks: {error}")))?;
     let scopes = Scopes::new(db, networks.ipam(), networks.tables());
     let services = Services::start(db, &networks, &scopes).await;
-    let services =
-        services.map_err(|error| Failure::new(format!("services can't be started: {error}")))?;
+    let services = services
+        .map_err(|error| Failure::new(format!("failed to initialise services: {error}")))?;
     replace::begin(db, networks.ipam(), state_dir);
     let further = wireguard.further.clone();
     let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, further).await;
-    let endpoints =
-        endpoints.map_err(|error| Failure::new(format!("endpoints can't be started: {error}")))?;
+    let endpoints = endpoints
+        .map_err(|error| Failure::new(format!("failed to initialise endpoints: {error}")))?;
     let inventory = docker.as_ref().map(|docker| docker.inventory.clone());
     if let Some(inventory) = inventory.clone() {
         endpoints.leave_ports_to_docker(inventory);
     }
     let dns = Dns::start(db, &networks, &endpoints, settings, inventory.unwrap_or_default());
-    let dns = dns.map_err(|error| Failure::new(format!("DNS can't be started: {error}")))?;
+    let dns =
+        dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
     Ok(Parts { networks, services, endpoints, dns, wireguard, contacts, docker })
 }
@@ -213,8 +214,9 @@ async fn leave(
     if left > 0 && others {
         let id = db.id();
         let warning = format!(
-            "no other node took {left} ranges of numbers in time: those that stay divide them once all of \
-             them have been up for a minute, or after `netdbctl ipam reclaim {id}`"
+            "timed out transferring {left} address ranges to other hosts. The remaining hosts reclaim them \
+             automatically once they have all been up for a minute, or you can run `netdbctl ipam reclaim {id}` on \
+             one of them"
         );
         tracing::warn!("{warning}");
         warnings.push(warning);
@@ -223,7 +225,7 @@ async fn leave(
     let sandboxes = cleanup::detach_all(endpoints).await;
     let left_cluster = db.leave().await;
     if let Err(why) = cleanup::sweep(endpoints, state_dir, sandboxes).await {
-        let warning = format!("something of netnode is left on this host: {why}");
+        let warning = format!("cleanup of this host is incomplete: {why}");
         tracing::warn!("{warning}");
         warnings.push(warning);
     }
@@ -242,15 +244,15 @@ async fn who_misses_a_leave(db: &NetDb) -> Option<String> {
     let asked = up.iter().take(ASKED).map(|info| info.member.id);
     if !others.is_empty() && asked.len() == doctor::reach::unheard(db, asked).await.len() {
         return Some(format!(
-            "no other host hears that this one leaves, so its backups stay members: run `netdbctl node evict {}` where \
-             the cluster was made",
+            "no other host could be notified that this host is leaving, so a backup of this host could still connect \
+             to the cluster. To prevent that, run `netdbctl host evict {}` on the host that created the cluster",
             db.id()
         ));
     }
     (!down.is_empty()).then(|| {
         format!(
-            "the leave is missed by {} for now. A host that returns after all members that it knew have left has to run \
-             `netnode join` again",
+            "could not notify {} that this host is leaving. If a host comes back after all the hosts that it knew \
+             have left, run `netnode join` on it again",
             in_short(down.into_iter().map(called))
         )
     })
@@ -259,13 +261,13 @@ async fn who_misses_a_leave(db: &NetDb) -> Option<String> {
 async fn bind_metrics(address: Option<MetricsAddress>) -> Result<Option<TcpListener>, Failure> {
     let Some(address) = address.map(MetricsAddress::get) else { return Ok(None) };
     let failed = |error| {
-        Failure::new(format!("metrics can't be served at {address}: {error}"))
-            .with_hint("--metrics-listen names another address")
+        Failure::new(format!("failed to serve metrics on {address}: {error}"))
+            .with_hint("specify a different address with --metrics-listen")
     };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     // Port 0 lets the system choose one.
     if let Ok(address) = listener.local_addr() {
-        tracing::info!("metrics are served at http://{address}/metrics");
+        tracing::info!("serving metrics at http://{address}/metrics");
     }
     Ok(Some(listener))
 }
@@ -322,14 +324,14 @@ async fn stop_node(
     };
     tokio::select! {
         stopped = orderly => match (end, stopped) {
-            (End::Broken, _) => Err(Failure::new("the node ended by itself: this is a fault of netnode")),
+            (End::Broken, _) => Err(Failure::new("netnode stopped unexpectedly because of an internal error")),
             (_, Ok(())) => {
                 tracing::info!("stopped");
                 Ok(())
             }
             (_, Err(error)) => Err(Failure::new(error)),
         },
-        () = signals.stop() => Err(Failure::new("stopped at once, because a second signal asked for it")),
+        () = signals.stop() => Err(Failure::new("received a second signal; exiting without a graceful shutdown")),
     }
 }
 
@@ -340,7 +342,8 @@ async fn farewell() -> Farewell {
 impl Signals {
     fn listen() -> Result<Self, Failure> {
         let listen = |kind| {
-            let failed = |error| Failure::new(format!("signals can't be handled: {error}"));
+            let failed =
+                |error| Failure::new(format!("failed to install signal handlers: {error}"));
             signal(kind).map_err(failed)
         };
         Ok(Self {
@@ -382,7 +385,7 @@ async fn notify_if_well(db: &NetDb) {
     if let Ok(Ok(_)) = timeout(ANSWER_TIMEOUT, db.info()).await {
         service::alive();
     } else {
-        tracing::error!("the node does not answer");
+        tracing::error!("watchdog check failed: netnode is not responding");
     }
 }
 
@@ -398,10 +401,10 @@ fn open_failure(error: &OpenError) -> Failure {
     let failure = Failure::new(error);
     match error {
         OpenError::NotAMember(_) => {
-            failure.with_hint(format!("{NO_CLUSTER}; --state-dir names another directory"))
+            failure.with_hint(format!("{NO_CLUSTER}; to use a different state directory, specify --state-dir"))
         }
         OpenError::Bind(_) => {
-            failure.with_hint("--listen names another address; is another netnode running?")
+            failure.with_hint("check whether netnode is already running, or specify a different address with --listen")
         }
         _ => failure,
     }

@@ -24,7 +24,7 @@ pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
     let path = config.state_dir.join(FILE);
     let db = match NetDb::open(config.clone()).await {
         Err(OpenError::Storage(StorageError::DiskFull(_))) if path.exists() => {
-            tracing::warn!("the disk is full: netnode starts with its reserved space");
+            tracing::warn!("the disk is full; using netnode's reserved disk space to start");
             // If the file stays, the second attempt reports the full disk.
             let _ = remove_file(&path);
             NetDb::open(config).await?

@@ -7,6 +7,7 @@ pub(crate) mod firewall;
 pub(crate) mod founder;
 mod host;
 mod identity;
+mod kernel;
 pub(crate) mod keys;
 pub(crate) mod listeners;
 pub(crate) mod networks;
@@ -40,6 +41,8 @@ use crate::{
 
 /// After a start, the other hosts have their tunnels by then.
 const AFTER_START: Duration = Duration::from_secs(15);
+/// Ends a finding about a blocked port when the responsible firewall is unknown.
+const OPEN_PORT: &str = ". Open the port on each host and in any firewall between the hosts";
 
 /// Examines this host, in some seconds. `further` is what was found out about containers and services.
 pub(crate) async fn examine(
@@ -93,7 +96,7 @@ async fn conclude(
     (mut reach, mut back): (reach::Reach, Option<Finding>),
 ) -> Result<(Vec<Finding>, BTreeSet<NodeId>), Stopped> {
     let own = passive::examine(db, parts, reach.refused_by.as_deref(), Freshness::Now);
-    let (own, of_kernel) = tokio::join!(own, host::kernel());
+    let (own, of_kernel) = tokio::join!(own, kernel::examine(parts.0, parts.1));
     let (own, port) = (own?, db.info().await?.node.member.addr.port());
     // What follows from this host's own firewall would only send people to other hosts.
     let blocks = |opening| own.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening);
@@ -108,10 +111,21 @@ async fn conclude(
         (reach.unreached, reach.down) = (Vec::new(), BTreeSet::new());
     }
     let mut findings: Vec<Finding> = own.into_iter().map(|it| it.finding).collect();
-    findings.extend([reach.no_tcp, reach.no_udp, back].into_iter().flatten());
+    findings.extend([merge_directions(back, reach.no_tcp), reach.no_udp].into_iter().flatten());
     findings.extend(reach.unreached.into_iter().chain(reach.told_by_others).chain(of_kernel));
     findings.extend(wireguard::examine(parts.2, members, &reach.down).await?);
     Ok((findings, reach.down))
+}
+
+/// Reports a TCP port that is blocked in both directions as one finding.
+fn merge_directions(inbound: Option<Finding>, outbound: Option<Finding>) -> Option<Finding> {
+    match (inbound, outbound) {
+        (Some(inbound), Some(outbound)) => {
+            let inbound = inbound.what.trim_end_matches(OPEN_PORT);
+            Some(fault(Cause::Blocked, format!("{inbound}, and {}", outbound.what)))
+        }
+        (inbound, outbound) => inbound.or(outbound),
+    }
 }
 
 /// Findings about what this host has planned, and about its place in the cluster.
@@ -191,7 +205,10 @@ pub(crate) async fn of_node(
     let mut findings = Vec::new();
     findings.extend(cut_off::examine(db, info, members, refused_by).await?);
     if let StorageState::Failing { error, unsaved, .. } = &info.storage {
-        findings.push(fault(Cause::Disk, format!("{unsaved} changes are not on disk: {error}")));
+        findings.push(fault(
+            Cause::Disk,
+            format!("failed to save {unsaved} change(s) to disk: {error}"),
+        ));
     }
     let alive = members.iter().filter(|member| member.state == MemberState::Alive).count();
     findings.extend(identity::clock(info.node.clock_offset, alive.saturating_sub(1)));
@@ -204,6 +221,14 @@ pub(crate) async fn of_node(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_blocked_in_both_directions_is_one_finding() {
+        let blocked = |what: &str| Some(fault(Cause::Blocked, format!("{what}{OPEN_PORT}")));
+        assert_eq!(merge_directions(blocked("in"), blocked("out")), blocked("in, and out"));
+        assert_eq!(merge_directions(blocked("in"), None), blocked("in"));
+        assert_eq!(merge_directions(None, blocked("out")), blocked("out"));
+    }
 
     #[test]
     fn each_cause_has_its_place_in_the_manual() {

@@ -29,7 +29,7 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
                         original_warning(name.as_str(), db.id(), at, &other.to_string())
                     );
                 }
-                None => tracing::info!("no copy of this node runs any more"),
+                None => tracing::info!("the duplicate of this host is no longer running"),
             }
             logged = found;
         }
@@ -65,7 +65,7 @@ async fn publish(db: &NetDb, found: Option<String>) -> Result<(), Stopped> {
         None => table.delete(own.0).await.map(drop),
     };
     if let Err(error) = written {
-        tracing::debug!("other nodes learn of the copy later: {error}");
+        tracing::debug!("failed to notify other hosts of the duplicate host; will retry: {error}");
     }
     Ok(())
 }
@@ -88,16 +88,18 @@ pub(crate) async fn warnings(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<S
 
 fn copy_warning(name: &str, at: SocketAddr, other: SocketAddr) -> String {
     format!(
-        "{name} runs twice, here at {at} and at {other}, with copies of one state directory. Two can't be one \
-         member, so this one is cut off. Stop netnode here, move the state directory away and join again; or end \
-         the other, and restart netnode here to take its place"
+        "{name} is running twice from copies of the same state directory: on this machine ({at}) and at {other}. \
+         This machine is excluded from the cluster. To keep both machines, stop netnode on this machine, move its \
+         state directory elsewhere, and join again. To replace the other machine, stop netnode on it, then restart \
+         netnode on this machine"
     )
 }
 
 fn original_warning(name: &str, node: NodeId, at: SocketAddr, other: &str) -> String {
     format!(
-        "{name} ({node}) runs twice: at {at}, and at {other} from a copy of its state directory, which is kept \
-         out of the cluster. Stop netnode there, move its state directory away and join again"
+        "{name} ({node}) is running twice: at {at}, and at {other} from a copy of its state directory. The copy is \
+         excluded from the cluster. On the machine with the copy, stop netnode, move the state directory elsewhere, \
+         and join again"
     )
 }
 

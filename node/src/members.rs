@@ -11,19 +11,45 @@ pub(crate) async fn host_of(db: &NetDb, node: NodeId) -> Result<String, Stopped>
 
 /// The host of a member, by its name if it has one.
 pub(crate) fn called(info: &MemberInfo) -> String {
-    info.name.as_ref().map_or_else(|| unnamed(info.member.id), |name| format!("host {name}"))
+    let (id, address) = (info.member.id, info.member.addr);
+    match &info.name {
+        Some(name) => format!("host {name}"),
+        None if address.port() == 0 => unnamed(id),
+        None => format!("host {} (ID {id})", address.ip().to_canonical()),
+    }
 }
 
 /// The host of a node that nothing more is known of.
 pub(crate) fn unnamed(node: NodeId) -> String {
-    format!("the host of node {node}")
+    format!("host {node}")
 }
 
 /// Names of hosts in one line: the first few, and how many more there are.
 pub(crate) fn in_short(names: impl ExactSizeIterator<Item = String>) -> String {
     const MOST: usize = 3;
     let more = names.len().saturating_sub(MOST);
-    let mut shown: Vec<String> = names.take(MOST).collect();
+    let names: Vec<String> = names.take(MOST).collect();
+    let hosts: Option<Vec<String>> =
+        names.iter().map(|name| name.strip_prefix("host ").map(str::to_owned)).collect();
+    let (prefix, mut shown) = match hosts {
+        Some(hosts) if hosts.len() > 1 => ("hosts ", hosts),
+        _ => ("", names),
+    };
     shown.extend((more > 0).then(|| format!("{more} more")));
-    shown.join(", ")
+    let last = shown.pop().unwrap_or_default();
+    if shown.is_empty() { last } else { format!("{prefix}{} and {last}", shown.join(", ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_read_as_english() {
+        let list = |names: &[&str]| in_short(names.iter().map(ToString::to_string));
+        assert_eq!(list(&[]), "");
+        assert_eq!(list(&["host a"]), "host a");
+        assert_eq!(list(&["host a", "host c"]), "hosts a and c");
+        assert_eq!(list(&["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
+    }
 }

@@ -95,12 +95,12 @@ impl Turn {
 /// Why a row can't be changed now. Nothing changed.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum TurnError {
-    #[error("other hosts have been changing it for {}s: try again", PATIENCE.as_secs())]
+    #[error("timed out after {}s waiting for other hosts to finish their updates; try again", PATIENCE.as_secs())]
     Busy,
     /// The turn was over before the write.
-    #[error("another host has changed it at the same moment: try again")]
+    #[error("the update conflicts with a concurrent update from another host; try again")]
     Over,
-    #[error("no random numbers: {0}")]
+    #[error("failed to generate random numbers: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
     Stopped(#[from] Stopped),

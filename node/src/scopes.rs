@@ -141,7 +141,7 @@ impl Scopes {
         if let Ok(Some(scope)) = self.get(network).await
             && let Err(error) = scope.detach().await
         {
-            tracing::warn!(%network, "its scope was not left: {error}");
+            tracing::warn!(%network, "failed to leave the network's gossip scope: {error}");
         }
     }
 

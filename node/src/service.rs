@@ -24,7 +24,7 @@ pub(crate) const UNIT: &str = "netnode.service";
 
 fn tell(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "the service manager could not be notified");
+        tracing::debug!(%error, "failed to notify systemd");
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn keep(name: &str, files: &[BorrowedFd<'_>]) {
     // Otherwise it closes a socket that reports an error, which other programs can cause on these.
     let states = [NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")];
     if let Err(error) = sd_notify::notify_with_fds(&states, files) {
-        tracing::debug!(%error, "the service manager could not be given sockets to keep");
+        tracing::debug!(%error, "failed to save sockets in systemd's file descriptor store");
     }
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn kept() -> BTreeMap<String, Vec<OwnedFd>> {
     let mut kept = BTreeMap::<_, Vec<_>>::new();
     let taken = passed(|name, file| kept.entry(name).or_default().push(file));
     if let Err(error) = taken {
-        tracing::warn!(%error, "sockets that the service manager kept can't be taken over");
+        tracing::warn!(%error, "failed to restore sockets from systemd's file descriptor store");
     }
     kept
 }
@@ -137,8 +137,8 @@ pub(crate) async fn start_unit() -> Result<(), String> {
     let started = Command::new(SYSTEMCTL).args(["restart", UNIT]).stdin(Stdio::null()).status();
     match started.await {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(format!("`systemctl status {UNIT}` says why")),
-        Err(error) => Err(format!("{SYSTEMCTL} can't be run: {error}")),
+        Ok(_) => Err(format!("run `systemctl status {UNIT}` for details")),
+        Err(error) => Err(format!("failed to run {SYSTEMCTL}: {error}")),
     }
 }
 
@@ -153,11 +153,11 @@ async fn ask(program: &Path, question: &[&str]) -> Option<String> {
     match timeout(ASK_TIMEOUT, asked).await {
         Ok(Ok(output)) => Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
         Ok(Err(error)) => {
-            tracing::debug!(%error, "systemctl could not be asked");
+            tracing::debug!(%error, "failed to run systemctl");
             None
         }
         Err(_) => {
-            tracing::debug!("systemctl did not answer in time");
+            tracing::debug!("timed out waiting for systemctl");
             None
         }
     }

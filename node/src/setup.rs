@@ -48,7 +48,7 @@ const MAX_TOKEN: u64 = 4096;
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self::new(format!("the output can't be written: {error}"))
+        Self::new(format!("failed to write output: {error}"))
     }
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn config_check(resolved: &Resolved, out: &mut dyn Write) -> Result<(
     for warning in &resolved.warnings {
         writeln!(out, "warning: {warning}")?;
     }
-    Ok(writeln!(out, "the settings are good")?)
+    Ok(writeln!(out, "the configuration is valid")?)
 }
 
 /// Prints every setting as a line of the configuration file, with a remark.
@@ -88,7 +88,7 @@ fn remark(setting: &Setting) -> String {
     let mut remark = format!("{}, {}", setting.unit, setting.origin);
     if setting.value != setting.default {
         let default = setting.default.as_deref().unwrap_or("not set");
-        let _ = write!(remark, ", by default {default}");
+        let _ = write!(remark, ", default: {default}");
     }
     if setting.live {
         remark.push_str(", live");
@@ -107,9 +107,9 @@ pub(crate) async fn init(
     let config = resolved.settings.to_node_config();
     let (dir, founding) = (config.state_dir.clone(), Founding::from(&resolved.settings));
     if wireguard {
-        Host::from(&resolved.settings)
-            .check()
-            .map_err(|obstacle| Failure::new(format!("on this host {obstacle}")))?;
+        Host::from(&resolved.settings).check().map_err(|obstacle| {
+            Failure::new(format!("cannot enable WireGuard on this host: {obstacle}"))
+        })?;
     }
     let prepare = move || {
         replace::forget(&dir)?;
@@ -120,31 +120,32 @@ pub(crate) async fn init(
     let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
     writeln!(out, "{}", token.text)?;
     out.flush()?;
-    note(&format!("made a cluster in {}.", config.state_dir.display()));
+    note(&format!("Created a new cluster with state directory {}.", config.state_dir.display()));
     let port = resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
     // Before the daemon runs tests of its own.
     let closed = founder::examine(&resolved.settings, wireguard.then_some(port));
     start_service(resolved).await?;
     if protocol < LAST_VERSION {
         note(&format!(
-            "The cluster leaves version {protocol} of the protocol ten minutes after its start, unless an older host has \
-             joined by then."
+            "The cluster will upgrade from protocol version {protocol} ten minutes after it starts, unless a host \
+             running an older release has joined by then."
         ));
     }
     if wireguard {
         let joining = config.listen.port();
         note(&format!(
-            "Let UDP port {port} in to this host for WireGuard, and TCP port {joining} for joining."
+            "Allow incoming traffic to this host on UDP port {port} (for WireGuard) and TCP port {joining} (for joining)."
         ));
     }
     note(
-        "Others join within a day with `netnode join TOKEN ADDRESS`, where TOKEN is the secret above.",
+        "To add a host, run `netnode join TOKEN ADDRESS` on it with the token above and this host's address.\nThe \
+         token is valid for 24 hours. Keep it secret.",
     );
     for finding in &closed {
         note(&format!("warning: {}.", settings::harmless(&finding.what)));
     }
     if closed.iter().any(|finding| finding.is_safe) {
-        note(&format!("Run `{FIX}` on this host to open the firewall."));
+        note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
     }
     Ok(())
 }
@@ -152,14 +153,14 @@ pub(crate) async fn init(
 /// Starts the service if this host has one; otherwise tells the user to start netnode. Whether it runs.
 async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     if !service::has_unit().await {
-        note("Start `netnode` now.");
+        note("Run `netnode` to start the daemon.");
         return Ok(false);
     }
     let others = settings::unknown_to_service(resolved);
     if !others.is_empty() {
         note(&format!(
-            "{UNIT} is not started, since it does not know the settings given here. Write this into \
-             {DEFAULT_CONFIG}, then `systemctl restart {UNIT}`:\n{}",
+            "{UNIT} was not started because it would not use the settings that you passed to this command. Add these \
+             lines to {DEFAULT_CONFIG}, then run `systemctl restart {UNIT}`:\n{}",
             others.join("\n")
         ));
         return Ok(false);
@@ -171,19 +172,19 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
         started
     } else {
         note(&format!(
-            "Waiting for {UNIT}, which systemd starts once the network is online: `systemctl list-jobs` shows what it waits \
-             for. After Ctrl-C it starts all the same."
+            "Waiting for {UNIT}, which starts once the network is online. Run `systemctl list-jobs` to see what \
+             systemd is waiting for. If you press Ctrl-C, the service will still start."
         ));
         starting.await
     };
     // With wrong settings the unit starts, and netnode does nothing.
     if let Some(why) = StartFailure::read(socket)
-        .map(|why| format!("{}: {}", why.message, why.hint))
+        .map(|why| format!("{}; {}", why.message, why.hint))
         .or(started.err())
     {
         // A second attempt would only say that this host is a member already.
         return Err(Failure::new(format!(
-            "this host is in the cluster, but {UNIT} does not start"
+            "this host is now part of the cluster, but {UNIT} failed to start"
         ))
         .with_hint(why));
     }
@@ -226,7 +227,7 @@ fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> 
 pub(crate) fn founding(state_dir: &Path) -> Result<Option<Founding>, Failure> {
     let path = state_dir.join(FOUNDER);
     let unusable = |what: &dyn std::fmt::Display| {
-        Failure::new(format!("{} can't be used: {what}", path.display()))
+        Failure::new(format!("failed to load {}: {what}", path.display()))
     };
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
@@ -280,29 +281,31 @@ pub(crate) async fn join(
         prepare_member(&dir, old)
     };
     let (joined, _) = newcomer.join(&addresses, replaces, prepare).await?;
-    writeln!(out, "joined cluster {} as node {}", joined.cluster, joined.node)?;
+    writeln!(out, "joined cluster {} as host {}", joined.cluster, joined.node)?;
     out.flush()?;
     if let Some(off_us) = joined.clock_off {
         let (seconds, way) = (off_us.unsigned_abs() / 1_000_000, direction(off_us));
         note(&format!(
-            "warning: this host's clock is {seconds} s {way} the cluster's: run `timedatectl set-ntp true`."
+            "warning: this host's clock is {seconds} s {way} the rest of the cluster; run `timedatectl set-ntp true`."
         ));
     }
     if joined.name_taken {
         note(&format!(
-            "warning: another live host has this one's name: write `name = \"NEW-NAME\"` into {DEFAULT_CONFIG} here. If \
-             that is this host's old node, give it up instead once it shows as failed: `netdbctl doctor` says how."
+            "warning: another running host has the same name. To rename this host, set `name = \"NEW-NAME\"` in \
+             {DEFAULT_CONFIG}. If the other host is an earlier installation of this machine, wait until it is listed \
+             as failed, then run `netdbctl doctor` for instructions."
         ));
     }
     if let Some(old) = replaces {
         note(&format!(
-            "What node {old} held is taken over once netnode runs and all others are there."
+            "This host will take over the address ranges of host {old} once netnode is running and all other hosts \
+             are reachable."
         ));
     }
     if start_service(resolved).await? {
         tell_faults(&resolved.settings.socket).await;
     } else {
-        note("Once it runs, `netdbctl doctor` says whether this host reaches the others.");
+        note("Then run `netdbctl doctor` to check connectivity to the other hosts.");
     }
     Ok(())
 }
@@ -320,8 +323,7 @@ async fn rejoin(
     let stored = NetDb::stored_id(&resolved.settings.state_dir).ok().flatten();
     let running = client.status().await.ok().map(|status| status.node);
     if running.is_none() || running != stored.map(|node| node.to_string()) {
-        let hint =
-            "to reconnect this host to its own cluster, start netnode and run this command again";
+        let hint = "to reconnect this host to its current cluster, start netnode and run this command again";
         return Err(Failure::new(refusal).with_hint(hint));
     }
     let rejoined = client.rejoin(&request).await.map_err(|error| match error {
@@ -334,18 +336,18 @@ async fn rejoin(
     let member = settings::harmless(&rejoined.member);
     if !rejoined.is_connected {
         let failure =
-            Failure::new(format!("{member} accepted the token, but does not answer by UDP yet"));
+            Failure::new(format!("{member} accepted the token but is not responding over UDP yet"));
         return Err(failure.with_hint(
-            "netnode keeps trying; `netdbctl doctor` names a firewall that drops the packets",
+            "netnode will keep trying; run `netdbctl doctor` to check whether a firewall is blocking the traffic",
         ));
     }
-    Ok(writeln!(out, "this host is a member already; it is now connected to {member}")?)
+    Ok(writeln!(out, "this host is already part of the cluster and is now connected to {member}")?)
 }
 
 /// Tells what keeps the new member from reaching the others.
 async fn tell_faults(socket: &Path) {
     let Ok(Ok(found)) = timeout(EXAMINATION, Client::new(socket).doctor()).await else {
-        return note("`netdbctl doctor` says whether this host reaches the others.");
+        return note("Run `netdbctl doctor` to check connectivity to the other hosts.");
     };
     // A rule that overlays will need is worth adding now.
     let is_down = |finding: &&Finding| finding.cause == Cause::Down && found.members == 0;
@@ -354,14 +356,18 @@ async fn tell_faults(socket: &Path) {
         note(&format!("warning: {}.", settings::harmless(&text)));
     }
     if found.findings.iter().any(|finding| finding.is_safe) {
-        note(&format!("Run `{FIX}` on this host to open the firewall."));
+        note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
     } else if found.members == 0 {
         note(
-            "No other host has answered yet. `netdbctl doctor` here and on the other hosts names the cause.",
+            "No other host has responded yet. To find the cause, run `netdbctl doctor` on this host and on the other \
+             hosts.",
         );
     } else if !found.findings.iter().any(|finding| finding.is_fault) {
-        let others = if found.members == 1 { "other" } else { "others" };
-        note(&format!("No faults were found between this host and {} {others}.", found.members));
+        let others = if found.members == 1 { "host" } else { "hosts" };
+        note(&format!(
+            "No faults were found between this host and {} other {others}.",
+            found.members
+        ));
     }
 }
 
@@ -387,7 +393,7 @@ fn note(text: &str) {
 fn read_token(input: &mut dyn Read) -> Result<String, Failure> {
     let mut text = String::new();
     let failed =
-        |error| Failure::new(format!("the token can't be read from standard input: {error}"));
+        |error| Failure::new(format!("failed to read the join token from standard input: {error}"));
     input.take(MAX_TOKEN).read_to_string(&mut text).map_err(failed)?;
     Ok(text.trim().to_owned())
 }
@@ -407,7 +413,7 @@ mod tests {
         let line = text.lines().find(|line| line.starts_with("mtu")).unwrap();
         assert_eq!(
             line.split_whitespace().collect::<Vec<_>>().join(" "),
-            "mtu = \"1000\" # BYTES, flag --mtu, by default 1400"
+            "mtu = \"1000\" # BYTES, flag --mtu, default: 1400"
         );
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shown.toml");

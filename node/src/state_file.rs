@@ -54,7 +54,9 @@ impl StateFile {
         let unreadable = |error: serde_json::Error| self.failed(error.into());
         let Version { version } = serde_json::from_slice(&bytes).map_err(unreadable)?;
         if version != VERSION {
-            let told = format!("version {version} is not known here");
+            let told = format!(
+                "file format version {version} is not supported by this release of netnode"
+            );
             return Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, told)));
         }
         serde_json::from_slice(&bytes).map_err(unreadable)
@@ -126,7 +128,9 @@ mod tests {
         let content = Content { names: vec!["web".into()] };
         file.save(&content).unwrap();
         assert_eq!(file.load::<Content>().unwrap(), content);
-        for (text, told) in [("{", "names.json"), ("{\"version\": 2}", "version 2 is not known")] {
+        for (text, told) in
+            [("{", "names.json"), ("{\"version\": 2}", "version 2 is not supported")]
+        {
             fs::write(&file.path, text).unwrap();
             assert!(file.load::<Content>().unwrap_err().to_string().contains(told));
         }

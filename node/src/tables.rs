@@ -200,7 +200,7 @@ impl Reader {
             return;
         };
         if let Some(error) = error {
-            tracing::warn!(scope = %event.network, "a row is not understood: {error}");
+            tracing::warn!(scope = %event.network, "ignoring an invalid table row: {error}");
         }
         self.cache.handle_row(change, entry.dot.writer.node);
     }

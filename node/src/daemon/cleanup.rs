@@ -54,7 +54,7 @@ pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
     let detached = stream::iter(others).for_each_concurrent(AT_ONCE, async |endpoint| {
         let (network, name) = (endpoint.local.network.to_string(), &endpoint.local.name);
         if let Err(error) = endpoints.detach(&network, name).await {
-            tracing::warn!(%name, "the endpoint was not detached cleanly: {error}");
+            tracing::warn!(%name, "failed to detach the endpoint cleanly: {error}");
         }
     });
     detached.await;
@@ -84,7 +84,7 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     let _socket = ControlSocket::bind(&settings.socket, None).await.map_err(Failure::new)?;
     let (held, sandboxes) = Endpoints::left_behind(state_dir).await.map_err(Failure::new)?;
     let swept = sweep_stopped(state_dir, held, sandboxes, &[ENDPOINTS]).await;
-    swept.map_err(|why| Failure::new(format!("something of netnode is left on this host: {why}")))
+    swept.map_err(|why| Failure::new(format!("cleanup of this host is incomplete: {why}")))
 }
 
 async fn sweep_stopped(
@@ -97,14 +97,15 @@ async fn sweep_stopped(
     let sweep = move || {
         // First: it must not be there without its guards.
         let removed = wireguard::remove_link();
-        sweep_kernel(&folder, held, &sandboxes)
-            .and(removed.map_err(|error| format!("WireGuard: {error}")))
+        sweep_kernel(&folder, held, &sandboxes).and(
+            removed.map_err(|error| format!("failed to remove the WireGuard interface: {error}")),
+        )
     };
     let swept = task::spawn_blocking(sweep).await;
     let swept = swept.unwrap_or_else(|error| Err(error.to_string()));
     for file in files {
         let removed = remove_file(&state_dir.join(file));
-        removed.map_err(|error| format!("{file} can't be removed: {error}"))?;
+        removed.map_err(|error| format!("failed to remove {file}: {error}"))?;
     }
     swept
 }
@@ -128,12 +129,15 @@ fn sweep_kernel(
             report => report.map_err(|error| error.to_string())?,
         };
         if report.steps == 0 && report.is_settled() {
-            remove_test_table().map_err(|error| format!("the table of firewall tests: {error}"))?;
-            return sweep_ipsec().map_err(|error| format!("IPsec: {error}"));
+            remove_test_table().map_err(|error| {
+                format!("failed to remove the nftables table used for firewall tests: {error}")
+            })?;
+            return sweep_ipsec()
+                .map_err(|error| format!("failed to remove the IPsec state: {error}"));
         }
         thread::sleep(RETRY);
     }
-    Err("some of what netnode made in the kernel could not be removed".to_owned())
+    Err("failed to remove some of the interfaces or rules that netnode created".to_owned())
 }
 
 fn sweep_ipsec() -> io::Result<()> {

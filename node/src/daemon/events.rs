@@ -21,7 +21,10 @@ pub(super) async fn log(db: NetDb) {
                 log_one(&event, &names);
             }
             Err(EventsError::Missed(missed)) => {
-                tracing::debug!(missed, "events were not logged: there were too many");
+                tracing::debug!(
+                    missed,
+                    "some events were not logged because they arrived too quickly"
+                );
             }
             Err(EventsError::Stopped(_)) => return,
         }
@@ -32,21 +35,21 @@ fn log_one(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
     let called = |node| names.get(node).map(ToString::to_string);
     match event {
         NodeEvent::Member { node, state: MemberState::Failed } => {
-            tracing::warn!(name = called(node), %node, "a member failed");
+            tracing::warn!(name = called(node), %node, "host is down");
         }
         NodeEvent::Member { node, state } => {
-            tracing::info!(name = called(node), %node, ?state, "a member changed");
+            tracing::info!(name = called(node), %node, ?state, "host state changed");
         }
-        NodeEvent::Synced(network) => tracing::info!(%network, "a network is in sync"),
-        NodeEvent::Keys => tracing::info!("the keyring changed"),
+        NodeEvent::Synced(network) => tracing::info!(%network, "network synchronised"),
+        NodeEvent::Keys => tracing::info!("cluster keys changed"),
         // A copy of this node: `duplicates` logs what to do.
         NodeEvent::Conflict { nodes: [one, other], .. } if one == other => {}
         NodeEvent::Conflict { claimed, nodes: [one, other] } => {
-            tracing::warn!(%one, %other, "two nodes claim {claimed}: change one of them");
+            tracing::warn!(%one, %other, "two hosts are both using {claimed}; reconfigure one of them");
         }
         NodeEvent::Reborn(generation) => tracing::warn!(
             generation = generation.0,
-            "an older copy of the state directory was put back: going on under a new generation"
+            "the state directory was restored from an older copy; continuing with a new generation number"
         ),
         NodeEvent::WatchReady(_) => {}
     }

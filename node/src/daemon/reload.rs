@@ -26,8 +26,11 @@ impl Live {
     /// Reads the same sources as at the start. After an error nothing has changed.
     pub(super) async fn reload(&mut self) -> Result<Reloaded, Problem> {
         let wanted = self.sources.resolve().map_err(|error| {
-            tracing::error!("the settings stay as they are: {error}");
-            Problem::new(Code::Invalid, error).with_hint("`netnode config check` checks them")
+            tracing::error!(
+                "failed to reload the configuration; keeping the current settings: {error}"
+            );
+            Problem::new(Code::Invalid, error)
+                .with_hint("run `netnode config check` to validate the configuration")
         })?;
         for warning in &wanted.warnings {
             tracing::warn!("{warning}");
@@ -42,10 +45,10 @@ impl Live {
         let live = SETTINGS.iter().filter(|setting| setting.live).map(|setting| setting.name);
         self.resolved.take(settings, &wanted, &live.collect::<Vec<_>>());
         for Change { setting, from, to } in &reloaded.changed {
-            tracing::info!(setting, from, to, "a setting changed");
+            tracing::info!(setting, from, to, "setting changed");
         }
         for Change { setting, from, to } in &reloaded.needs_restart {
-            tracing::warn!(setting, from, to, "a changed setting needs a restart");
+            tracing::warn!(setting, from, to, "restart netnode to apply the changed setting");
         }
         Ok(reloaded)
     }

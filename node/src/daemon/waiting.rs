@@ -22,9 +22,9 @@ pub(super) async fn wait(
     signals: &mut Signals,
 ) -> Result<(), Failure> {
     let (stop, stopping) = watch::channel(false);
-    let message = format!("{state_dir} belongs to no cluster yet");
+    let message = format!("this host is not part of a cluster yet (state directory: {state_dir})");
     let server = Server::start(socket, control::no_cluster_router(&message, NO_CLUSTER), stopping);
-    let status = format!("{message}: {NO_CLUSTER}");
+    let status = format!("{message}; {NO_CLUSTER}");
     tracing::info!("{status}");
     idle(&status, signals).await;
     service::stopping();
@@ -37,7 +37,7 @@ pub(super) async fn wait(
 /// networks would wait for it, and start nothing.
 pub(crate) async fn refuse_docker(plugin: &Path, why: &SettingsError) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
-    let status = format!("wrong settings: {why}");
+    let status = format!("invalid configuration: {why}");
     tracing::error!("{status}");
     tokio::select! {
         () = idle(&status, &mut signals) => {}

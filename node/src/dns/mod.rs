@@ -84,16 +84,18 @@ impl From<&settings::Settings> for Settings {
 /// Why names can't be answered.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    #[error("no thread for it: {0}")]
+    #[error("failed to create a worker thread: {0}")]
     Worker(#[from] io::Error),
 }
 
 /// Why there is no `resolv.conf` that would lead to the names.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoResolvConf {
-    #[error("names are not answered in sandboxes: a resolv.conf would lead to nobody")]
+    #[error("cannot write a resolv.conf file because netnode's DNS server is disabled")]
     Off,
-    #[error("names are answered at {0}, and a resolv.conf can't name a port other than 53")]
+    #[error(
+        "cannot write a resolv.conf file: the DNS server listens on {0}, but resolv.conf supports only port 53"
+    )]
     Port(SocketAddr),
     #[error(transparent)]
     Stopped(#[from] Stopped),

@@ -110,7 +110,9 @@ impl Served {
         let mut left = service::kept();
         match left::take(&settings.left) {
             Ok(more) => left.extend(more),
-            Err(error) => tracing::info!(%error, "sockets that were left open can't be taken over"),
+            Err(error) => {
+                tracing::info!(%error, "failed to take over the DNS sockets of the previous netnode process");
+            }
         }
         Self {
             settings: Arc::clone(settings),
@@ -203,7 +205,7 @@ impl Served {
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
             let _ = timeout(PATIENCE, all).await;
             if let Err(error) = client.serve(udp, tcp).await {
-                tracing::warn!("a sandbox is not answered any more: {error}");
+                tracing::warn!("the DNS server for a container stopped: {error}");
             }
         });
         let server = Server { namespace, names, task: task.abort_handle(), files };
@@ -222,7 +224,7 @@ impl Served {
         let settings = Arc::clone(&self.settings);
         let left = task::spawn_blocking(move || left::leave(&settings.left, &sockets)).await;
         if let Err(error) = left.map_err(io::Error::other).flatten() {
-            tracing::info!(%error, "names are not answered until netnode is back");
+            tracing::info!(%error, "container DNS is unavailable until netnode starts again");
         }
     }
 
@@ -262,8 +264,10 @@ fn open(
     if let Some(left) = left {
         match reuse_dns_sockets(there, at, left) {
             Ok(Some(again)) => return with_copies(again),
-            Ok(None) => tracing::debug!(name, "sockets that were kept are no longer of use"),
-            Err(error) => tracing::warn!(name, %error, "sockets that were kept can't be used"),
+            Ok(None) => {
+                tracing::debug!(name, "closing saved DNS sockets that are no longer needed");
+            }
+            Err(error) => tracing::warn!(name, %error, "failed to reuse saved DNS sockets"),
         }
     }
     // As long as anything of an earlier time is kept, port 53 leads there.
@@ -285,10 +289,12 @@ fn open(
 fn fault(at: SocketAddr, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse | io::ErrorKind::ResourceBusy => format!(
-            "no names: another process has {at} in the sandbox; stop that, or start netnode with \
-             --dns-listen at another address"
+            "DNS is unavailable because another process is listening on {at} in the container; stop that process, or \
+             start netnode with a different --dns-listen address"
         ),
-        io::ErrorKind::NotFound => "no names: the sandbox is gone".to_owned(),
-        _ => format!("no names: {at} can't be had in the sandbox: {error}"),
+        io::ErrorKind::NotFound => {
+            "DNS is unavailable because the network namespace no longer exists".to_owned()
+        }
+        _ => format!("DNS is unavailable: failed to listen on {at} in the container: {error}"),
     }
 }

@@ -6,7 +6,7 @@ use netdb::{MemberInfo, MemberState, NetDb, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::sync::Semaphore;
 
-use super::{fault, is_open};
+use super::{OPEN_PORT, fault, is_open};
 use crate::members::{called, in_short};
 
 const TOPIC: &str = "connect-back";
@@ -21,7 +21,11 @@ const AT_ONCE: usize = 16;
 pub(crate) async fn serve(db: NetDb) {
     let mut requests = match db.serve(TOPIC).await {
         Ok(requests) => requests,
-        Err(error) => return tracing::error!("no host can have its TCP port tried: {error}"),
+        Err(error) => {
+            return tracing::error!(
+                "failed to start the handler for TCP connectivity tests from other hosts: {error}"
+            );
+        }
     };
     let places = Arc::new(Semaphore::new(AT_ONCE));
     while let Some(request) = requests.next().await {
@@ -64,8 +68,6 @@ pub(super) async fn reached(db: &NetDb, members: &[MemberInfo]) -> Option<Findin
     }
     let port = db.info().await.ok()?.node.member.addr.port();
     let hosts = in_short(failed.iter().cloned());
-    let what = format!(
-        "{hosts} can't reach this host by TCP port {port}: let it in here, and pass between the hosts"
-    );
+    let what = format!("{hosts} cannot connect to this host on TCP port {port}{OPEN_PORT}");
     (!failed.is_empty()).then(|| fault(Cause::Blocked, what))
 }

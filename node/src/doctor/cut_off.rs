@@ -21,15 +21,16 @@ pub(super) async fn examine(
     let what = match (refused_by, unknown) {
         (Some(hosts), _) => refused::describe(hosts),
         (None, Some(address)) => format!(
-            "cut off: a host at {} seems to belong to this cluster, but this host knows neither it nor its key. If this \
-             host was away or was restored from a backup, run `netnode join TOKEN {}` here, with the token that `netdbctl \
-             token show` prints there",
+            "this host is isolated: it does not recognise the host at {}, which appears to be in the same cluster. \
+             If this host was offline or was restored from a backup, get a token with `netdbctl token show` on that \
+             host, then run `netnode join TOKEN {}` on this host",
             address.ip(),
             as_argument(address)
         ),
         (None, None) if info.node.isolated => {
-            "cut off: no other node of the cluster answers. If one is running at a new address, run `netnode join TOKEN \
-             ADDRESS` here, with the token that `netdbctl token show` prints there"
+            "this host is isolated: no other host in the cluster is responding. If another host has changed its \
+             address, get a token with `netdbctl token show` on that host, then run `netnode join TOKEN ADDRESS` on \
+             this host"
                 .to_owned()
         }
         (None, None) => return Ok(None),

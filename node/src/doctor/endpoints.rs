@@ -42,10 +42,31 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
     }
     let more = reasons.len().saturating_sub(MAX_REASONS);
     let told = reasons.into_iter().take(MAX_REASONS).map(|((works, why), names)| {
-        let subject = if names.len() == 1 { "endpoint" } else { "endpoints" };
-        let what = format!("{subject} {}: {why}", in_short(names.into_iter()));
+        let what = describe(names, works, &why);
         Finding { is_fault: !works, ..fault(Cause::Endpoint, what) }
     });
-    let rest = format!("{more} more reasons: `netdbctl endpoint ls` lists them");
+    let rest =
+        format!("{more} more problem(s) are not shown; run `netdbctl ps` to list all endpoints");
     told.chain((more > 0).then(|| super::warning(Cause::Endpoint, rest))).collect()
+}
+
+/// Starts with the names, because `doctor` already prints the cause, "endpoint", before the text.
+fn describe(names: Vec<String>, works: bool, why: &str) -> String {
+    let verb = if names.len() == 1 { "is" } else { "are" };
+    let state = if works { "working, but with a conflict" } else { "not working" };
+    format!("{} {verb} {state}: {why}", in_short(names.into_iter()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finding_does_not_repeat_its_cause() {
+        assert_eq!(describe(vec!["a".into()], false, "why"), "a is not working: why");
+        assert_eq!(
+            describe(vec!["a".into(), "b".into()], false, "why"),
+            "a and b are not working: why"
+        );
+    }
 }

@@ -72,10 +72,14 @@ pub(crate) fn basic_needs(
     is_alone: bool,
     has_overlays: bool,
 ) -> Vec<Need> {
-    let purpose = if is_alone { "other hosts need to join" } else { "gossip needs" };
+    let purpose = if is_alone {
+        "other hosts need in order to join"
+    } else {
+        "is required for communication between hosts"
+    };
     let gossip = [Opening::Udp(gossip), Opening::Tcp(gossip)];
     let gossip = gossip.map(|opening| Need { opening, purpose, is_used: !is_alone });
-    let (purpose, is_used) = ("overlays need", has_overlays && !is_alone);
+    let (purpose, is_used) = ("is required for overlay networks", has_overlays && !is_alone);
     gossip
         .into_iter()
         .chain(vxlan.iter().map(|&opening| Need { opening, purpose, is_used }))
@@ -101,7 +105,7 @@ pub(super) async fn examine(
     let sealed = sealed.into_iter().filter(|_| has_overlays(true));
     needs.extend(sealed.map(|opening| Need {
         opening,
-        purpose: "encrypted overlays need",
+        purpose: "is required for encrypted overlay networks",
         is_used: !is_alone,
     }));
     let tested =
@@ -195,7 +199,7 @@ pub(crate) fn future_forwarding(closed: &[Closed]) -> Option<Finding> {
     let manager = closed.iter().map(|it| &it.dropper).find(|dropper| dropper.is_managed())?;
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
     let what =
-        format!("by default, {} also blocks containers' access to the outside", manager.name());
+        format!("by default, {} also blocks outbound traffic from containers", manager.name());
     Some(Finding { is_fault: false, ..repairable(what, manager.open_forwarding(&BTreeSet::new())) })
 }
 
@@ -208,30 +212,34 @@ fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
     let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
         let command = dropper.open_forwarding(&forwarding.links);
         if traffic.contains(&Traffic::Egress) {
-            let ports =
-                if traffic.contains(&Traffic::Published) { " and published ports" } else { "" };
+            let ports = if traffic.contains(&Traffic::Published) {
+                " and connections to published ports"
+            } else {
+                ""
+            };
             return repairable(
-                format!("{name} blocks containers' access to the outside{ports}"),
+                format!("{name} blocks outbound traffic from containers{ports}"),
                 command,
             );
         }
         if let (Tool::Firewalld { .. }, Hook::Forward) = (&dropper.tool, &dropper.hook) {
-            let what = "firewalld blocks published ports. To allow them, set StrictForwardPorts=no in \
-                        /etc/firewalld/firewalld.conf, and restart firewalld";
+            let what = "firewalld blocks connections to published ports. To allow them, set StrictForwardPorts=no in \
+                 /etc/firewalld/firewalld.conf and restart firewalld";
             return warning(Cause::Firewall, what);
         }
         if !forwarding.has_bridges {
-            return repairable(format!("{name} blocks published ports"), command);
+            return repairable(format!("{name} blocks connections to published ports"), command);
         }
         // Somebody has allowed the rest of the traffic, and may allow these ports for certain clients only.
-        let what =
-            format!("{name} blocks published ports, unless it allows them for particular clients");
+        let what = format!(
+            "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
+        );
         Finding { is_fault: false, is_safe: false, ..repairable(what, command) }
     };
     let of_ipv6 =
         forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
             let what = format!(
-                "{} blocks containers' IPv6 traffic to and from the outside; IPv4 works",
+                "{} blocks IPv6 traffic between containers and external networks (IPv4 is not affected)",
                 dropper.name()
             );
             Finding {
@@ -252,7 +260,8 @@ fn of_dockers_gateway(freshness: Freshness) -> Option<Finding> {
     let tests = ForwardingTests::of_foreign_bridge(link, client, &outside_peers());
     let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness).ok()?).pop_first()?;
     let what = format!(
-        "{} blocks Docker containers' access to the outside, by the bridge {link}. Docker adds its rules again when it starts",
+        "{} blocks outbound traffic from Docker containers on bridge {link}. Restarting Docker restores its firewall \
+         rules",
         blocked.dropper.name()
     );
     let command = Some("systemctl restart docker".to_owned());
@@ -261,7 +270,8 @@ fn of_dockers_gateway(freshness: Freshness) -> Option<Finding> {
 
 fn untested(error: &str) -> Finding {
     let what = format!(
-        "this host's firewall can't be tested: {error}. The test needs the kernel modules sch_ingress, cls_u32 and act_mirred"
+        "failed to test this host's firewall: {error}. The test requires the kernel modules sch_ingress, cls_u32 and \
+         act_mirred"
     );
     warning(Cause::Kernel, what)
 }

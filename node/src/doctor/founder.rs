@@ -16,7 +16,7 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
         needs.retain(|need| need.opening == Opening::Tcp(gossip));
         needs.push(Need {
             opening: Opening::Udp(port),
-            purpose: "WireGuard needs",
+            purpose: "is required for WireGuard",
             is_used: false,
         });
     }

@@ -1,4 +1,4 @@
-//! Faults of the host itself: connection tracking, disk, addresses, routes that a network hides, kernel.
+//! Faults of the host itself: connection tracking, disk, addresses, routes that a network hides.
 
 use std::{net::IpAddr, path::Path};
 
@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use super::{fault, warning};
 use crate::{
     endpoints::Endpoints,
-    kernel::{conntrack_fill, host_nets, missing_features},
+    kernel::{conntrack_fill, host_nets},
     networks::Networks,
 };
 
@@ -55,12 +55,6 @@ pub(super) async fn examine(
     Ok(spawn_blocking(look).await.unwrap_or_default())
 }
 
-/// What the kernel lacks. Finding that out makes a namespace with links, which is too much for every few seconds.
-pub(super) async fn kernel() -> Vec<Finding> {
-    let lacking = spawn_blocking(missing_features).await.into_iter().flatten().flatten();
-    lacking.map(|lack| warning(Cause::Kernel, lack.to_string())).collect()
-}
-
 /// A finding if the kernel's table of connections is full, or nearly.
 pub(super) fn conntrack() -> Option<Finding> {
     let (count, max) = conntrack_fill()?;
@@ -70,10 +64,11 @@ pub(super) fn conntrack() -> Option<Finding> {
 fn of_conntrack(count: u64, max: u64) -> Option<Finding> {
     let (percent, (nearly, full)) = ((count * 100).checked_div(max)?, CONNTRACK_LEVELS);
     let is_fault = percent >= full;
-    let (state, effect) = if is_fault { ("full", "drops") } else { ("nearly full", "will drop") };
+    let (state, effect) =
+        if is_fault { ("full", "drops") } else { ("nearly full", "may soon drop") };
     let what = format!(
-        "the conntrack table is {state}, {count} of {max} connections: this host {effect} new ones, of containers and of \
-         other hosts"
+        "the connection tracking table is {state} ({count} of {max} entries), so this host {effect} new connections \
+         from containers and other hosts"
     );
     let command = Some(format!("sysctl -w net.netfilter.nf_conntrack_max={}", max * 2));
     let finding =
@@ -86,7 +81,8 @@ fn read_only(state_dir: &Path) -> Option<Finding> {
     let error =
         std::io::Error::from(rustix::fs::access(state_dir, rustix::fs::Access::WRITE_OK).err()?);
     let what = format!(
-        "the state directory {} can't be written: {error}. No container can start or stop. Check `dmesg` and the mount options",
+        "the state directory {} is not writable: {error}. Containers cannot start or stop. Check `dmesg` and the \
+         mount options",
         state_dir.display()
     );
     Some(fault(Cause::Disk, what))
@@ -96,7 +92,13 @@ fn read_only(state_dir: &Path) -> Option<Finding> {
 fn little_space(state_dir: &Path) -> Option<Finding> {
     let disk = rustix::fs::statvfs(state_dir).ok()?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let what = || format!("only {} MB are free in {}", free >> 20, state_dir.display());
+    let what = || {
+        format!(
+            "only {} MB of space is left for the state directory {}",
+            free >> 20,
+            state_dir.display()
+        )
+    };
     (free < LEAST_SPACE).then(|| warning(Cause::Disk, what()))
 }
 
@@ -104,12 +106,13 @@ fn little_space(state_dir: &Path) -> Option<Finding> {
 fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
     let has = |ip: IpAddr| nets.addresses.iter().any(|(_, net)| net.addr() == ip);
     let further = further.iter().filter(|ip| !has(**ip)).map(|ip| {
-        let what = format!("advertise_further has {ip}, which none of this host's links has: other nodes try it in vain");
+        let what = format!("the `advertise_additional` setting contains {ip}, which is not assigned to any interface \
+             on this host, so other hosts cannot use it");
         warning(Cause::Address, what)
     });
     let what = format!(
-        "this host advertises {own}, which none of its links has: tunnels of other hosts end there; set `advertise` to an \
-         address of this host"
+        "this host advertises {own}, which is not assigned to any of its interfaces, so overlay traffic cannot reach \
+         it; set `advertise` to one of this host's addresses"
     );
     further.chain((!has(own) && !own.is_loopback()).then(|| fault(Cause::Address, what))).collect()
 }
@@ -123,7 +126,7 @@ fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Findin
         let mut lans = nets.addresses.iter().filter(|_| !is_on_wire);
         let lan = lans.find(|(_, address)| overlap(&subnet, address));
         let lan = lan.map(|(link, address)| {
-            format!("the network on this host's link {link} ({})", address.trunc())
+            format!("the subnet of this host's interface {link} ({})", address.trunc())
         });
         // A route to the subnet itself may be the kernel's, for the host's own link to the network.
         let is_own = |route| route == subnet && (has_host || !record.driver.is_tunnelled());
@@ -134,10 +137,10 @@ fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Findin
         let routes = routes
             .filter(|route| subnet.contains(*route) || (route.contains(&subnet) && !is_on_wire));
         let route = routes.max_by_key(|route| route.prefix_len());
-        let with = lan.or_else(|| route.map(|route| format!("a route of this host ({route})")))?;
+        let with = lan.or_else(|| route.map(|route| format!("a route on this host ({route})")))?;
         let what = format!(
-            "network {} ({subnet}) overlaps {with}: its containers don't reach addresses that both have. If they need to, \
-             create it with another `--subnet`",
+            "network {} ({subnet}) overlaps {with}, so its containers cannot reach external addresses in the \
+             overlapping range. If they need to, recreate the network with a different `--subnet`",
             record.name
         );
         Some(warning(Cause::Routes, what))

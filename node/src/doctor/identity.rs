@@ -24,10 +24,12 @@ pub(super) fn clock(offset_us: i64, others: usize) -> Option<Finding> {
         (humantime::format_duration(off), if offset_us > 0 { "behind" } else { "ahead of" });
     let (what, place) = match others {
         1 => (
-            format!("this host's clock is {off} {way} the other host's; either may be wrong"),
+            format!(
+                "this host's clock is {off} {way} the other host's (either clock may be wrong)"
+            ),
             Place::Both,
         ),
-        _ => (format!("this host's clock is {off} {way} those of the others"), Place::Here),
+        _ => (format!("this host's clock is {off} {way} the rest of the cluster"), Place::Here),
     };
     let command = Some("timedatectl set-ntp true".to_owned());
     let finding = Finding { command, place: Some(place), ..fault(Cause::Clock, what) };
@@ -51,7 +53,7 @@ pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<
         if first.member.id != id {
             let (one, other) = (called(first), called(info));
             let what = format!(
-                "{one} and {other} both advertise {at}: give each its own, by the setting `advertise`"
+                "{one} and {other} both advertise {at}; set `advertise` to a different address on each host"
             );
             let is_own = [first.member.id, id].contains(&db.id());
             let place = Some(if is_own { Place::Here } else { Place::There });
@@ -61,10 +63,11 @@ pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<
         let first: &MemberInfo = names.entry(name).or_insert(info);
         if first.member.id != id {
             let (before, at) = (first.member.addr.ip(), at.ip());
-            let which = if id == db.id() { "this one".to_owned() } else { format!("that at {at}") };
+            let which =
+                if id == db.id() { "this host".to_owned() } else { format!("the host at {at}") };
             let what = format!(
-                "the hosts at {before} and {at} are both called {name}. Rename {which}, which joined later: write `name = \
-                 \"NEW-NAME\"` into {DEFAULT_CONFIG}"
+                "the hosts at {before} and {at} are both named {name}. Rename {which}, which joined later, by \
+                 setting `name = \"NEW-NAME\"` in {DEFAULT_CONFIG}"
             );
             let place = Some(if id == db.id() { Place::Here } else { Place::There });
             let command = Some(format!("systemctl restart {UNIT}"));
@@ -85,8 +88,8 @@ pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Opt
     (!hosts.is_empty()).then(|| {
         let hosts = in_short(hosts.into_iter());
         let what = format!(
-            "the address of {hosts} is not used: loopback, link-local and metadata addresses lead elsewhere from here. Set \
-             `advertise` there to an address that all hosts reach"
+            "cannot use the address advertised by {hosts}: loopback, link-local and cloud metadata addresses do not \
+             work between hosts. On each affected host, set `advertise` to an address that all hosts can reach"
         );
         Finding { place: Some(Place::There), ..fault(Cause::Address, what) }
     })
@@ -101,7 +104,7 @@ mod tests {
         assert_eq!(clock(59_000_000, 2), None);
         assert_eq!(
             clock(-3_899_900_000, 2).unwrap().told(),
-            "this host's clock is 1h 5m ahead of those of the others; run `timedatectl set-ntp true`"
+            "this host's clock is 1h 5m ahead of the rest of the cluster; run `timedatectl set-ntp true`"
         );
         assert!(clock(i64::MAX, 1).unwrap().told().contains("behind the other host's"));
         assert!(clock(55_000_000, 1).unwrap().told().contains("is 1m 50s behind"));

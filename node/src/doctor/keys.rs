@@ -7,8 +7,9 @@ use super::{fault, warning};
 use crate::members::{called, in_short, unnamed};
 
 /// Why there is no join token while evictions are split.
-pub(crate) const SPLIT: &str = "two sides of a partition evicted different hosts, and nobody can join until both \
-    evictions are signed anew: start a host that holds the key, or run `netdbctl authority import` on any";
+pub(crate) const SPLIT: &str = "different hosts were evicted on the two sides of a network partition, and no host \
+     can join until both evictions are signed again. Start a host that has the authority key, or run `netdbctl \
+     authority import` on any host";
 
 pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Finding>, Stopped> {
     let hosts = |nodes: Vec<NodeId>| {
@@ -19,14 +20,14 @@ pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Fi
     let mut faults = Vec::new();
     if let Some(hosts) = hosts(db.stragglers().await?) {
         faults.push(format!(
-            "the cluster's new key was not taken by {hosts}, and the rotation goes on without: run `netdbctl doctor` \
-             there, or evict what you don't trust"
+            "{hosts} did not accept the new cluster key, and key rotation is continuing anyway. Run `netdbctl \
+             doctor` on each affected host. If you no longer trust a host, evict it"
         ));
     }
     if let Some(hosts) = hosts(db.forgers().await?) {
         faults.push(format!(
-            "forged rows have come from {hosts}, and were refused: somebody else may control it. Evict it by `netdbctl node \
-             evict`"
+            "rejected data with forged signatures from {hosts}, which may be compromised. To remove a compromised \
+             host, run `netdbctl host evict`"
         ));
     }
     if db.are_evictions_split().await? {
@@ -35,30 +36,35 @@ pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Fi
     let EvictionsInfo { unconfirmed, authority, other_authority, .. } = db.evictions().await?;
     if let (Some(one), Some(other)) = (authority, other_authority) {
         faults.push(format!(
-            "two keys were made to evict nodes with: this node obeys {one}, others {other}. Keep one of them, and \
-             run `netdbctl authority trust` with it on the hosts that obey the other; after an eviction they have to join \
-             anew"
+            "the cluster has two authority keys: this host trusts {one}, but other hosts trust {other}. Choose one \
+             key, and run `netdbctl authority trust` with it on the hosts that trust the other key. If an eviction \
+             has already taken place, those hosts must join again"
         ));
     }
     let mut warnings = Vec::new();
     if let Some(hosts) = hosts(unconfirmed) {
         warnings.push(format!(
-            "evictions not confirmed yet by {hosts}: evicted nodes may still talk to them"
+            "an eviction has not been confirmed yet by {hosts}, which may still accept traffic from the evicted host"
         ));
     }
     if authority.is_none() && !db.cluster().names_authority() {
         let help = match hosts(db.obeying_any().await?) {
             Some(hosts) => format!(
-                "{hosts} obey one. If you made it, `netdbctl authority show` on that host prints the command to run here"
+                "An authority key is already trusted by {hosts}. If you created that key, run `netdbctl authority \
+                 show` on the host where you created it, then run the printed command on this host"
             ),
-            None => "run `netdbctl authority create` on one host of the cluster, and the command that it prints on all \
-                     others"
+            None => "Run `netdbctl authority create` on one host, then run the printed command on all other hosts"
                 .to_owned(),
         };
-        warnings.push(format!("this host obeys no key that evicts hosts: {help}"));
+        warnings.push(format!(
+            "this host does not trust an authority key, so it ignores evictions. {help}"
+        ));
     }
     if let Some(hosts) = hosts(db.not_obeying().await?).filter(|_| other_authority.is_none()) {
-        warnings.push(format!("evictions would be ignored by {hosts}: `netdbctl authority show` says what to run there"));
+        warnings.push(format!(
+            "{hosts} would ignore evictions; run `netdbctl authority show`, then run the printed \
+             command on each affected host"
+        ));
     }
     let faults = faults.into_iter().map(|what| fault(Cause::Keys, what));
     Ok(faults.chain(warnings.into_iter().map(|what| warning(Cause::Keys, what))).collect())

@@ -28,7 +28,7 @@ use crate::{
 /// The most ports that are reported.
 const MAX_FINDINGS: usize = 16;
 /// Precedes the name of the container in a finding.
-const LEADS_TO: &str = "leads to container";
+const LEADS_TO: &str = "forwards to container";
 /// The timeout of a connection to a container of this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -69,24 +69,27 @@ pub(crate) fn check(
         return Ok(());
     }
     if !on_port.is_empty() {
-        let what = format!("listens on {} only", in_short(on_port.iter().map(ToString::to_string)));
-        let advice = format!("Make it listen on {}", if to.is_ipv4() { "0.0.0.0" } else { "::" });
+        let what = format!("listens only on {}", in_short(on_port.iter().map(ToString::to_string)));
+        let advice = format!(
+            "Configure the application to listen on {}",
+            if to.is_ipv4() { "0.0.0.0" } else { "::" }
+        );
         return Err(NoListener { is_misbound: true, what, advice });
     }
     let others: BTreeSet<u16> = listeners.iter().map(SocketAddr::port).collect();
     let (what, advice) = if others.is_empty() {
         (
             format!(
-                "doesn't listen on port {port} or any other {} port",
+                "is not listening on port {port} or any other {} port",
                 protocol.to_string().to_uppercase()
             ),
-            "Check that its program has started, and read its log",
+            "Check that the application has started, and check the container's logs",
         )
     } else {
         let others = in_short(others.iter().map(ToString::to_string));
         (
-            format!("doesn't listen on port {port}, but on {others}"),
-            "Use that port, or configure its program",
+            format!("listens on {others} instead of port {port}"),
+            "Use a port that the application listens on, or reconfigure the application",
         )
     };
     Err(NoListener { is_misbound: false, what, advice: advice.to_owned() })
@@ -148,7 +151,9 @@ pub(crate) async fn examine(
 
 /// The container that such a fault is about.
 pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
-    let (_, rest) = finding.what.split_once(LEADS_TO).filter(|_| finding.is_fault)?;
+    // Hosts that run an earlier release use the second wording.
+    let parts = [LEADS_TO, "leads to container"].iter().find_map(|it| finding.what.split_once(it));
+    let (_, rest) = parts.filter(|_| finding.is_fault)?;
     Some(rest.split_once(',')?.0.trim())
 }
 
@@ -195,9 +200,9 @@ mod tests {
         for listener in ["0.0.0.0:80", "[::]:80", "10.0.0.2:80"] {
             assert_eq!(check(&[listener], "10.0.0.2:80"), None);
         }
-        assert_eq!(check(&["0.0.0.0:80"], "[fd00::2]:80").unwrap(), "listens on 0.0.0.0:80 only");
-        assert_eq!(check(&["[::1]:80"], "10.0.0.2:80").unwrap(), "listens on [::1]:80 only");
+        assert_eq!(check(&["0.0.0.0:80"], "[fd00::2]:80").unwrap(), "listens only on 0.0.0.0:80");
+        assert_eq!(check(&["[::1]:80"], "10.0.0.2:80").unwrap(), "listens only on [::1]:80");
         let other = check(&["0.0.0.0:81", "[::]:81"], "10.0.0.2:80").unwrap();
-        assert_eq!(other, "doesn't listen on port 80, but on 81");
+        assert_eq!(other, "listens on 81 instead of port 80");
     }
 }

@@ -15,8 +15,9 @@ pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
     let told = |(network, names): (String, Vec<String>)| {
         let names = in_short(names.into_iter());
         let what = format!(
-            "network {network} was removed from the cluster, with endpoints of this host on it: {names}. They reach \
-             nobody there. Create it again, and restart their containers, or detach them and attach them anew"
+            "this host still has endpoints ({names}) on network {network}, which was removed from the cluster, so \
+             they have no connectivity on that network. Recreate the network, then restart the containers or \
+             reattach the endpoints"
         );
         fault(Cause::Network, what)
     };
@@ -33,16 +34,17 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
     let namesakes = namesakes.map(|(id, listed)| {
         if listed.record.name.as_str() == INGRESS {
             let what = format!(
-                "two networks are called {INGRESS}, and published ports don't work between hosts that are on different \
-                 ones. Hosts leave the newer one within half a minute, unless they run an earlier release: upgrade the \
-                 hosts that `netdbctl network rm {}` names",
+                "two networks are named {INGRESS}, and published ports do not work between hosts that use different \
+                 ones. Hosts switch to the older network within 30 seconds unless they run an older release. If the \
+                 fault persists, run `netdbctl network rm {}` and upgrade the hosts that it lists",
                 id.short()
             );
             return fault(Cause::Network, what);
         }
         let what = format!(
-            "two networks are called {}, because hosts created them while they were apart. Containers on one don't reach \
-             those on the other. Move the containers of the newer one, then run `netdbctl network rm {}`",
+            "two networks are named {} because they were created on hosts that could not reach each other. \
+             Containers on one network cannot reach containers on the other. Move the containers off the newer \
+             network, then run `netdbctl network rm {}`",
             listed.record.name,
             id.short()
         );
@@ -55,8 +57,8 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
 pub(crate) fn set_aside(networks: &[NetworkInfo]) -> impl Iterator<Item = Finding> {
     networks.iter().filter(|network| network.aside > 0).map(|NetworkInfo { name, aside, .. }| {
         let what = format!(
-            "network {name} is not in sync: {aside} writes are stamped too far ahead and set aside; `netdbctl debug` \
-             names their writer"
+            "network {name} is out of sync: {aside} update(s) are on hold because their timestamps are too far in \
+             the future. Run `netdbctl debug` to see which host wrote them, and check that host's clock"
         );
         fault(Cause::Clock, what)
     })

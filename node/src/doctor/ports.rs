@@ -11,9 +11,9 @@ pub(super) fn of_programs(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
     let notes = shown.program_ports.iter().map(|port| {
         let what = format!(
-            "a service publishes {port}, but a program of this host had that port first: clients reach the program \
-             while it listens, and the service otherwise. Move one of them to another port; if the program is gone \
-             for good, unpublish the port and publish it again"
+            "a service publishes {port}, but a process on this host was already using that port. Clients reach the \
+             service only while that process is not listening. Move the process or the service to another port. If \
+             you have removed the process permanently, unpublish the port and publish it again"
         );
         warning(Cause::Port, what)
     });
@@ -23,8 +23,8 @@ pub(super) fn of_programs(endpoints: &Endpoints) -> Vec<Finding> {
     let shadowed = open.filter(|port| port.front.is_range()).filter_map(|range| {
         let used = used_ports(&range).find(|used| !shown.program_ports.contains(used))?.front.port;
         let what = format!(
-            "a program of this host listens on port {used}, but a service publishes {range} and gets its clients. \
-             Move one of them to other ports"
+            "a process on this host listens on port {used}, but its traffic goes to a service that publishes \
+             {range}. Move the process or the service to a different port"
         );
         Some(warning(Cause::Port, what))
     });

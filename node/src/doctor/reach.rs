@@ -7,7 +7,7 @@ use netnode_api::doctor::{Cause, Finding};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
-    fault, is_open, refused,
+    OPEN_PORT, fault, is_open, refused,
     remote::{self, Facts, Missing},
     warning,
 };
@@ -105,10 +105,12 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     let unreached = [of_replaced(&replaced), hanging, of_down(&down)];
     Reach {
         no_tcp: blocked(&no_tcp, |port| {
-            format!("can't be reached by TCP port {port}; joining and long answers need it")
+            format!(
+                "cannot be reached on TCP port {port}, which is required for joining and for large data transfers"
+            )
         }),
         no_udp: blocked(&no_udp, |port| {
-            format!("can be reached by TCP port {port}, but not by UDP")
+            format!("can be reached on TCP port {port} but not on UDP port {port}")
         }),
         unreached: unreached.into_iter().flatten().collect(),
         down: down.iter().chain(&mute).chain(&replaced).map(|info| info.member.id).collect(),
@@ -118,20 +120,20 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
 }
 
 fn blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {
-    let (what, help) =
-        (what(hosts.first()?.member.addr.port()), "let it in there, and pass between the hosts");
-    Some(fault(Cause::Blocked, format!("{} {what}: {help}", named(hosts))))
+    let what = what(hosts.first()?.member.addr.port());
+    Some(fault(Cause::Blocked, format!("{} {what}{OPEN_PORT}", named(hosts))))
 }
 
 fn of_down(hosts: &[&MemberInfo]) -> Option<Finding> {
-    let what = || format!("{} can't be reached at all: down, or cut off from here", named(hosts));
+    let what =
+        || format!("{} cannot be reached and may be switched off or disconnected", named(hosts));
     (!hosts.is_empty()).then(|| warning(Cause::Down, what()))
 }
 
 fn of_mute(hosts: &[&MemberInfo]) -> Option<Finding> {
     let what = format!(
-        "{} does not answer, though its TCP port is open: netnode hangs there, or the host was installed anew. In that case \
-         {}",
+        "no response from {}, although the TCP port is open. netnode may be hung, so first run `systemctl restart \
+         netnode` on each affected host. If a host was reinstalled instead, {}",
         named(hosts),
         how_to_give_up(hosts)?
     );
@@ -140,7 +142,7 @@ fn of_mute(hosts: &[&MemberInfo]) -> Option<Finding> {
 
 fn of_replaced(hosts: &[&MemberInfo]) -> Option<Finding> {
     let what = format!(
-        "{} is down, and another member has its address. If the host was installed anew, {}",
+        "{} cannot be reached, and another host now uses the same address. If the host was reinstalled, {}",
         named(hosts),
         how_to_give_up(hosts)?
     );
@@ -150,8 +152,14 @@ fn of_replaced(hosts: &[&MemberInfo]) -> Option<Finding> {
 fn how_to_give_up(hosts: &[&MemberInfo]) -> Option<String> {
     match hosts {
         [] => None,
-        [one] => Some(format!("`netdbctl ipam reclaim {}` gives the old node up", one.member.id)),
-        _ => Some("`netdbctl ipam reclaim ID` gives an old node up".to_owned()),
+        [one] => Some(format!(
+            "run `netdbctl ipam reclaim {}` to release the address ranges of the old installation",
+            one.member.id
+        )),
+        _ => Some(
+            "run `netdbctl ipam reclaim ID` with its old host ID to release its address ranges"
+                .to_owned(),
+        ),
     }
 }
 

@@ -36,9 +36,9 @@ pub(super) async fn among<'a>(
 pub(super) fn describe(hosts: &str) -> String {
     // Either side may be the one that is out of date, so the advice must be harmless on both.
     format!(
-        "cut off: refused by {hosts}, where this host is not known as a member. On the host that was away or was restored \
-         from a backup, run `netnode join TOKEN ADDRESS` with the token and address of the other one. If this host was \
-         evicted, that command says so"
+        "this host is isolated: it was rejected by {hosts} as an unknown host. On whichever host was offline or was \
+         restored from a backup, run `netnode join TOKEN ADDRESS` with the other host's token and address. That \
+         command also reports whether the host was evicted"
     )
 }
 

@@ -79,7 +79,11 @@ impl Facts {
 pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
     let mut requests = match db.serve(TOPIC).await {
         Ok(requests) => requests,
-        Err(error) => return tracing::error!("doctors of other hosts get no answers: {error}"),
+        Err(error) => {
+            return tracing::error!(
+                "failed to start the handler for `netdbctl doctor` requests from other hosts: {error}"
+            );
+        }
     };
     let places = Arc::new(Semaphore::new(AT_ONCE));
     while let Some(request) = requests.next().await {
@@ -144,20 +148,15 @@ pub(super) fn findings(
     answers: &Answers,
     endpoints: &Endpoints,
 ) -> Vec<Finding> {
-    let mut filters = BTreeMap::<(String, String), Vec<String>>::new();
+    let mut filters = BTreeMap::<_, Vec<String>>::new();
     let (mut full, mut broken) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
     for (info, missing) in asked {
         let Some(facts) = answers.get(&info.member.id) else { continue };
         if let Some(opening) = missing.opening(info.member.addr.port()) {
             for barrier in &facts.barriers {
-                let drops = if facts.is_guess {
-                    "may drop it there, or else something between the hosts does"
-                } else {
-                    "drops it there"
-                };
-                let what = format!("by {opening}: {} {drops}", barrier.name());
+                let command = barrier.command(opening, is_inside(info.member.addr.ip()));
                 filters
-                    .entry((what, barrier.command(opening, is_inside(info.member.addr.ip()))))
+                    .entry((opening.to_string(), barrier.name(), facts.is_guess, command))
                     .or_default()
                     .push(called(info));
             }
@@ -165,17 +164,24 @@ pub(super) fn findings(
         full.extend(facts.conntrack_is_full.then(|| called(info)));
         let shared = facts.broken.iter().find(|(network, _)| endpoints.is_used(*network));
         if let Some((_, why)) = shared {
-            broken.entry(cut(why)).or_default().push(called(info));
+            broken.entry(cut(without_remedy(why))).or_default().push(called(info));
         }
     }
     let full = (!full.is_empty()).then(|| {
         let hosts = in_short(full.into_iter());
-        let what = format!("the conntrack table of {hosts} is full, so it drops new connections");
+        let what = format!(
+            "the connection tracking table is full on {hosts}, so new connections are dropped"
+        );
         let (command, place) = (Some("netdbctl doctor".to_owned()), Some(Place::There));
         Finding { command, place, ..fault(Cause::Conntrack, what) }
     });
-    let filters = filters.into_iter().map(|((what, command), hosts)| {
-        let what = format!("nothing gets to {} {what}", in_short(hosts.into_iter()));
+    let filters = filters.into_iter().map(|((opening, firewall, is_guess, command), hosts)| {
+        let hosts = in_short(hosts.into_iter());
+        let what = if is_guess {
+            format!("either {firewall} on {hosts} or a firewall between the hosts blocks {opening}")
+        } else {
+            format!("{firewall} on {hosts} blocks {opening}")
+        };
         Finding {
             command: Some(command),
             place: Some(Place::There),
@@ -186,7 +192,7 @@ pub(super) fn findings(
         let hosts = in_short(hosts.into_iter());
         warning(
             Cause::Endpoint,
-            format!("endpoints on {hosts} don't work; it says of itself: {why}"),
+            format!("some endpoints on {hosts} are not working ({why}). For details, run `netdbctl doctor` on {hosts}"),
         )
     });
     full.into_iter().chain(filters).chain(broken).collect()
@@ -194,4 +200,20 @@ pub(super) fn findings(
 
 fn cut(text: &str) -> String {
     text.chars().take(MAX_TEXT).collect()
+}
+
+/// Strips the remedy from another host's message. It applies only to that host, and its command may be truncated.
+fn without_remedy(text: &str) -> &str {
+    text.split_once("; ").map_or(text, |(cause, _)| cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_from_other_hosts_are_not_quoted() {
+        assert_eq!(without_remedy("blocked by ufw; to let it pass: ipta"), "blocked by ufw");
+        assert_eq!(without_remedy("the bridge is full"), "the bridge is full");
+    }
 }

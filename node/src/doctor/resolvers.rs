@@ -6,7 +6,8 @@ use super::{fault, warning};
 use crate::dns::Dns;
 
 /// What to do about resolvers that don't answer.
-pub(crate) const ADVICE: &str = "Check /etc/resolv.conf on the host, or the setting `dns_resolvers`, and that firewalls allow port 53";
+pub(crate) const ADVICE: &str = "Check the host's /etc/resolv.conf or the `dns_resolvers` setting, and make sure \
+     that firewalls allow port 53";
 
 /// A fault if no resolver answers, and a note if some don't. Only resolvers that containers have needed are tested.
 pub(crate) async fn examine(dns: &Dns) -> Option<Finding> {
@@ -16,13 +17,14 @@ pub(crate) async fn examine(dns: &Dns) -> Option<Finding> {
         0 => None,
         count if count < all.len() => {
             let what = format!(
-                "the upstream resolver {list} doesn't answer, which delays lookups of containers. {ADVICE}"
+                "DNS lookups from containers are slow because some upstream resolvers are not responding ({list}). \
+                 {ADVICE}"
             );
             Some(warning(Cause::Container, what))
         }
         _ => {
             let what = format!(
-                "containers can't resolve outside names, because no upstream resolver answers ({list}). {ADVICE}"
+                "external DNS names cannot be resolved because no upstream resolver is responding ({list}). {ADVICE}"
             );
             Some(fault(Cause::Container, what))
         }

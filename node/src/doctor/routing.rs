@@ -22,15 +22,16 @@ pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
     if !shown.fit.unmarked.is_empty() {
         let addresses = in_short(shown.fit.unmarked.iter().map(ToString::to_string));
         let what = format!(
-            "too many addresses of this host have routing rules of their own: published ports at {addresses} answer by \
-             the main table. Give rules for the same table the same priority"
+            "too many addresses on this host have their own routing rules, so replies from published ports on \
+             {addresses} use the main routing table. Assign the same priority to all rules that use the same table"
         );
         findings.push(warning(Cause::Routes, what));
     }
     if let Some(first) = shown.setup.addresses.iter().nth(MAX_HOST_ADDRESSES) {
         let what = format!(
-            "this host has more than {MAX_HOST_ADDRESSES} addresses: from {first} on, they get no answer from published \
-             ports of other hosts that lead back here. Use the ports of this host"
+            "this host has more than {MAX_HOST_ADDRESSES} addresses. Connections from {first} and higher addresses \
+             to another host's published port fail if the backend runs on this host. Connect to the published port \
+             on this host instead"
         );
         findings.push(warning(Cause::Address, what));
     }
@@ -44,8 +45,8 @@ fn too_early((rule, free): &(ForeignRule, u32)) -> Finding {
     let ForeignRule { family, priority, table, .. } = rule;
     let ip = ip(*family);
     let what = format!(
-        "routing rule {priority} (`{ip} rule`) comes before those of netnode, so table {table} can take packets for \
-         containers: give it a priority of {free} or more"
+        "routing rule {priority} (see `{ip} rule`) takes precedence over netnode's rules, so table {table} may \
+         divert container traffic; change the rule's priority to {free} or higher"
     );
     warning(Cause::Routes, what)
 }
@@ -53,8 +54,9 @@ fn too_early((rule, free): &(ForeignRule, u32)) -> Finding {
 fn ban(ForeignRule { family, priority, .. }: &ForeignRule) -> Finding {
     let ip = ip(*family);
     let what = format!(
-        "routing rule {priority} (`{ip} rule`) refuses packets, so netnode adds no rules before it, and earlier tables can \
-         take packets of containers: move it before all rules that look up a table"
+        "routing rule {priority} (see `{ip} rule`) rejects packets, so netnode does not insert its own rules ahead \
+         of it. As a result, earlier rules may divert container traffic. Move the rule ahead of all rules that look \
+         up a table"
     );
     warning(Cause::Routes, what)
 }
@@ -72,8 +74,8 @@ fn strict(fit: &Fit) -> Vec<Finding> {
     });
     let told = strict.map(|(link, _)| {
         let what = format!(
-            "{link} is routed by source and has a strict rp_filter, which drops clients of published ports that the \
-             main table reaches by another link"
+            "interface {link} uses source-based routing with strict rp_filter, so connections to published ports are \
+             dropped if the main routing table reaches the client through a different interface"
         );
         let command = Some(format!("sysctl -w net/ipv4/conf/{link}/src_valid_mark=1"));
         Finding { command, place: Some(Place::Here), ..warning(Cause::Routes, what) }

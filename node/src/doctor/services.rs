@@ -36,7 +36,7 @@ pub(crate) async fn examine(services: &Services) -> Vec<Finding> {
     findings.truncate(MAX_FINDINGS);
     if !empty.is_empty() {
         let subject = if empty.len() == 1 { "service" } else { "services" };
-        let what = format!("no container serves the {subject} {}", in_short(empty.into_iter()));
+        let what = format!("no backends are attached to {subject} {}", in_short(empty.into_iter()));
         findings.push(warning(Cause::Container, what));
     }
     findings

@@ -30,10 +30,15 @@ use crate::{
 /// The faults that `status` shows as well.
 pub(crate) fn of_link(wireguard: &WireGuard) -> Vec<Finding> {
     let obstacle = wireguard.shown().obstacle;
-    let obstacle = obstacle
-        .map(|why| fault(Cause::WireGuard, format!("this host has no WireGuard link: {why}")));
-    let what = "another host runs with a copy of this node's state directory, and the two take WireGuard's packets from \
-                each other: on the copy stop netnode, run `netnode cleanup`, remove the state directory, and join anew";
+    let obstacle = obstacle.map(|why| {
+        fault(
+            Cause::WireGuard,
+            format!("the WireGuard interface is unavailable on this host: {why}"),
+        )
+    });
+    let what = "another host is running with a copy of this host's state directory, which disrupts WireGuard traffic \
+         to both. On the host with the copy, stop netnode, run `netnode cleanup`, remove the state directory, and \
+         join the cluster again";
     obstacle.into_iter().chain(wireguard.is_copied().then(|| fault(Cause::Copy, what))).collect()
 }
 
@@ -48,8 +53,8 @@ pub(super) async fn examine(
     if !waits_for.is_empty() {
         let hosts = in_short(waits_for.iter().map(called));
         let what = format!(
-            "switching WireGuard waits for {hosts}: `netdbctl wireguard status` there shows whether the link is missing, \
-             or the way"
+            "the switch to or from WireGuard is waiting for {hosts}. Run `netdbctl wireguard status` on each \
+             affected host to check its interface and its paths to other hosts"
         );
         findings.push(warning(Cause::WireGuard, what));
     }
@@ -87,14 +92,15 @@ fn without_public_host(
     let is_apart = own.is_behind_nat() && other.is_behind_nat() && !own.shares_router(other);
     let is_lost = way == Way::None;
     let effect = if is_lost {
-        "there is no path"
+        "no connection is possible"
     } else {
-        "the path may not survive a restart or a new address"
+        "the connection may be lost after a restart or an address change"
     };
     let what = format!(
-        "{effect}, because both hosts are behind NAT and the cluster has no public host. Have one of the routers forward UDP \
-         port {DEFAULT_PORT} and the TCP port for joining, set `wireguard_port = {DEFAULT_PORT}` and `wireguard_endpoint` on \
-         its host, and run `netnode join` with that address on the others"
+        "{effect}, because both hosts are behind NAT and the cluster has no publicly reachable host. Configure one \
+         router to forward UDP port {DEFAULT_PORT} and netnode's TCP port, set `wireguard_port = {DEFAULT_PORT}` and \
+         `wireguard_endpoint` on the host behind that router, and run `netnode join` with that address on the other \
+         hosts"
     );
     is_apart.then_some((is_lost, what))
 }
@@ -115,24 +121,31 @@ fn reason(
             (
                 true,
                 format!(
-                    "packets go by {relay}, and get no answer; `netdbctl doctor` on {relay} says whether it drops them"
+                    "traffic is relayed through {relay} but gets no response; run `netdbctl doctor` on {relay} to \
+                     check whether its firewall drops the traffic"
                 ),
             )
         }
-        Way::By(relay, Detour::Failed) => {
-            (false, format!("reached by {}, since {}", host(relay), no_direct_way(shown, other)))
-        }
+        Way::By(relay, Detour::Failed) => (
+            false,
+            format!(
+                "traffic is relayed through {} because {}",
+                host(relay),
+                no_direct_way(shown, other)
+            ),
+        ),
         Way::None if other.is_public && !shown.reaches_public => {
             let what = format!(
-                "no answer at UDP port {port}, which WireGuard needs: it is down, a firewall on the way or of its cloud \
-                 drops that port, or this host was evicted. Public hosts that joined while this one was away \
-                 can't stand in for it"
+                "no response on WireGuard's UDP port {port}. The remote host may be down, a firewall or cloud \
+                 security group may block the port, or this host may have been evicted. This host cannot fall back \
+                 to public hosts that joined while it was offline"
             );
             (true, what)
         }
         Way::None if state == MemberState::Alive => {
             let what = format!(
-                "there is no direct way, and no member reaches both hosts. Let UDP port {port} in there, or UDP port {} here",
+                "there is no direct path, and no other host can act as a relay. Open UDP port {port} on the remote \
+                 host, or UDP port {} on this host",
                 shown.own.port
             );
             (true, what)
@@ -143,25 +156,28 @@ fn reason(
 
 fn no_direct_way(shown: &Shown, other: &Announcement) -> String {
     let help = format!(
-        "To get a direct way, have one of the routers forward UDP port {DEFAULT_PORT} to its host, and set \
-         `wireguard_port = {DEFAULT_PORT}` and `wireguard_endpoint` there"
+        "For a direct connection, configure one router to forward UDP port {DEFAULT_PORT}, and set `wireguard_port = \
+         {DEFAULT_PORT}` and `wireguard_endpoint` on the host behind that router"
     );
     if other.is_public {
         format!(
-            "its UDP port {} does not answer: a firewall there or on the way drops it",
+            "UDP port {} is blocked by a firewall on the remote host or between the hosts",
             other.port
         )
     } else if shown.own.is_public {
         format!(
-            "nothing from there arrives at UDP port {} here: a firewall here or on the way drops it",
+            "UDP port {} is blocked by a firewall on this host or between the hosts",
             shown.own.port
         )
     } else if shown.own.shares_router(other) {
-        "both are behind one router, and their own addresses don't reach each other".to_owned()
+        "the hosts are behind the same router but cannot reach each other's local addresses"
+            .to_owned()
     } else if shown.has_varying_port {
-        format!("this host's router gives it another port for each destination. {help}")
+        format!(
+            "this host's router uses a different source port for each destination (symmetric NAT). {help}"
+        )
     } else {
-        format!("both are behind NAT, and the routers let no direct way through. {help}")
+        format!("both hosts are behind NAT, and NAT traversal failed. {help}")
     }
 }
 
@@ -187,14 +203,14 @@ pub(super) async fn of_firewall(
             (
                 outside,
                 Opening::Udp(own.port),
-                "WireGuard needs on a host that others dial",
+                "is required for incoming WireGuard connections",
                 own.is_public || is_alone,
             ),
-            (outside, Opening::Tcp(own.gossip_port), "other hosts need to join", is_alone),
+            (outside, Opening::Tcp(own.gossip_port), "other hosts need in order to join", is_alone),
             (
                 inside,
                 Opening::Udp(MESSAGE_PORT),
-                "hosts need inside of WireGuard to find direct paths",
+                "is required inside the WireGuard tunnel to discover direct paths",
                 true,
             ),
         ];
@@ -207,7 +223,7 @@ pub(super) async fn of_firewall(
         let outcomes = test_firewalls(&tests.packets(), freshness).unwrap_or_default();
         findings.extend(tests.blocked(&outcomes).iter().map(|Blocked { dropper, .. }| {
             let what = format!(
-                "{} blocks the packets that this host relays for members without a direct path",
+                "{} blocks the traffic that this host relays between hosts that have no direct connection",
                 dropper.name()
             );
             Finding {

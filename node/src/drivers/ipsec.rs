@@ -254,7 +254,7 @@ impl KeyExchange {
         let answer = match answer {
             Ok(bytes) => Answer::decode(&bytes).ok(),
             Err(error) => {
-                tracing::debug!(%at, "no keys: {error}");
+                tracing::debug!(%at, "IPsec key request failed: {error}");
                 None
             }
         };
@@ -267,7 +267,7 @@ impl KeyExchange {
             self.history.note_keys(node, at, now_s());
             let changes = self.seen.renewed(local, at, answer);
             if let Err(error) = self.act(changes).await {
-                tracing::warn!(%at, "new keys can't be installed: {error}");
+                tracing::warn!(%at, "failed to install new IPsec keys: {error}");
                 self.looked = None;
             }
         }
@@ -285,11 +285,12 @@ impl KeyExchange {
         let local = wanted.tunnels.from(at);
         self.history.note_own_word(asker, at);
         if !holds(wanted.port) {
-            tracing::debug!(%asker, port = wanted.port, "no keys: there is no tunnel at this port yet");
+            tracing::debug!(%asker, port = wanted.port, "rejected an IPsec key request: no tunnel uses this port yet");
             return refuse(request).await;
         }
         if at.is_ipv4() != local.is_ipv4() || !self.is_owner(&wanted, asker, at).await {
-            tracing::debug!(%asker, %at, "no keys for an address that is not its own alone");
+            tracing::debug!(%asker, %at, "rejected an IPsec key request: the address does not belong exclusively to \
+                 the requesting host");
             return refuse(request).await;
         }
         self.history.note_keys(asker, at, now_s);
@@ -297,7 +298,7 @@ impl KeyExchange {
             // It fails only if the node is stopping.
             Ok(answer) => drop(request.answer(answer.encode()).await),
             Err(error) => {
-                tracing::warn!(from = %at, "no keys can be created: {error}");
+                tracing::warn!(from = %at, "failed to create IPsec keys: {error}");
                 self.looked = None;
                 refuse(request).await;
             }
@@ -317,10 +318,10 @@ impl KeyExchange {
     ) -> io::Result<Answer> {
         self.act(self.seen.useless(local, question)).await?;
         if !self.seen.has_room(local, question, now_s) {
-            return Err(io::Error::other("that node has asked for too many keys just before"));
+            return Err(io::Error::other("the remote host has requested too many keys recently"));
         }
         self.act(self.seen.forgotten(local, question, now_s)).await?;
-        let mut made = Err(io::Error::other("no SPI is free"));
+        let mut made = Err(io::Error::other("no free security parameter index (SPI) was found"));
         for _ in 0..MAX_SPI_TRIES {
             let (mut spi, mut key) = ([0; 4], [0; 20]);
             getrandom::fill(&mut spi)?;

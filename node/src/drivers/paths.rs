@@ -227,7 +227,9 @@ impl Tests {
         for (network, opened) in opened {
             match opened {
                 Ok(socket) => drop(self.open.insert(network, self.receive(network, socket))),
-                Err(error) => tracing::debug!(%network, "its tunnels can't be tested yet: {error}"),
+                Err(error) => {
+                    tracing::debug!(%network, "cannot test the network's tunnels yet: {error}");
+                }
             }
         }
         self.opened = Instant::now();
@@ -297,7 +299,7 @@ impl Tests {
         if let Some(Socket { socket, .. }) = self.open.get(&network)
             && let Err(error) = socket.send(frame)
         {
-            tracing::debug!(%network, "a test packet was not sent: {error}");
+            tracing::debug!(%network, "failed to send a test packet: {error}");
         }
     }
 
@@ -317,7 +319,8 @@ impl Tests {
             return;
         }
         tracing::warn!(
-            "this host's network card writes wrong checksums into tunnels: the kernel calculates them from now on"
+            "this host's network card produces invalid checksums for tunnel traffic; disabling checksum offload on \
+             the tunnels"
         );
         self.no_offload = true;
         let networks: Vec<NetworkId> = self.open.keys().copied().collect();
@@ -355,7 +358,7 @@ impl Tests {
 
 fn stop_offload(sockets: &PathSockets, network: NetworkId) {
     if let Err(error) = sockets.stop_offload(network) {
-        tracing::warn!(%network, "checksum offload of its tunnels can't be switched off: {error}");
+        tracing::warn!(%network, "failed to disable checksum offload on the network's tunnels: {error}");
     }
 }
 

@@ -133,43 +133,51 @@ pub(crate) enum AttachError {
     #[error(transparent)]
     Find(#[from] FindError),
     /// Missing privileges, or another operating system.
-    #[error("the kernel can't be changed: {0}")]
+    #[error("cannot change this host's network configuration: {0}")]
     Kernel(Arc<io::Error>),
-    #[error("a network of the host driver is the host's own namespace: run the process there")]
-    Host,
-    #[error("a network of the none driver is loopback alone, which every namespace has")]
-    None,
-    #[error("the network {INGRESS} is for what nodes hand each other: endpoints go on another one")]
-    Ingress,
-    #[error("the network has the subnet {0}, and this host's kernel has no IPv6")]
-    NoV6(IpNet),
     #[error(
-        "the network is encrypted, and this host's kernel has no IPsec: nothing is sent in clear"
+        "networks that use the host driver do not support endpoints; run the process in the host's network namespace \
+         instead"
     )]
+    Host,
+    #[error(
+        "networks that use the none driver do not support endpoints; they provide only the loopback interface, which \
+         every namespace already has"
+    )]
+    None,
+    #[error(
+        "network {INGRESS} is reserved for the routing mesh; attach the endpoint to a different network"
+    )]
+    Ingress,
+    #[error("the network has IPv6 subnet {0}, but IPv6 is not available on this host")]
+    NoV6(IpNet),
+    #[error("the network is encrypted, but this host's kernel does not support IPsec")]
     NoIpsec,
     #[error(transparent)]
     OwnLan(#[from] OwnLan),
     #[error(transparent)]
     Displaced(#[from] Box<Displaced>),
-    #[error("{0}, which the sandbox is on as well: an address would be in both")]
+    #[error("{0}, to which the container is already attached")]
     SameSubnet(#[from] Overlap),
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
-    #[error("this host has an endpoint {name} on that network already: {id}")]
+    #[error("endpoint {name} already exists on this host in that network (ID {id})")]
     Exists { name: Name, id: EndpointId },
-    #[error("no other host has an endpoint {0} on that network: there is nothing to move")]
+    #[error(
+        "cannot move endpoint {0}: no other host has an endpoint with that name on the network"
+    )]
     NotThere(Name),
-    #[error("the network is this host's alone: a service is on a network of all nodes")]
+    #[error("services require a cluster-wide network, but this network is local to this host")]
     LocalService,
-    #[error("address {0} is in none of the network's subnets")]
+    #[error("address {0} is not in any of the network's subnets")]
     Outside(IpAddr),
     #[error(
-        "{first} and {second} are both in {subnet}: an endpoint has one address in each subnet"
+        "{first} and {second} are both in {subnet}, but an endpoint can have only one address per subnet"
     )]
     TwoInOne { first: IpAddr, second: IpAddr, subnet: IpNet },
-    #[error("no address can be given of {of}: {why}")]
+    #[error("cannot allocate an address from {of}: {why}")]
     NoAddress { of: What, why: TakeError },
-    #[error("address {address} of {of} can't be given: {why}")]
+    #[error("cannot allocate address {address} from {of}: {why}")]
     Named { address: IpAddr, of: What, why: TakeError },
     /// A requested address that is in use.
     #[error("{told}")]
@@ -177,19 +185,19 @@ pub(crate) enum AttachError {
     /// Another host took it over meanwhile, or it was detached.
     #[error(transparent)]
     Gone(#[from] GoneError),
-    #[error("address {address} is in use on the wire of {parent}, by {mac}")]
+    #[error("address {address} is already in use by device {mac} on the LAN connected to {parent}")]
     OnWire { address: IpAddr, parent: LinkName, mac: Mac },
-    #[error("the wire of {parent} can't be asked whether an address is in use: {error}")]
+    #[error("failed to check for address conflicts on interface {parent}: {error}")]
     Wire { parent: LinkName, error: io::Error },
-    #[error("{0} is not the hardware address of one interface")]
+    #[error("{0} is not a valid unicast MAC address")]
     Mac(Mac),
-    #[error("endpoint {holder} of that network has the hardware address {mac} already")]
+    #[error("MAC address {mac} is already in use by endpoint {holder} on that network")]
     MacInUse { mac: Mac, holder: Name },
     #[error(transparent)]
     ResolvConf(#[from] ResolvConfError),
     #[error(transparent)]
     Interface(#[from] LinkNameError),
-    #[error("no random numbers: {0}")]
+    #[error("failed to generate random numbers: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
     Port(#[from] PortError),
@@ -197,7 +205,7 @@ pub(crate) enum AttachError {
     Add(#[from] AddError),
     #[error(transparent)]
     File(#[from] StateFileError),
-    #[error("no access to the outside: the network {GATEWAY} can't be created: {0}")]
+    #[error("failed to create network {GATEWAY}, which provides external connectivity: {0}")]
     Gateway(CreateError),
     #[error(transparent)]
     Scope(#[from] ScopeError),

@@ -21,7 +21,7 @@ use crate::{
 pub(crate) enum DetachError {
     #[error(transparent)]
     Find(#[from] FindError),
-    #[error("this host has no endpoint {0} on that network")]
+    #[error("endpoint {0} was not found on this host in that network")]
     Unknown(Name),
     #[error(transparent)]
     File(#[from] StateFileError),
@@ -129,7 +129,8 @@ impl Endpoints {
             && let Some(file) = self.get(id).and_then(|endpoint| endpoint.local.resolv_conf)
             && let Err(error) = keep(&file).await
         {
-            tracing::warn!(endpoint = %id, "it stays without its resolver file: {error}");
+            tracing::warn!(endpoint = %id, "the endpoint is still attached, but its resolv.conf file could not be \
+                 rewritten: {error}");
         }
         Ok(removed?)
     }

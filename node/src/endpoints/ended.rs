@@ -70,7 +70,7 @@ impl Endpoints {
         let (locals, _) = Store::new(state_dir, Duration::ZERO).load()?;
         for file in locals.values().filter_map(|local| local.resolv_conf.as_ref()) {
             if let Err(error) = put_back(file).await {
-                tracing::warn!("not put back: {error}");
+                tracing::warn!("failed to restore the original resolv.conf file: {error}");
             }
         }
         let paths = locals.values().map(|local| local.netns.clone()).collect();
@@ -138,7 +138,9 @@ impl Endpoints {
             return *count;
         }
         if let Err(error) = self.let_go(&ended).await {
-            tracing::warn!("endpoints of sandboxes that have ended are still there: {error}");
+            tracing::warn!(
+                "failed to remove endpoints whose network namespaces no longer exist: {error}"
+            );
         }
         // Their paths may be wanted for new sandboxes.
         let locals = self.locals();
@@ -196,7 +198,8 @@ impl Endpoints {
             let Some(Removed { left, .. }) = self.forget_ended(*id).await? else { continue };
             all_left.extend(left);
             let (name, sandbox) = (&local.name, &local.netns);
-            tracing::info!(%name, endpoint = %id, sandbox, "an endpoint went with its sandbox, which has ended");
+            tracing::info!(%name, endpoint = %id, sandbox, "removed an endpoint because its network namespace no \
+                 longer exists");
             let mut ended = self.held.ended.lock().await;
             if ended.len() == MAX_ENDED {
                 ended.pop_front();

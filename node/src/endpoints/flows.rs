@@ -99,7 +99,9 @@ impl Endpoints {
             counters = kept;
             let rates = match counted {
                 Ok(counted) => Ok(self.called(counted, took).await),
-                Err(error) => Err(format!("the kernel can't count: {error}")),
+                Err(error) => {
+                    Err(format!("the kernel's traffic counters are unavailable: {error}"))
+                }
             };
             self.flows.with(|state| {
                 if let Some(state) = state {

@@ -87,7 +87,7 @@ pub(super) fn describe_block(shown: &Shown, local: &Local) -> Option<String> {
     let blocked =
         all.find(|it| local.networks().any(|on| bridge_name(on).as_ref() == Some(&it.link)))?;
     Some(format!(
-        "{} blocks its access to the outside; run `netdbctl doctor`",
+        "{} blocks the container's outbound traffic; run `netdbctl doctor`",
         blocked.dropper.name()
     ))
 }

@@ -65,7 +65,8 @@ impl Endpoints {
         reports.retain(|report| self.find(report.network, &report.name).is_none());
         let hidden = self.behind_services().into_iter().map(|Hidden { endpoint, name, address, .. }| {
             format!(
-                "endpoint {endpoint} can't be reached: service {name} has {address} too, until it gets a new virtual address"
+                "endpoint {endpoint} is unreachable until service {name}, which also uses {address}, is allocated a \
+                 new virtual IP"
             )
         });
         reports.iter().map(|report| report.message.clone()).chain(hidden).collect()
@@ -115,7 +116,7 @@ impl Endpoints {
                     Ok(()) => {}
                     Err(DetachError::Stopped(_)) => return,
                     Err(error) => {
-                        tracing::warn!(%network, "an address stays in use twice: {error}");
+                        tracing::warn!(%network, "failed to resolve an address conflict: {error}");
                     }
                 }
             }
@@ -147,7 +148,8 @@ impl Endpoints {
             let Some(listed) = catalog.get(network) else { continue };
             let remedy = local.how_to_reattach(&listed.record.name, false);
             let message = format!(
-                "endpoint {name} was detached: {address} went to {user} while this host was away. {remedy}"
+                "endpoint {name} was detached because its address {address} was reassigned to {user} while this host \
+                 was offline. {remedy}"
             );
             let report = Report { network, name, message };
             // There may be no listener.

@@ -56,7 +56,7 @@ impl Endpoints {
             let went = self.update_membership(&mut said).await;
             let why = went.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if why != told && !why.is_empty() {
-                tracing::warn!("this node takes no part in the routing mesh: {why}");
+                tracing::warn!("this host cannot participate in the routing mesh: {why}");
             }
             told = why;
             let again = async {

@@ -107,7 +107,7 @@ pub(crate) enum StartError {
     Planning(#[from] planning::StartError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
-    #[error("sandboxes can't be held: {0}")]
+    #[error("failed to open the network namespaces of containers: {0}")]
     Sandboxes(#[from] io::Error),
 }
 
@@ -340,6 +340,11 @@ impl Endpoints {
         self.further.borrow().clone()
     }
 
+    /// Whether the cluster has any services.
+    pub(crate) fn has_services(&self) -> bool {
+        self.services.all().iter().next().is_some()
+    }
+
     /// Whether an endpoint of this host is on a network.
     pub(crate) fn is_used(&self, network: NetworkId) -> bool {
         self.shown.borrow().locals.values().any(|local| local.is_on(network))
@@ -451,7 +456,7 @@ async fn tell_lacks() {
 
 fn of_shown(shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
     let state = shown.states.get(&id).cloned();
-    let state = state.unwrap_or_else(|| State::Pending("the kernel was not asked yet".into()));
+    let state = state.unwrap_or_else(|| State::Pending("network setup has not started yet".into()));
     let mtu = shown.mtus.get(&local.network).copied();
     let hosted = shown.hosted.get(&id).cloned().unwrap_or_default();
     let namesake = shown.namesakes.get(&id).cloned();

@@ -24,9 +24,9 @@ const AGAIN: Duration = Duration::from_secs(5);
 /// Why an endpoint that was being attached is not here any more.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GoneError {
-    #[error("endpoint {name} was taken over at the same moment: it is on {host} now")]
+    #[error("endpoint {name} was moved to {host} by a concurrent request")]
     TakenOver { name: Name, host: String },
-    #[error("endpoint {0} was detached again while it was being attached")]
+    #[error("endpoint {0} was detached while it was being attached")]
     Detached(Name),
 }
 
@@ -133,10 +133,11 @@ impl Endpoints {
                 match self.give_up(endpoint.local.network, id).await {
                     Ok(_) => {
                         let name = &endpoint.local.name;
-                        tracing::info!(%name, endpoint = %id, node = %to, "an endpoint moved to {host}");
+                        tracing::info!(%name, endpoint = %id, node = %to, "endpoint moved to {host}");
                     }
                     Err(error) => {
-                        tracing::warn!(endpoint = %id, "it moved away, but: {error}");
+                        tracing::warn!(endpoint = %id, "failed to clean up an endpoint that moved to another host: \
+                             {error}");
                         again = true;
                     }
                 }

@@ -35,9 +35,9 @@ impl Unpublished {
     /// The state of an endpoint that is in `state` on this host.
     pub(super) fn state(&self, id: EndpointId, state: State) -> State {
         match self.0.borrow().get(&id) {
-            Some(why) if state == State::Ready => {
-                State::Pending(format!("other hosts don't know it as it is: {why}"))
-            }
+            Some(why) if state == State::Ready => State::Pending(format!(
+                "the endpoint's current state has not been sent to other hosts: {why}"
+            )),
             _ => state,
         }
     }
@@ -90,7 +90,7 @@ impl Endpoints {
             if let AttachError::Stopped(stopped) = error {
                 return Err(stopped);
             }
-            tracing::warn!(?row, "a row of this host is not as it should be: {error}");
+            tracing::warn!(?row, "failed to update one of this host's table rows: {error}");
             if let OwnRow::Endpoint(_, id) = row {
                 failed.insert(*id, error.to_string());
             }
@@ -106,7 +106,7 @@ impl Endpoints {
             OwnRow::Endpoint(_, id) => match here.find(|one| one.id == id) {
                 Some(one) => {
                     self.publish(id, &one.local).await?;
-                    tracing::info!(name = %one.local.name, endpoint = %id, "its row was published again");
+                    tracing::info!(name = %one.local.name, endpoint = %id, "advertised the endpoint to other hosts again");
                 }
                 None => {
                     if let Some(scope) = self.scope(network).await? {

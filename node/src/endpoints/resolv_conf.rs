@@ -48,25 +48,27 @@ pub(crate) struct ResolvConfError {
 
 #[derive(Clone, Debug, thiserror::Error)]
 enum Fault {
-    #[error("a path on netnode's host has to begin with /")]
+    #[error("the path must be absolute")]
     Relative,
-    #[error("its folder is not there")]
+    #[error("the parent directory does not exist")]
     NoFolder,
-    #[error("{0} is a link, and none is followed: name the file by its real path")]
+    #[error("{0} is a symbolic link, which netnode does not follow; specify the real path")]
     Link(PathBuf),
-    #[error("this is a directory: name the file in it")]
+    #[error("the path is a directory; specify a file")]
     Directory,
-    #[error("this is no regular file, and a link is not followed")]
+    #[error("the path is not a regular file (symbolic links are not followed)")]
     NotPlain,
-    #[error("this is the host's own, by which netnode finds its resolvers")]
+    #[error(
+        "cannot overwrite the host's own resolv.conf, from which netnode reads its upstream resolvers"
+    )]
     OfHost,
-    #[error("it may not be written to: it is read-only")]
+    #[error("the file is read-only")]
     ReadOnly,
-    #[error("it is larger than {MAX_BYTES} bytes, which no resolv.conf is")]
+    #[error("the file is larger than {MAX_BYTES} bytes, the limit for a resolv.conf file")]
     TooLarge,
-    #[error("it is no text in UTF-8")]
+    #[error("the file is not valid UTF-8 text")]
     NotText,
-    #[error("its file system does not answer")]
+    #[error("the file system is not responding")]
     Slow,
     #[error(transparent)]
     Io(Arc<io::Error>),
@@ -99,7 +101,8 @@ impl Endpoints {
         let Some(file) = &endpoint.local.resolv_conf else { return Ok(()) };
         let Err(error) = write(file).await else { return Ok(()) };
         if let Err(left) = self.give_up(endpoint.local.network, endpoint.id).await {
-            tracing::warn!(endpoint = %endpoint.id, "it is attached without its file: {left}");
+            tracing::warn!(endpoint = %endpoint.id, "failed to detach the endpoint after its resolv.conf file could \
+                 not be written: {left}");
         }
         Err(error.into())
     }
@@ -113,7 +116,7 @@ impl Endpoints {
             |other: &Local| other.resolv_conf.as_ref().is_some_and(|it| it.path == file.path);
         let is_shared = self.locals().iter().any(|(of, other)| *of != id && has_it(other));
         if !is_shared && let Err(error) = put_back(&file).await {
-            tracing::warn!(endpoint = %id, "not put back: {error}");
+            tracing::warn!(endpoint = %id, "failed to restore the original resolv.conf file: {error}");
         }
     }
 }

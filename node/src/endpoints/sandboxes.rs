@@ -15,28 +15,33 @@ use crate::kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount}
 /// Why an endpoint can't be in a sandbox.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SandboxError {
-    #[error("{path} is not a network namespace that can be entered: {error}")]
+    #[error("cannot open {path} as a network namespace: {error}")]
     Path { path: String, error: io::Error },
     #[error(
-        "{0} is what another sandbox is called, which goes on without that process: name this one by another path, as \
-         /proc/PID/task/PID/ns/net"
+        "{0} is still registered for the network namespace of an earlier process; specify the new namespace by a \
+         different path, such as /proc/PID/task/PID/ns/net"
     )]
     Called(String),
-    #[error("{path} has an interface {interface} that is not netnode's: choose another name")]
+    #[error(
+        "interface {interface} already exists in {path} and is not managed by netnode; choose a different interface name"
+    )]
     Taken { path: String, interface: LinkName },
-    #[error("the host is on networks of the bridge driver as it is, by their gateways")]
+    #[error(
+        "the host is already connected to every bridge network through the network's gateway address"
+    )]
     HostOnBridge,
-    #[error("that can't be for the host itself: it has {0} of its own")]
+    #[error("an endpoint in the host's own network namespace cannot have {0}")]
     OfHost(&'static str),
-    #[error("an interface that is handed over waits on the host: netns is `host`")]
+    #[error("netns must be `host` when the interface is handed over to a container runtime")]
     NotOnHost,
-    #[error("{0} a container runtime that takes the interface sets itself")]
+    #[error("cannot set {0} when the interface is handed over to a container runtime")]
     OfRuntime(&'static str),
     #[error(
-        "the interface of endpoint {0} was not handed over: detach it and attach the other sandbox"
+        "the interface of endpoint {0} is not managed by a container runtime; to move the endpoint, detach it and \
+         attach it in the other network namespace"
     )]
     NotHandedOver(Name),
-    #[error("the interface of endpoint {name} is not in {path}, or not up, after {}s", HAND_OVER.as_secs())]
+    #[error("the interface of endpoint {name} did not come up in {path} within {}s", HAND_OVER.as_secs())]
     NotThere { name: Name, path: String },
 }
 
@@ -129,9 +134,9 @@ pub(super) fn check_hand_over(wish: &Wish) -> Result<(), SandboxError> {
         return Err(SandboxError::NotOnHost);
     }
     let set = [
-        (wish.interface.is_some(), "the name of the interface"),
+        (wish.interface.is_some(), "the interface name"),
         (!wish.published.is_empty(), "published ports"),
-        (wish.resolv_conf.is_some(), "the resolver file"),
+        (wish.resolv_conf.is_some(), "the resolv.conf file"),
     ];
     set.into_iter()
         .find(|(is_set, _)| *is_set)
@@ -144,10 +149,10 @@ pub(super) fn check_host(driver: Driver, wish: &Wish) -> Result<(), SandboxError
         return Err(SandboxError::HostOnBridge);
     }
     if !wish.published.is_empty() {
-        return Err(SandboxError::OfHost("ports"));
+        return Err(SandboxError::OfHost("published ports"));
     }
     if wish.resolv_conf.is_some() {
-        return Err(SandboxError::OfHost("names"));
+        return Err(SandboxError::OfHost("a managed resolv.conf file"));
     }
     Ok(())
 }

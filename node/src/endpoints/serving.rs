@@ -27,9 +27,11 @@ const MAX_DRIFT_S: u64 = 5;
 pub(crate) enum ServeError {
     #[error(transparent)]
     Find(#[from] FindError),
-    #[error("this host has an endpoint {0} on several networks: name it by its id")]
+    #[error(
+        "endpoint {0} exists on several networks on this host; specify the network or the endpoint ID"
+    )]
     Several(Name),
-    #[error("endpoint {0} serves no service")]
+    #[error("endpoint {0} is not a backend of any service")]
     NoService(Name),
     /// It can't be stored or published.
     #[error(transparent)]
@@ -83,9 +85,11 @@ impl Endpoints {
                 match self.serve(&id.to_string(), wanted).await {
                     Ok(_) if wanted.grace_s.is_some() => {}
                     Ok(endpoint) => {
-                        tracing::info!(name = %endpoint.local.name, "its time to drain is over");
+                        tracing::info!(name = %endpoint.local.name, "the backend's drain period has ended");
                     }
-                    Err(error) => tracing::warn!(endpoint = %id, "it goes on draining: {error}"),
+                    Err(error) => {
+                        tracing::warn!(endpoint = %id, "failed to finish draining the backend: {error}");
+                    }
                 }
             }
             tokio::select! {

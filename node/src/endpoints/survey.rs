@@ -34,7 +34,9 @@ impl Endpoints {
         let Ok(mut events) = self.db.events().await else { return };
         let changes = HostChanges::new();
         if let Err(error) = &changes {
-            tracing::warn!("changes of this host's addresses are seen late: {error}");
+            tracing::warn!(
+                "failed to watch this host's addresses, so changes will be detected with a delay: {error}"
+            );
         }
         let mut looked = Instant::now();
         let mut further = self.further.clone();
@@ -84,7 +86,7 @@ impl Endpoints {
         let survey = match looked {
             Ok(survey) => Survey { routes, further: self.further_addresses(), ..survey },
             Err(error) => {
-                tracing::debug!("the host can't be looked at: {error}");
+                tracing::debug!("failed to read the host's network configuration: {error}");
                 return None;
             }
         };
@@ -101,7 +103,7 @@ impl Endpoints {
         let networks: BTreeSet<NetworkId> = locals.values().map(|local| local.network).collect();
         for network in networks.into_iter().filter(|network| !self.is_own(*network)) {
             if let Err(error) = self.publish_again(network, &locals).await {
-                tracing::warn!(%network, "its endpoints are not published again: {error}");
+                tracing::warn!(%network, "failed to advertise the network's endpoints again: {error}");
             }
         }
     }

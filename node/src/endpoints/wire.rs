@@ -61,7 +61,8 @@ impl Endpoints {
                 let parent = parent.name.clone();
                 return Err(AttachError::OnWire { address: *address, parent, mac: *mac });
             }
-            tracing::warn!(%address, %mac, parent = %parent.name, "an address is in use on the wire");
+            tracing::warn!(%address, %mac, parent = %parent.name, "the address is already in use by another device \
+                 on the LAN");
             in_use.extend(taken.drain(before..));
         }
     }

@@ -47,7 +47,7 @@ impl Ipam {
         }
         for (node, name) in down.into_iter().filter(|(node, _)| nodes.contains(node)) {
             if let Err(error) = table.upsert(node.0, name.as_str().as_bytes()).await {
-                tracing::warn!(%node, "it still counts as failed: {error}");
+                tracing::warn!(%node, "failed to mark the host as permanently down: {error}");
             }
         }
         Ok(())

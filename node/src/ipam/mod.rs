@@ -62,10 +62,10 @@ pub(crate) enum TakeError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// This node does not know the space.
-    #[error("this node has not heard of the space that the number is to come from")]
+    #[error("this host has not received the pool from the cluster yet")]
     UnknownSpace,
     /// The space was closed before the number was given.
-    #[error("its network was removed meanwhile")]
+    #[error("the network was removed during the request")]
     Removed,
     #[error(transparent)]
     Stopped(#[from] Stopped),

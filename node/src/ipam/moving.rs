@@ -30,7 +30,7 @@ const LOOK: Duration = Duration::from_millis(50);
 pub(crate) enum ReclaimError {
     /// The node answers, or may answer in a moment.
     #[error(
-        "node {node} is {state}: only what a node held that is down for good can be taken over"
+        "host {node} is {state}; you can reclaim address ranges only from a host that is permanently down"
     )]
     NotDown { node: NodeId, state: &'static str },
     #[error(transparent)]
@@ -82,7 +82,7 @@ impl Ipam {
         for MemberInfo { member, state, .. } in self.db.members().await? {
             let state = match state {
                 MemberState::Alive => "alive",
-                MemberState::Suspect => "late, and not known to be down",
+                MemberState::Suspect => "not responding, but is not confirmed to be down yet",
                 MemberState::Restarting => "restarting",
                 MemberState::Failed | MemberState::Left => continue,
             };
@@ -120,7 +120,7 @@ impl Ipam {
         let Ok(table) = network.table(DEPARTING, Lifetime::Owner) else { return };
         if let Err(error) = table.upsert(DEPARTING_KEY, b"").await {
             // Then others that leave as well hear it when they ask.
-            tracing::warn!("the others don't hear yet that this node leaves: {error}");
+            tracing::warn!("failed to notify the other hosts that this host is leaving: {error}");
         }
     }
 

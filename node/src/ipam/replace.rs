@@ -76,10 +76,10 @@ impl Replace {
         {
             return;
         }
-        tracing::info!(%old, "this node has what its old one held");
+        tracing::info!(%old, "finished taking over the address ranges of the replaced host");
         if let Err(error) = fs::remove_file(&self.path) {
             // The next start finds that nothing is left to do.
-            tracing::warn!("{} can't be removed: {error}", self.path.display());
+            tracing::warn!("failed to remove {}: {error}", self.path.display());
         }
     }
 
@@ -88,7 +88,7 @@ impl Replace {
         let node = match self.find(old).await? {
             Ok(node) => *self.node.insert(node),
             Err(why) => {
-                self.tell(&format!("the place of node {old} can't be taken: {why}"));
+                self.tell(&format!("cannot replace host {old}: {why}"));
                 return Ok(false);
             }
         };
@@ -98,14 +98,16 @@ impl Replace {
             Err(ReclaimError::Takeover(TakeoverError::NotSynced)) => return Ok(false),
             Err(ReclaimError::Stopped(stopped)) => return Err(stopped),
             Err(error) => {
-                self.tell(&format!("what node {old} held is not taken over yet: {error}"));
+                self.tell(&format!(
+                    "cannot take over the address ranges of host {old} yet: {error}"
+                ));
                 return Ok(false);
             }
         };
         if !lost.is_empty() {
             // A refusal is met again at the next look.
             let _ = self.ipam.reclaim(&[node], Heir::Me).await;
-            tracing::info!("taking over {} ranges that node {old} held", lost.len());
+            tracing::info!("taking over {} address ranges from host {old}", lost.len());
             return Ok(false);
         }
         Ok(!self.ipam.inherited().await?.iter().any(|range| range.from == node))
@@ -149,7 +151,7 @@ fn find(members: &[MemberInfo], me: NodeId, text: &str) -> Result<NodeId, String
     }
     match found.as_slice() {
         [only] => Ok(*only),
-        [] => Err("no other member is called so".to_owned()),
-        several => Err(format!("{} members may be meant; the whole id is needed", several.len())),
+        [] => Err("no other host has that name or ID".to_owned()),
+        several => Err(format!("{} hosts match; specify the full host ID", several.len())),
     }
 }

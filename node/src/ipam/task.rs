@@ -224,7 +224,7 @@ impl Task {
             Err(WatchError::Stopped(stopped)) => Err(stopped),
             // It is tried again when something changes in the cluster.
             Err(error @ WatchError::TooMany(_)) => {
-                tracing::warn!("address ranges can't be transferred: {error}");
+                tracing::warn!("failed to transfer address ranges: {error}");
                 Ok(())
             }
         }
@@ -255,7 +255,7 @@ impl Task {
                 }
                 Output::Warn { called, used, size } => {
                     let percent = percent(used, size);
-                    tracing::warn!("{called} is {percent} % full: {used} of {size} are in use");
+                    tracing::warn!("{called} is {percent}% full ({used} of {size} in use)");
                 }
                 Output::ReadRanges => self.read_ranges().await?,
             }

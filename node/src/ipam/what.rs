@@ -21,8 +21,8 @@ impl fmt::Display for What {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Subnet { name, subnet, .. } => write!(f, "subnet {subnet} of network {name}"),
-            Self::Pool(pool) => write!(f, "the pool of subnets {pool}"),
-            Self::Vni => f.write_str("the VNIs"),
+            Self::Pool(pool) => write!(f, "subnet pool {pool}"),
+            Self::Vni => f.write_str("the VNI pool"),
         }
     }
 }

@@ -94,7 +94,7 @@ pub struct Underlay {
 
 /// The kernel refused a request, or gave no valid answer.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}: {error}")]
+#[error("failed to {what}: {error}")]
 pub struct KernelError {
     /// The request, in words.
     pub what: String,
@@ -115,7 +115,7 @@ impl KernelError {
 
 /// An action that failed. The next comparison plans it again.
 #[derive(Debug, thiserror::Error)]
-#[error("{action}: {error}")]
+#[error("failed to {action}: {error}")]
 pub struct Failure {
     /// The action.
     pub action: Action,

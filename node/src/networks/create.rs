@@ -40,13 +40,13 @@ pub(crate) enum CreateError {
     #[error(transparent)]
     File(#[from] StateFileError),
     /// The name is taken.
-    #[error("a network of the name {name} exists already: {id}")]
+    #[error("network {name} already exists (ID {id})")]
     Exists { name: Name, id: NetworkId },
     /// Two networks with one VNI would get each other's packets.
-    #[error("network {name} has the VNI {vni} already")]
+    #[error("VNI {vni} is already in use by network {name}")]
     Vni { vni: u32, name: Name },
     /// The row of the network that has it is not here yet.
-    #[error("network {by}, which is just being created, has {claim} already")]
+    #[error("network {by}, which is currently being created, already uses {claim}")]
     Claimed { claim: Claim, by: NetworkId },
     /// Two networks would give the same addresses on one wire.
     #[error(transparent)]
@@ -58,13 +58,13 @@ pub(crate) enum CreateError {
     #[error(transparent)]
     NoRoom(#[from] NoRoom),
     /// The allocator gave no subnet or VNI.
-    #[error("nothing can be given of {of}: {why}")]
+    #[error("cannot allocate from {of}: {why}")]
     Nothing { of: Box<What>, why: TakeError },
     /// This node has just joined.
-    #[error("this node has not heard yet which subnets the cluster gives")]
+    #[error("this host has not received the cluster's subnet pools yet")]
     NoPools,
     /// The system has no random numbers.
-    #[error("no random id could be made: {0}")]
+    #[error("failed to generate a random ID: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
     Write(#[from] WriteError),

@@ -58,7 +58,7 @@ impl Founding {
             if let Some(said) = said.filter(|said| *said != is) {
                 let (said, is) = (said.to_setting(), is.to_setting());
                 tracing::warn!(
-                    "{name} = {said} has no effect: it was {is} when the cluster was made"
+                    "ignoring {name} = {said}: this setting was fixed at {is} when the cluster was created"
                 );
             }
         }
@@ -125,7 +125,7 @@ pub(super) async fn keep_up(
                 said.compare(pools);
                 match open(&ipam, pools, Role::Member).await {
                     Ok(()) | Err(StartError::Stopped(_)) => {}
-                    Err(error) => tracing::warn!("no subnets can be given: {error}"),
+                    Err(error) => tracing::warn!("cannot allocate subnets: {error}"),
                 }
                 // Who waits for it finds the spaces open.
                 sender.send_replace(Some(pools));
@@ -144,7 +144,11 @@ async fn say(table: Table, pools: Pools) {
             match error {
                 WriteError::Refused(WriteRefused::Exists) => break,
                 WriteError::Stopped(_) => return,
-                error if !told => tracing::warn!("other nodes can't be told of {pool}: {error}"),
+                error if !told => {
+                    tracing::warn!(
+                        "failed to advertise subnet pool {pool} to other hosts: {error}"
+                    );
+                }
                 _ => {}
             }
             told = true;
@@ -176,7 +180,7 @@ impl Rows {
         };
         match entry.value.as_ref().map(|value| records::decode(value)) {
             Some(Ok(pool)) => *slot = Some(pool),
-            Some(Err(error)) => tracing::warn!("the row of a pool is not understood: {error}"),
+            Some(Err(error)) => tracing::warn!("ignoring an invalid subnet pool record: {error}"),
             None => {}
         }
     }

@@ -67,7 +67,7 @@ fn take(told: &mut BTreeMap<NodeId, RoutesRecord>, event: &Event) {
     let standing = event.kind.standing().and_then(|standing| standing.value.as_ref());
     match standing.map(|value| decode(value)) {
         Some(Ok(record)) => drop(told.insert(entry.row.owner, record)),
-        Some(Err(error)) => tracing::warn!("a row of routes is not understood: {error}"),
+        Some(Err(error)) => tracing::warn!("ignoring an invalid route record: {error}"),
         None => drop(told.remove(&entry.row.owner)),
     }
 }

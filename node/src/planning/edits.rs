@@ -82,7 +82,9 @@ impl Stored {
         self.store.wake(&mut resting);
         resting.extend(Resting::from_now(left));
         match self.store.save(locals, &resting) {
-            Err(error) if is_forced => tracing::warn!("an ended endpoint stays on disk: {error}"),
+            Err(error) if is_forced => tracing::warn!(
+                "failed to remove a detached endpoint from the state directory: {error}"
+            ),
             saved => saved?,
         }
         (self.resting, self.leases) = (resting, leases(&self.scopes, locals));

@@ -29,7 +29,9 @@ impl EntranceStore {
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE);
         let content: Content = file.load().unwrap_or_else(|error| {
-            tracing::warn!("ports of the routing mesh are chosen anew: {error}");
+            tracing::warn!(
+                "failed to load the routing mesh's internal ports; allocating new ports: {error}"
+            );
             Content::default()
         });
         Self { file, saved: content.ports.into_iter().collect() }
@@ -47,7 +49,9 @@ impl EntranceStore {
         self.saved.clone_from(ports);
         let ports = ports.iter().map(|(target, port)| (*target, *port)).collect();
         if let Err(error) = self.file.save(&Content { ports }) {
-            tracing::warn!("ports of the routing mesh may change at the next start: {error}");
+            tracing::warn!(
+                "failed to save the routing mesh's internal ports, so they may change when netnode restarts: {error}"
+            );
         }
     }
 }

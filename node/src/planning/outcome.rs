@@ -51,7 +51,7 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     }
     match report.failures.iter().find(|failure| is_for(&failure.action)) {
         Some(failure) => refused(failure, wanted),
-        None => State::Pending("the kernel is not as it should be yet".into()),
+        None => State::Pending("network setup is still in progress".into()),
     }
 }
 
@@ -98,14 +98,14 @@ fn refused(Failure { action, error }: &Failure, wanted: &Desired) -> State {
         && let Some(Kind::Vxlan { port, .. }) = wanted_link(wanted, at, name).map(|link| &link.kind)
     {
         return State::Pending(format!(
-            "UDP port {port} is in use on this host by another program, or by tunnels of another kind, such as Open \
-             vSwitch's: free it, or set another vxlan_port on all nodes"
+            "UDP port {port} is already in use on this host by another process or tunnel, such as Open vSwitch; free \
+             the port, or set a different vxlan_port on all hosts"
         ));
     }
     if is(Errno::EXFULL) {
         return State::Error(
-            "the bridge is full: Linux allows 1,023 ports on one, so a host has that many endpoints of a network at \
-             most, and that many containers with egress; detach some, or use another host"
+            "the bridge is full: Linux allows 1,023 ports per bridge, which limits each host to 1,023 endpoints per \
+             network and 1,023 containers with external connectivity; detach unused endpoints, or use another host"
                 .into(),
         );
     }
@@ -119,22 +119,24 @@ fn refused(Failure { action, error }: &Failure, wanted: &Desired) -> State {
             && let Kind::Vxlan { vni, port, .. } = &link.kind
         {
             return State::Pending(format!(
-                "VNI {vni} is in use on this host's UDP port {port} by somebody else, as Docker swarm and Calico do: \
-                 create the network anew with another -o vni, or none, or set another vxlan_port on all nodes"
+                "VNI {vni} is already in use on UDP port {port} of this host by other software, such as Docker Swarm \
+                 or Calico; set a different vxlan_port on all hosts, or recreate the network with a different `-o \
+                 vni` or without that option"
             ));
         }
         if let Kind::Macvlan { parent, .. } | Kind::Vlan { parent, .. } = &link.kind {
             if is(Errno::ENODEV) || error.kind() == io::ErrorKind::NotFound {
                 return State::Error(format!(
-                    "this host has no interface {parent}, which the network's parent names"
+                    "the network's parent interface {parent} does not exist on this host"
                 ));
             }
             if is(Errno::EBUSY) {
                 return State::Error(format!(
-                    "interface {parent} is in use as a port of a bridge or bond: nothing can lie on it"
+                    "interface {parent} belongs to a bridge or bond and cannot be a parent interface; use the bridge \
+                     or bond as the parent instead"
                 ));
             }
         }
     }
-    State::Pending(format!("{action}: {error}"))
+    State::Pending(format!("failed to {action}: {error}"))
 }

@@ -190,7 +190,8 @@ fn describe(
         return found.troubles.advice(hosts, by, here, &found.there);
     };
     let what = format!(
-        "packet loss: about {percent} % of the packets to {hosts} and back are lost. Check cables, Wi-Fi and the load of the links"
+        "packet loss on round trips to {hosts} is about {percent}%. Check for faulty cables, weak Wi-Fi and network \
+         congestion"
     );
     vec![Advice { cause: Cause::Between, what, remedy: None }]
 }

@@ -38,31 +38,33 @@ pub(super) const AGAIN: Duration = Duration::from_secs(1);
 /// Why ports can't be published.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PortError {
-    #[error("{0} published ports, {MAX_PUBLISHED} at most")]
+    #[error("too many published ports: {0} (maximum {MAX_PUBLISHED})")]
     TooMany(usize),
     #[error(transparent)]
     Range(#[from] RangeError),
-    #[error("{0} and {1} are published at once")]
+    #[error("{0} and {1} publish the same host port")]
     Twice(Published, Published),
-    #[error("endpoints of the {0} driver are reached where they are: they publish no ports")]
+    #[error(
+        "the {0} driver does not support published ports; connect directly to the endpoint's address"
+    )]
     Driver(Driver),
-    #[error("endpoints of an internal network publish no ports")]
+    #[error("cannot publish ports on an internal network")]
     Internal,
     #[error(
-        "the container's default route leads over another of its networks, which ports of the host don't use: \
-         give this one a higher priority"
+        "cannot publish ports because the container's default route uses a different network; set a higher \
+         --gw-priority on this endpoint"
     )]
     NoWayOut,
     #[error(
-        "the container's endpoint {0} publishes ports, which need the default route that this one would take: \
-         give it no higher priority"
+        "this endpoint would take over the container's default route, which endpoint {0} needs for its published \
+         ports; set a lower --gw-priority on this endpoint"
     )]
     WayOutInUse(Name),
-    #[error("{0} can't be published: this host has no interface {1}")]
+    #[error("cannot publish {0}: interface {1} does not exist on this host")]
     NoLink(Published, LinkName),
-    #[error("{0} leads nowhere: the endpoint has no address of that family")]
+    #[error("cannot publish {0}: the endpoint has no address of the same IP version")]
     Family(Published),
-    #[error("{port} can't be published on this host: {error}")]
+    #[error("failed to publish {port} on this host: {error}")]
     InUse { port: Published, error: io::Error },
 }
 
@@ -207,7 +209,7 @@ fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
         let front = Front { bind: bind.clone(), protocol: Protocol::Udp, port: 0, count: 1 };
         bind_once(&Published { front, to: 0 }, anywhere)?;
         return used_ports(port).next().map_or(Ok(()), |used| {
-            let told = format!("a program uses port {}", used.front.port);
+            let told = format!("another process is using port {}", used.front.port);
             Err(io::Error::new(io::ErrorKind::AddrInUse, told))
         });
     }
@@ -405,15 +407,15 @@ mod tests {
         let told = |driver, internal, texts: &[&str]| {
             check(&network(driver, internal), &ports(texts), false).unwrap_err().to_string()
         };
-        assert!(told(Driver::Macvlan, false, &["9:9"]).contains("publish no ports"));
+        assert!(told(Driver::Macvlan, false, &["9:9"]).contains("not support published ports"));
         assert!(told(Driver::Bridge, true, &["9:9"]).contains("internal"));
         assert_eq!(
             told(Driver::Bridge, false, &["9:9", "127.0.0.1:9:8"]),
-            "9:9/tcp and 127.0.0.1:9:8/tcp are published at once"
+            "9:9/tcp and 127.0.0.1:9:8/tcp publish the same host port"
         );
         let many = vec![ports(&["9:9"])[0].clone(); MAX_PUBLISHED + 1];
         let told = check(&network(Driver::Bridge, false), &many, false).unwrap_err().to_string();
-        assert_eq!(told, "257 published ports, 256 at most");
+        assert_eq!(told, "too many published ports: 257 (maximum 256)");
         assert!(check(&network(Driver::Macvlan, true), &[], false).is_ok());
     }
 
@@ -439,7 +441,7 @@ mod tests {
         let around = format!("{}-{number}", number - 1);
         let at = |address: &str| format!("{address}:{around}:{around}/udp").parse().unwrap();
         let told = attempt(&at("127.0.0.77")).unwrap_err().to_string();
-        assert_eq!(told, format!("a program uses port {number}"));
+        assert_eq!(told, format!("another process is using port {number}"));
         let is_used = |address| used_ports(&at(address)).any(|used| used.front.port == number);
         assert!(!is_used("127.0.0.78"));
         socket.connect(socket.local_addr().unwrap()).unwrap();

@@ -45,7 +45,8 @@ impl ProgramPorts {
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE);
         let content = file.load().unwrap_or_else(|error| {
-            tracing::warn!("ports of programs that don't run now are forgotten: {error}");
+            tracing::warn!("failed to load the list of ports used by host processes, so services may take the ports \
+                 of stopped processes: {error}");
             Content::default()
         });
         Self { file, content, of_docker: BTreeSet::new(), is_unsaved: false }
@@ -90,7 +91,10 @@ impl ProgramPorts {
             self.content = Content { ports };
             let failed = self.file.save(&self.content).err();
             if let Some(error) = failed.as_ref().filter(|_| !self.is_unsaved) {
-                tracing::warn!("ports of programs may be taken at the next start: {error}");
+                tracing::warn!(
+                    "failed to save the list of ports used by host processes, so services may take those ports after \
+                     a restart: {error}"
+                );
             }
             self.is_unsaved = failed.is_some();
         }

@@ -16,10 +16,10 @@ impl Programs {
     pub(super) fn state_of(&self, id: EndpointId, driver: &str) -> State {
         match self.states.get(&id) {
             Some(state) => state.clone(),
-            None if self.serving.contains(driver) => {
-                State::Pending(format!("the driver {driver} has not plugged it in yet"))
-            }
-            None => State::Pending(format!("no program serves the driver {driver} on this host")),
+            None if self.serving.contains(driver) => State::Pending(format!(
+                "waiting for external driver {driver} to attach the endpoint"
+            )),
+            None => State::Pending(format!("external driver {driver} is not running on this host")),
         }
     }
 }

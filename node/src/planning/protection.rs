@@ -58,8 +58,10 @@ impl Protection {
         for (network, peers) in &planner.latest().sealed {
             let apart = peers.keys().find(|(at, _)| progress.apart.contains(at));
             let state = match (&progress.fault, apart) {
-                (Some(fault), _) => State::Error(format!("IPsec: {fault}")),
-                (None, Some((at, _))) => State::Pending(format!("no keys for IPsec with {at} yet")),
+                (Some(fault), _) => State::Error(format!("failed to set up IPsec: {fault}")),
+                (None, Some((at, _))) => {
+                    State::Pending(format!("waiting for the IPsec key exchange with {at}"))
+                }
                 (None, None) => continue,
             };
             let locals = planner.locals().iter().filter(|(_, local)| local.network == *network);

@@ -77,7 +77,7 @@ impl Planning {
             tracing::warn!(cause = news.cause.name(), "{news}");
         }
         for over in self.logged.paths.iter().filter(|before| !advice.contains(before)) {
-            tracing::info!(cause = over.cause.name(), "this is over: {}", over.what);
+            tracing::info!(cause = over.cause.name(), "fault resolved: {}", over.what);
         }
         self.logged.paths = advice;
     }
@@ -118,7 +118,7 @@ impl Planning {
                 }
                 (Err(error), None) => State::Error(error.to_string()),
                 (Ok(Report { closed: Some(error), .. }), None) if self.leads_out(local) => {
-                    let help = "`sysctl -w net.ipv4.ip_forward=1` does it for all";
+                    let help = "to enable forwarding on all interfaces, run `sysctl -w net.ipv4.ip_forward=1`";
                     State::Error(format!("{error}; {help}"))
                 }
                 (Ok(report), None) => state_of(&told.wanted, report, *id, local),

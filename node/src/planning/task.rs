@@ -295,7 +295,7 @@ impl Planning {
             .collect();
         for (id, why) in told.difference(&self.logged.conflicts) {
             let name = self.planner.locals().get(id).map(|local| local.name.to_string());
-            tracing::warn!(endpoint = name, %id, "conflict: {why}");
+            tracing::warn!(endpoint = name, %id, "endpoint conflict: {why}");
         }
         self.logged.conflicts = told;
         self.log_paths();

@@ -80,37 +80,40 @@ pub(crate) enum ChangeError {
     #[error(transparent)]
     Find(#[from] FindError),
     /// The network exists on one host only.
-    #[error("network {0} is this host's alone: a service is on a network of all nodes")]
+    #[error("services require a cluster-wide network, but network {0} is local to this host")]
     Local(Name),
     /// Its network has no endpoints.
-    #[error("a network of the {0} driver has no endpoints that could serve")]
+    #[error("the {0} driver does not support services")]
     Driver(Driver),
     /// Its network was removed.
-    #[error("the network of service {0} is not there any more")]
+    #[error("the network of service {0} no longer exists")]
     NoNetwork(Name),
     /// The name is taken.
-    #[error("a service of the name {name} exists already: {id}")]
+    #[error("service {name} already exists (ID {id})")]
     Exists { name: Name, id: ServiceId },
     /// A port or an address is taken.
-    #[error("{} is taken by service {by}", .conflict.claim)]
+    #[error("{} is already in use by service {by}", .conflict.claim)]
     Taken { conflict: Box<Conflict>, by: Name },
     /// Hosts of an earlier release would lead a port to another service.
     #[error(
-        "port {port} would lead to service {by} on {hosts}, which can't tell two services with one port number apart: \
-         upgrade netnode there, or publish another port"
+        "port {port} would forward to service {by} on {hosts}, where an older netnode release cannot distinguish two \
+         services with the same port number; upgrade netnode, or publish a different port"
     )]
     Misled { port: PublishedPort, by: Name, hosts: String },
     /// Hosts of an earlier release would open only the first port of a range.
-    #[error("only the first port of {port} would be open on {hosts}: upgrade netnode there")]
+    #[error(
+        "cannot publish {port}: the netnode release on {hosts} does not support port ranges; upgrade it first"
+    )]
     NoRanges { port: PublishedPort, hosts: String },
     /// There is no ingress network to lead its ports to other nodes.
-    #[error("nodes have no network {INGRESS} to lead ports to each other on: {0}")]
+    #[error("failed to create network {INGRESS} for the routing mesh: {0}")]
     Ingress(Box<CreateError>),
     /// The port to take back is not published.
-    #[error("the service publishes no port that leads to {0}/{1}")]
+    #[error("the service has no published port with target port {0}/{1}")]
     NotPublished(u16, Protocol),
     /// The port to take back is inside of a range.
-    #[error("{0} is unpublished as a whole: name its first port, {first}/{protocol}", first = .0.target, protocol = .0.protocol)]
+    #[error("cannot unpublish part of the range {0}; to unpublish the whole range, specify its first port, \
+         {first}/{protocol}", first = .0.target, protocol = .0.protocol)]
     InRange(PublishedPort),
     #[error(transparent)]
     Name(#[from] NameError),
@@ -122,7 +125,7 @@ pub(crate) enum ChangeError {
     #[error(transparent)]
     Turn(#[from] TurnError),
     /// The system has no random numbers.
-    #[error("no random id could be made: {0}")]
+    #[error("failed to generate a random ID: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -484,7 +487,7 @@ mod tests {
         let change =
             ServiceUpdate { unpublish: vec![(80, Protocol::Udp)], ..ServiceUpdate::default() };
         let told = changed(service(), change).unwrap_err().to_string();
-        assert_eq!(told, "the service publishes no port that leads to 80/udp");
+        assert_eq!(told, "the service has no published port with target port 80/udp");
     }
 
     #[test]

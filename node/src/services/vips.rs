@@ -22,11 +22,13 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Why a service has no virtual address.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VipError {
-    #[error("address {0} is in none of the network's subnets")]
+    #[error("address {0} is not in any of the network's subnets")]
     Outside(IpAddr),
-    #[error("two virtual addresses of one family: {0} and {1}")]
+    #[error(
+        "a service can have only one virtual IP per IP version, but both {0} and {1} were specified"
+    )]
     Two(IpAddr, IpAddr),
-    #[error("no virtual address can be given of {of}: {why}")]
+    #[error("cannot allocate a virtual IP from {of}: {why}")]
     NoAddress { of: Box<What>, why: Box<TakeError> },
     /// A requested address is in use.
     #[error("{told}")]
@@ -152,7 +154,9 @@ impl Services {
             TakeError::Refused(Refusal::Taken(node)) => *node,
             TakeError::Refused(Refusal::HolderSilent(node)) => {
                 let host = members::host_of(&self.db, *node).await?;
-                return Ok(Some(format!("{address} is for {host} to give, which does not answer")));
+                return Ok(Some(format!(
+                    "cannot allocate {address}: it is in a range owned by {host}, which is not responding"
+                )));
             }
             _ => return Ok(None),
         };

@@ -31,26 +31,30 @@ const FAR: [IpAddr; 2] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error(
-        "the kernel has no WireGuard: it needs Linux 5.6 or later, with the module `wireguard`"
+        "the kernel does not support WireGuard, which requires Linux 5.6 or later with the `wireguard` module"
     )]
     Kernel,
     #[error(
-        "UDP port {0} is taken by another program: end that, or set `wireguard_port` to a free one"
+        "UDP port {0} is in use by another process; stop that process, or set `wireguard_port` to a free port"
     )]
     Port(u16),
     #[error(
-        "UDP port {0} is taken at all addresses, and netnode needs it inside of WireGuard: `ss -ulpn` shows by whom"
+        "UDP port {0}, which netnode needs inside the WireGuard tunnel, is in use by another process; run `ss -ulpn` \
+         to find the process"
     )]
     MessagePort(u16),
-    #[error("a link of another kind is called {LINK}: rename it")]
+    #[error("an interface named {LINK} already exists and is not a WireGuard interface; rename it")]
     Name,
-    #[error("another link has {0}, and WireGuard needs all of {RANGE}: give it another address")]
+    #[error(
+        "another interface has address {0}, but netnode reserves {RANGE} for WireGuard; change that interface's address"
+    )]
     Range(IpAddr),
     #[error(
-        "netnode listens at {0}, and not inside of WireGuard: set `listen` to \"0.0.0.0:7940\", or leave it out"
+        "netnode listens only on {0}, so it cannot receive traffic through WireGuard; set `listen` to \
+         \"0.0.0.0:7940\", or remove the setting"
     )]
     Listen(SocketAddr),
-    #[error("the link {LINK} can't be set up: {}", io::Error::from_raw_os_error(*.0))]
+    #[error("failed to set up interface {LINK}: {}", io::Error::from_raw_os_error(*.0))]
     Refused(i32),
 }
 

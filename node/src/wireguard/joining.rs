@@ -97,7 +97,7 @@ async fn announce(
         node != question.from() && other.addresses() == host.addresses()
     };
     if host.node() != question.from() || known.directory.iter().any(has_them) {
-        return Err("another host has its addresses inside of WireGuard: join again".to_owned());
+        return Err("the key's tunnel addresses are already in use by another host; run `netnode join` again".to_owned());
     }
     let written = wireguard.table.upsert(question.from().0, row.to_vec()).await;
     written.map(drop).map_err(|error| error.to_string())
@@ -128,15 +128,16 @@ pub(crate) async fn prepare(
     };
     let (uplink, outside, host) =
         spawn_blocking(look).await.map_err(Failure::new)?.map_err(|obstacle| {
-            Failure::new(format!("this cluster runs over WireGuard, and on this host {obstacle}"))
+            Failure::new(format!(
+                "the cluster uses WireGuard, which cannot be enabled on this host: {obstacle}"
+            ))
         })?;
     let mut directory = Directory::new(joiner.cluster());
     let rows: Vec<Row> =
         rows.into_iter().take(MAX_ROWS).filter(|row| directory.insert(&row.0).is_ok()).collect();
     if rows.is_empty() {
-        return Err(
-            Failure::new(format!("the member at {member} is just starting")).with_hint("try again")
-        );
+        return Err(Failure::new(format!("netnode is still starting on the host at {member}"))
+            .with_hint("try again in a moment"));
     }
     let newest = directory.iter().map(|(_, other)| other.since).max().unwrap_or_default();
     let keys = Keys::new(joiner.cluster(), joiner.identity());
@@ -153,9 +154,9 @@ pub(crate) async fn prepare(
     }
     let question = Question::Announce { row: Row(keys.sign(&own).into()), dialled: member.ip() };
     let refusal: Option<Option<String>> = ask(joiner, member, &question).await?;
-    if let Some(why) = refusal.unwrap_or_else(|| Some("its answer is not understood".to_owned())) {
+    if let Some(why) = refusal.unwrap_or_else(|| Some("invalid response".to_owned())) {
         return Err(Failure::new(format!(
-            "the member at {member} does not take this host's WireGuard key: {why}"
+            "the host at {member} did not accept this host's WireGuard key: {why}"
         )));
     }
     let names = join_all(given.iter().map(|given| remember(joiner, given)))

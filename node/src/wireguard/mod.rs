@@ -95,7 +95,8 @@ pub(crate) fn listen_address(resolved: &Resolved) -> SocketAddr {
 }
 
 fn load(state_dir: &Path) -> Result<Stored, Failure> {
-    let hint = "put it back from a backup, or install this host anew with `netnode join --replace`";
+    let hint = "restore the file from a backup; if you have no backup, reinstall this host and join with `netnode \
+         join --replace`";
     Store::new(state_dir).load().map_err(|error| Failure::new(error).with_hint(hint))
 }
 

@@ -67,7 +67,7 @@ async fn publish(
             if let Ok(Err(error)) =
                 timeout(PATIENCE, wireguard.table.upsert(node.0, row.clone())).await
             {
-                tracing::debug!("this host's WireGuard is not announced: {error}");
+                tracing::debug!("failed to advertise this host's WireGuard configuration: {error}");
             }
             last = Some((own, row, Instant::now()));
             sleep(SPACING).await;
@@ -115,7 +115,7 @@ async fn save(
             match spawn_blocking(move || store.save(&stored).map(|()| stored)).await.ok()? {
                 Ok(stored) => (saved, is_behind) = (stored, false),
                 Err(error) => {
-                    tracing::warn!("the state of WireGuard is not on disk: {error}");
+                    tracing::warn!("failed to save the WireGuard state: {error}");
                     sleep(REPAIR).await;
                 }
             }

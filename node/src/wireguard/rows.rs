@@ -111,7 +111,7 @@ impl Follower {
             self.known.own_row = value.map(Arc::from);
         }
         if let Some(Err(error)) = value.map(|value| self.known.directory.insert(value)) {
-            tracing::warn!("a row of the table wireguard is ignored: {error}");
+            tracing::warn!("ignoring an invalid row in the wireguard table: {error}");
         }
     }
 

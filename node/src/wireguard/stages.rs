@@ -68,10 +68,10 @@ impl Stages {
             if (own.stage, own.addresses()) != self.advertised {
                 match self.advertise((own.stage, own.addresses())).await {
                     Ok(()) => {
-                        tracing::info!(stage = ?own.stage, "this host's WireGuard has changed");
+                        tracing::info!(stage = ?own.stage, "WireGuard state changed on this host");
                     }
                     Err(error) => {
-                        tracing::warn!("this host's address can't be advertised: {error}");
+                        tracing::warn!("failed to advertise this host's address: {error}");
                     }
                 }
             }

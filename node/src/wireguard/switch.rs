@@ -19,17 +19,17 @@ const AT_ONCE: usize = 32;
 /// Why the cluster was not switched. Nothing was changed, but for [`SwitchError::Write`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SwitchError {
-    #[error("WireGuard needs a newer netnode on {}", .0.join(", "))]
+    #[error("WireGuard requires a newer netnode release on {}", .0.join(", "))]
     Older(Vec<String>),
     #[error(
-        "WireGuard needs version {SINCE_VERSION} of the protocol, and the cluster still follows {0}"
+        "WireGuard requires protocol version {SINCE_VERSION}, but the cluster still uses version {0}"
     )]
     Version(u8),
-    #[error("not every host can have a WireGuard link: {}", .0.join("; "))]
+    #[error("cannot enable WireGuard: {}", .0.join("; "))]
     Obstacles(Vec<String>),
-    #[error("there is no answer from {}", .0.join(", "))]
+    #[error("no response from {}", .0.join(", "))]
     Silent(Vec<String>),
-    #[error("these hosts are behind NAT or reached by a relay, and may be cut off without WireGuard: {}", .0.join(", "))]
+    #[error("these hosts are behind NAT or use a relay, and may become unreachable without WireGuard: {}", .0.join(", "))]
     Needed(Vec<String>),
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -118,7 +118,7 @@ impl WireGuard {
                 .and_then(|answer| serde_json::from_slice::<Option<Obstacle>>(&answer).ok())
             {
                 Some(obstacle) => {
-                    obstacles.extend(obstacle.map(|obstacle| format!("on {host} {obstacle}")));
+                    obstacles.extend(obstacle.map(|obstacle| format!("on {host}, {obstacle}")));
                 }
                 None => silent.push(host),
             }

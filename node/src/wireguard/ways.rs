@@ -165,7 +165,7 @@ impl Ways {
         if (mem::take(&mut self.has_link) | self.obstacle.take().is_some())
             && let Err(error) = self.link.remove().await
         {
-            tracing::warn!("the WireGuard link can't be removed: {error}");
+            tracing::warn!("failed to remove the WireGuard interface: {error}");
         }
         let mut own = self.peers.own().clone();
         (own.stage, own.relays, own.more_relays) = (Stage::Off, Vec::new(), Vec::new());
@@ -185,7 +185,7 @@ impl Ways {
         self.uplink = spawn_blocking(|| uplink.with_relay_tested()).await.unwrap_or_default();
         let obstacle = self.host.check_listen().and(result).err();
         if let Some(obstacle) = obstacle.filter(|_| obstacle != self.obstacle) {
-            tracing::error!("this host has no WireGuard link: {obstacle}");
+            tracing::error!("the WireGuard interface is unavailable on this host: {obstacle}");
         }
         self.obstacle = obstacle;
         self.set_up_at = Instant::now() + if obstacle.is_some() { AGAIN } else { PERIOD };
@@ -263,7 +263,7 @@ impl Ways {
         self.peers.handle_members(self.now(), members.collect());
         if self.peers.own().draw != draw {
             tracing::warn!(
-                "another member has this host's addresses inside of WireGuard: it takes others"
+                "another host uses the same WireGuard tunnel addresses; choosing new addresses for this host"
             );
         }
     }
@@ -281,7 +281,7 @@ impl Ways {
         if !changes.is_empty()
             && let Err(error) = self.link.apply(changes).await
         {
-            tracing::debug!("a peer of WireGuard can't be changed: {error}");
+            tracing::debug!("failed to update a WireGuard peer: {error}");
         }
         for (to, message) in messages {
             self.link.send(to, &message);

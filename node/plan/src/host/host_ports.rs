@@ -37,13 +37,13 @@ pub struct Candidate<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoWay {
     /// The driver's endpoints are not reached through the host.
-    #[error("endpoints of the {0} driver are reached where they are")]
+    #[error("the {0} driver does not support published ports")]
     Driver(Driver),
     /// Nothing outside of its network may reach it.
-    #[error("its network is internal")]
+    #[error("the endpoint's network is internal")]
     Internal,
     /// Replies would leave by another endpoint of its sandbox.
-    #[error("its container's default route leads over another endpoint")]
+    #[error("the container's default route uses a different endpoint")]
     Elsewhere,
 }
 
@@ -51,7 +51,9 @@ pub enum NoWay {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
     /// Another endpoint of this host has it.
-    #[error("{port} of service {service} leads to endpoint {to} of this host, by {by}")]
+    #[error(
+        "cannot publish {port} of service {service}: endpoint {to} on this host already publishes {by}"
+    )]
     Taken {
         /// The port.
         port: PublishedPort,
@@ -63,7 +65,7 @@ pub enum Denied {
         by: Published,
     },
     /// No port of the host can lead to it.
-    #[error("{port} of service {service} can't lead to it: {why}")]
+    #[error("cannot forward {port} of service {service} to this endpoint: {why}")]
     NoWay {
         /// The port.
         port: PublishedPort,
@@ -73,7 +75,9 @@ pub enum Denied {
         why: NoWay,
     },
     /// It has no address of the port's family.
-    #[error("{port} of service {service} can't lead to it: it has no address of that family")]
+    #[error(
+        "cannot forward {port} of service {service}: the endpoint has no address of the same IP version"
+    )]
     Family {
         /// The port.
         port: PublishedPort,
@@ -224,7 +228,7 @@ mod tests {
         let first = settle(&services, &all, &HostPorts::default());
         assert_eq!(shown(&first), [(0, vec!["8080:80/tcp".into()])]);
         let told = first.denied[&EndpointId([1; 16])].to_string();
-        assert!(told.contains("of service web leads to endpoint web-2 of this host"), "{told}");
+        assert!(told.contains("of service web: endpoint web-2 on this host"), "{told}");
         // An endpoint that comes later takes nothing away.
         all[1] = one("web-1");
         let later = settle(&services, &all, &first);
@@ -243,7 +247,10 @@ mod tests {
         let ports = settle(&services, &all, &HostPorts::default());
         assert!(ports.given.is_empty());
         let told = ports.denied[&EndpointId([0; 16])].to_string();
-        assert!(told.ends_with("endpoint web-2 of this host, by 192.0.2.1:8080:90/tcp"), "{told}");
+        assert!(
+            told.ends_with("endpoint web-2 on this host already publishes 192.0.2.1:8080:90/tcp"),
+            "{told}"
+        );
     }
 
     #[test]
@@ -255,8 +262,8 @@ mod tests {
             assert!(ports.given.is_empty());
             ports.denied[&EndpointId([0; 16])].to_string()
         };
-        assert!(denied(&[v6], &all).ends_with("no address of that family"));
+        assert!(denied(&[v6], &all).ends_with("no address of the same IP version"));
         all[0].4 = Some(NoWay::Internal);
-        assert!(denied(&ports(), &all).ends_with("its network is internal"));
+        assert!(denied(&ports(), &all).ends_with("the endpoint's network is internal"));
     }
 }

@@ -33,25 +33,29 @@ pub struct Published {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The text has another form.
-    #[error("{0:?} is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]")]
+    #[error(
+        "invalid port mapping {0:?}: expected [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]"
+    )]
     Form(String),
     /// No port has this number.
-    #[error("{0:?} is not a port in 1..=65535")]
+    #[error("{0:?} is not a port number between 1 and 65535")]
     Port(String),
     /// The higher port comes first.
-    #[error("{0} ends before it begins")]
+    #[error("invalid port range {0}: the first port is greater than the last")]
     Backwards(String),
     /// Each port of a range leads to one of the endpoint.
-    #[error("{0} and {1} are not the same number of ports")]
+    #[error("port ranges {0} and {1} must be the same size")]
     Lengths(PortRange, PortRange),
     /// A range exceeds a limit.
     #[error(transparent)]
     Range(#[from] RangeError),
     /// Unknown, or without ports.
-    #[error("{0:?} is not a protocol with ports: tcp, udp or sctp is expected")]
+    #[error("{0:?} is not a supported protocol: expected tcp, udp or sctp")]
     Protocol(String),
     /// Neither an address nor an interface.
-    #[error("{0:?} is neither an address (of IPv6 in brackets) nor an interface")]
+    #[error(
+        "{0:?} is neither an IP address nor an interface name (write IPv6 addresses in brackets)"
+    )]
     Bind(String),
 }
 
@@ -254,16 +258,22 @@ mod tests {
     #[test]
     fn invalid_ports_are_refused() {
         let told = |text: &str| text.parse::<Published>().unwrap_err().to_string();
-        assert_eq!(told("80"), "\"80\" is not [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]");
-        assert_eq!(told("0:80"), "\"0\" is not a port in 1..=65535");
-        assert_eq!(told("80:65536"), "\"65536\" is not a port in 1..=65535");
-        assert!(told("80:80/icmp").starts_with("\"icmp\" is not a protocol"));
-        assert_eq!(told("80-89:80"), "80-89 and 80 are not the same number of ports");
-        assert_eq!(told("89-80:89-80"), "89-80 ends before it begins");
-        assert!(told("1-65535:1-65535").contains("1 to 16384 are possible"));
-        assert!(told("1-1025:2-1026").contains("use the same numbers on both sides"));
+        assert_eq!(
+            told("80"),
+            "invalid port mapping \"80\": expected [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]"
+        );
+        assert_eq!(told("0:80"), "\"0\" is not a port number between 1 and 65535");
+        assert_eq!(told("80:65536"), "\"65536\" is not a port number between 1 and 65535");
+        assert!(told("80:80/icmp").starts_with("\"icmp\" is not a supported protocol"));
+        assert_eq!(told("80-89:80"), "port ranges 80-89 and 80 must be the same size");
+        assert_eq!(
+            told("89-80:89-80"),
+            "invalid port range 89-80: the first port is greater than the last"
+        );
+        assert!(told("1-65535:1-65535").contains("1 to 16384 ports"));
+        assert!(told("1-1025:2-1026").contains("use the same range"));
         for text in ["::1:80:80", ":80:80", "[192.0.2.1]:80:80", "a b:80:80"] {
-            assert!(told(text).contains("neither an address"), "{text}");
+            assert!(told(text).contains("neither an IP address"), "{text}");
         }
     }
 

@@ -88,8 +88,8 @@ pub fn addresses(subnet: &Subnet) -> Result<Space, SpaceError> {
 /// A subnet has no address left for endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0} has no address left for an endpoint: the network's own, the gateway and aux-addresses are not given; name a \
-     wider ip-range or subnet"
+    "{0} has no addresses for endpoints after reserving the network, gateway and auxiliary addresses; specify a \
+     larger --ip-range or --subnet"
 )]
 pub struct NoRoom(pub IpNet);
 

@@ -49,13 +49,17 @@ pub struct AliasesRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AliasError {
     /// Not an [`Alias`].
-    #[error("an alias has 1 to {MAX_ALIAS_LEN} letters, digits, '.', '_' and '-'")]
+    #[error(
+        "an alias must be 1 to {MAX_ALIAS_LEN} characters long and contain only letters, digits, '.', '_' and '-'"
+    )]
     Text,
     /// Over [`MAX_ALL_ALIASES`].
-    #[error("an endpoint has at most {MAX_ALL_ALIASES} aliases, not {0}")]
+    #[error("too many aliases for one endpoint: {0} (maximum {MAX_ALL_ALIASES})")]
     TooMany(usize),
     /// Too many parts, or too many aliases in one.
-    #[error("aliases come in 1 to {MAX_ALIAS_PARTS} parts of at most {PER_PART}")]
+    #[error(
+        "invalid alias record: expected 1 to {MAX_ALIAS_PARTS} parts with at most {PER_PART} aliases each"
+    )]
     Part,
 }
 

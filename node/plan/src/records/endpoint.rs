@@ -58,25 +58,25 @@ pub(crate) fn latest<T>(
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     /// It has no address, or too many.
-    #[error("an endpoint has 1 to {MAX_ADDRESSES} addresses, not {0}")]
+    #[error("an endpoint must have 1 to {MAX_ADDRESSES} addresses, but this endpoint has {0}")]
     Addresses(usize),
     /// Not an address that one interface can have.
-    #[error("{0} is not an endpoint's address")]
+    #[error("{0} is not a valid endpoint address")]
     Address(IpNet),
     /// A multicast address, or all zero.
-    #[error("{0} is not the hardware address of one interface")]
+    #[error("{0} is not a valid unicast MAC address")]
     Mac(Mac),
     /// Over [`MAX_ALIASES`].
-    #[error("{0} aliases, {MAX_ALIASES} at most")]
+    #[error("too many aliases: {0} (maximum {MAX_ALIASES})")]
     TooManyAliases(usize),
     /// Over [`MAX_SANDBOX`].
-    #[error("a sandbox's id has at most {MAX_SANDBOX} bytes, this one has {0}")]
+    #[error("the network namespace ID is too long: {0} bytes (maximum {MAX_SANDBOX})")]
     Sandbox(usize),
     /// No link has such an MTU.
-    #[error("MTU {0} is not in {MIN_MTU}..={MAX_MTU}")]
+    #[error("invalid MTU {0}: must be between {MIN_MTU} and {MAX_MTU}")]
     Mtu(u32),
     /// Over [`MAX_WEIGHT`].
-    #[error("weight {0} is not in 0..={MAX_WEIGHT}")]
+    #[error("invalid weight {0}: must be between 0 and {MAX_WEIGHT}")]
     Weight(u16),
     /// A tunnel address of its node.
     #[error(transparent)]

@@ -15,13 +15,13 @@ pub struct LinkName(String);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkNameError {
     /// Empty, `.` or `..`.
-    #[error("an interface's name must not be empty, '.' or '..'")]
+    #[error("an interface name must not be empty, '.' or '..'")]
     Empty,
     /// Longer than the kernel allows.
-    #[error("an interface's name has at most 15 bytes, this one has {0}")]
+    #[error("the interface name is too long: {0} bytes (maximum 15)")]
     TooLong(usize),
     /// A character that such a name can't have.
-    #[error("{0:?} is not allowed in an interface's name")]
+    #[error("{0:?} is not allowed in an interface name")]
     Character(char),
 }
 

@@ -12,7 +12,7 @@ pub struct Mac(pub [u8; 6]);
 
 /// The text is not a hardware address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected six pairs of hexadecimal digits with ':' between them")]
+#[error("expected a MAC address such as 02:42:0a:00:00:02")]
 pub struct ParseMacError;
 
 impl Mac {

@@ -54,16 +54,16 @@ pub struct AddressesRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MeshError {
     /// Over [`MAX_MESH_WEIGHT`].
-    #[error("backends that weigh {0}, {MAX_MESH_WEIGHT} at most")]
+    #[error("the total backend weight is too high: {0} (maximum {MAX_MESH_WEIGHT})")]
     Weight(u32),
     /// A service has no more than [`MAX_PORTS`].
-    #[error("{0} ports of one service on the ingress network, {MAX_PORTS} at most")]
+    #[error("too many routing mesh ports for one service: {0} (maximum {MAX_PORTS})")]
     Ports(usize),
     /// There is no port 0.
-    #[error("port 0 on the ingress network")]
+    #[error("port 0 is not valid in the routing mesh")]
     NoPort,
     /// Over [`MAX_HOST_ADDRESSES`].
-    #[error("{0} addresses of one host, {MAX_HOST_ADDRESSES} at most")]
+    #[error("too many addresses for one host: {0} (maximum {MAX_HOST_ADDRESSES})")]
     Addresses(usize),
 }
 

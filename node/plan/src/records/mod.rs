@@ -136,7 +136,7 @@ pub trait Record: Serialize + DeserializeOwned {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// A node of another release wrote it.
-    #[error("version {0} of the record is not known here")]
+    #[error("record version {0} is not supported by this release of netnode")]
     Version(u8),
     /// Incomplete or wrong bytes.
     #[error("malformed record")]

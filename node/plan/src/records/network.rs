@@ -129,22 +129,22 @@ pub struct NetworkRecord {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
     /// Over [`MAX_SUBNETS`].
-    #[error("{0} subnets, {MAX_SUBNETS} at most")]
+    #[error("too many subnets: {0} (maximum {MAX_SUBNETS})")]
     TooManySubnets(usize),
     /// The driver's endpoints have addresses, and there is no subnet.
-    #[error("a network of the {0} driver needs a subnet")]
+    #[error("the {0} driver requires a subnet")]
     NoSubnet(Driver),
     /// The driver's endpoints have no addresses.
-    #[error("a network of the {0} driver has no subnets")]
+    #[error("the {0} driver does not support subnets")]
     UselessSubnet(Driver),
     /// A subnet is invalid.
     #[error(transparent)]
     Subnet(#[from] SubnetError),
     /// Two subnets share addresses.
-    #[error("{0} and {1} overlap")]
+    #[error("subnets {0} and {1} overlap")]
     Overlap(IpNet, IpNet),
     /// No link has such an MTU.
-    #[error("MTU {mtu} is not in {least}..={MAX_MTU}{why}", why = if *.least == MIN_MTU_V6 { ", as IPv6 needs" } else { "" })]
+    #[error("invalid MTU {mtu}: must be between {least} and {MAX_MTU}{why}", why = if *.least == MIN_MTU_V6 { " for an IPv6 network" } else { "" })]
     Mtu {
         /// The requested MTU.
         mtu: u32,
@@ -152,10 +152,10 @@ pub enum NetworkError {
         least: u32,
     },
     /// Outside 24 bits, or 0, which the kernel takes for any.
-    #[error("VNI {0} is not in 1..={MAX_VNI}")]
+    #[error("invalid VNI {0}: must be between 1 and {MAX_VNI}")]
     Vni(u32),
     /// The option belongs to another driver.
-    #[error("the option {option} means nothing to the {driver} driver")]
+    #[error("the {driver} driver does not support the {option} option")]
     Meaningless {
         /// The option's name.
         option: &'static str,
@@ -163,10 +163,12 @@ pub enum NetworkError {
         driver: Driver,
     },
     /// Neither an interface nor a VLAN on one.
-    #[error("parent {0:?} is neither an interface nor INTERFACE.VLAN with a VLAN in 1..=4094")]
+    #[error(
+        "invalid parent {0:?}: expected an interface name, or INTERFACE.VLAN with a VLAN ID between 1 and 4094"
+    )]
     Parent(String),
     /// Over [`MAX_LABELS`] or [`MAX_LABEL`].
-    #[error("labels: {MAX_LABELS} at most, of {MAX_LABEL} bytes each")]
+    #[error("a network can have at most {MAX_LABELS} labels of up to {MAX_LABEL} bytes each")]
     Labels,
 }
 

@@ -23,13 +23,13 @@ pub struct PeerRecord {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// Over [`MAX_TUNNELS`].
-    #[error("{0} tunnel addresses, {MAX_TUNNELS} at most")]
+    #[error("too many tunnel addresses: {0} (maximum {MAX_TUNNELS})")]
     TooMany(usize),
     /// No packet can be sent there.
-    #[error("{0} is not an address to tunnel to")]
+    #[error("{0} is not a valid tunnel address")]
     Address(IpAddr),
     /// No link has such an MTU.
-    #[error("MTU {0} is not in {MIN_MTU}..={MAX_MTU}")]
+    #[error("invalid MTU {0}: must be between {MIN_MTU} and {MAX_MTU}")]
     Mtu(u32),
 }
 

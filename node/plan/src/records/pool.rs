@@ -23,10 +23,12 @@ pub struct Pool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParsePoolError {
     /// The setting has another form.
-    #[error("expected ADDRESS/LENGTH/LENGTH OF SUBNETS, as in 10.0.0.0/8/20")]
+    #[error(
+        "expected ADDRESS/PREFIX/SUBNET_PREFIX, for example 10.0.0.0/8/20 to divide 10.0.0.0/8 into /20 subnets"
+    )]
     Form,
     /// Bits are set behind the prefix.
-    #[error("{base}/{len} has bits set behind its prefix; {}/{len} is meant?", base.trunc())]
+    #[error("{base}/{len} has host bits set; did you mean {}/{len}?", base.trunc())]
     HostBits {
         /// The addresses of the pool, as written.
         base: IpNet,
@@ -70,7 +72,7 @@ impl fmt::Display for Pool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
     /// The prefix length of subnets exceeds that of an address, or is below that of the pool.
-    #[error("subnets of /{len} can't be cut out of {base}")]
+    #[error("cannot divide {base} into /{len} subnets")]
     Length {
         /// The addresses of the pool.
         base: IpNet,
@@ -78,7 +80,7 @@ pub enum PoolError {
         len: u8,
     },
     /// More than 65,536 subnets.
-    #[error("{base} has too many subnets of /{len}: 65536 at most")]
+    #[error("{base} contains too many /{len} subnets (maximum 65536)")]
     TooMany {
         /// The addresses of the pool.
         base: IpNet,
@@ -230,7 +232,7 @@ mod tests {
         assert_eq!(pool.touched_by(&net("192.168.0.0/16")), None);
         assert_eq!(pool.touched_by(&net("fd00::/8")), None);
         let told = Pool::new(net("10.0.0.0/8"), 4).unwrap_err().to_string();
-        assert_eq!(told, "subnets of /4 can't be cut out of 10.0.0.0/8");
+        assert_eq!(told, "cannot divide 10.0.0.0/8 into /4 subnets");
         assert!(matches!(Pool::new(net("fc00::/7"), 64), Err(PoolError::TooMany { .. })));
         assert!(matches!(Pool::new(net("fd00::/47"), 64), Err(PoolError::TooMany { .. })));
     }
@@ -269,6 +271,6 @@ mod tests {
         }
         assert!(matches!("10.0.0.0/8/4".parse::<Pool>(), Err(ParsePoolError::Pool(_))));
         let told = "10.1.2.3/8/20".parse::<Pool>().unwrap_err().to_string();
-        assert_eq!(told, "10.1.2.3/8/20 has bits set behind its prefix; 10.0.0.0/8/20 is meant?");
+        assert_eq!(told, "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?");
     }
 }

@@ -37,14 +37,15 @@ pub struct PortRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RangeError {
     /// Empty, or over [`MAX_RANGE`].
-    #[error("a range of {0} ports: 1 to {MAX_RANGE} are possible")]
+    #[error("a port range must contain 1 to {MAX_RANGE} ports, but this range contains {0}")]
     Count(u16),
     /// It ends beyond the highest port.
-    #[error("a range of {} ports from {} on ends beyond 65535", .0.count, .0.first)]
+    #[error("a range of {} ports starting at {} extends beyond port 65535", .0.count, .0.first)]
     End(PortRange),
     /// Over [`MAX_SHIFTED`].
     #[error(
-        "{0} ports in ranges that lead to other port numbers, {MAX_SHIFTED} at most: use the same numbers on both sides"
+        "too many ports in ranges that map to different port numbers: {0} (maximum {MAX_SHIFTED}); use the same \
+         range on the host and in the container"
     )]
     Shifted(usize),
 }
@@ -221,7 +222,7 @@ mod tests {
         earlier.ports.push(range(30_005, 80, 1));
         let read: ServiceRecord = decode(&encode(&earlier)).unwrap();
         let told = read.check_ranges().unwrap_err().to_string();
-        assert_eq!(told, "30000-39999:30000-39999/tcp and 30005:80/tcp overlap");
+        assert_eq!(told, "published ports 30000-39999:30000-39999/tcp and 30005:80/tcp overlap");
         earlier.ports.truncate(1);
         assert_eq!(decode(&encode(&earlier)), Ok(service(&[range(21, 21, 1)])));
     }

@@ -27,7 +27,7 @@ pub struct RoutesRecord {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoutesError {
     /// Over [`MAX_ROUTES`].
-    #[error("{0} routes, {MAX_ROUTES} at most")]
+    #[error("too many routes: {0} (maximum {MAX_ROUTES})")]
     TooMany(usize),
 }
 

@@ -104,34 +104,38 @@ pub enum Protocol {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
     /// Its name would resolve to nothing.
-    #[error("a service with a virtual address needs one: its network has no subnets")]
+    #[error("the service requires a virtual IP, but its network has no subnets")]
     NoVip,
     /// Its name resolves to the backends.
-    #[error("a service of the mode dnsrr has no virtual address, and {0} is one")]
+    #[error("cannot assign {0}: a service in dnsrr mode has no virtual IP")]
     UselessVip(IpAddr),
     /// More than one of a family.
-    #[error("two virtual addresses of one family: {0} and {1}")]
+    #[error(
+        "a service can have only one virtual IP per IP version, but both {0} and {1} were specified"
+    )]
     TwoVips(IpAddr, IpAddr),
     /// Not an address of one host.
-    #[error("{0} is not the virtual address of a service")]
+    #[error("{0} is not a valid virtual IP")]
     Vip(IpAddr),
     /// Over [`MAX_PORTS`].
-    #[error("{0} published ports, {MAX_PORTS} at most")]
+    #[error("too many published ports: {0} (maximum {MAX_PORTS})")]
     TooManyPorts(usize),
     /// There is no port 0.
-    #[error("{0}: a port is in 1..=65535")]
+    #[error("cannot publish {0}: ports must be between 1 and 65535")]
     Port(PublishedPort),
     /// Earlier releases could not read the row.
-    #[error("{0}: services publish tcp and udp; for sctp, publish a port of each endpoint")]
+    #[error(
+        "cannot publish {0}: services support only TCP and UDP; for SCTP, publish the port on each endpoint"
+    )]
     Sctp(PublishedPort),
     /// No host has this address.
-    #[error("{0} is not an address that a host has")]
+    #[error("cannot publish a port on {0}: it is not a valid host address")]
     Bind(IpAddr),
     /// Some packets would match both.
-    #[error("{0} and {1} are one port")]
+    #[error("{0} and {1} publish the same host port")]
     TwicePublished(PublishedPort, PublishedPort),
     /// A range has a number of another port.
-    #[error("{0} and {1} overlap")]
+    #[error("published ports {0} and {1} overlap")]
     Overlap(PublishedPort, PublishedPort),
     /// A range exceeds a limit.
     #[error(transparent)]
@@ -140,13 +144,18 @@ pub enum ServiceError {
     #[error("labels that begin with {RANGE_LABEL} are reserved")]
     ReservedLabel,
     /// All hosts lead to its virtual address, and there is none.
-    #[error("{0}: a service of the mode dnsrr publishes ports in the mode host only")]
+    #[error("cannot publish {0}: a service in dnsrr mode can publish ports only with mode=host")]
     IngressWithoutVip(PublishedPort),
     /// The service publishes this port itself.
-    #[error("port {0} can't say how the service is doing: it leads to it")]
+    #[error(
+        "cannot use port {0} as the health check port because the service already publishes it"
+    )]
     HealthPort(u16),
     /// Over [`MAX_LABELS`] or [`MAX_LABEL`].
-    #[error("labels: {MAX_LABELS} at most, of {MAX_LABEL} bytes each; a port range counts as one")]
+    #[error(
+        "a service can have at most {MAX_LABELS} labels of up to {MAX_LABEL} bytes each; each port range counts as \
+         one label"
+    )]
     Labels,
 }
 
@@ -415,10 +424,13 @@ mod tests {
             ..service()
         };
         assert_eq!(decode(&encode(&rr)), Ok(rr));
-        assert!(refused(|s| s.vips.clear()).contains("needs one"));
-        assert!(refused(|s| s.mode = ServiceMode::DnsRr).contains("no virtual address"));
+        assert!(refused(|s| s.vips.clear()).contains("requires a virtual IP"));
+        assert!(refused(|s| s.mode = ServiceMode::DnsRr).contains("no virtual IP"));
         let two = refused(|s| s.vips.push("10.0.0.8".parse().unwrap()));
-        assert_eq!(two, "two virtual addresses of one family: 10.0.0.9 and 10.0.0.8");
+        assert_eq!(
+            two,
+            "a service can have only one virtual IP per IP version, but both 10.0.0.9 and 10.0.0.8 were specified"
+        );
         for bad in ["0.0.0.0", "127.0.0.1", "ff02::1"] {
             assert!(refused(|s| s.vips = vec![bad.parse().unwrap()]).starts_with(bad));
         }
@@ -430,19 +442,25 @@ mod tests {
         let most = u16::try_from(MAX_PORTS).unwrap();
         let full = ServiceRecord { ports: many(most), ..service() };
         assert_eq!(full.check(), Ok(()));
-        assert_eq!(refused(|s| s.ports = many(most + 1)), "65 published ports, 64 at most");
-        assert_eq!(refused(|s| s.ports = vec![port(0)]), "0:80/tcp: a port is in 1..=65535");
+        assert_eq!(
+            refused(|s| s.ports = many(most + 1)),
+            "too many published ports: 65 (maximum 64)"
+        );
+        assert_eq!(
+            refused(|s| s.ports = vec![port(0)]),
+            "cannot publish 0:80/tcp: ports must be between 1 and 65535"
+        );
         let sctp = PublishedPort { protocol: Protocol::Sctp, ..port(80) };
-        assert!(refused(|s| s.ports = vec![sctp]).contains("services publish tcp and udp"));
+        assert!(refused(|s| s.ports = vec![sctp]).contains("only TCP and UDP"));
         let no_target = PublishedPort { target: 0, ..port(80) };
-        assert!(refused(|s| s.ports = vec![no_target]).starts_with("80:0/tcp"));
+        assert!(refused(|s| s.ports = vec![no_target]).contains("80:0/tcp"));
         let bound = PublishedPort { bind: Some("192.0.2.1".parse().unwrap()), ..port(8080) };
         let told = refused(|s| s.ports.push(bound));
-        assert_eq!(told, "8080:80/tcp and 192.0.2.1:8080:80/tcp are one port");
+        assert_eq!(told, "8080:80/tcp and 192.0.2.1:8080:80/tcp publish the same host port");
         let group = PublishedPort { bind: Some("ff02::1".parse().unwrap()), ..port(80) };
-        assert!(refused(|s| s.ports = vec![group]).contains("not an address that a host has"));
+        assert!(refused(|s| s.ports = vec![group]).contains("not a valid host address"));
         let told = refused(|s| (s.mode, s.vips) = (ServiceMode::DnsRr, vec![]));
-        assert!(told.contains("in the mode host only"), "{told}");
+        assert!(told.contains("only with mode=host"), "{told}");
     }
 
     #[test]
@@ -450,11 +468,11 @@ mod tests {
         let labels = |count: usize| (0..count).map(|n| (format!("{n}"), String::new())).collect();
         let full = ServiceRecord { labels: labels(MAX_LABELS), ..service() };
         assert_eq!(full.check(), Ok(()));
-        assert!(refused(|s| s.labels = labels(MAX_LABELS + 1)).starts_with("labels"));
+        assert!(refused(|s| s.labels = labels(MAX_LABELS + 1)).contains("labels"));
         let long = "x".repeat(MAX_LABEL + 1);
-        assert!(refused(|s| s.labels = [("k".into(), long.clone())].into()).starts_with("labels"));
+        assert!(refused(|s| s.labels = [("k".into(), long.clone())].into()).contains("labels"));
         let error = RecordError::Service(ServiceError::Labels);
-        assert!(error.to_string().contains("64 at most"));
+        assert!(error.to_string().contains("at most 64 labels"));
     }
 
     #[test]

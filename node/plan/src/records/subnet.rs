@@ -27,16 +27,18 @@ pub struct Subnet {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetError {
     /// Bits are set behind the prefix.
-    #[error("{0} has bits set behind its prefix; {network} is meant?", network = .0.trunc())]
+    #[error("{0} has host bits set; did you mean {network}?", network = .0.trunc())]
     HostBits(IpNet),
     /// Not addresses for endpoints.
-    #[error("{0} is not a subnet for endpoints: multicast, loopback, unspecified or link-local")]
+    #[error(
+        "cannot use {0} as a subnet: multicast, loopback, unspecified and link-local addresses are not allowed"
+    )]
     Unusable(IpNet),
     /// No room for an endpoint beside a gateway.
-    #[error("{0} is too small: no room for an endpoint")]
+    #[error("subnet {0} is too small to hold an endpoint")]
     TooSmall(IpNet),
     /// The gateway lies elsewhere.
-    #[error("gateway {gateway} is not in {prefix}")]
+    #[error("gateway {gateway} is outside subnet {prefix}")]
     GatewayOutside {
         /// The gateway.
         gateway: IpAddr,
@@ -44,7 +46,7 @@ pub enum SubnetError {
         prefix: IpNet,
     },
     /// The range lies elsewhere.
-    #[error("ip-range {range} is not in {prefix}")]
+    #[error("ip-range {range} is outside subnet {prefix}")]
     RangeOutside {
         /// The range.
         range: IpNet,
@@ -52,7 +54,7 @@ pub enum SubnetError {
         prefix: IpNet,
     },
     /// An auxiliary address lies elsewhere.
-    #[error("aux-address {name}={address} is not in {prefix}")]
+    #[error("aux-address {name}={address} is outside subnet {prefix}")]
     AuxOutside {
         /// The device's name.
         name: Name,
@@ -62,7 +64,7 @@ pub enum SubnetError {
         prefix: IpNet,
     },
     /// The network's own or the broadcast address.
-    #[error("{address} is the network's or the broadcast address of {prefix}")]
+    #[error("cannot use {address}: it is the network or broadcast address of {prefix}")]
     Reserved {
         /// The address.
         address: IpAddr,
@@ -70,7 +72,7 @@ pub enum SubnetError {
         prefix: IpNet,
     },
     /// Over [`MAX_AUX`].
-    #[error("{0} aux-addresses, {MAX_AUX} at most")]
+    #[error("too many auxiliary addresses: {0} (maximum {MAX_AUX})")]
     TooManyAux(usize),
 }
 

@@ -65,28 +65,28 @@ fn subnets_must_fit_together() {
     assert_eq!(overlay(&["10.0.0.0/24", "fd00::/64"]).check(), Ok(()));
     assert_eq!(
         check(&overlay(&["10.0.0.0/16", "10.0.1.0/24"])),
-        "10.0.0.0/16 and 10.0.1.0/24 overlap"
+        "subnets 10.0.0.0/16 and 10.0.1.0/24 overlap"
     );
-    assert!(check(&overlay(&["10.0.0.1/24"])).contains("10.0.0.0/24 is meant?"));
-    assert!(check(&overlay(&[])).contains("needs a subnet"));
-    assert!(check(&overlay(&["224.0.0.0/24"])).contains("not a subnet"));
-    assert!(check(&overlay(&["0.0.0.0/0"])).contains("not a subnet"));
+    assert!(check(&overlay(&["10.0.0.1/24"])).contains("did you mean 10.0.0.0/24?"));
+    assert!(check(&overlay(&[])).contains("requires a subnet"));
+    assert!(check(&overlay(&["224.0.0.0/24"])).contains("as a subnet"));
+    assert!(check(&overlay(&["0.0.0.0/0"])).contains("as a subnet"));
     assert!(check(&overlay(&["10.0.0.1/32"])).contains("too small"));
-    assert!(check(&network(Driver::Host, &["10.0.0.0/24"])).contains("no subnets"));
+    assert!(check(&network(Driver::Host, &["10.0.0.0/24"])).contains("not support subnets"));
     let mut record = overlay(&["10.0.0.0/24"]);
     record.subnets[0].gateway = Some("10.0.1.1".parse().unwrap());
-    assert_eq!(check(&record), "gateway 10.0.1.1 is not in 10.0.0.0/24");
+    assert_eq!(check(&record), "gateway 10.0.1.1 is outside subnet 10.0.0.0/24");
     record.subnets[0].gateway = Some("10.0.0.255".parse().unwrap());
     assert!(check(&record).contains("broadcast"));
     record.subnets[0].gateway = None;
     record.subnets[0].range = Some(net("10.0.0.0/23"));
-    assert_eq!(check(&record), "ip-range 10.0.0.0/23 is not in 10.0.0.0/24");
+    assert_eq!(check(&record), "ip-range 10.0.0.0/23 is outside subnet 10.0.0.0/24");
     record.subnets[0].range = None;
     record.subnets[0].aux = [(name("nas"), "10.1.0.1".parse().unwrap())].into();
-    assert_eq!(check(&record), "aux-address nas=10.1.0.1 is not in 10.0.0.0/24");
+    assert_eq!(check(&record), "aux-address nas=10.1.0.1 is outside subnet 10.0.0.0/24");
     let many: Vec<_> = (0..=MAX_SUBNETS).map(|n| alloc::format!("10.0.{n}.0/24")).collect();
     let many: Vec<&str> = many.iter().map(alloc::string::String::as_str).collect();
-    assert_eq!(check(&overlay(&many)), "17 subnets, 16 at most");
+    assert_eq!(check(&overlay(&many)), "too many subnets: 17 (maximum 16)");
     assert_eq!(overlay(&many[..MAX_SUBNETS]).check(), Ok(()));
 }
 
@@ -99,17 +99,26 @@ fn options_must_mean_something() {
     };
     let v4 = |set: &dyn Fn(&mut NetworkOptions)| with(Driver::Overlay, "10.0.0.0/24", set);
     assert_eq!(v4(&|o| o.mtu = Some(MIN_MTU)), Ok(()));
-    assert_eq!(v4(&|o| o.mtu = Some(67)), Err("MTU 67 is not in 68..=65535".into()));
+    assert_eq!(
+        v4(&|o| o.mtu = Some(67)),
+        Err("invalid MTU 67: must be between 68 and 65535".into())
+    );
     let v6 = with(Driver::Overlay, "fd00::/64", &|o| o.mtu = Some(1279));
-    assert_eq!(v6, Err("MTU 1279 is not in 1280..=65535, as IPv6 needs".into()));
+    assert_eq!(
+        v6,
+        Err("invalid MTU 1279: must be between 1280 and 65535 for an IPv6 network".into())
+    );
     assert_eq!(v4(&|o| o.vni = Some(MAX_VNI)), Ok(()));
     assert_eq!(
         v4(&|o| o.vni = Some(MAX_VNI + 1)),
-        Err("VNI 16777216 is not in 1..=16777215".into())
+        Err("invalid VNI 16777216: must be between 1 and 16777215".into())
     );
-    assert_eq!(v4(&|o| o.vni = Some(0)), Err("VNI 0 is not in 1..=16777215".into()));
+    assert_eq!(
+        v4(&|o| o.vni = Some(0)),
+        Err("invalid VNI 0: must be between 1 and 16777215".into())
+    );
     let bridge = with(Driver::Bridge, "10.0.0.0/24", &|o| o.vni = Some(5));
-    assert_eq!(bridge, Err("the option vni means nothing to the bridge driver".into()));
+    assert_eq!(bridge, Err("the bridge driver does not support the vni option".into()));
     assert!(v4(&|o| o.labels = [("k".repeat(MAX_LABEL + 1), "x".into())].into()).is_err());
     // A parent whose parts disagree can only be forged.
     let forged = Parent { name: LinkName::new("eth0.5").unwrap(), vlan: None };

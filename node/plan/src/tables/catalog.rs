@@ -72,7 +72,7 @@ impl fmt::Display for Claim {
         match self {
             Self::Name(name) => write!(f, "the name {name}"),
             Self::Vni(vni) => write!(f, "VNI {vni}"),
-            Self::Subnet(subnet) => write!(f, "addresses of {subnet}"),
+            Self::Subnet(subnet) => write!(f, "addresses in {subnet}"),
         }
     }
 }
@@ -130,7 +130,7 @@ impl Listed {
 
 /// Two networks on one wire, or with routes on one host, would have the same addresses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{subnet} overlaps {other} of network {name}")]
+#[error("subnet {subnet} overlaps {other} of network {name}")]
 pub struct Overlap {
     /// Of the new network.
     pub subnet: IpNet,
@@ -142,7 +142,7 @@ pub struct Overlap {
 
 /// A network whose VNI or subnet another one has: their packets or addresses would mix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("network {name} is in conflict with network {holder}, which has {claim}: {}", self.remedy())]
+#[error("network {name} conflicts with network {holder}, which already uses {claim}; {}", self.remedy())]
 pub struct Displaced {
     /// Its id.
     pub id: NetworkId,
@@ -165,10 +165,11 @@ impl Claim {
 impl Displaced {
     fn remedy(&self) -> String {
         if self.claim.is_replaceable() {
-            return "it gets a new VNI within half a minute, once the hosts are in sync".into();
+            return "a new VNI is allocated automatically within 30 seconds after the hosts have synchronised".into();
         }
         format!(
-            "move its containers to another network, and run `netdbctl network rm {}`",
+            "move the containers of {} to another network, then run `netdbctl network rm {}`",
+            self.name,
             self.id.short()
         )
     }

@@ -158,7 +158,7 @@ fn holder<C: Claim, A, I: Copy + Ord>(
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FindError {
     /// There is no such name or id.
-    #[error("no {kind} has the name or id {text}")]
+    #[error("no {kind} found with name or ID {text}")]
     Unknown {
         /// What was looked for: a network, a service.
         kind: &'static str,
@@ -166,7 +166,7 @@ pub enum FindError {
         text: String,
     },
     /// Several ids start with it.
-    #[error("{text} is the start of {count} ids; a longer start is needed")]
+    #[error("ID prefix {text} is ambiguous ({count} matches); specify more characters")]
     Ambiguous {
         /// What was looked for: a network, a service.
         kind: &'static str,

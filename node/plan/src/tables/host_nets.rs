@@ -28,8 +28,7 @@ pub struct HostNets {
 /// A subnet of a network is in use on a link of the host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "subnet {subnet} is in use on this host's own link {link}, which has {address}: the network would cut off what \
-     is reached there"
+    "subnet {subnet} overlaps {address} on this host's interface {link} and would make that network unreachable"
 )]
 pub struct OwnLan {
     /// The new network's subnet.

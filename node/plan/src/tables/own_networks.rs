@@ -31,7 +31,7 @@ pub enum LocalError {
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The name is taken, here or in the cluster.
-    #[error("a network of the name {name} exists already: {id}")]
+    #[error("network {name} already exists (ID {id})")]
     Exists {
         /// The name.
         name: Name,
@@ -48,7 +48,7 @@ pub enum LocalError {
     #[error(transparent)]
     NoRoom(#[from] NoRoom),
     /// No subnet of the pool is free.
-    #[error("no subnet of {0} is free on this host; name one with --subnet")]
+    #[error("no free subnet is left in {0} on this host; specify a subnet with --subnet")]
     NoSubnet(IpNet),
 }
 
@@ -144,7 +144,10 @@ mod tests {
         let all = self::pools(&["172.0.0.1/8"]);
         let told = record(request("two", Driver::Bridge, &[]), false, &all, &catalog, 2);
         let told = told.unwrap_err().to_string();
-        assert_eq!(told, "no subnet of 172.16.0.0/12 is free on this host; name one with --subnet");
+        assert_eq!(
+            told,
+            "no free subnet is left in 172.16.0.0/12 on this host; specify a subnet with --subnet"
+        );
     }
 
     #[test]
@@ -162,13 +165,13 @@ mod tests {
         assert!(told("web", Driver::Bridge, "10.2.0.0/24").unwrap_err().contains(&id.to_string()));
         assert_eq!(
             told("two", Driver::Bridge, "10.1.0.0/16"),
-            Err("10.1.0.0/16 overlaps 10.1.0.0/24 of network one".into())
+            Err("subnet 10.1.0.0/16 overlaps 10.1.0.0/24 of network one".into())
         );
         assert_eq!(told("two", Driver::Bridge, "10.2.0.0/24"), Ok(()));
         assert_eq!(
             told("two", Driver::Bridge, "192.0.2.0/25"),
-            Err("subnet 192.0.2.0/25 is in use on this host's own link eth0, which has 192.0.2.1/24: the network would \
-                 cut off what is reached there"
+            Err("subnet 192.0.2.0/25 overlaps 192.0.2.1/24 on this host's interface eth0 and would make that network \
+                 unreachable"
                 .into())
         );
         assert_eq!(told("two", Driver::Macvlan, "10.1.0.0/24"), Ok(()));

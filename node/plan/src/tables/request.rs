@@ -53,7 +53,9 @@ pub struct NetworkRequest {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// An address or range is in none of the subnets.
-    #[error("{what} {place} is in none of the subnets; name its subnet with --subnet")]
+    #[error(
+        "{what} {place} is not in any of the network's subnets; specify a matching subnet with --subnet"
+    )]
     Homeless {
         /// The option.
         what: &'static str,
@@ -61,7 +63,7 @@ pub enum RequestError {
         place: String,
     },
     /// An option is given twice for one subnet.
-    #[error("two of {what} for subnet {subnet}: {first} and {second}")]
+    #[error("{what} was specified twice for subnet {subnet}: {first} and {second}")]
     Twice {
         /// The option.
         what: &'static str,
@@ -74,11 +76,11 @@ pub enum RequestError {
     },
     /// No driver has this option.
     #[error(
-        "no driver has the option {0}; known are parent, macvlan_mode, mtu, vni, encrypted and masquerade"
+        "unknown driver option {0}; valid options are parent, macvlan_mode, mtu, vni, encrypted and masquerade"
     )]
     UnknownOption(String),
     /// The option doesn't take this value.
-    #[error("option {option}={value}: {wanted} is expected")]
+    #[error("invalid option {option}={value}: expected {wanted}")]
     Value {
         /// The option.
         option: &'static str,
@@ -88,7 +90,7 @@ pub enum RequestError {
         wanted: &'static str,
     },
     /// The driver doesn't support the scope.
-    #[error("a network of the {driver} driver can't have the scope {scope}")]
+    #[error("the {driver} driver does not support {scope} scope")]
     Scope {
         /// The driver.
         driver: Driver,
@@ -96,9 +98,7 @@ pub enum RequestError {
         scope: Scope,
     },
     /// A macvlan needs a parent interface.
-    #[error(
-        "a network of the macvlan driver lies on an interface of each host: name it with -o parent=INTERFACE"
-    )]
+    #[error("a macvlan network requires a parent interface; specify it with -o parent=INTERFACE")]
     NoParent,
     /// The parts are well formed, but don't fit together.
     #[error(transparent)]
@@ -108,7 +108,7 @@ pub enum RequestError {
 /// Not the name of a driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "expected overlay, bridge, macvlan, host, none, or a program that serves as a driver on this host"
+    "expected overlay, bridge, macvlan, host, none, or the name of an external driver running on this host"
 )]
 pub struct ParseDriverError;
 
@@ -280,7 +280,7 @@ fn set_option(options: &mut NetworkOptions, name: &str, value: &str) -> Result<(
             *flag = match value {
                 "" | "true" => true,
                 "false" => false,
-                _ => return Err(bad(option, "nothing, true or false")),
+                _ => return Err(bad(option, "true, false or no value")),
             }
         }
         _ => return Err(RequestError::UnknownOption(name.into())),
@@ -351,15 +351,18 @@ mod tests {
         let told = wanted.clone().into_record(1).unwrap_err().to_string();
         assert_eq!(
             told,
-            "--gateway 10.2.0.1 is in none of the subnets; name its subnet with --subnet"
+            "--gateway 10.2.0.1 is not in any of the network's subnets; specify a matching subnet with --subnet"
         );
         wanted.ranges = vec!["10.1.0.9/28".parse().unwrap()];
         let told = wanted.clone().into_record(1).unwrap_err().to_string();
-        assert_eq!(told, "10.1.0.9/28 has bits set behind its prefix; 10.1.0.0/28 is meant?");
+        assert_eq!(told, "10.1.0.9/28 has host bits set; did you mean 10.1.0.0/28?");
         wanted.ranges.clear();
         wanted.gateways = vec!["10.1.0.3".parse().unwrap(), "10.1.0.4".parse().unwrap()];
         let told = wanted.into_record(1).unwrap_err().to_string();
-        assert_eq!(told, "two of --gateway for subnet 10.1.0.0/24: 10.1.0.3 and 10.1.0.4");
+        assert_eq!(
+            told,
+            "--gateway was specified twice for subnet 10.1.0.0/24: 10.1.0.3 and 10.1.0.4"
+        );
     }
 
     #[test]
@@ -371,9 +374,9 @@ mod tests {
         let record = with(vec![option(vxlanid, "4097"), option("encrypted", "")]).unwrap();
         assert_eq!((record.options.vni, record.options.encrypted), (Some(4097), true));
         let told = |name, value| with(vec![option(name, value)]).unwrap_err().to_string();
-        assert_eq!(told("mtu", "big"), "option mtu=big: a number of bytes is expected");
-        assert!(told("parnet", "eth0").contains("known are parent"));
-        assert_eq!(told("parent", "eth0"), "the option parent means nothing to the overlay driver");
+        assert_eq!(told("mtu", "big"), "invalid option mtu=big: expected a number of bytes");
+        assert!(told("parnet", "eth0").contains("valid options are parent"));
+        assert_eq!(told("parent", "eth0"), "the overlay driver does not support the parent option");
     }
 
     #[test]
@@ -410,7 +413,7 @@ mod tests {
         assert_eq!(scope(Driver::Macvlan, None), Ok(Scope::Cluster));
         assert_eq!(scope(Driver::Macvlan, Some(Scope::Local)), Ok(Scope::Local));
         let told = scope(Driver::Bridge, Some(Scope::Cluster)).unwrap_err().to_string();
-        assert_eq!(told, "a network of the bridge driver can't have the scope cluster");
+        assert_eq!(told, "the bridge driver does not support cluster scope");
         assert!(scope(Driver::Overlay, Some(Scope::Local)).is_err());
     }
 

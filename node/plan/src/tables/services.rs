@@ -240,8 +240,8 @@ impl Listed {
             return State::Conflict(conflict.clone());
         }
         match tally {
-            _ if !network_is_there => State::Pending("its network is not there"),
-            Some(Tally { all: 0, .. }) => State::Pending("it has no backend"),
+            _ if !network_is_there => State::Pending("the service's network does not exist"),
+            Some(Tally { all: 0, .. }) => State::Pending("the service has no backends"),
             Some(Tally { ready: 0, .. }) => State::Pending("no backend is ready"),
             _ => State::Ready,
         }
@@ -304,7 +304,7 @@ mod tests {
         );
         assert_eq!((all.find("web"), all.find("0303")), (Ok(id(2)), Ok(id(3))));
         let unknown = all.find("db").unwrap_err();
-        assert_eq!(unknown.to_string(), "no service has the name or id db");
+        assert_eq!(unknown.to_string(), "no service found with name or ID db");
         assert_eq!(all.on(NetworkId([1; 16])).count(), 4);
         assert_eq!(all.on(NetworkId([2; 16])).count(), 0);
     }
@@ -345,7 +345,7 @@ mod tests {
         let (web, other) = (all.get(id(1)).unwrap(), all.get(id(2)).unwrap());
         let mut tally = Tally::default();
         let why = |tally| web.state(true, Some(tally));
-        assert_eq!(why(tally), State::Pending("it has no backend"));
+        assert_eq!(why(tally), State::Pending("the service has no backends"));
         let ready = Backend::new(name("web"), name("web.1"));
         tally.add(&Backend { state: BackendState::Draining, ..ready.clone() }, true);
         tally.add(&ready, false);
@@ -353,7 +353,10 @@ mod tests {
         tally.add(&ready, true);
         assert_eq!((why(tally), tally), (State::Ready, Tally { ready: 1, all: 3 }));
         assert_eq!(web.state(true, None), State::Ready);
-        assert_eq!(web.state(false, Some(tally)), State::Pending("its network is not there"));
+        assert_eq!(
+            web.state(false, Some(tally)),
+            State::Pending("the service's network does not exist")
+        );
         assert!(matches!(other.state(true, Some(tally)), State::Conflict(c) if c.with == id(1)));
     }
 

@@ -90,10 +90,10 @@ pub struct Announcement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     /// Incomplete or wrong bytes, or more than an announcement has room for.
-    #[error("malformed announcement")]
+    #[error("malformed WireGuard announcement")]
     Malformed,
     /// It is not signed by the node and by its WireGuard key, or is for another cluster.
-    #[error("forged announcement")]
+    #[error("the WireGuard announcement has an invalid signature")]
     Forged,
 }
 

@@ -93,20 +93,20 @@ async fn what_can_not_be_written_is_named_and_left_alone() {
     fs::write(at("binary"), [0xff, 0xfe]).unwrap();
     for (name, told) in [
         ("directory", "a directory"),
-        ("dangling", "no regular file"),
-        ("link", "no regular file"),
-        ("pipe", "no regular file"),
+        ("dangling", "not a regular file"),
+        ("link", "not a regular file"),
+        ("pipe", "not a regular file"),
         ("locked", "read-only"),
-        ("binary", "no text"),
-        ("linked/resolv.conf", "linked is a link"),
-        ("nowhere/resolv.conf", "its folder is not there"),
-        ("locked/resolv.conf", "its folder is not there"),
+        ("binary", "not valid UTF-8"),
+        ("linked/resolv.conf", "linked is a symbolic link"),
+        ("nowhere/resolv.conf", "directory does not exist"),
+        ("locked/resolv.conf", "directory does not exist"),
     ] {
         let why = refused(&at(name)).await;
         assert!(why.contains(told) && why.contains(name), "{why}");
     }
     assert_eq!(read(&at("locked")), "nameserver 192.0.2.1\n");
-    assert!(refused(Path::new("etc/resolv.conf")).await.contains("begin with /"));
+    assert!(refused(Path::new("etc/resolv.conf")).await.contains("must be absolute"));
     assert!(refused(Path::new("/")).await.contains("a directory"));
     if Path::new(OF_HOST).is_file() && !fs::symlink_metadata(OF_HOST).unwrap().is_symlink() {
         assert!(refused(Path::new(OF_HOST)).await.contains("the host's own"));

@@ -86,7 +86,7 @@ impl<'a> Session<'a> {
         let removed =
             self.enter(at).and_then(|there| link_group::remove(&mut there.socket, &names));
         let removed = removed.unwrap_or_else(|error| {
-            tracing::debug!(%error, "links in {at} can't be removed as a group");
+            tracing::debug!(%error, "failed to remove the interfaces in {at} as a group");
             BTreeSet::new()
         });
         self.forget();

@@ -26,7 +26,7 @@ pub(super) fn announce(namespace: &File, announcements: Announcements) -> io::Re
     thread::Builder::new().name("announce".into()).spawn(move || {
         let told = inside(&namespace, || send(&announcements)).flatten();
         if let Err(error) = told {
-            tracing::debug!("a new hardware address could not be announced to neighbours: {error}");
+            tracing::debug!("failed to announce a new MAC address to neighbours: {error}");
         }
     })?;
     Ok(())

@@ -44,7 +44,7 @@ pub fn conntrack_fill() -> Option<(u32, u32)> {
 
 /// A feature that this kernel does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this kernel has no {what} ({option}): {without}")]
+#[error("this host's kernel does not support {what} ({option}), so {without}")]
 pub struct MissingFeature {
     /// Its name.
     pub what: &'static str,
@@ -57,46 +57,46 @@ pub struct MissingFeature {
 const BRIDGES: MissingFeature = MissingFeature {
     what: "bridges",
     option: "CONFIG_BRIDGE",
-    without: "networks of the overlay and bridge drivers do not work",
+    without: "overlay and bridge networks do not work",
 };
 const VETH: MissingFeature =
     MissingFeature { what: "veth pairs", option: "CONFIG_VETH", ..BRIDGES };
 const VXLAN: MissingFeature = MissingFeature {
     what: "VXLAN",
     option: "CONFIG_VXLAN",
-    without: "networks of the overlay driver do not work",
+    without: "overlay networks do not work",
 };
 const MACVLAN: MissingFeature = MissingFeature {
-    what: "macvlans",
+    what: "macvlan",
     option: "CONFIG_MACVLAN",
-    without: "networks of the macvlan driver do not work",
+    without: "macvlan networks do not work",
 };
 const VLAN: MissingFeature = MissingFeature {
     what: "802.1Q VLANs",
     option: "CONFIG_VLAN_8021Q",
-    without: "a macvlan's parent can't be a VLAN such as eth0.41",
+    without: "a macvlan network cannot use a VLAN such as eth0.41 as its parent",
 };
 const FILTER: MissingFeature = MissingFeature {
-    what: "packet filter",
+    what: "nftables",
     option: "CONFIG_NF_TABLES",
-    without: "networks have no egress and publish no ports",
+    without: "outbound traffic from containers and published ports do not work",
 };
 const IPSEC: MissingFeature = MissingFeature {
     what: "IPsec with AES-GCM",
     option: "CONFIG_INET_ESP",
-    without: "encrypted overlays do not work",
+    without: "encrypted overlay networks do not work",
 };
 const BRIDGE_FILTER: MissingFeature = MissingFeature {
-    what: "packet filter for bridges",
+    what: "nftables on bridges",
     option: "CONFIG_NF_TABLES_BRIDGE",
-    without: "with br_netfilter, containers on overlays get no answer from published ports that lead to their own host",
+    without: "while br_netfilter is loaded, containers on overlay networks cannot connect to published ports that \
+         forward to their own host",
 };
 /// A [`Mesh`](netnode_plan::host::firewall::Mesh) needs it if it names nodes.
 pub const EGRESS: MissingFeature = MissingFeature {
-    what: "packet filter for frames that leave",
+    what: "the netfilter egress hook",
     option: "CONFIG_NETFILTER_EGRESS",
-    without: "what comes to another node's published port for a backend here can't be answered with the client's own \
-              address in sight",
+    without: "the routing mesh cannot preserve client IP addresses for connections that other hosts forward to this host",
 };
 const SCTP: MissingFeature = MissingFeature {
     what: "connection tracking for SCTP",
@@ -106,12 +106,12 @@ const SCTP: MissingFeature = MissingFeature {
 const TIMEOUTS: MissingFeature = MissingFeature {
     what: "timeout policies for connection tracking",
     option: "CONFIG_NF_CONNTRACK_TIMEOUT",
-    without: "half-closed connections to services and published ports hang after 60 s of silence",
+    without: "half-closed connections to services and published ports hang after being idle for 60 seconds",
 };
 const V6: MissingFeature = MissingFeature {
     what: "IPv6",
     option: "CONFIG_IPV6",
-    without: "sandboxes can't be attached to networks with subnets of it",
+    without: "containers cannot be attached to networks with IPv6 subnets",
 };
 
 /// The missing feature, if the kernel refuses to create links of this kind.
@@ -169,7 +169,7 @@ fn set_apart<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Result<T> {
             attempt(File::open("/proc/thread-self/ns/net")?)
         });
         tried.join().unwrap_or_else(|_| {
-            Err(io::Error::other("the thread that tries kernel features failed"))
+            Err(io::Error::other("the thread that detects kernel features failed"))
         })
     })
 }

@@ -47,7 +47,7 @@ impl DnsSockets {
         if at.port() == PORT {
             match Self::open_redirected(at) {
                 Err(error) if error.kind() != ErrorKind::ResourceBusy => {
-                    tracing::debug!(%error, "port 53 of a sandbox can't be redirected");
+                    tracing::debug!(%error, "failed to redirect port 53 in a container");
                 }
                 opened => return opened,
             }
@@ -106,7 +106,7 @@ fn with_moved_resolver(mut owner: Socket, at: SocketAddr, port: u16) -> OwnedFd 
     if at == filter::ENGINE
         && let Err(error) = filter::follow_moved_resolver(&mut owner, port)
     {
-        tracing::warn!(%error, "containers inside of a container will not find our names");
+        tracing::warn!(%error, "nested containers will not be able to resolve container and service names");
     }
     owner.into()
 }

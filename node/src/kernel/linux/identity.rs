@@ -90,7 +90,7 @@ impl Namespace {
         if id.device == NamespaceId::at(OWN)?.device {
             Ok(Self { file, id, cookie: OnceLock::new() })
         } else {
-            Err(io::Error::new(io::ErrorKind::InvalidInput, "it is no network namespace"))
+            Err(io::Error::new(io::ErrorKind::InvalidInput, "not a network namespace"))
         }
     }
 

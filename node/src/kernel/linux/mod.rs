@@ -167,7 +167,7 @@ pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
         Ok((socket, links))
     });
     let (mut socket, links) =
-        host.map_err(|error| KernelError::new("reading the host's links", error))?;
+        host.map_err(|error| KernelError::new("list the host's interfaces", error))?;
     let found = |to: &IpAddr| Some((*to, underlay(&mut socket, &links, *to).ok()?));
     let underlays = to.iter().filter_map(found).collect();
     Ok(Uplinks { foreign: foreign(&links), underlays })
@@ -224,18 +224,19 @@ impl Kernel for Linux {
         self.watches.close_ended(&self.namespaces);
         self.watches.begin_links();
         let host = self.namespaces.open(&Netns::Host).and_then(|host| read::look(&host, None));
-        let host = host.map_err(|error| KernelError::new("reading the host's links", error))?;
+        let host = host.map_err(|error| KernelError::new("list the host's interfaces", error))?;
         let marked = host.values().filter(|link| link.mark.is_some());
         self.watches.handle_links(marked.map(|link| link.index));
         let parents = read::names(&host);
         let below = |index| parents.get(&index).cloned();
         let mut seen: Seen = [(Netns::Host, host)].into();
         let ours = self.namespaces.list();
-        let ours = ours.map_err(|error| KernelError::new("reading our namespaces", error))?;
+        let ours =
+            ours.map_err(|error| KernelError::new("list netnode's network namespaces", error))?;
         for place in ours.into_iter().map(Netns::Network) {
             let links =
                 self.namespaces.open(&place).and_then(|place| read::look(&place, Some(&below)));
-            let what = || format!("reading {place}");
+            let what = || format!("inspect {place}");
             let links = links.map_err(|error| KernelError::new(what(), error))?;
             seen.insert(place, links);
         }
@@ -257,7 +258,7 @@ impl Kernel for Linux {
         let look = || self.namespaces.open(&Netns::Host).and_then(|host| read::parents(&host));
         let below = |index| parents.get_or_init(look).as_ref().ok()?.get(&index).cloned();
         let links = self.sandbox(sandbox, &below).ok();
-        let failed = |error| KernelError::new("reading the host's links", error);
+        let failed = |error| KernelError::new("list the host's interfaces", error);
         parents.into_inner().transpose().map_err(failed)?;
         Ok(links)
     }
@@ -269,9 +270,8 @@ impl Kernel for Linux {
         let before = self.filter.take().filter(|_| *at == Netns::Host);
         let found =
             self.namespaces.open(at).and_then(|there| filter::look(&there, before.as_ref()));
-        let found = found.map_err(|error| {
-            KernelError::new(format!("reading the packet filter of {at}"), error)
-        })?;
+        let found = found
+            .map_err(|error| KernelError::new(format!("read the nftables rules in {at}"), error))?;
         match at {
             Netns::Host => self.filter = Some(found.clone()),
             // Other programs' changes are reported from now on.
@@ -285,7 +285,7 @@ impl Kernel for Linux {
         self.watches.begin_rules();
         let host = self.namespaces.open(&Netns::Host);
         let found = host.and_then(|host| policy::look(&host, links));
-        found.map_err(|error| KernelError::new("reading the host's rules of routing", error))
+        found.map_err(|error| KernelError::new("read the host's routing rules", error))
     }
 
     fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool {
@@ -302,9 +302,10 @@ impl Kernel for Linux {
         let done = host
             .and_then(|host| namespace::inside(&host, || forwarding::forward(families)))
             .flatten();
-        let failed = |error| KernelError::new("making the host's links forward", error);
+        let failed =
+            |error| KernelError::new("enable IP forwarding on the host's interfaces", error);
         for link in done.map_err(failed)? {
-            tracing::info!(%link, "forwarding was switched on for this link, which a network here needs to get out");
+            tracing::info!(%link, "enabled IP forwarding on the interface for outbound container traffic");
         }
         Ok(())
     }

@@ -46,9 +46,9 @@ impl Mounts {
         let host = all.find_map(|process| Host::of(process, folder));
         if host.is_none() && !is_shared(folder) {
             tracing::warn!(
-                "netnode has mounts of its own, and {} is not among those of the host: while netnode is stopped, the \
-                 containers of this host will be cut off. Name a --state-dir that the host has at the same path, such as \
-                 /var/lib/netnode",
+                "netnode is running in a private mount namespace, and {} is not shared with the host, so containers \
+                 on this host will lose connectivity while netnode is stopped. Specify a --state-dir that has the \
+                 same path on the host, such as /var/lib/netnode",
                 folder.display()
             );
         }

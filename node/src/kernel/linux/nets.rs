@@ -33,7 +33,7 @@ pub fn host_nets() -> Result<HostNets, KernelError> {
         let (routes, gateways) = routes(&mut socket)?;
         Ok(HostNets { addresses, gateways, routes, tunnel: None })
     });
-    read.map_err(|error| KernelError::new("reading the host's networks", error))
+    read.map_err(|error| KernelError::new("read the host's addresses and routes", error))
 }
 
 /// The subnets of Docker swarm that are in use on this host. Swarm's overlays have namespaces of their own, so no route of

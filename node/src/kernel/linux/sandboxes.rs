@@ -71,7 +71,7 @@ pub struct Hold {
 
 /// The path is the name of another sandbox, which outlived the process in its path.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the path names another sandbox")]
+#[error("the path is already registered for a different network namespace")]
 pub struct Taken;
 
 impl Sandboxes {

@@ -35,7 +35,7 @@ pub fn host_setup() -> Result<HostSetup, KernelError> {
         let lacks_timeouts = !*HAS_TIMEOUTS.get_or_init(has_timeout_policies);
         Ok(HostSetup { addresses, rules, filters_bridges: filters_bridges(), lacks_timeouts })
     };
-    read().map_err(|error| KernelError::new("reading the host's addresses and rules", error))
+    read().map_err(|error| KernelError::new("read the host's addresses and routing rules", error))
 }
 
 /// Whether a link has a strict reverse path filter that takes no notice of marks.

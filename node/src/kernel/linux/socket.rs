@@ -146,7 +146,7 @@ impl Socket {
         }
         Err(io::Error::new(
             io::ErrorKind::Interrupted,
-            "it changed during every attempt to read it",
+            "the kernel's network state kept changing while it was being read",
         ))
     }
 
@@ -217,7 +217,7 @@ impl Socket {
             if kept > MAX_DUMP {
                 return Err(io::Error::new(
                     io::ErrorKind::FileTooLarge,
-                    "there is too much to read",
+                    "the kernel's netlink response is too large",
                 ));
             }
             if !torn {
@@ -226,7 +226,7 @@ impl Socket {
         }
         Err(io::Error::new(
             io::ErrorKind::Interrupted,
-            "it changed during every attempt to read it",
+            "the kernel's network state kept changing while it was being read",
         ))
     }
 

@@ -106,7 +106,8 @@ pub fn has_ipsec(underlay: Family) -> io::Result<bool> {
         Ok(can_encrypt(File::open("/proc/thread-self/ns/net")?, underlay))
     };
     let tried = thread::spawn(attempt).join();
-    tried.unwrap_or_else(|_| Err(io::Error::other("the thread that tries kernel features failed")))
+    tried
+        .unwrap_or_else(|_| Err(io::Error::other("the thread that detects kernel features failed")))
 }
 
 /// The same, in a namespace that exists for such attempts.

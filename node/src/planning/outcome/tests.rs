@@ -53,20 +53,26 @@ fn after(error: Errno) -> [State; 2] {
 fn who_can_not_be_plugged_in_keeps_nobody_else_from_being_ready() {
     let [mine, other] = after(Errno::ENODEV);
     assert_eq!(mine, State::Ready);
-    let told = "this host has no interface eth9, which the network's parent names";
+    let told = "the network's parent interface eth9 does not exist on this host";
     assert_eq!(other, State::Error(told.into()));
 }
 
 #[test]
 fn what_the_kernel_refuses_is_said_in_words() {
     let [_, State::Error(told)] = after(Errno::EOPNOTSUPP) else { panic!("no error") };
-    assert!(told.starts_with("this kernel has no macvlans (CONFIG_MACVLAN)"), "{told}");
+    assert!(
+        told.starts_with("this host's kernel does not support macvlan (CONFIG_MACVLAN)"),
+        "{told}"
+    );
     let [_, State::Error(told)] = after(Errno::EBUSY) else { panic!("no error") };
-    assert!(told.contains("eth9 is in use as a port of a bridge"), "{told}");
+    assert!(told.contains("eth9 belongs to a bridge"), "{told}");
     let [_, State::Error(told)] = after(Errno::EXFULL) else { panic!("no error") };
     assert!(told.starts_with("the bridge is full: Linux allows 1,023 ports"), "{told}");
     let [_, State::Pending(told)] = after(Errno::EINVAL) else { panic!("not pending") };
-    assert_eq!(told, "making eth0 in /run/other: Invalid argument (os error 22)");
+    assert_eq!(
+        told,
+        "failed to create interface eth0 in /run/other: Invalid argument (os error 22)"
+    );
 }
 
 #[test]
@@ -81,5 +87,5 @@ fn a_port_of_tunnels_that_is_in_use_is_said() {
     let report = Report { pending: vec![up], failures, ..Report::default() };
     let state = state_of(&wanted, &report, MINE.1, &local(MINE, "/run/mine"));
     let State::Pending(told) = state else { panic!("{state:?}") };
-    assert!(told.starts_with("UDP port 4789 is in use on this host"), "{told}");
+    assert!(told.starts_with("UDP port 4789 is already in use on this host"), "{told}");
 }

@@ -15,12 +15,12 @@ const MAX_LABEL: usize = 63;
 pub enum DnsNameError {
     /// A label is empty.
     #[error(
-        "containers could not ask for {0}: in DNS something has to stand on either side of a dot"
+        "{0} is not a valid DNS name: it must not start or end with a dot, or contain consecutive dots"
     )]
     Dots(Name),
     /// A label is too long.
     #[error(
-        "containers could not ask for {name}: in DNS a part without a dot has at most {MAX_LABEL} bytes, and {} has {}",
+        "{name} is not a valid DNS name: each part between dots is limited to {MAX_LABEL} bytes, but {} has {}",
         .label, .label.len()
     )]
     Long {
@@ -58,7 +58,7 @@ mod tests {
             assert_eq!(check(good), Ok(()), "{good}");
         }
         for bad in ["dot.", "a..b"] {
-            assert!(check(bad).unwrap_err().contains("either side of a dot"), "{bad}");
+            assert!(check(bad).unwrap_err().contains("start or end with a dot"), "{bad}");
         }
         assert!(check(&long).unwrap_err().ends_with("has 64"));
     }

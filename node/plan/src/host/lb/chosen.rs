@@ -43,10 +43,10 @@ impl fmt::Display for Idle {
             Self::Disabled => "it is disabled",
             Self::Unhealthy => "it is unhealthy",
             Self::NoWeight => "its weight is 0",
-            Self::Failed => "its node failed",
-            Self::Suspected => "its node may have failed, and others serve",
-            Self::Elsewhere => "the service prefers backends of the client's node",
-            Self::NoAddress => "it has no address of this family",
+            Self::Failed => "its host is down",
+            Self::Suspected => "its host is not responding, and other backends are available",
+            Self::Elsewhere => "the service prefers backends on the client's host",
+            Self::NoAddress => "it has no address of this IP version",
         })
     }
 }

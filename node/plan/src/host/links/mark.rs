@@ -18,7 +18,7 @@ pub struct Mark {
 
 /// The alias is not ours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a mark of netnode")]
+#[error("the interface alias was not set by netnode")]
 pub struct NotAMark;
 
 impl Mark {

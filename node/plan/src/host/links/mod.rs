@@ -57,7 +57,7 @@ impl Netns {
 impl fmt::Display for Netns {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Host => f.write_str("the host"),
+            Self::Host => f.write_str("the host namespace"),
             Self::Network(network) => write!(f, "the namespace of network {}", network.short()),
             Self::Sandbox(path) => f.write_str(path),
         }

@@ -32,7 +32,7 @@ pub struct Network<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// No parent is configured.
-    #[error("the network has no parent: create it with `-o parent=INTERFACE`")]
+    #[error("the network has no parent interface; recreate the network with `-o parent=INTERFACE`")]
     NoParent,
 }
 

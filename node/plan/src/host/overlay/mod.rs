@@ -107,10 +107,12 @@ pub struct Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// None is allocated yet.
-    #[error("the network has no VNI yet")]
+    #[error("no VNI has been allocated to the network yet")]
     NoVni,
     /// Its node has no tunnel address of this node's IP version.
-    #[error("endpoint {name} can't be reached: its node has no tunnel address of {local}'s family")]
+    #[error(
+        "endpoint {name} is unreachable: its host has no tunnel address of the same IP version as {local}"
+    )]
     NoTunnel {
         /// The endpoint.
         name: String,

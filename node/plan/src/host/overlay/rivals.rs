@@ -39,21 +39,22 @@ impl Rival {
     /// The message for users. `host` is the name of the other endpoint's host.
     pub fn describe(&self, host: &str) -> String {
         let Self { claim, name, wins, .. } = self;
-        let of =
-            |what: String| format!("{what} belongs to endpoint {name} on {host}, which is older");
+        let of = |what: String| {
+            format!("{what} is already in use by the older endpoint {name} on {host}")
+        };
         match claim {
             Claim::Address(address) => of(address.to_string()),
-            Claim::Mac(mac) => of(format!("hardware address {mac}")),
+            Claim::Mac(mac) => of(format!("MAC address {mac}")),
             Claim::Endpoint => {
                 format!(
-                    "{host} took this endpoint over at the same moment and has it: detach it here"
+                    "this endpoint was moved to {host} by a concurrent request; detach it from this host"
                 )
             }
             Claim::Name => {
-                let age = if *wins { "an older" } else { "a younger" };
+                let age = if *wins { "an older" } else { "a newer" };
                 format!(
-                    "{host} has {age} endpoint {name}, and lookups return both: rename one, or share the name \
-                     by --alias or --service"
+                    "{host} has {age} endpoint that is also named {name}, so DNS lookups return both; rename one of \
+                     them, or use --alias or --service to share a name"
                 )
             }
         }
@@ -62,7 +63,7 @@ impl Rival {
 
 /// Stands for the name of a host that is not known.
 pub fn unnamed_host(node: NodeId) -> String {
-    format!("the host of node {node}")
+    format!("host {node}")
 }
 
 /// Endpoints of `node` that lost something to another, each with one of the winners.

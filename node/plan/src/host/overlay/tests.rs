@@ -229,7 +229,7 @@ fn without_a_vni_or_a_tunnel_the_fault_is_told() {
         (OTHER, 2, true, endpoint(2, "2001:db8::2", 0)),
     ];
     let outcome = desired(&network(&record, &rows));
-    assert!(outcome.faults[0].to_string().contains("endpoint e2 can't be reached"));
+    assert!(outcome.faults[0].to_string().contains("endpoint e2 is unreachable"));
     assert!(vxlan(&outcome).fdb_remote.is_empty());
     record.options.vni = None;
     assert_eq!(desired(&network(&record, &rows)).faults, [Fault::NoVni]);
@@ -330,7 +330,7 @@ fn the_loser_of_a_conflict_is_told_the_winner_and_its_host() {
     let lost = winners(ME, &desired(&network).clashes, &network.endpoints);
     let told = lost[&id(2)].describe("host h2");
     assert!(
-        told.starts_with("10.0.0.2 belongs to endpoint web-1 on host h2, which is older"),
+        told.starts_with("10.0.0.2 is already in use by the older endpoint web-1 on host h2"),
         "{told}"
     );
     assert!(winners(OTHER, &desired(&network).clashes, &network.endpoints).is_empty());

@@ -249,22 +249,22 @@ fn a_trouble_is_told_with_what_to_do() {
     let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
     assert_eq!(
         describe([silent, None], &plain, &behind(&[nft, Barrier::Ufw]), &open),
-        "nothing comes from host b by UDP port 4789: inet fw/input and ufw drop it; run `nft insert rule inet fw input udp \
-         dport 4789 accept && ufw prepend allow 4789/udp`"
+        "traffic from host b over UDP port 4789 is blocked by inet fw/input and ufw on this host; run \
+         `nft insert rule inet fw input udp dport 4789 accept && ufw prepend allow 4789/udp`"
     );
     assert_eq!(
         describe([None, silent], &sealed, &open, &behind(&[Barrier::Ufw])),
-        "nothing gets to host b by IPsec (IP protocol 50): ufw drops it there; there, run `ufw prepend allow proto esp from any \
-         && ufw prepend allow 4790/udp`"
+        "traffic to host b over IPsec (IP protocol 50) is blocked by ufw on host b; on that host, run \
+         `ufw prepend allow proto esp from any && ufw prepend allow 4790/udp`"
     );
     let unsure = End { is_guess: true, ..behind(&[Barrier::Ufw]) };
-    assert!(describe([silent, None], &plain, &unsure, &open).contains("ufw may drop it, or else"));
+    assert!(describe([silent, None], &plain, &unsure, &open).contains("either by ufw"));
     assert!(describe([silent, None], &plain, &open, &open).contains("between the hosts"));
     assert_eq!(describe([None, None], &plain, &open, &open), "");
     let [here, there] = [4789, 4799].map(|port| End { port: Some(port), ..End::default() });
     assert!(
         describe([silent, silent], &plain, &here, &there)
-            .starts_with("vxlan_port is 4799 on host b, and 4789 here")
+            .starts_with("vxlan_port is 4799 on host b but 4789 on this host")
     );
 }
 
@@ -275,15 +275,15 @@ fn commands_name_the_link_of_each_host() {
         |here, there| describe([Some(Trouble::Narrow(1400)), None], &[], &on(here), &on(there));
     assert_eq!(
         narrow("eth0", "eth0"),
-        "packets of more than 1400 bytes get lost on the way from host b; on both hosts, run `ip link set dev eth0 mtu \
+        "packets from host b are dropped if they are larger than 1400 bytes; on both hosts, run `ip link set dev eth0 mtu \
          1400`"
     );
     let both = narrow("eth0", "ens3");
     assert!(
         both.contains("; run `ip link set dev eth0 ")
-            && both.contains("there, run `ip link set dev ens3 ")
+            && both.contains("on that host, run `ip link set dev ens3 ")
     );
-    assert!(narrow("eth0", "$(reboot)").contains("there, run `ip link set dev LINK "));
+    assert!(narrow("eth0", "$(reboot)").contains("on that host, run `ip link set dev LINK "));
     let damaged = describe([Some(Trouble::Damaged), None], &[], &on("eth0"), &on("ens3"));
-    assert!(damaged.ends_with("there, run `ethtool --offload ens3 tx off`"), "{damaged}");
+    assert!(damaged.ends_with("on that host, run `ethtool --offload ens3 tx off`"), "{damaged}");
 }

@@ -130,7 +130,8 @@ impl Troubles {
             let setting =
                 if by.contains(&Opening::Esp) { "vxlan_ipsec_port" } else { "vxlan_port" };
             let what = format!(
-                "{setting} is {other} on {host}, and {own} here: set the same on all hosts, and restart netnode there"
+                "{setting} is {other} on {host} but {own} on this host; set the same value on all hosts, then \
+                 restart netnode on the hosts that you changed"
             );
             return Vec::from([Advice { cause: Cause::Setting, what, remedy: None }]);
         }
@@ -142,18 +143,14 @@ impl Troubles {
             match trouble {
                 None => {}
                 Some(Trouble::Silent) => {
-                    let (verb, end) = if is_inbound { ("comes", here) } else { ("gets", there) };
-                    all.push(silent(
-                        &format!("nothing {verb} {way} {host} by {named}"),
-                        by,
-                        end,
-                        receiver,
-                    ));
+                    let end = if is_inbound { here } else { there };
+                    let what = format!("traffic {way} {host} over {named} is blocked");
+                    all.push(silent(&what, by, end, (receiver, host)));
                 }
                 Some(Trouble::Damaged) => {
                     let (at, sender) =
                         if is_inbound { (Side::There, there) } else { (Side::Here, here) };
-                    let what = format!("packets {way} {host} arrive with wrong checksums");
+                    let what = format!("packets {way} {host} arrive with invalid checksums");
                     let command = format!("ethtool --offload {} tx off", sender.link());
                     all.push(Advice {
                         cause: Cause::Checksums,
@@ -163,7 +160,7 @@ impl Troubles {
                 }
                 Some(Trouble::Narrow(most)) => {
                     let what = format!(
-                        "packets of more than {most} bytes get lost on the way {way} {host}"
+                        "packets {way} {host} are dropped if they are larger than {most} bytes"
                     );
                     let ends = [(Side::Here, here), (Side::There, there)];
                     let alike = [(Side::Both, here)];
@@ -184,17 +181,20 @@ impl Troubles {
 }
 
 /// The advice for packets that don't arrive at this end: the rules for all of its filters at once.
-fn silent(what: &str, by: &[Opening], end: &End, at: Side) -> Advice {
+fn silent(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Advice {
     if end.barriers.is_empty() {
-        let what = format!("{what}: let it pass between the hosts, as in the cloud's firewall");
+        let what = format!(
+            "{what}; allow this traffic in any firewall between the hosts, such as a cloud security group"
+        );
         return Advice { cause: Cause::Between, what, remedy: None };
     }
     let names: Vec<String> = end.barriers.iter().map(Barrier::name).collect();
-    let there = if at == Side::There { " there" } else { "" };
-    let drops = match (end.is_guess, names.len()) {
-        (true, _) => format!("may drop it{there}, or else something between the hosts does"),
-        (false, 1) => format!("drops it{there}"),
-        (false, _) => format!("drop it{there}"),
+    let place = if at == Side::There { host } else { "this host" };
+    let names = names.join(" and ");
+    let what = if end.is_guess {
+        format!("{what}, either by {names} on {place} or by a firewall between the hosts")
+    } else {
+        format!("{what} by {names} on {place}")
     };
     let is_inside = end.link.as_ref().is_some_and(|link| link.as_str() == wireguard::LINK);
     let commands = end
@@ -203,7 +203,7 @@ fn silent(what: &str, by: &[Opening], end: &End, at: Side) -> Advice {
         .flat_map(|barrier| by.iter().map(|opening| barrier.command(*opening, is_inside)));
     Advice {
         cause: Cause::Firewall,
-        what: format!("{what}: {} {drops}", names.join(" and ")),
+        what,
         remedy: Some(Remedy { at, command: commands.collect::<Vec<_>>().join(" && ") }),
     }
 }
@@ -277,7 +277,7 @@ impl fmt::Display for Advice {
         let Some(Remedy { at, command }) = &self.remedy else { return Ok(()) };
         let place = match at {
             Side::Here => "",
-            Side::There => "there, ",
+            Side::There => "on that host, ",
             Side::Both => "on both hosts, ",
         };
         write!(f, "; {place}run `{command}`")

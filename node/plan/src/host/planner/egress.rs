@@ -289,7 +289,8 @@ impl Planner {
     pub(super) fn plan_egress(&self, exits: &Exits<'_>, plan: &mut Plan) {
         for (id, port) in exits.lost() {
             let why = format!(
-                "{port} can't lead to it: the network of its container's default route has no address of that family"
+                "cannot publish {port}: the network that provides the container's default route has no address of \
+                 the same IP version"
             );
             plan.faults.insert(id, State::Error(why));
         }
@@ -297,9 +298,11 @@ impl Planner {
         for (id, local) in lacking {
             let state = match self.shut_in.get(&local.netns) {
                 Some(why) => {
-                    State::Error(format!("its container has no access to the outside: {why}"))
+                    State::Error(format!("the container has no external connectivity: {why}"))
                 }
-                None => State::Pending("its container has no access to the outside yet".into()),
+                None => State::Pending(
+                    "the container's external connectivity is still being set up".into(),
+                ),
             };
             plan.faults.insert(*id, state);
         }

@@ -114,7 +114,7 @@ pub struct ResolvConf {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Taken {
     /// A port.
-    #[error("port {port} of this host leads to endpoint {to} already, by {by}")]
+    #[error("cannot publish {port}: endpoint {to} on this host already publishes {by}")]
     Published {
         /// The port.
         port: Published,
@@ -124,7 +124,9 @@ pub enum Taken {
         by: Published,
     },
     /// The name of an interface in the sandbox.
-    #[error("endpoint {with} has the interface {interface} in that sandbox already")]
+    #[error(
+        "interface name {interface} is already used by endpoint {with} in that network namespace"
+    )]
     Interface {
         /// The interface.
         interface: LinkName,
@@ -132,7 +134,7 @@ pub enum Taken {
         with: Name,
     },
     /// The name on the network.
-    #[error("this host has an endpoint {name} on that network already: {id}")]
+    #[error("endpoint {name} already exists on this host in that network (ID {id})")]
     Name {
         /// The name.
         name: Name,
@@ -140,7 +142,7 @@ pub enum Taken {
         id: EndpointId,
     },
     /// The id of its creator.
-    #[error("endpoint {with} has the key {key} already")]
+    #[error("key {key} is already used by endpoint {with}")]
     Key {
         /// The id.
         key: String,
@@ -257,16 +259,17 @@ impl Local {
     pub fn how_to_reattach(&self, network: &Name, is_attached: bool) -> String {
         let name = &self.name;
         if self.handed_over {
-            return format!("Run `docker restart {name}` on its host");
+            return format!("Run `docker restart {name}` on the container's host");
         }
         if self.key.is_some() {
-            return "Restart its container".into();
+            return "Restart the container".into();
         }
         let endpoint = format!("--network {network} --name {name}");
         let detach = is_attached.then(|| format!("netdbctl endpoint detach {endpoint} && "));
         let (detach, netns) = (detach.unwrap_or_default(), self.netns.replace('\'', r"'\''"));
         format!(
-            "Run `{detach}netdbctl endpoint attach {endpoint} --netns '{netns}'` on its host, with its other options"
+            "Run `{detach}netdbctl endpoint attach {endpoint} --netns '{netns}'` on the endpoint's host, adding any \
+             other options that you originally used"
         )
     }
 

@@ -121,7 +121,9 @@ impl Planner {
     fn plan_network(&self, id: NetworkId) -> NetworkPlan {
         let mut plan = NetworkPlan { moved: self.moved(id), ..NetworkPlan::default() };
         let Some(listed) = self.catalog.get(id) else {
-            plan.fault = Some(State::Error("a network of it was removed: detach it".into()));
+            plan.fault = Some(State::Error(
+                "a network that this endpoint uses was removed; detach the endpoint".into(),
+            ));
             return plan;
         };
         let (record, own) = (&listed.record, self.own_records(id));

@@ -109,7 +109,7 @@ impl Planner {
                 match hindrance {
                     Hindrance::NoAddress { is_free } => *is_free,
                     Hindrance::InUse(error) => {
-                        let why = format!("{port} can't be published on this host: {error}");
+                        let why = format!("failed to publish {port} on this host: {error}");
                         plan.faults.insert(*id, State::Conflict(why));
                         false
                     }
@@ -160,8 +160,8 @@ fn holder(port: &PublishedPort, locals: &Locals, busy: &Busy, plan: &Plan) -> Op
         local.published.iter().chain(of_service).map(|published| (&local.name, published))
     });
     if let Some((name, by)) = given.find(|(_, there)| there.clashes(&wanted)) {
-        return Some(format!("it leads to endpoint {name} of this host, by {by}"));
+        return Some(format!("endpoint {name} on this host already publishes {by}"));
     }
     let Hindrance::InUse(error) = busy.get(&wanted)? else { return None };
-    Some(format!("it can't be had on this host: {error}"))
+    Some(format!("the port is not available on this host: {error}"))
 }

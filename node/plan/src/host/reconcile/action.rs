@@ -120,19 +120,19 @@ impl Action {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AddNamespace(network) => write!(f, "making {}", Netns::Network(*network)),
-            Self::RemoveNamespace(network) => write!(f, "removing {}", Netns::Network(*network)),
-            Self::AddLink { at, name, .. } => write!(f, "making {name} in {at}"),
-            Self::RemoveLink { at, name } => write!(f, "removing {name} from {at}"),
-            Self::Change { at, name, change } => write!(f, "{change} of {name} in {at}"),
+            Self::AddNamespace(network) => write!(f, "create {}", Netns::Network(*network)),
+            Self::RemoveNamespace(network) => write!(f, "remove {}", Netns::Network(*network)),
+            Self::AddLink { at, name, .. } => write!(f, "create interface {name} in {at}"),
+            Self::RemoveLink { at, name } => write!(f, "remove interface {name} from {at}"),
+            Self::Change { at, name, change } => write!(f, "{change} on interface {name} in {at}"),
             // There may be thousands of edits.
-            Self::Filter { at, .. } => write!(f, "changing the packet filter of {at}"),
-            Self::Policy(_) => f.write_str("changing the host's routing rules"),
+            Self::Filter { at, .. } => write!(f, "update the nftables rules in {at}"),
+            Self::Policy(_) => f.write_str("update the host's routing rules"),
             Self::EndFlows { at, .. } => {
-                write!(f, "flushing connections to backends that are gone in {at}")
+                write!(f, "flush connections to removed backends in {at}")
             }
             Self::FlushConntrack { at, .. } => {
-                write!(f, "flushing connections that contradict the published ports of {at}")
+                write!(f, "flush stale connections to published ports in {at}")
             }
         }
     }
@@ -186,28 +186,28 @@ pub enum LinkChange {
 impl fmt::Display for LinkChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Mark(_) => f.write_str("setting the alias"),
-            Self::Setting(setting, value) => write!(f, "setting {setting:?} to {value}"),
-            Self::Mtu(mtu) => write!(f, "setting the MTU {mtu}"),
-            Self::Mac(mac) => write!(f, "setting the hardware address {mac}"),
-            Self::PortOf(Some(bridge)) => write!(f, "plugging into {bridge}"),
-            Self::PortOf(None) => f.write_str("unplugging"),
-            Self::Port(_) => f.write_str("setting the port"),
-            Self::Up => f.write_str("setting up"),
-            Self::AddAddress(net) => write!(f, "adding the address {net}"),
-            Self::RemoveAddress(net) => write!(f, "removing the address {net}"),
-            Self::Restore(lost) => write!(f, "restoring {lost}"),
-            Self::PutRoute(route) => write!(f, "adding the route to {}", route.to),
-            Self::RemoveRoute(route) => write!(f, "removing the route to {}", route.to),
-            Self::PutFdbRemote(mac, to) => write!(f, "setting the forwarding entry {mac} to {to}"),
-            Self::PutFdbLocal(mac) => write!(f, "adding the forwarding entry {mac}"),
+            Self::Mark(_) => f.write_str("set the alias"),
+            Self::Setting(setting, value) => write!(f, "set {setting:?} to {value}"),
+            Self::Mtu(mtu) => write!(f, "set MTU {mtu}"),
+            Self::Mac(mac) => write!(f, "set MAC address {mac}"),
+            Self::PortOf(Some(bridge)) => write!(f, "set master bridge {bridge}"),
+            Self::PortOf(None) => f.write_str("clear the master bridge"),
+            Self::Port(_) => f.write_str("set the bridge port flags"),
+            Self::Up => f.write_str("bring up the link"),
+            Self::AddAddress(net) => write!(f, "add address {net}"),
+            Self::RemoveAddress(net) => write!(f, "remove address {net}"),
+            Self::Restore(lost) => write!(f, "restore {lost}"),
+            Self::PutRoute(route) => write!(f, "add the route to {}", route.to),
+            Self::RemoveRoute(route) => write!(f, "remove the route to {}", route.to),
+            Self::PutFdbRemote(mac, to) => write!(f, "point forwarding entry {mac} to {to}"),
+            Self::PutFdbLocal(mac) => write!(f, "add forwarding entry {mac}"),
             Self::RemoveFdbRemote(mac) | Self::RemoveFdbLocal(mac) => {
-                write!(f, "removing the forwarding entry {mac}")
+                write!(f, "remove forwarding entry {mac}")
             }
-            Self::PutNeighbour(address, _) => write!(f, "adding the neighbour {address}"),
-            Self::RemoveNeighbour(address) => write!(f, "removing the neighbour {address}"),
-            Self::CorrectNeighbour(address, _) => write!(f, "correcting the neighbour {address}"),
-            Self::Announce(..) => f.write_str("telling the neighbours"),
+            Self::PutNeighbour(address, _) => write!(f, "add neighbour entry {address}"),
+            Self::RemoveNeighbour(address) => write!(f, "remove neighbour entry {address}"),
+            Self::CorrectNeighbour(address, _) => write!(f, "update neighbour entry {address}"),
+            Self::Announce(..) => f.write_str("announce addresses to neighbours"),
         }
     }
 }

@@ -30,7 +30,9 @@ pub struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// A foreign link has the name.
-    #[error("a link {name} that is not netnode's is in the way in {at}")]
+    #[error(
+        "interface {name} already exists in {at} and is not managed by netnode; rename or remove the interface"
+    )]
     Foreign {
         /// The namespace.
         at: Netns,
@@ -38,7 +40,7 @@ pub enum Obstacle {
         name: LinkName,
     },
     /// The container runtime has removed it.
-    #[error("the sandbox {0} is gone")]
+    #[error("network namespace {0} no longer exists")]
     SandboxGone(alloc::string::String),
 }
 

@@ -27,7 +27,7 @@ pub struct Model {
 
 /// A step that the kernel would refuse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("can't be done: {0:?}")]
+#[error("cannot apply action {0:?}")]
 pub struct Refused(pub Action);
 
 impl Model {

@@ -65,10 +65,10 @@ pub enum Output {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Everything that may be given unasked is given, on all nodes.
-    #[error("all of it is given: {0}")]
+    #[error("the pool is exhausted ({0})")]
     Full(Figures),
     /// This node's share is used up, and these nodes, who hold more, do not answer.
-    #[error("this node's share is used up and {} holders do not answer: {figures}", silent.len())]
+    #[error("this host's ranges are exhausted, and {} other host(s) that own ranges are not responding ({figures})", silent.len())]
     Silent {
         /// Those nodes.
         silent: Vec<NodeId>,
@@ -76,33 +76,36 @@ pub enum Refusal {
         figures: Figures,
     },
     /// Ranges are on their way between nodes, or what is free rests. Trying again helps.
-    #[error("what is free is on its way between nodes or rests a while: {0}")]
+    #[error(
+        "the rest of the pool is temporarily quarantined or is being transferred between hosts ({0})"
+    )]
     Unsettled(Figures),
     /// The number is in use.
-    #[error("it is in use at node {0}")]
+    #[error("it is already in use on host {0}")]
     Taken(NodeId),
     /// The number is the gateway, an auxiliary address or such.
     #[error("it is reserved")]
     Reserved,
     /// The space has no such number.
-    #[error("it is out of range: {0} numbers from the first")]
+    #[error("it is outside the pool (offset {0})")]
     OutOfRange(u128),
     /// The number's holder does not answer.
-    #[error("node {0} holds it and does not answer")]
+    #[error("it is in a range owned by host {0}, which is not responding")]
     HolderSilent(NodeId),
     /// Nobody is known to hold the number: its range is on its way, or this node has not heard yet.
-    #[error("it is not known yet who holds it")]
+    #[error("the host that owns its range is not known yet")]
     HolderUnknown,
     /// This node needs a range of another node, and ranges don't move until it is in sync.
     #[error(
-        "this host's own ranges have no suitable number, and it gets no other ranges until it has synchronized with the cluster"
+        "this host's own ranges cannot satisfy the request, and it cannot obtain more until it has synchronised with \
+         the cluster"
     )]
     NotSynced,
     /// This node is leaving.
-    #[error("this node is leaving and gives nothing more")]
+    #[error("this host is leaving the cluster")]
     Leaving,
     /// As many requests as may wait are waiting.
-    #[error("too many requests wait already")]
+    #[error("too many allocation requests are pending")]
     Busy,
 }
 
@@ -122,7 +125,7 @@ pub struct Figures {
 impl core::fmt::Display for Figures {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let Self { size, used, here, elsewhere } = self;
-        write!(f, "{used} of {size} in use, {here} held here, {elsewhere} by other nodes")
+        write!(f, "{used} of {size} in use; this host owns {here}, other hosts own {elsewhere}")
     }
 }
 
@@ -152,14 +155,17 @@ pub struct Share {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TakeoverError {
     /// This node itself has not heard a peer since it started, or is leaving.
-    #[error("this node has not yet compared its ranges with another node since it started")]
+    #[error(
+        "this host has not synchronised its address ranges with another host since netnode started"
+    )]
     NotSynced,
     /// A node that still answers holds its own.
-    #[error("node {0} is alive: stop it first")]
+    #[error("host {0} is still running; stop netnode on that host first")]
     Alive(NodeId),
     /// These nodes are not here, and may hold ranges that the lost node gave them. They must be back, or be called down
     /// for good as well.
-    #[error("{} other nodes are not here: they must be back or be down for good as well", .0.len())]
+    #[error("{} other host(s) are also unreachable; start them, or reclaim their ranges too if they are permanently \
+         down", .0.len())]
     Absent(Vec<NodeId>),
 }
 

@@ -21,13 +21,13 @@ pub struct Space {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpaceError {
     /// No number at all, or none that may be given unasked.
-    #[error("there is no number to give")]
+    #[error("the pool is empty")]
     Empty,
     /// The window is not inside of the space.
-    #[error("the range that numbers are given from is not inside of the space")]
+    #[error("the allocation range is outside the pool")]
     Window,
     /// More than [`MAX_RESERVED`].
-    #[error("more than {MAX_RESERVED} numbers are reserved")]
+    #[error("too many reserved addresses (maximum {MAX_RESERVED})")]
     Reserved,
 }
 

@@ -77,7 +77,10 @@ pub(super) fn look(namespace: &File, before: Option<&SeenFirewall>) -> io::Resul
         }
         now = after;
     }
-    Err(io::Error::new(io::ErrorKind::Interrupted, "it changed during every attempt to read it"))
+    Err(io::Error::new(
+        io::ErrorKind::Interrupted,
+        "the nftables ruleset kept changing while it was being read",
+    ))
 }
 
 /// Makes all these changes in one transaction, which fails if the packet filter has another generation by now.
@@ -178,7 +181,10 @@ fn fill(set: &mut Set, mut look: impl FnMut() -> io::Result<Vec<Vec<u8>>>) -> io
             return Ok(());
         }
     }
-    Err(io::Error::new(io::ErrorKind::Interrupted, "a set changed during every attempt to read it"))
+    Err(io::Error::new(
+        io::ErrorKind::Interrupted,
+        "an nftables set kept changing while it was being read",
+    ))
 }
 
 /// Dumps the elements of a set.
