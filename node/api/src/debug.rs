@@ -11,179 +11,180 @@ use crate::{
     rows::{Dot, Lifetime},
 };
 
-/// The insides of a node.
+/// The internal state of netnode on this host, for debugging.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Debug {
-    /// Queues and their limits.
+    /// The internal queues and their limits.
     pub queues: Vec<Queue>,
-    /// Packets dropped since start, by reason.
+    /// The number of packets dropped since netnode started, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// Events handed to watchers since start.
+    /// The number of events delivered to watchers since netnode started.
     pub watch_events: u64,
-    /// The attached networks.
+    /// The gossip scopes that this host is attached to.
     pub networks: Vec<NetworkDebug>,
-    /// The way to each member.
+    /// The state of the gossip link to each host.
     pub links: Vec<Link>,
-    /// Timers, the earliest first; at most 1,000.
+    /// The pending timers, earliest first. At most 1,000 are listed.
     pub timers: Vec<Timer>,
-    /// Number of timers, without those of the membership and the links.
+    /// The number of pending timers, excluding membership and link timers.
     pub timer_count: usize,
-    /// Time until the node acts by itself at the latest, in microseconds.
+    /// The time until the next timer fires, in microseconds.
     pub next_deadline_us: Option<u64>,
 }
 
-/// Something that can pile up.
+/// An internal queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Queue {
     /// The name of the queue.
     pub name: String,
-    /// Its length.
+    /// The number of items in the queue.
     pub depth: usize,
-    /// Its limit, where that is one number.
+    /// The capacity of the queue, if it has a single fixed limit.
     pub limit: Option<usize>,
 }
 
-/// Inside an attached network.
+/// The replication state of a gossip scope that this host is attached to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkDebug {
-    /// Its name.
+    /// The name of the scope.
     pub name: String,
-    /// Whether the tables here hold what the peers hold.
+    /// Whether this host's tables are in sync with its peers.
     pub synced: bool,
-    /// Number of this node's attachment.
+    /// The number that identifies this host's current attachment to the scope.
     pub attachment: u32,
-    /// Writes of this node since it started.
+    /// The number of writes that this host has made since netnode started.
     pub written: u64,
-    /// Hash over the writes received, in hexadecimal.
+    /// A hash of the writes received, in hexadecimal.
     pub received: String,
-    /// Hash over the rows held, in hexadecimal.
+    /// A hash of the rows stored, in hexadecimal.
     pub held: String,
-    /// Writers whose writes are here, and their progress; at most 1,000.
+    /// The replication progress of each known writer. At most 1,000 writers are listed.
     pub writers: Vec<Writer>,
-    /// Their number.
+    /// The total number of known writers.
     pub writer_count: usize,
-    /// Writers that own nothing any more and are only remembered.
+    /// The number of writers that are still tracked but no longer own any rows.
     pub retired: usize,
-    /// Writes that are stamped too far ahead, the nearest first; at most 1,000.
+    /// Writes that are deferred because their timestamps are too far in the future, earliest first. At most 1,000 are
+    /// listed.
     pub aside: Vec<Aside>,
-    /// Their number.
+    /// The total number of deferred writes.
     pub aside_count: usize,
-    /// Nodes that get this node's own writes first.
+    /// The hosts that receive this host's writes directly.
     pub children: Vec<Child>,
-    /// When it is compared with a peer next, in microseconds.
+    /// The time until the tables are next compared with a peer, in microseconds.
     pub next_compare_us: u64,
-    /// The present interval between comparisons, in microseconds.
+    /// The current interval between comparisons with peers, in microseconds.
     pub compare_interval_us: u64,
-    /// Rows that are being fetched.
+    /// The row transfer in progress, if any.
     pub pull: Option<Pull>,
-    /// Writes are missing, and somebody is about to be asked for them.
+    /// The scheduled request for missing writes, if any.
     pub gap: Option<Gap>,
 }
 
-/// Progress of a stream of writes.
+/// The replication progress of one writer's stream of writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Writer {
-    /// The writer.
+    /// The host that made the writes.
     pub writer: Who,
-    /// Writes of which lifetime.
+    /// The lifetime of the tables that the stream writes to.
     pub lifetime: Lifetime,
-    /// In which generation.
+    /// The writer's generation, which increases each time netnode starts.
     pub generation: u64,
-    /// In which of its attachments to the network.
+    /// The number that identifies the writer's attachment to the scope.
     pub attachment: u32,
-    /// Everything through this sequence was received.
+    /// The sequence number up to which all writes have been received.
     pub contiguous: u64,
-    /// The first sequences that are missing while later ones are here.
+    /// The first gap in the received sequence numbers, if any.
     pub missing: Option<Missing>,
-    /// Deletes through this sequence may be forgotten here.
+    /// The sequence number up to which this host may have discarded tombstones (records of deleted rows).
     pub purged: u64,
 }
 
-/// Sequences that were not received.
+/// A range of sequence numbers that have not been received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Missing {
-    /// The first.
+    /// The first missing sequence number.
     pub from: u64,
-    /// The last.
+    /// The last missing sequence number.
     pub through: u64,
 }
 
-/// A write that is stamped too far ahead.
+/// A write that is deferred because its timestamp is too far in the future.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Aside {
-    /// The table.
+    /// The name of the table.
     pub table: String,
-    /// The key.
+    /// The key of the row.
     pub key: Payload,
-    /// Which write it is.
+    /// The ID of the write.
     pub dot: Dot,
-    /// Its stamp's time, in microseconds since the Unix epoch.
+    /// The timestamp of the write, in microseconds since the Unix epoch.
     pub stamp_us: u64,
-    /// How far that is ahead of cluster time.
+    /// How far the timestamp is ahead of cluster time, in milliseconds.
     pub ahead_ms: u64,
 }
 
-/// Somebody who gets this node's writes from it.
+/// A host that receives this host's writes directly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Child {
-    /// The node.
+    /// The receiving host.
     pub node: Who,
-    /// Number of nodes that it relays to.
+    /// The number of hosts that the receiving host relays the writes to.
     pub passes_on_to: usize,
-    /// Whether it answers.
+    /// Whether the receiving host is responding.
     pub trusted: bool,
 }
 
-/// Rows on their way from a peer.
+/// A transfer of rows from a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Pull {
-    /// Which peer.
+    /// The host that is sending the rows.
     pub from: Who,
-    /// Whether everything was asked for.
+    /// Whether all rows were requested.
     pub all: bool,
-    /// When it is given up if nothing comes, in microseconds.
+    /// The time until the transfer times out if no data arrives, in microseconds.
     pub patience_us: u64,
 }
 
-/// Writes are missing.
+/// A scheduled request for missing writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Gap {
-    /// The node that is asked for them.
+    /// The host that the request will be sent to.
     pub from: Who,
-    /// Time until then, in microseconds.
+    /// The time until the request is sent, in microseconds.
     pub within_us: u64,
 }
 
-/// The way to one member.
+/// The state of the gossip link to one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Link {
-    /// Which.
+    /// The host at the other end of the link.
     pub node: Who,
-    /// Frames and messages that wait to leave.
+    /// The number of frames and messages waiting to be sent.
     pub queued: usize,
-    /// Bytes of frames that wait or are in flight.
+    /// The total size of the frames that are queued or in flight, in bytes.
     pub bytes: usize,
-    /// The most that may.
+    /// The maximum number of bytes that can be queued or in flight.
     pub bytes_limit: usize,
-    /// Packets that were sent and are not confirmed.
+    /// The number of packets sent but not yet acknowledged.
     pub in_flight: usize,
-    /// The most that may be at present.
+    /// The maximum number of packets currently allowed in flight.
     pub window: u32,
-    /// The smoothed round trip in microseconds, once measured.
+    /// The smoothed round-trip time in microseconds, if it has been measured.
     pub rtt_us: Option<u64>,
-    /// Frames that were repeated and are still not confirmed.
+    /// The number of retransmitted frames that are still unacknowledged.
     pub late: usize,
-    /// Whether the peer answered what was sent last, or has not had the time to.
+    /// Whether the peer is responsive. False if the acknowledgement of the latest transmission is overdue.
     pub responsive: bool,
 }
 
-/// Something that is due.
+/// A pending timer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Timer {
-    /// Its purpose.
+    /// The purpose of the timer.
     pub what: String,
-    /// In which network, if in one.
+    /// The gossip scope that the timer belongs to, if any.
     pub network: Option<String>,
-    /// Time until then, in microseconds; 0 if it is overdue.
+    /// The time until the timer fires, in microseconds, or 0 if it is overdue.
     pub within_us: u64,
 }

@@ -9,15 +9,15 @@ use crate::{
     rows::{Dot, Lifetime},
 };
 
-/// Which members to compare, and in what.
+/// Selects the two hosts whose tables are compared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiffQuery {
-    /// One member: its name, its id, or the start of that.
+    /// The name, ID or ID prefix of the first host.
     pub left: String,
-    /// Another one.
+    /// The name, ID or ID prefix of the second host.
     pub right: String,
-    /// Only this network; else all that both are attached to.
+    /// Compare only this gossip scope. By default, all scopes that both hosts are attached to are compared.
     #[serde(default)]
     pub network: Option<String>,
 }
@@ -31,32 +31,32 @@ impl DiffQuery {
     }
 }
 
-/// Two members compared.
+/// The result of comparing the tables of two hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Diff {
-    /// The one.
+    /// The first host in the comparison.
     pub left: Who,
-    /// The other.
+    /// The second host in the comparison.
     pub right: Who,
-    /// The gravest verdict on any network.
+    /// The worst result among the compared scopes.
     pub verdict: Verdict,
-    /// The networks that both are attached to.
+    /// The result for each gossip scope that both hosts are attached to.
     pub networks: Vec<NetworkDiff>,
-    /// Those that only one of them is attached to; that is no difference.
+    /// The scopes that only one of the two hosts is attached to. These scopes do not count as differences.
     pub apart: Vec<Apart>,
 }
 
-/// The meaning of a difference.
+/// The result of a comparison.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// There is none.
+    /// The two hosts have the same data.
     Equal,
-    /// All of it was written within the last second, and is on its way.
+    /// The hosts differ only in writes from the last second, which are still propagating.
     OnItsWay,
-    /// Something that had the time to arrive did not.
+    /// At least one write has had time to propagate but has not arrived.
     Different,
 }
 
@@ -71,112 +71,112 @@ impl Verdict {
     }
 }
 
-/// A network that only one of the two is attached to.
+/// A gossip scope that only one of the two compared hosts is attached to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Apart {
-    /// Its name.
+    /// The name of the scope.
     pub network: String,
-    /// The attached node.
+    /// The host that is attached to the scope.
     pub attached: Who,
 }
 
-/// One network in two copies.
+/// The comparison of one gossip scope on two hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkDiff {
-    /// Its name.
+    /// The name of the scope.
     pub network: String,
-    /// Its meaning.
+    /// The result of the comparison for this scope.
     pub verdict: Verdict,
-    /// The one copy.
+    /// A summary of the first host's copy of the scope.
     pub left: NetworkCopy,
-    /// The other.
+    /// A summary of the second host's copy of the scope.
     pub right: NetworkCopy,
-    /// The writers of whom one side received more, or holds other rows.
+    /// The writers whose received writes or stored rows differ between the two hosts.
     pub writers: Vec<WriterDiff>,
-    /// The rows that differ, by table and key.
+    /// The rows that differ, sorted by table and key.
     pub rows: Vec<RowDiff>,
-    /// There may be further rows that differ.
+    /// Whether more rows may differ than are listed.
     pub more: bool,
 }
 
-/// One copy of a network.
+/// A summary of one host's copy of a gossip scope.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkCopy {
-    /// Whether it holds what its peers hold, as far as its node knows.
+    /// Whether the host reports that its copy is in sync with its peers.
     pub synced: bool,
-    /// Rows held.
+    /// The number of rows stored.
     pub rows: u64,
-    /// Hash over them, in hexadecimal.
+    /// A hash of the rows stored, in hexadecimal.
     pub held: String,
-    /// Hash over the writes that were received, in hexadecimal.
+    /// A hash of the writes received, in hexadecimal.
     pub received: String,
 }
 
-/// One stream of writes in two copies.
+/// The comparison of one writer's stream of writes on two hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WriterDiff {
-    /// The writer.
+    /// The host that made the writes.
     pub writer: Who,
-    /// Writes of which lifetime.
+    /// The lifetime of the tables that the stream writes to.
     pub lifetime: Lifetime,
-    /// In which generation.
+    /// The writer's generation, which increases each time netnode starts.
     pub generation: u64,
-    /// In which of its attachments to the network.
+    /// The number that identifies the writer's attachment to the scope.
     pub attachment: u32,
-    /// The meaning of what was received; what is held shows in the rows.
+    /// The result of comparing the writes received. Differences in stored rows are listed separately.
     pub verdict: Verdict,
-    /// Progress of the one node; absent if it does not know the stream.
+    /// The progress of the first host, or null if that host has no record of the stream.
     pub left: Option<Progress>,
-    /// Progress of the other.
+    /// The progress of the second host, or null if that host has no record of the stream.
     pub right: Option<Progress>,
 }
 
-/// Progress of a stream of writes.
+/// How much of a stream of writes a host has received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Progress {
-    /// Everything through this sequence was received.
+    /// The sequence number up to which all writes have been received.
     pub contiguous: u64,
-    /// Rows held of it.
+    /// The number of stored rows that came from the stream.
     pub rows: u64,
 }
 
-/// One row in two copies.
+/// A row that differs between two hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RowDiff {
-    /// The table.
+    /// The name of the table.
     pub table: String,
     /// The table's lifetime.
     pub lifetime: Lifetime,
-    /// The key.
+    /// The key of the row.
     pub key: Payload,
-    /// The owner of the row; absent for `Cluster` lifetime.
+    /// The host that owns the row. Rows with the `cluster` lifetime have no owner.
     pub owner: Option<Who>,
-    /// The row on the one node.
+    /// The state of the row on the first host.
     pub left: Standing,
-    /// The row on the other.
+    /// The state of the row on the second host.
     pub right: Standing,
-    /// Cluster time since the later of the two writes.
+    /// The age of the more recent of the two writes, in milliseconds.
     pub age_ms: u64,
-    /// Written within the last second: it had no time to arrive.
+    /// Whether the row was written within the last second and may still be propagating.
     pub on_its_way: bool,
 }
 
-/// A row as one node has it.
+/// The state of a row on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Standing {
-    /// A write.
+    /// The host stores the row.
     Held {
-        /// Which.
+        /// The ID of the write that produced the row.
         dot: Dot,
     },
-    /// A delete that is remembered.
+    /// The host stores a tombstone, which records that the row was deleted.
     Deleted {
-        /// Which write it is.
+        /// The ID of the write that deleted the row.
         dot: Dot,
     },
-    /// Nothing: the other side's write was received here and is gone.
+    /// The host received the write but no longer stores the row.
     Gone,
-    /// Nothing: the other side's write was not received here.
+    /// The host has not received the write.
     NotReceived,
 }

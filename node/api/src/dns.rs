@@ -5,64 +5,65 @@ use serde::{Deserialize, Serialize};
 
 use crate::{node::Who, rows::RowState};
 
-/// A question, as a sandbox would ask it.
+/// A DNS query to run on behalf of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DnsQuery {
-    /// An endpoint of this host, whose sandbox asks: its name, its id, or the start of that.
+    /// The name, ID or ID prefix of the container's endpoint on this host.
     pub endpoint: String,
-    /// The name, or of `PTR` an address.
+    /// The name to resolve, or an IP address for a `PTR` query.
     pub name: String,
-    /// The type of the records: `A` if not said.
+    /// The record type. Defaults to `A`.
     #[serde(default, rename = "type")]
     pub kind: Option<String>,
 }
 
-/// The answer that a sandbox would get, and its reasons.
+/// The DNS response that a container would receive, with an explanation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DnsAnswer {
     /// The response code: `NOERROR`, `NXDOMAIN`, `SERVFAIL` and so on.
     pub status: String,
-    /// Whether it was answered here; else somebody else was asked.
+    /// Whether netnode answered the query itself instead of forwarding it to an upstream resolver.
     pub ours: bool,
-    /// Each record as in a zone file.
+    /// The records in the response, in zone file format.
     pub records: Vec<String>,
-    /// The networks whose names the sandbox sees.
+    /// The networks whose names the container can resolve.
     pub networks: Vec<DnsNetwork>,
-    /// Everything that is called so in them.
+    /// The services and endpoints that match the queried name.
     pub parts: Vec<DnsPart>,
-    /// Upstream resolvers for all other names; none if all networks are internal.
+    /// The upstream resolvers for external names. Empty if all of the container's networks are internal.
     pub resolvers: Vec<String>,
 }
 
-/// A network that the sandbox is on.
+/// A network that the container is attached to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DnsNetwork {
-    /// Its name.
+    /// The name of the network.
     pub name: String,
-    /// Whether all its rows are here: until then no name is denied.
+    /// Whether this host has synchronised the network's tables. Until it has, netnode does not report names as
+    /// nonexistent.
     pub synced: bool,
-    /// Whether it leads nowhere else.
+    /// Whether the network is internal, which means that it has no external connectivity.
     pub internal: bool,
 }
 
-/// Something that is called so.
+/// A service or endpoint that matches the queried name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DnsPart {
-    /// The network.
+    /// The network of the service or endpoint.
     pub network: String,
-    /// `service` or `endpoint`.
+    /// The type of the match: `service` or `endpoint`.
     pub kind: String,
-    /// Its own name.
+    /// The primary name of the service or endpoint.
     pub name: String,
-    /// Its addresses; none of a service whose name comes to its backends.
+    /// The IP addresses of the service or endpoint. Empty for a service whose name resolves directly to its backends.
     pub addresses: Vec<String>,
-    /// The node of an endpoint.
+    /// The host that the endpoint is on.
     pub node: Option<Who>,
-    /// The state of that node.
+    /// The state of the endpoint's host.
     pub node_state: Option<RowState>,
-    /// Whether its addresses are told.
+    /// Whether the addresses are included in the DNS response.
     pub told: bool,
-    /// The reason why its addresses are left out, if so.
+    /// The reason why the addresses are omitted from the DNS response, if they are.
     pub why: Option<String>,
 }

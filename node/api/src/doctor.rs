@@ -8,106 +8,108 @@ pub const FIX: &str = "netdbctl doctor --fix";
 /// A safe command with more bytes is shown as [`FIX`].
 const LONGEST_COMMAND: usize = 160;
 
-/// The result of an examination.
+/// The result of running diagnostics on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Diagnosis {
-    /// Findings, the most likely cause first.
+    /// The findings, with the most likely cause first.
     pub findings: Vec<Finding>,
-    /// Other members that are up.
+    /// The number of other hosts that are up.
     pub members: usize,
-    /// Other members that can't be reached at all.
+    /// The number of other hosts that are unreachable.
     #[serde(default)]
     pub down: usize,
-    /// Other hosts whose tunnels were tested, those of plain and of encrypted overlays apart.
+    /// The number of tunnel paths tested. Encrypted and unencrypted paths to the same host are counted separately.
     pub paths: usize,
 }
 
-/// Warnings that a plugin has about its own configuration.
+/// Warnings that a plugin reports about its own configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PluginWarnings {
-    /// The configuration that they are about.
+    /// The name of the configuration that the warnings apply to.
     pub source: String,
-    /// All warnings of that source. An empty list withdraws the earlier ones.
+    /// All current warnings for the source. An empty list clears earlier warnings.
     pub messages: Vec<String>,
 }
 
-/// Something that is wrong.
+/// A problem found by the diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Finding {
-    /// Its cause.
+    /// The category of the problem.
     pub cause: Cause,
-    /// Whether something does not work because of it, or else may not.
+    /// True for a fault (something is broken), false for a note (something may need attention).
     pub is_fault: bool,
-    /// The finding in words.
+    /// A description of the problem.
     pub what: String,
-    /// A command that helps. `LINK` in it stands for the link of a host that has not told it.
+    /// A command that helps to fix the problem. `LINK` is a placeholder for an interface whose name is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
-    /// Where to run it.
+    /// The hosts on which to run the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<Place>,
-    /// Whether `netdbctl doctor --fix` runs it.
+    /// Whether `netdbctl doctor --fix` runs the command automatically.
     #[serde(default)]
     pub is_safe: bool,
 }
 
-/// The hosts that a command is for.
+/// The hosts on which to run a suggested command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "CommandPlace")]
 pub enum Place {
-    /// This host.
+    /// Run the command on this host.
     Here,
-    /// The other ones.
+    /// Run the command on the other hosts named in the finding.
     There,
-    /// This host and the other ones.
+    /// Run the command on this host and on the other hosts named in the finding.
     Both,
 }
 
-/// The cause of a finding, a heading in `docs/guides/troubleshooting.md`. The most likely ones come first.
+/// The category of a finding, listed from most to least likely. Each category has a section in
+/// `/usr/share/doc/netnode/docs/guides/troubleshooting.md`.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// The kernel's table of connections is full.
+    /// The kernel's connection tracking table is full.
     Conntrack,
-    /// This host advertises an address that is not its own.
+    /// This host advertises an address that is not assigned to it.
     Address,
-    /// Two hosts are the same node, or have the same name or address.
+    /// Two hosts have the same host ID, name or address.
     Copy,
-    /// A setting is unsafe, or two hosts differ in one that has to be the same.
+    /// A setting is unsafe, or a setting that must match differs between hosts.
     Setting,
-    /// The firewall of a host drops packets of other hosts or of containers.
+    /// A host's firewall drops packets from other hosts or from containers.
     Firewall,
-    /// This host has no WireGuard link, or its way to another host is relayed or missing.
+    /// This host has no WireGuard interface, or its path to another host is relayed or unavailable.
     #[serde(rename = "wireguard")]
     WireGuard,
-    /// Something between two hosts drops packets, all of them or a share.
+    /// The network between two hosts drops some or all packets.
     Blocked,
-    /// No other member answers.
+    /// This host cannot reach any other host.
     CutOff,
-    /// Large packets get lost.
+    /// Large packets are lost between hosts.
     Mtu,
-    /// Packets arrive with wrong checksums.
+    /// Packets arrive with invalid checksums.
     Checksums,
-    /// A network has addresses that this host reaches elsewhere.
+    /// A network's subnet overlaps an existing route on this host.
     Routes,
-    /// Containers are on a network that is gone, or not what their engine says.
+    /// Containers use a network that was removed, or that differs from its definition in the container engine.
     Network,
     /// An endpoint does not work.
     Endpoint,
-    /// A published port is used by a program of this host, or its container doesn't listen.
+    /// A published port is in use by another process on this host, or the container is not listening on the target
+    /// port.
     Port,
-    /// A container lacks a name, a port or an upstream resolver, or a service lacks a ready backend.
+    /// A container is missing a DNS name, a port or an upstream resolver, or a service has no ready backend.
     Container,
-    /// The state can't be written.
+    /// netnode cannot write to its state directory.
     Disk,
     /// This host's clock is wrong.
     Clock,
-    /// A host lacks the cluster's key or forges rows, or hosts can't be evicted.
+    /// A host is missing the cluster key or sends forged rows, or eviction is unavailable.
     Keys,
-    /// Members don't answer at all.
+    /// One or more hosts are not responding.
     Down,
     /// The kernel lacks a feature.
     Kernel,
@@ -170,13 +172,17 @@ impl Finding {
     pub fn told(&self) -> String {
         let place = match self.place {
             None | Some(Place::Here) => "",
-            Some(Place::There) => "there, ",
+            Some(Place::There) => "on that host, ",
             Some(Place::Both) => "on both hosts, ",
         };
         match &self.command {
             Some(command) if self.cause == Cause::Firewall && place.is_empty() => {
                 let is_long = self.is_safe && command.len() > LONGEST_COMMAND;
-                format!("{}; to let it pass: {}", self.what, if is_long { FIX } else { command })
+                format!(
+                    "{}; to allow the traffic, run: {}",
+                    self.what,
+                    if is_long { FIX } else { command }
+                )
             }
             Some(command) => format!("{}; {place}run `{command}`", self.what),
             None => self.what.clone(),

@@ -5,32 +5,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::{endpoints::Endpoint, networks::Network};
 
-/// An event for a driver: first the networks and endpoints that exist, then [`DriverEvent::Synced`], then every change.
+/// An event for an external network driver. The stream lists the existing networks and endpoints, sends `synced`, and
+/// then reports every change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum DriverEvent {
-    /// A network of this driver is there, or has changed.
+    /// A network that uses this driver exists or has changed.
     Network {
-        /// The network.
+        /// The current definition of the network.
         network: Box<Network>,
     },
-    /// A network is gone.
+    /// A network was removed.
     NetworkGone {
-        /// As it was.
+        /// The last definition of the removed network.
         network: Box<Network>,
     },
-    /// An endpoint of this host is there, or has changed: plug it in, and report its state.
+    /// An endpoint on this host exists or has changed. The driver must set up the endpoint and report its state.
     Endpoint {
-        /// The endpoint.
+        /// The current definition of the endpoint.
         endpoint: Box<Endpoint>,
     },
-    /// An endpoint is gone: unplug it.
+    /// An endpoint was detached. The driver must remove its interface.
     EndpointGone {
-        /// As it was.
+        /// The last definition of the detached endpoint.
         endpoint: Box<Endpoint>,
     },
-    /// All that there is was told. What was not is gone, which matters to a driver that has restarted.
+    /// All existing networks and endpoints have been sent. A restarted driver can clean up anything that was not
+    /// listed.
     Synced,
-    /// The node stops in good order. What is plugged in stays; connect again.
+    /// netnode is shutting down. The driver should keep its endpoints attached and reconnect.
     End,
 }

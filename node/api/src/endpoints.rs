@@ -19,96 +19,99 @@ pub const MAX_ALIAS_LABEL: usize = 63;
 pub fn check_alias(text: &str) -> Result<(), String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let why = if let Some(bad) = text.chars().find(|c| !allowed(*c)) {
-        format!("it has {bad:?}; letters, digits, '.', '_' and '-' are allowed")
+        format!("{bad:?} is not allowed; use only letters, digits, '.', '_' and '-'")
     } else if text.is_empty() || text.len() > MAX_ALIAS_LEN {
-        format!("a name in DNS has 1 to {MAX_ALIAS_LEN} characters, this one {}", text.len())
+        format!("a DNS name must be 1 to {MAX_ALIAS_LEN} characters long, not {}", text.len())
     } else if text.starts_with('-') {
-        "it starts with '-'".to_owned()
+        "a DNS name cannot start with '-'".to_owned()
     } else if text.split('.').any(str::is_empty) {
-        "in DNS something has to stand on either side of a dot".to_owned()
+        "an alias cannot have leading, trailing or consecutive dots".to_owned()
     } else if let Some(long) = text.split('.').find(|label| label.len() > MAX_ALIAS_LABEL) {
         let length = long.len();
         format!(
-            "in DNS a part without a dot has at most {MAX_ALIAS_LABEL} characters, not {length}"
+            "each part of a DNS name can be at most {MAX_ALIAS_LABEL} characters long, not {length}"
         )
     } else {
         return Ok(());
     };
     let start: String = text.chars().take(MAX_ALIAS_LEN).collect();
     let more = if start.len() < text.len() { "…" } else { "" };
-    Err(format!("{start:?}{more} can't be an alias: {why}"))
+    Err(format!("invalid alias {start:?}{more}: {why}"))
 }
 
-/// A sandbox to be plugged into a network.
+/// A request to attach a container to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AttachEndpoint {
-    /// The network: its name, its id, or the start of that.
+    /// The name, ID or ID prefix of the network.
     pub network: String,
-    /// Its name there.
+    /// The name of the endpoint on the network.
     pub name: String,
-    /// Further names: at most 1,024, of up to 253 characters.
+    /// Additional DNS names for the endpoint. Up to 1,024 aliases of up to 253 characters each are allowed.
     #[serde(default)]
     pub aliases: Vec<String>,
-    /// Addresses that it is to have, at most one in each subnet; others are chosen.
+    /// Static IP addresses, at most one per subnet. Addresses that are not specified are allocated automatically.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// Its hardware address; a random one if not said.
+    /// The MAC address of the endpoint. Defaults to a random address.
     #[serde(default)]
     pub mac: Option<String>,
-    /// The path that leads to the sandbox's network namespace, on netnode's host; `host` is the host's own.
+    /// The path of the container's network namespace on this host, or `host` for the host's own namespace.
     pub netns: String,
-    /// The name of its interface; the next ethN by default.
+    /// The name of the interface in the container. Defaults to the next free `ethN`.
     #[serde(default)]
     pub interface: Option<String>,
-    /// Ports of the host that are to lead to it, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]`. Both ports may be
-    /// ranges `FIRST-LAST` of the same length.
+    /// Host ports to forward to the endpoint, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]`. Both ports can be
+    /// ranges (`FIRST-LAST`) of the same length.
     #[serde(default)]
     pub published: Vec<String>,
-    /// The service that it is to serve; that may be created later.
+    /// The service to add the endpoint to as a backend. The service does not have to exist yet.
     #[serde(default)]
     pub service: Option<String>,
-    /// Its name among the backends of that service; that of the endpoint by default.
+    /// The name of the backend within its service. Defaults to the endpoint name.
     #[serde(default)]
     pub task: Option<String>,
-    /// Its weight among the backends, 0 to 256; 1 by default, 0: no new connections.
+    /// The load-balancing weight, from 0 to 256. Defaults to 1. A backend with weight 0 receives no new connections.
     #[serde(default)]
     pub weight: Option<u16>,
-    /// The endpoint with egress that has the highest priority gets the container's default route; of equals the first. 0 by default.
+    /// The gateway priority. Among a container's endpoints with external connectivity, the endpoint with the highest
+    /// priority provides the default route. In a tie, the first endpoint is used. Defaults to 0.
     #[serde(default)]
     pub gw_priority: i32,
-    /// It is on another host, and goes on here with its addresses, hardware address, aliases and what it
-    /// serves; that host gives it up when it hears of it.
+    /// Move an existing endpoint from another host to this host, keeping its IP addresses, MAC address, aliases and
+    /// service. The other host releases the endpoint when it receives the change.
     #[serde(default)]
     pub move_here: bool,
-    /// A `resolv.conf` on netnode's host that is made to lead to the sandbox's names, written in place; what was
-    /// there is put back when the endpoint goes.
+    /// The path of a `resolv.conf` file on this host to point at netnode's resolver. The file is rewritten in place and
+    /// restored when the endpoint is detached.
     #[serde(default)]
     pub resolv_conf: Option<String>,
-    /// The caller's own id for it, at most 128 characters. If this host has an endpoint with that id already, it is the
-    /// answer, and nothing changes.
+    /// A caller-defined ID for the endpoint, of up to 128 bytes. If an endpoint on this host already has this key, that
+    /// endpoint is returned unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// A container runtime moves the interface into the sandbox, names it there, and sets addresses and routes. Until
-    /// then `netns` is `host`, and the interface is down there; a [`ChangeEndpoint`] names the sandbox.
+    /// Let the container runtime move the interface into the container, rename it, and configure addresses and routes.
+    /// Set `netns` to `host`. The interface stays down there until the runtime moves it and specifies the namespace in
+    /// a `ChangeEndpoint` request.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub hand_over: bool,
-    /// A container runtime listens on the published ports itself, so that nobody else does. Their connections go to the
-    /// endpoint all the same.
+    /// Whether the container runtime reserves the published ports by listening on them. Connections are still forwarded
+    /// to the endpoint.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub ports_held: bool,
-    /// Limits for what the sandbox sends and receives by it. Those of an endpoint that moves stay behind.
+    /// Bandwidth limits for the endpoint. Limits are not carried over when an endpoint moves to another host.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub bandwidth: Bandwidth,
 }
 
-/// Bandwidth limits of an endpoint, in bits per second from 1,000 to 100,000,000,000. Packets beyond them are dropped.
+/// The bandwidth limits of an endpoint, from 1,000 to 100,000,000,000 bits per second. Packets that exceed a limit are
+/// dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Bandwidth {
-    /// For what its sandbox receives.
+    /// The limit for traffic that the container receives, in bits per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_bps: Option<u64>,
-    /// For what its sandbox sends.
+    /// The limit for traffic that the container sends, in bits per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_bps: Option<u64>,
 }
@@ -118,133 +121,135 @@ impl Bandwidth {
     pub const RATES_BPS: RangeInclusive<u64> = 1_000..=100_000_000_000;
 }
 
-/// Changes to an endpoint of this host, while it works.
+/// A request to update an endpoint on this host without detaching it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangeEndpoint {
-    /// Its name.
+    /// The new name of the endpoint.
     #[serde(default)]
     pub name: Option<String>,
-    /// All of its further names: at most 1,024, of up to 253 characters.
+    /// Replaces all aliases of the endpoint. Up to 1,024 aliases of up to 253 characters each are allowed.
     #[serde(default)]
     pub aliases: Option<Vec<String>>,
-    /// The service that it serves; empty: none.
+    /// The service to add the endpoint to as a backend. An empty string removes the endpoint from its service.
     #[serde(default)]
     pub service: Option<String>,
-    /// Its name among the backends of that service; that of the endpoint by default.
+    /// The name of the backend within its service. Defaults to the endpoint name.
     #[serde(default)]
     pub task: Option<String>,
-    /// Its weight among the backends, 0 to 256; 1 by default, 0: no new connections.
+    /// The load-balancing weight, from 0 to 256. Defaults to 1. A backend with weight 0 receives no new connections.
     #[serde(default)]
     pub weight: Option<u16>,
-    /// The caller's own id for it.
+    /// The new caller-defined ID of the endpoint.
     #[serde(default)]
     pub key: Option<String>,
-    /// The path that leads to the sandbox's network namespace, if the interface was handed over. The answer comes when
-    /// it is there and up, or after 10 s. `host`: the runtime takes the interface back, and the endpoint keeps its
-    /// addresses until it is detached.
+    /// The path of the container's network namespace, for an endpoint attached with `hand_over`. The request returns
+    /// when the interface is up in that namespace, or after 10 seconds. Use `host` when the runtime moves the interface
+    /// back; the endpoint keeps its addresses until it is detached.
     #[serde(default)]
     pub netns: Option<String>,
 }
 
-/// An endpoint of this host.
+/// An endpoint, which is a container's attachment to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Endpoint {
-    /// Names it for ever, 32 hexadecimal digits.
+    /// The permanent ID of the endpoint, as 32 hexadecimal digits.
     pub id: String,
-    /// Its name.
+    /// The name of the endpoint.
     pub name: String,
-    /// Further names.
+    /// Additional DNS names for the endpoint.
     pub aliases: Vec<String>,
-    /// The id of its network.
+    /// The ID of the endpoint's network.
     pub network: String,
-    /// The name of its network, if that still exists.
+    /// The name of the endpoint's network, if the network still exists.
     pub network_name: Option<String>,
-    /// The path that leads to the sandbox's network namespace; `host` is the host's own.
+    /// The path of the container's network namespace, or `host` for the host's own namespace.
     pub netns: String,
-    /// The name of its interface in the sandbox.
+    /// The name of the interface in the container.
     pub interface: String,
-    /// Its addresses, each with the length of its subnet's prefix.
+    /// The IP addresses of the endpoint, in CIDR notation.
     pub addresses: Vec<String>,
-    /// Its hardware address.
+    /// The MAC address of the endpoint.
     pub mac: String,
-    /// Ports of the host that lead to it, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT/PROTOCOL`.
+    /// The host ports that are forwarded to the endpoint, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT/PROTOCOL`.
     pub published: Vec<String>,
-    /// Whether it is its sandbox's way to everywhere.
+    /// Whether the endpoint provides the container's default route.
     pub default_route: bool,
-    /// The endpoint with egress that has the highest priority gets the container's default route.
+    /// The gateway priority. Among a container's endpoints with external connectivity, the endpoint with the highest
+    /// priority provides the default route.
     pub gw_priority: i32,
-    /// Bytes in an IP packet, where it is known.
+    /// The MTU of the interface in bytes, if known.
     pub mtu: Option<u32>,
-    /// The service that it serves, and how.
+    /// The endpoint's backend settings, if it belongs to a service.
     pub backend: Option<Backend>,
-    /// The `resolv.conf` that was made to lead to the sandbox's names.
+    /// The path of the `resolv.conf` file that netnode manages for the container, if any.
     pub resolv_conf: Option<String>,
-    /// Its state.
+    /// The state of the endpoint.
     pub state: EndpointState,
-    /// Whether it can be reached as it is, or will be in a moment: also if the conflict is about its name alone.
+    /// Whether the endpoint is reachable or about to become reachable. Also true if only its name is in conflict.
     #[serde(default)]
     pub works: bool,
-    /// The caller's own id for it.
+    /// The caller-defined ID of the endpoint.
     #[serde(default)]
     pub key: Option<String>,
-    /// A container runtime moves and configures its interface.
+    /// Whether a container runtime moves and configures the endpoint's interface.
     #[serde(default)]
     pub handed_over: bool,
-    /// Hosts of its network that it can't talk to, or not well, and what to do.
+    /// Connectivity problems between the endpoint and other hosts on its network, with suggested fixes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub degraded: Vec<String>,
-    /// Its bandwidth limits.
+    /// The bandwidth limits of the endpoint.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub bandwidth: Bandwidth,
-    /// Names and labels of its Docker container that are left out or shortened, and why.
+    /// Warnings about names and labels of the Docker container that were ignored or shortened.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// An endpoint as a backend of its service.
+/// The settings and state of an endpoint that is a backend of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "EndpointBackend")]
 pub struct Backend {
     /// The service's name.
     pub service: String,
-    /// Its name among the backends.
+    /// The name of the backend within its service.
     pub task: String,
-    /// Its weight.
+    /// The load-balancing weight of the backend.
     pub weight: u16,
-    /// `healthy` or `unhealthy`.
+    /// The health of the backend: `healthy` or `unhealthy`.
     pub health: String,
-    /// `ready`, `draining` or `disabled`.
+    /// The state of the backend: `ready`, `draining` or `disabled`.
     pub state: String,
 }
 
-/// Changes to a backend.
+/// A request to change the health or state of a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangeBackend {
-    /// `healthy`, or `unhealthy`: it is given nothing new.
+    /// The new health: `healthy` or `unhealthy`. An unhealthy backend receives no new connections.
     #[serde(default)]
     pub health: Option<String>,
-    /// `ready`; `draining`: it ends what it has begun; or `disabled`: that is cut off.
+    /// The new state: `ready`, `draining` (existing connections can finish) or `disabled` (existing connections are
+    /// dropped).
     #[serde(default)]
     pub state: Option<String>,
-    /// How long connections may continue while it drains, in seconds; then it is disabled. 300 by default.
+    /// How long a draining backend keeps its connections before it is disabled, in seconds. Defaults to 300.
     #[serde(default)]
     pub grace_s: Option<u64>,
 }
 
-/// State of an endpoint on its host.
+/// The state of an endpoint on its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", content = "why", rename_all = "snake_case")]
 pub enum EndpointState {
-    /// All is as it should be.
+    /// The endpoint is working.
     #[default]
     Ready,
-    /// Not yet, and why.
+    /// The endpoint is not ready yet. `why` contains the reason.
     Pending(String),
-    /// With what it clashes.
+    /// The endpoint has a conflict, for example over a name, address or port. `why` describes the conflict.
     Conflict(String),
-    /// It can't be, and what to do.
+    /// The endpoint has failed. `why` describes the error.
     Error(String),
 }
 
@@ -260,11 +265,11 @@ mod tests {
             assert_eq!(check_alias(good), Ok(()), "{good}");
         }
         for (bad, why) in [
-            ("", "this one 0"),
-            (&format!("{longest}a"), "this one 254"),
+            ("", "not 0"),
+            (&format!("{longest}a"), "not 254"),
             (&format!("{label}a.b"), "not 64"),
-            ("dot.", "either side"),
-            ("-a", "starts with"),
+            ("dot.", "consecutive dots"),
+            ("-a", "start with"),
             ("*.shop", "'*'"),
             (&"ü".repeat(9000), "'ü'"),
         ] {

@@ -5,58 +5,58 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The body of every answer that is not a success.
+/// The body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorBody {
-    /// The problem.
+    /// The details of the error.
     pub error: Problem,
 }
 
-/// A problem, and a remedy.
+/// An error, with an optional hint on how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
-    /// For programs.
+    /// The machine-readable error code.
     pub code: Code,
-    /// For people: what was wrong and where.
+    /// The human-readable error message.
     pub message: String,
-    /// For people: what to do, where that is not plain from the message.
+    /// A suggestion for fixing the error, if the message does not include one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// The kind of a problem. Names never change; new ones may come.
+/// An error code. Existing codes never change, but later releases may add new codes.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
-    /// The request is not well formed: a name, a key, a number.
+    /// The request is malformed or contains an invalid value.
     Invalid,
-    /// There is no such row, network, member or path.
+    /// The requested row, network, host or other resource does not exist.
     NotFound,
-    /// The node is not attached to the network.
+    /// The host is not attached to the gossip scope.
     NotAttached,
-    /// It exists already.
+    /// The resource already exists.
     Exists,
-    /// Something of the same kind is under way.
+    /// The request conflicts with the current state or with an operation in progress.
     Conflict,
-    /// It is the node's own and can't be changed from outside.
+    /// The resource is managed by netnode and cannot be changed through the API.
     Reserved,
-    /// A key, a value or a body is over its limit.
+    /// A key, value or request body exceeds its size limit.
     TooLarge,
-    /// A limit of the node is reached.
+    /// A capacity limit has been reached.
     Full,
-    /// A member that is needed does not answer.
+    /// A host that is needed for the request is not responding.
     Unreachable,
-    /// The node is not ready yet: try again in a moment.
+    /// netnode is not ready yet. Try again in a moment.
     Starting,
-    /// The node is stopping.
+    /// netnode is shutting down.
     Stopping,
-    /// The state directory can't be written.
+    /// netnode cannot write to its state directory.
     Storage,
-    /// A fault of the node's own.
+    /// An internal error occurred in netnode.
     Internal,
-    /// A code of a newer netnode.
+    /// An error code added by a newer release of netnode.
     #[serde(other)]
     Unknown,
 }

@@ -5,90 +5,90 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::Who;
 
-/// Asks to throw nodes out for good.
+/// A request to evict hosts from the cluster permanently.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Evict {
-    /// Members, by name, id or the start of an id.
+    /// The names, IDs or ID prefixes of the hosts to evict.
     pub nodes: Vec<String>,
-    /// The members that they let in as well, and those that these let in.
+    /// Also evict all hosts that joined through the evicted hosts, directly or indirectly.
     #[serde(default)]
     pub with_let_in: bool,
-    /// Even if fewer than half of the members would stay, or some don't trust the key.
+    /// Evict even if fewer than half of the hosts would remain, or if some hosts do not trust the authority key.
     #[serde(default)]
     pub force: bool,
-    /// Only say who would go.
+    /// Report which hosts would be evicted without evicting them.
     #[serde(default)]
     pub check: bool,
 }
 
-/// Who was thrown out, or would be.
+/// The result of an eviction or of a dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Evicted {
-    /// The nodes.
+    /// The hosts that were evicted, or that would be evicted in a dry run.
     pub evicted: Vec<Who>,
-    /// Members that they let in and that stay.
+    /// The hosts that joined through an evicted host and remain in the cluster.
     pub let_in: Vec<Who>,
-    /// The number of members that stay.
+    /// The number of hosts that remain in the cluster.
     pub staying: usize,
 }
 
-/// All evictions so far.
+/// The status of all evictions in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Evictions {
-    /// The evicted nodes.
+    /// The evicted hosts.
     pub evicted: Vec<Who>,
-    /// Members that have not confirmed all evictions: they may still talk to the evicted.
+    /// The hosts that have not confirmed all evictions and may still communicate with evicted hosts.
     pub unconfirmed: Vec<Who>,
 }
 
-/// Who may evict nodes from the cluster.
+/// The status of the authority key, which is required to evict hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Authority {
-    /// The public key, if the answering node knows it, in hexadecimal.
+    /// The public authority key in hexadecimal, if it is known to this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Whether the answering node holds the secret key.
+    /// Whether this host stores the private authority key.
     pub here: bool,
-    /// The cluster was founded by an older release, and has no such key yet.
+    /// Whether the cluster was created by an older release and has no authority key yet.
     pub missing: bool,
-    /// Members of such a cluster that don't trust the key yet.
+    /// The hosts that do not trust the authority key yet, in a cluster that was created without one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_trusted_by: Vec<Who>,
-    /// While the answering node obeys no key: members that say they obey one.
+    /// The hosts that report trusting an authority key. Listed only while this host does not trust any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others_obey: Vec<Who>,
 }
 
-/// The authority that the answering node is to obey, in a cluster that was founded without one.
+/// A request to trust an authority key, in a cluster that was created without one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TrustAuthority {
-    /// Its public key, in hexadecimal.
+    /// The public authority key, in hexadecimal.
     pub id: String,
 }
 
-/// A passphrase to protect the key with.
+/// A request to export the authority key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ExportAuthority {
-    /// The passphrase.
+    /// The passphrase used to encrypt the exported key.
     pub passphrase: String,
 }
 
-/// A key under a passphrase.
+/// An authority key encrypted with a passphrase.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ExportedAuthority {
-    /// The text that another node can import.
+    /// The encrypted key, as text that another host can import.
     pub text: String,
 }
 
-/// An exported key, to be held by the answering node as well.
+/// A request to import an authority key on this host.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportAuthority {
-    /// The exported text.
+    /// The encrypted key, as it was exported.
     pub text: String,
-    /// Its passphrase.
+    /// The passphrase that the key was exported with.
     pub passphrase: String,
 }

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{endpoints::Endpoint, node::Who};
 
-/// An endpoint of any host.
+/// An endpoint and the host that it is on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HostEndpoint {
-    /// Its host.
+    /// The host that the endpoint is on.
     pub host: Who,
-    /// The endpoint, as that host sees it.
+    /// The endpoint, as reported by its host.
     #[serde(flatten)]
     pub endpoint: Endpoint,
 }
@@ -20,27 +20,29 @@ pub struct HostEndpoint {
 /// The endpoints of all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AllEndpoints {
-    /// By host. Of a host that did not answer, those whose networks this host is in, as its rows say.
+    /// The endpoints, sorted by host. For a host that did not respond, the list contains its last known endpoints on
+    /// the networks that it shares with this host.
     pub endpoints: Vec<HostEndpoint>,
-    /// Members that did not answer: they are down, or of an older release.
+    /// The hosts that did not respond, because they are down or run an older release.
     pub silent: Vec<Who>,
 }
 
-/// A name or an address to be looked up.
+/// A search across the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FindQuery {
-    /// A name, an id or the start of one with at least 4 digits, an IP address, or a hardware address.
+    /// The name, ID, ID prefix (at least 4 digits), IP address, MAC address or published port (`PORT[/PROTOCOL]`) to
+    /// search for.
     pub what: String,
 }
 
-/// The kind of a thing in the cluster.
+/// The type of an object in the cluster.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// A host with its node.
+    /// A host that runs netnode.
     Host,
     /// A network.
     Network,
@@ -48,11 +50,11 @@ pub enum Kind {
     Service,
     /// An endpoint.
     Endpoint,
-    /// The cluster itself: its keys, its token, its members.
+    /// The cluster as a whole, including its keys, join token and membership.
     Cluster,
-    /// A table whose rows programs write.
+    /// A table that applications write to.
     Table,
-    /// A kind of a newer netnode.
+    /// A type added by a newer release of netnode.
     #[serde(other)]
     Unknown,
 }
@@ -71,31 +73,31 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Something that has the name or address in question.
+/// An object that matches a search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Found {
-    /// Its kind.
+    /// The type of the object.
     pub kind: Kind,
-    /// Its name.
+    /// The name of the object.
     pub name: String,
-    /// The host that it is on, if it is on one.
+    /// The host that the object is on, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Who>,
-    /// The network that it is on.
+    /// The network that the object is on, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Its addresses; of a network, its subnets.
+    /// The addresses of the object. For a network, these are its subnets.
     pub addresses: Vec<String>,
-    /// Its state, or why it was found.
+    /// A human-readable summary of the object's state, or the reason why it matched.
     pub state: String,
 }
 
-/// All that was found.
+/// The results of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AllFound {
-    /// Hosts first, then networks, services and endpoints.
+    /// The matching objects: hosts first, then networks, services and endpoints.
     pub found: Vec<Found>,
-    /// Members that did not answer: their endpoints were not looked through.
+    /// The hosts that did not respond. Their endpoints may be missing from the results.
     pub silent: Vec<Who>,
 }
 
@@ -103,43 +105,43 @@ pub struct AllFound {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EventsQuery {
-    /// Begin with those of so many seconds ago, as far as the hosts remember; with new ones by default.
+    /// Include stored events from up to this many seconds ago. By default, only new events are sent.
     #[serde(default)]
     pub since_s: u64,
-    /// End after what has happened, instead of following.
+    /// Close the stream after sending past events instead of waiting for new ones.
     #[serde(default)]
     pub once: bool,
 }
 
-/// A change, as a host reports it.
+/// An event reported by a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HostEvent {
-    /// When it happened, by cluster time, in microseconds since the Unix epoch.
+    /// The cluster time of the event, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// The host that reports it.
+    /// The host that reported the event.
     pub host: Who,
-    /// The kind of the changed thing.
+    /// The type of the object that changed.
     pub kind: Kind,
-    /// Its name.
+    /// The name of the object that changed.
     pub name: String,
-    /// The network that it is on.
+    /// The network that the object is on, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// The change in words, such as `created`.
+    /// A description of the change, such as `created`.
     pub what: String,
-    /// The user of the control socket who asked for it, and that user's program.
+    /// The user and process that requested the change through the control socket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
-    /// Set if the same happened before. The host then remembers this event in place of the earlier ones.
+    /// Set if the event repeats earlier events. The host stores only the latest occurrence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repeated: Option<Repeated>,
 }
 
-/// An event that happened several times, each within an hour of the one before.
+/// A summary of an event that occurred repeatedly, at intervals of up to one hour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Repeated {
-    /// How often, with this time.
+    /// The number of occurrences, including the latest one.
     pub times: u64,
-    /// When it happened first, by cluster time, in microseconds since the Unix epoch.
+    /// The cluster time of the first occurrence, in microseconds since the Unix epoch.
     pub first_us: u64,
 }

@@ -7,115 +7,117 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::Who;
 
-/// Selects spaces, as the query behind the path.
+/// Query parameters for an address usage report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UsageQuery {
-    /// Only this network, by its name, its id or the start of that.
+    /// Report only on the network with this name, ID or ID prefix.
     pub network: Option<String>,
 }
 
-/// Usage of subnets and pools, by the answers of all nodes.
+/// The usage of subnets and pools, collected from all hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Usage {
-    /// Subnets by network, then the pools.
+    /// The usage of each subnet, sorted by network, followed by the usage of each pool.
     pub spaces: Vec<SpaceUsage>,
-    /// Nodes that did not answer: of these only what the answering node's tables say is counted.
+    /// The hosts that did not respond. Their usage is taken from this host's tables and may be incomplete.
     pub silent: Vec<Who>,
 }
 
-/// The kind of a space.
+/// The type of resource that a subnet or pool provides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SpaceKind {
-    /// Addresses of a network's subnet.
+    /// The IP addresses in a network's subnet.
     Subnet,
-    /// Subnets for networks that name none.
+    /// The pool of subnets for networks that are created without an explicit subnet.
     Pool,
-    /// VXLAN network identifiers.
+    /// The pool of VXLAN network identifiers (VNIs).
     Vni,
-    /// A kind of a newer netnode.
+    /// A type added by a newer release of netnode.
     #[serde(other)]
     Unknown,
 }
 
-/// Usage of one space.
+/// The usage of one subnet or pool. Large counts are decimal strings, because IPv6 sizes do not fit in a JSON number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SpaceUsage {
-    /// Its kind.
+    /// The type of resource that the subnet or pool provides.
     pub kind: SpaceKind,
-    /// Its name: `10.0.0.0/20`, `10.0.0.0/8 in /20`, `VNI`.
+    /// The name of the subnet or pool, such as `10.0.0.0/20`, `10.0.0.0/8 in /20` or `VNI`.
     pub space: String,
-    /// The network whose subnet it is.
+    /// The name of the network that the subnet belongs to.
     pub network: Option<String>,
-    /// That network's id.
+    /// The ID of the network that the subnet belongs to.
     pub network_id: Option<String>,
-    /// Numbers that may be given to who names none.
+    /// The total number of addresses, subnets or VNIs that can be allocated automatically.
     pub size: String,
-    /// Those of them in use.
+    /// The number of addresses, subnets or VNIs in use.
     pub used: String,
-    /// Numbers that the nodes which answered could give now, without those that rest or are on their way.
+    /// The number of addresses, subnets or VNIs that the responding hosts can allocate now. Values that are quarantined
+    /// or being transferred between hosts are excluded.
     pub free: String,
-    /// The used part, rounded down.
+    /// The percentage in use, rounded down.
     pub percent: u8,
-    /// In how many ranges it lies.
+    /// The number of ranges that the subnet or pool is divided into.
     pub ranges: u64,
-    /// That it is filling up, from 75 % on and from 90 % on.
+    /// A warning that is set when the subnet or pool is at least 75% full.
     pub warning: Option<String>,
-    /// Nodes that hold or use a part of it.
+    /// The hosts that own or use part of the subnet or pool.
     pub nodes: Vec<NodeUsage>,
 }
 
-/// One node's part of a space.
+/// One host's share of a subnet or pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeUsage {
-    /// The node.
+    /// The host that the counts apply to.
     pub node: Who,
-    /// Numbers that it uses.
+    /// The number of addresses, subnets or VNIs that the host uses.
     pub used: String,
-    /// Numbers that it decides about.
+    /// The number of addresses, subnets or VNIs in the ranges that the host owns.
     pub holds: String,
-    /// Numbers that it could give now, if it answered.
+    /// The number of addresses, subnets or VNIs that the host can allocate now, or null if it did not respond.
     pub free: Option<String>,
-    /// In how many ranges it holds them.
+    /// The number of ranges that the host owns.
     pub ranges: u64,
 }
 
-/// A host is down for good: what its node held is to be taken over.
+/// A request to reclaim the address, subnet and VNI ranges of hosts that are permanently down.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Reclaim {
-    /// All nodes that are down for good: names, ids, or starts of ids.
+    /// The names, IDs or ID prefixes of all hosts that are permanently down.
     pub nodes: Vec<String>,
-    /// Only say what would be taken over.
+    /// Report what would be reclaimed without changing anything.
     #[serde(default)]
     pub check: bool,
 }
 
-/// Ranges that are taken over from nodes that are down for good.
+/// The ranges being reclaimed from hosts that are permanently down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Takeovers {
-    /// The ranges.
+    /// The reclaimed ranges, grouped by subnet or pool and by host.
     pub ranges: Vec<Takeover>,
-    /// Heirs wait until these have been here for a while: they may hold what a lost node gave them.
+    /// The hosts that must be back online for a while before the transfer can finish, because they may have received
+    /// ranges from a lost host.
     pub waits_for: Vec<Who>,
 }
 
-/// Ranges of one space that go from one node to another.
+/// The ranges of one subnet or pool that are being transferred from a lost host to its successor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Takeover {
-    /// The kind of the space.
+    /// The type of resource that the subnet or pool provides.
     pub kind: SpaceKind,
-    /// The name of the space.
+    /// The name of the subnet or pool.
     pub space: String,
-    /// The network whose subnet it is.
+    /// The name of the network that the subnet belongs to.
     pub network: Option<String>,
-    /// The lost node.
+    /// The lost host that owned the ranges.
     pub from: Who,
-    /// The node that gets them; absent before they are reclaimed.
+    /// The host that receives the ranges, or null if they have not been reclaimed yet.
     pub heir: Option<Who>,
-    /// Their number.
+    /// The number of addresses, subnets or VNIs in the ranges.
     pub numbers: String,
-    /// In how many ranges.
+    /// The number of ranges being transferred.
     pub ranges: u64,
 }

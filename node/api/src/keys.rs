@@ -5,67 +5,67 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::Who;
 
-/// The keys that a node holds and where the running rotation stands.
+/// The cluster keys on this host and the progress of key rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Keys {
-    /// The keys, the one that seals first.
+    /// The cluster keys, with the primary key first.
     pub keys: Vec<Key>,
-    /// The present step of the rotation.
+    /// The current step of the key rotation.
     pub rotation: Rotation,
-    /// Live nodes, this one included.
+    /// The number of live hosts, including this host.
     pub live: usize,
-    /// Live nodes that have not taken the newest key in time. The rotation goes on without them.
+    /// The live hosts that did not install the newest key in time. The rotation continues without them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stragglers: Vec<Who>,
 }
 
-/// One key.
+/// A cluster key. The key material is never included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Key {
-    /// Its random id, in hexadecimal.
+    /// The random ID of the key, in hexadecimal.
     pub id: String,
-    /// Grows by one with each rotation.
+    /// The epoch of the key, which increases by one with each rotation.
     pub epoch: u64,
-    /// Whether this node seals with it.
+    /// Whether this host encrypts outgoing messages with this key.
     pub primary: bool,
-    /// Live nodes that say they hold it.
+    /// The number of live hosts that report having this key.
     pub held_by: usize,
 }
 
-/// Progress of the running rotation.
+/// The progress of a key rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Rotation {
-    /// None is running.
+    /// No rotation is in progress.
     Idle,
-    /// The new key goes to every live node.
+    /// The new key is being distributed to all live hosts.
     Installing(RotationStep),
-    /// Every live node is told to seal with it.
+    /// All live hosts are switching to the new key.
     Using(RotationStep),
-    /// The old keys are dropped.
+    /// The old keys are being removed.
     Removing(RotationStep),
 }
 
-/// The key that a rotation is about and who has not followed yet.
+/// The progress of one step of a key rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RotationStep {
-    /// Its id, in hexadecimal.
+    /// The ID of the new key, in hexadecimal.
     pub key: String,
-    /// Ids of the live nodes that have not confirmed this step.
+    /// The IDs of the live hosts that have not confirmed this step.
     pub waiting_for: Vec<String>,
 }
 
-/// The right to join. The text is a secret.
+/// A join token, which lets a host join the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Token {
-    /// To be handed to `netnode join`.
+    /// The secret token to pass to `netnode join`.
     pub text: String,
-    /// Its public name, in hexadecimal.
+    /// The public ID of the token, in hexadecimal.
     pub id: String,
-    /// Until when it is good, in microseconds since the Unix epoch; for ever if absent.
+    /// The expiry time of the token, in microseconds since the Unix epoch. Absent if the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_us: Option<u64>,
-    /// The address of this node, for the joiner's command line.
+    /// The address of this host to pass to `netnode join`.
     pub address: String,
 }
 
@@ -75,11 +75,11 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// Asks for a new join token; the old one ends at once.
+/// A request to create a new join token. The old token is revoked immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RotateToken {
-    /// How long the new one is valid, in seconds; 0 is for ever, and a day is what it gets if absent.
+    /// How long the new token is valid, in seconds. Defaults to one day. Use 0 for a token that never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_after_secs: Option<u64>,
 }

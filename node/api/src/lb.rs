@@ -5,51 +5,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::{node::Who, rows::RowState};
 
-/// Selects virtual addresses.
+/// Selects the virtual IPs to report on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LbQuery {
-    /// Only services of the networks that the sandbox of this endpoint of the host is on: its name, its id, or the
-    /// start of that.
+    /// The name, ID or ID prefix of an endpoint on this host. Only services on the networks of that endpoint's
+    /// container are included.
     #[serde(default)]
     pub endpoint: Option<String>,
-    /// Only this service: its name, its id, or the start of that.
+    /// Include only the service with this name, ID or ID prefix.
     #[serde(default)]
     pub service: Option<String>,
 }
 
-/// A virtual address, as this host's sandboxes balance it.
+/// A virtual IP and how this host distributes its connections among backends.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct VirtualAddress {
     /// The service's name.
     pub service: String,
-    /// The name of its network, if that still exists.
+    /// The name of the service's network, if the network still exists.
     pub network: Option<String>,
-    /// The address.
+    /// The virtual IP of the service.
     pub vip: String,
-    /// Whether a sandbox of this host is on the network: else nothing is known of its backends here.
+    /// Whether this host has a container on the network. If not, this host has no information about the backends.
     pub balanced: bool,
-    /// Its backends.
+    /// The backends of the service and their shares of new connections.
     pub backends: Vec<BackendShare>,
 }
 
-/// The share of one backend.
+/// One backend's share of the connections to a virtual IP.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct BackendShare {
-    /// Its name among the backends.
+    /// The name of the backend within its service.
     pub task: String,
-    /// The name of its endpoint.
+    /// The name of the backend's endpoint.
     pub name: String,
-    /// The address that packets are sent to.
+    /// The IP address of the backend that packets are forwarded to.
     pub address: Option<String>,
-    /// The node that it is on.
+    /// The host that the backend is on.
     pub node: Who,
-    /// The state of that node.
+    /// The state of the backend's host.
     pub node_state: RowState,
-    /// Its weight.
+    /// The load-balancing weight of the backend.
     pub weight: u16,
-    /// Its share of new connections, in percent.
+    /// The percentage of new connections that the backend receives.
     pub share_percent: f64,
-    /// The reason why it gets none.
+    /// The reason why the backend receives no new connections, if that is the case.
     pub why: Option<String>,
 }

@@ -68,13 +68,15 @@ pub struct ParseError {
 pub fn parse(text: &str) -> Result<Vec<Metric>, ParseError> {
     let mut reading = Reading::default();
     for (i, line) in text.split_inclusive('\n').enumerate() {
-        let whole = line.strip_suffix('\n').ok_or_else(|| "it has no end".to_owned());
+        let whole = line
+            .strip_suffix('\n')
+            .ok_or_else(|| "the line does not end with a newline".to_owned());
         whole
             .and_then(|line| reading.line(line))
             .map_err(|what| ParseError { line: i + 1, what })?;
     }
     if reading.help.is_some() {
-        let what = "a metric has no type".to_owned();
+        let what = "the last metric has no TYPE line".to_owned();
         return Err(ParseError { line: text.lines().count(), what });
     }
     Ok(reading.metrics)
@@ -92,45 +94,49 @@ struct Reading {
 impl Reading {
     fn line(&mut self, line: &str) -> Result<(), String> {
         if let Some(rest) = line.strip_prefix("# HELP ") {
-            let (name, help) = rest.split_once(' ').ok_or("there is no meaning")?;
+            let (name, help) = rest.split_once(' ').ok_or("the HELP line has no help text")?;
             if self.help.is_some() {
-                return Err("a type is expected".to_owned());
+                return Err("expected a TYPE line".to_owned());
             }
             if self.metrics.iter().any(|metric| metric.name == name) {
-                return Err(format!("{name} is told of twice"));
+                return Err(format!("duplicate metric {name}"));
             }
             self.help = Some((checked_name(name)?, unescaped(help)?));
             return Ok(());
         }
         if let Some(rest) = line.strip_prefix("# TYPE ") {
-            let (name, help) = self.help.take().ok_or("there is no HELP before it")?;
+            let (name, help) =
+                self.help.take().ok_or("expected a HELP line before the TYPE line")?;
             let kind = rest.strip_prefix(name.as_str()).and_then(|rest| rest.strip_prefix(' '));
-            let kind = kind_of(kind.ok_or("it is not of the metric before it")?)?;
+            let kind = kind_of(kind.ok_or("the TYPE and HELP lines name different metrics")?)?;
             self.metrics.push(Metric { name, kind, help, samples: Vec::new() });
             return Ok(());
         }
         if self.help.is_some() {
-            return Err("a type is expected".to_owned());
+            return Err("expected a TYPE line".to_owned());
         }
         self.sample(line)
     }
 
     fn sample(&mut self, line: &str) -> Result<(), String> {
-        let metric = self.metrics.last_mut().ok_or("a figure before any metric")?;
-        let end = line.find(['{', ' ']).ok_or("there is no figure")?;
+        let metric = self
+            .metrics
+            .last_mut()
+            .ok_or("expected HELP and TYPE lines before the first sample")?;
+        let end = line.find(['{', ' ']).ok_or("the sample has no value")?;
         let (name, rest) = line.split_at(end);
         let name = checked_name(name)?;
         let suffix = name.strip_prefix(metric.name.as_str());
         match (metric.kind, suffix) {
             (Kind::Counter | Kind::Gauge, Some(""))
             | (Kind::Histogram, Some("_bucket" | "_sum" | "_count")) => {}
-            _ => return Err(format!("{name} is not of {}", metric.name)),
+            _ => return Err(format!("sample {name} does not belong to metric {}", metric.name)),
         }
         let (labels, figure) = labels(rest)?;
-        let figure = figure.strip_prefix(' ').ok_or("a blank and a figure are expected")?;
-        let value: f64 = figure.parse().map_err(|_| format!("{figure:?} is no figure"))?;
+        let figure = figure.strip_prefix(' ').ok_or("expected a space followed by a value")?;
+        let value: f64 = figure.parse().map_err(|_| format!("{figure:?} is not a number"))?;
         if !self.told.insert((name.clone(), labels.clone())) {
-            return Err(format!("{name} is told twice with the same labels"));
+            return Err(format!("duplicate sample {name} with the same labels"));
         }
         metric.samples.push(Sample { name, labels, value });
         Ok(())
@@ -139,7 +145,7 @@ impl Reading {
 
 fn kind_of(word: &str) -> Result<Kind, String> {
     let known = Kind::ALL.into_iter().find(|kind| kind.name() == word);
-    known.ok_or_else(|| format!("{word:?} is no type"))
+    known.ok_or_else(|| format!("unknown metric type {word:?}"))
 }
 
 fn checked_name(name: &str) -> Result<String, String> {
@@ -148,7 +154,7 @@ fn checked_name(name: &str) -> Result<String, String> {
     if starts && name.bytes().all(good) {
         Ok(name.to_owned())
     } else {
-        Err(format!("{name:?} is no name"))
+        Err(format!("invalid metric or label name {name:?}"))
     }
 }
 
@@ -157,17 +163,17 @@ fn labels(text: &str) -> Result<(BTreeMap<String, String>, &str), String> {
     let mut labels = BTreeMap::new();
     let Some(mut rest) = text.strip_prefix('{') else { return Ok((labels, text)) };
     loop {
-        let (name, value) = rest.split_once("=\"").ok_or("a label and its value are expected")?;
-        let end = end_of_value(value).ok_or("the value of a label has no end")?;
+        let (name, value) = rest.split_once("=\"").ok_or("expected a label name and value")?;
+        let end = end_of_value(value).ok_or("the label value has no closing quote")?;
         let (value, after) = value.split_at(end);
         if labels.insert(checked_name(name)?, unescaped(value)?).is_some() {
-            return Err(format!("the label {name} stands twice"));
+            return Err(format!("duplicate label {name}"));
         }
         rest = after.strip_prefix('"').unwrap_or(after);
         match (rest.strip_prefix(','), rest.strip_prefix('}')) {
             (Some(next), _) => rest = next,
             (None, Some(behind)) => return Ok((labels, behind)),
-            (None, None) => return Err("after a label, a comma or brace is expected".to_owned()),
+            (None, None) => return Err("expected ',' or '}' after a label".to_owned()),
         }
     }
 }
@@ -190,7 +196,7 @@ fn unescaped(text: &str) -> Result<String, String> {
             '\\' => match rest.next() {
                 Some('n') => '\n',
                 Some(same @ ('\\' | '"')) => same,
-                other => return Err(format!("\\ can't be followed by {other:?}")),
+                other => return Err(format!("invalid escape sequence: \\ followed by {other:?}")),
             },
             plain => plain,
         });

@@ -9,61 +9,61 @@ use serde::{Deserialize, Serialize};
 
 use crate::{endpoints::Endpoint, ipam::SpaceUsage, node::Who};
 
-/// A network to be created. Options are those of `docker network create`.
+/// A request to create a network. The fields correspond to the options of `docker network create`.
 #[allow(clippy::struct_excessive_bools, reason = "options, each on its own")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
-    /// Its name.
+    /// The name of the network.
     pub name: String,
-    /// `overlay`, `bridge`, `macvlan`, `host` or `none`; `overlay` if not said.
+    /// The network driver, such as `overlay`, `bridge`, `macvlan`, `host` or `none`. Defaults to `overlay`.
     #[serde(default)]
     pub driver: String,
-    /// `cluster` (or `swarm`) for all nodes, `local` for this host; if not said, `local` for a bridge and
-    /// else `cluster`.
+    /// Where the network exists: `cluster` (or `swarm`) for all hosts, or `local` for this host only. Defaults to
+    /// `local` for bridge networks and to `cluster` otherwise.
     #[serde(default)]
     pub scope: Option<String>,
-    /// Its subnets, as `ADDRESS/LENGTH`; one is chosen if none is named.
+    /// The subnets, in CIDR notation. If none is specified, a subnet is allocated automatically.
     #[serde(default)]
     pub subnets: Vec<String>,
-    /// Ranges that endpoints get addresses from, as `ADDRESS/LENGTH`, at most one in each subnet.
+    /// The ranges to allocate endpoint addresses from, in CIDR notation. Each subnet can have one range.
     #[serde(default)]
     pub ip_ranges: Vec<String>,
-    /// Gateways, at most one in each subnet; the first free address if not named.
+    /// The gateway addresses, at most one per subnet. Defaults to the first free address of each subnet.
     #[serde(default)]
     pub gateways: Vec<String>,
-    /// Addresses in use by something else, by what it is called.
+    /// Addresses that are reserved for other devices, keyed by name.
     #[serde(default)]
     pub aux_addresses: BTreeMap<String, String>,
     /// The driver's options.
     #[serde(default)]
     pub options: BTreeMap<String, String>,
-    /// A subnet of IPv6 is chosen as well, if none is named.
+    /// Also allocate an IPv6 subnet if none is specified.
     #[serde(default)]
     pub ipv6: bool,
-    /// No access to the outside.
+    /// Whether to block external connectivity for the network.
     #[serde(default)]
     pub internal: bool,
-    /// Endpoints of anybody may be attached.
+    /// Whether standalone containers may attach to the network, as with Docker's `--attachable`.
     #[serde(default)]
     pub attachable: bool,
-    /// Labels.
+    /// The labels to set on the network.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// If there is a network of this name already, it is the answer, and nothing changes.
+    /// If a network with this name already exists, return it unchanged instead of failing.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub or_existing: bool,
-    /// With `or_existing`: a network that differs from what this request says is refused. What the request leaves out is
-    /// not compared, nor are labels and `attachable`.
+    /// With `or_existing`, fail if the existing network differs from this request. Labels, `attachable` and omitted
+    /// fields are not compared.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub compare: bool,
 }
 
-/// How a network is removed, as the query behind the path.
+/// Query parameters for removing a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveNetwork {
-    /// Also if hosts that don't answer may have endpoints on it. These are cut off.
+    /// Remove the network even if unreachable hosts may have endpoints on it. Those endpoints lose connectivity.
     #[serde(default)]
     pub force: bool,
 }
@@ -71,65 +71,65 @@ pub struct RemoveNetwork {
 /// A network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Network {
-    /// Names it for ever, 32 hexadecimal digits.
+    /// The permanent ID of the network, as 32 hexadecimal digits.
     pub id: String,
-    /// Its name.
+    /// The name of the network.
     pub name: String,
-    /// Its driver.
+    /// The network driver.
     pub driver: String,
-    /// Its scope: `cluster`, on all nodes, or `local`, on this host.
+    /// Where the network exists: `cluster` for all hosts, or `local` for this host only.
     pub scope: String,
-    /// Its subnets.
+    /// The subnets of the network.
     pub subnets: Vec<Subnet>,
-    /// Options that were set.
+    /// The driver options that are set.
     pub options: BTreeMap<String, String>,
-    /// No access to the outside.
+    /// Whether the network is internal, which means that it has no external connectivity.
     pub internal: bool,
-    /// Endpoints of anybody may be attached.
+    /// Whether standalone containers may attach to the network, as with Docker's `--attachable`.
     pub attachable: bool,
-    /// Labels.
+    /// The labels of the network.
     pub labels: BTreeMap<String, String>,
-    /// When it was created, in microseconds since the Unix epoch.
+    /// The creation time of the network, in microseconds since the Unix epoch.
     pub created_us: u64,
-    /// Names and VNIs that it claims, but an older network has; it goes on working by its id.
+    /// The names and VNIs of this network that an older network already uses. The network can still be used by its ID.
     pub conflicts: Vec<NetworkConflict>,
 }
 
 /// A subnet of a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Subnet {
-    /// All of it.
+    /// The subnet, in CIDR notation.
     pub subnet: String,
-    /// The gateway.
+    /// The gateway address of the subnet.
     pub gateway: Option<String>,
-    /// The range that endpoints get addresses from, if not the whole subnet.
+    /// The range that endpoint addresses are allocated from, if it is not the whole subnet.
     pub ip_range: Option<String>,
-    /// Addresses in use by something else.
+    /// Addresses that are reserved for other devices, keyed by name.
     pub aux_addresses: BTreeMap<String, String>,
 }
 
-/// An older network has what this one claims.
+/// A conflict with an older network over a name or VNI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkConflict {
-    /// The claim of both: `the name web`, `VNI 4097`.
+    /// The resource that both networks use, such as `the name web` or `VNI 4097`.
     pub claim: String,
-    /// The id of the network that has it.
+    /// The ID of the older network.
     pub with: String,
 }
 
-/// A network, how its addresses are shared out among the nodes, and who is on it here.
+/// A network with its address usage and its endpoints on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkDetail {
-    /// The network.
+    /// The definition of the network.
     pub network: Network,
-    /// By subnet.
+    /// The address usage of each subnet.
     pub usage: Vec<SpaceUsage>,
-    /// Nodes that did not answer: of these only what the answering node's tables say is counted.
+    /// The hosts that did not respond. Their usage is taken from this host's tables and may be incomplete.
     pub silent: Vec<Who>,
-    /// The endpoints of this host that are on it, and how they are doing.
+    /// This host's endpoints on the network.
     #[serde(default)]
     pub endpoints: Vec<Endpoint>,
-    /// The reason why nothing can be attached to it on this host, if so.
+    /// The reason why containers on this host cannot attach to the network, if that is the case.
     #[serde(default)]
     pub obstacle: Option<String>,
 }

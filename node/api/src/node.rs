@@ -5,57 +5,57 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A node and its cluster in short.
+/// A summary of this host and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
-    /// Version of the netnode that answers.
+    /// The version of netnode on this host.
     pub version: String,
-    /// Its node id, in hexadecimal.
+    /// The host ID, in hexadecimal.
     pub node: String,
-    /// Its name.
+    /// The name of this host.
     pub name: String,
-    /// The cluster's id, in hexadecimal.
+    /// The cluster ID, in hexadecimal.
     pub cluster: String,
-    /// Its address for other nodes.
+    /// The address that this host advertises to other hosts.
     pub address: String,
-    /// Which start of the node this is.
+    /// This host's generation, which increases each time netnode starts.
     pub generation: u64,
-    /// Time since it started.
+    /// The time since netnode started, in milliseconds.
     pub uptime_ms: u64,
-    /// Members by state; a state that no member is in is absent.
+    /// The number of hosts in each state. States with no hosts are omitted.
     pub members: BTreeMap<MemberState, usize>,
-    /// The networks that it is attached to.
+    /// The gossip scopes that this host is attached to.
     pub networks: Vec<Scope>,
-    /// Its keys and the running rotation.
+    /// The cluster keys on this host and the progress of key rotation.
     pub keys: super::keys::Keys,
-    /// 0 is well, 8 is very late with everything.
+    /// The failure detector's health score for this host, from 0 (healthy) to 8 (severely delayed).
     pub local_health: u8,
-    /// Offset of the own clock from cluster time, in microseconds: positive if it is behind.
+    /// The offset between this host's clock and cluster time, in microseconds. Positive if this host's clock is behind.
     pub clock_offset_us: i64,
-    /// Problems that somebody should look at, in plain words.
+    /// Descriptions of problems that need attention.
     pub warnings: Vec<String>,
-    /// The version of the protocol that the cluster follows; absent from older netnodes.
+    /// The status of the cluster's protocol version. Older releases of netnode omit this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<super::upgrade::Upgrade>,
 }
 
-/// State of a member, from the answering node's point of view.
+/// The state of a host, as seen from this host.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
-    /// It answers.
+    /// The host is responding.
     Alive,
-    /// It did not answer and may still refute.
+    /// The host has stopped responding but has not been marked as failed yet.
     Suspect,
-    /// It said that it restarts.
+    /// The host announced that netnode is restarting.
     Restarting,
-    /// It was silent for too long.
+    /// The host did not respond within the failure timeout.
     Failed,
-    /// It left on purpose.
+    /// The host has left the cluster.
     Left,
-    /// A state of a newer netnode.
+    /// A state added by a newer release of netnode.
     #[serde(other)]
     Unknown,
 }
@@ -74,88 +74,88 @@ impl MemberState {
     }
 }
 
-/// One member of the cluster.
+/// A host in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
-    /// Its node id, in hexadecimal.
+    /// The host ID, in hexadecimal.
     pub id: String,
-    /// Its name, once that is known.
+    /// The name of the host, if known.
     pub name: Option<String>,
-    /// Its address.
+    /// The address that the host advertises.
     pub address: String,
-    /// The address that the answering node's packets to it take, if that is a further one.
+    /// The address used to reach the host, if it is one of the host's additional addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
-    /// The way of the answering node's packets to it, in a cluster with WireGuard.
+    /// The path to the host, if the cluster uses WireGuard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub way: Option<super::wireguard::Way>,
-    /// Its state.
+    /// The state of the host.
     pub state: MemberState,
-    /// Which start of that node this is.
+    /// The host's generation, which increases each time netnode starts.
     pub generation: u64,
-    /// Smoothed round-trip time in microseconds, if measured.
+    /// The smoothed round-trip time in microseconds, if it has been measured.
     pub rtt_us: Option<u64>,
-    /// Whether another live member claims the same name or address.
+    /// Whether another live host has the same name or address.
     pub conflict: bool,
-    /// Whether it is the answering node itself.
+    /// Whether this is the host that handled the request.
     pub is_self: bool,
 }
 
-/// A node by its id and, where it is known, its name.
+/// The ID and name of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Who {
-    /// Its node id, in hexadecimal.
+    /// The host ID, in hexadecimal.
     pub id: String,
-    /// Its name.
+    /// The name of the host, if known.
     pub name: Option<String>,
 }
 
-/// The scopes of gossip: the networks whose tables a node holds, and the ones it has heard of.
+/// The gossip scopes in the cluster. A scope is a set of tables that is replicated to the hosts attached to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Scopes {
-    /// The ones it is attached to.
+    /// The scopes that this host is attached to.
     pub attached: Vec<Scope>,
-    /// The others that some node is attached to.
+    /// The scopes that only other hosts are attached to.
     pub elsewhere: Vec<KnownScope>,
 }
 
-/// A network whose tables this node holds.
+/// A gossip scope that this host is attached to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Scope {
-    /// Its name.
+    /// The name of the scope.
     pub name: String,
-    /// Whether the tables here hold what the peers hold.
+    /// Whether this host's tables are in sync with its peers.
     pub synced: bool,
-    /// Rows held, those of failed nodes included.
+    /// The number of rows stored, including rows owned by failed hosts.
     pub entries: usize,
-    /// Their keys and values in bytes.
+    /// The total size of the stored keys and values, in bytes.
     pub bytes: usize,
-    /// Deletes remembered.
+    /// The number of tombstones (records of deleted rows).
     pub tombstones: usize,
-    /// Writes kept aside because they are stamped too far ahead.
+    /// The number of writes that are deferred because their timestamps are too far in the future.
     pub aside: usize,
-    /// Hash over the rows held, in hexadecimal: equal on all nodes that agree.
+    /// A hash of the rows stored, in hexadecimal. Hosts with the same rows have the same hash.
     pub hash: String,
-    /// Other live nodes attached to it.
+    /// The number of other live hosts attached to the scope.
     pub peers: usize,
 }
 
-/// A network that this node is not attached to.
+/// A gossip scope that this host is not attached to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KnownScope {
-    /// Its name.
+    /// The name of the scope.
     pub name: String,
-    /// Nodes attached to it.
+    /// The number of hosts attached to the scope.
     pub nodes: usize,
 }
 
-/// A request to reconnect a member to its own cluster.
+/// A request to reconnect this host to its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Rejoin {
-    /// A current join token of the cluster.
+    /// A valid join token for the cluster.
     pub token: String,
-    /// Addresses or host names of members, with or without a port. The node remembers them.
+    /// The IP addresses or DNS names of other hosts, each with an optional port. netnode saves them for later use.
     pub peers: Vec<String>,
 }
 
@@ -166,42 +166,42 @@ impl Rejoin {
     }
 }
 
-/// A member has fetched the keys and addresses of its cluster.
+/// The result of reconnecting this host to its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Rejoined {
-    /// The name of the member that answered, or its id.
+    /// The name or ID of the host that responded.
     pub member: String,
-    /// Whether that member now answers this node's gossip too. If not, a firewall may drop it.
+    /// Whether the contacted host also responds to gossip. If not, a firewall may be dropping gossip packets.
     pub is_connected: bool,
     /// Problems that did not stop the request.
     pub warnings: Vec<String>,
 }
 
-/// A node has left its cluster.
+/// The result of leaving the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Left {
-    /// Ranges of addresses, subnets and VNIs that other nodes have taken.
+    /// The number of address, subnet and VNI ranges that were transferred to other hosts.
     pub ranges_handed_over: usize,
-    /// Ranges that nobody took: `netdbctl ipam reclaim` gives them to others.
+    /// The number of ranges that could not be transferred. Use `netdbctl ipam reclaim` to reassign them.
     pub ranges_left: usize,
-    /// Problems that somebody should look at, in plain words.
+    /// Descriptions of problems that need attention.
     pub warnings: Vec<String>,
 }
 
-/// The result of a reload.
+/// The result of reloading the settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reloaded {
-    /// Settings that changed and are in force.
+    /// The changed settings that have taken effect.
     pub changed: Vec<Change>,
-    /// Settings that changed and need a restart.
+    /// The changed settings that take effect after a restart.
     pub needs_restart: Vec<Change>,
 }
 
-/// A setting that is no longer what it was.
+/// A change to a setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Change {
-    /// Its name.
+    /// The name of the setting.
     pub setting: String,
     /// The old value, if set.
     pub from: Option<String>,
@@ -209,9 +209,9 @@ pub struct Change {
     pub to: Option<String>,
 }
 
-/// Counters since start, by name.
+/// Statistics collected since netnode started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Stats {
-    /// Each only ever grows.
+    /// The value of each counter, keyed by name.
     pub counters: BTreeMap<String, u64>,
 }

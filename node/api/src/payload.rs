@@ -13,11 +13,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Payload(pub Vec<u8>);
 
-/// Encoding of bytes as text.
+/// The encoding used to represent bytes as text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Encoding {
-    /// They are valid UTF-8 and stand for themselves.
+    /// Plain UTF-8 text.
     #[default]
     Text,
     /// Base64 with padding.
@@ -39,17 +39,17 @@ impl Encoding {
             Self::Base64 => BASE64.decode(text.as_bytes()).map_err(|_| DecodeError("base64")),
             Self::Hex => HEXLOWER_PERMISSIVE
                 .decode(text.as_bytes())
-                .map_err(|_| DecodeError("hexadecimal: two digits for each byte")),
+                .map_err(|_| DecodeError("hexadecimal (two digits per byte)")),
         }
     }
 }
 
-/// Bytes: a key or a value.
+/// The bytes of a key or value, encoded as text.
 #[derive(Serialize, Deserialize, JsonSchema)]
 struct Wire<'a> {
     /// The encoding of `data`.
     encoding: Encoding,
-    /// The bytes in that encoding.
+    /// The bytes, in the format specified by `encoding`.
     #[serde(borrow)]
     data: Cow<'a, str>,
 }

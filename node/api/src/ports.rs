@@ -75,7 +75,7 @@ impl FromStr for TargetPort {
     fn from_str(text: &str) -> Result<Self, String> {
         let (target, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let (target, 1) = range(target)? else {
-            return Err("a range is unpublished as a whole: name its first port".to_owned());
+            return Err("to unpublish a port range, specify only its first port".to_owned());
         };
         Ok(Self { protocol: protocol.to_owned(), target })
     }
@@ -84,7 +84,7 @@ impl FromStr for TargetPort {
 fn short(text: &str) -> Result<PublishedPort, String> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (front, target) =
-        ports.rsplit_once(':').ok_or_else(|| format!("{} is expected", PublishedPort::FORM))?;
+        ports.rsplit_once(':').ok_or_else(|| format!("expected {}", PublishedPort::FORM))?;
     let (bind, published) = match front.rsplit_once(':') {
         Some((bind, published)) => (Some(unbracketed(bind)?), published),
         None => (None, front),
@@ -99,7 +99,7 @@ fn unbracketed(text: &str) -> Result<String, String> {
     let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     match inside {
         Some(inside) => Ok(inside.to_owned()),
-        None if text.contains(':') => Err(format!("{text:?}: an address of IPv6 is in brackets")),
+        None if text.contains(':') => Err(format!("IPv6 address {text:?} must be in brackets")),
         None => Ok(text.to_owned()),
     }
 }
@@ -109,7 +109,7 @@ fn long(text: &str) -> Result<PublishedPort, String> {
     let (mut protocol, mut mode) = ("tcp".to_owned(), INGRESS.to_owned());
     for part in text.split(',') {
         let (name, value) =
-            part.split_once('=').ok_or_else(|| format!("{part:?} is not NAME=VALUE"))?;
+            part.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, found {part:?}"))?;
         match name {
             "published" => published = Some(value),
             "target" => target = Some(value),
@@ -118,12 +118,13 @@ fn long(text: &str) -> Result<PublishedPort, String> {
             "bind" => bind = Some(value.to_owned()),
             _ => {
                 return Err(format!(
-                    "{name:?} is none of published, target, protocol, mode and bind"
+                    "unknown option {name:?}; expected published, target, protocol, mode or bind"
                 ));
             }
         }
     }
-    let published = published.ok_or("published=PORT is missing: no port is chosen by itself")?;
+    let published =
+        published.ok_or("published=PORT is missing; ports are not assigned automatically")?;
     let target = target.ok_or("target=PORT is missing")?;
     let (published, target, count) = ranges(published, target)?;
     Ok(PublishedPort { protocol, published, target, mode, bind, count })
@@ -133,11 +134,11 @@ fn long(text: &str) -> Result<PublishedPort, String> {
 fn ranges(published: &str, target: &str) -> Result<(u16, u16, Option<u16>), String> {
     let ((first, count), (first_target, targets)) = (range(published)?, range(target)?);
     if count != targets {
-        return Err(format!("{published} and {target} are not the same number of ports"));
+        return Err(format!("{published} and {target} must contain the same number of ports"));
     }
     if count > PublishedPort::MAX_COUNT {
         let most = PublishedPort::MAX_COUNT;
-        return Err(format!("{published} is a range of {count} ports, {most} at most"));
+        return Err(format!("range {published} contains {count} ports; the maximum is {most}"));
     }
     Ok((first, first_target, (count > 1).then_some(count)))
 }
@@ -146,13 +147,15 @@ fn ranges(published: &str, target: &str) -> Result<(u16, u16, Option<u16>), Stri
 fn range(text: &str) -> Result<(u16, u16), String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
-    let more = last.checked_sub(first).ok_or_else(|| format!("{text} ends before it begins"))?;
+    let more = last
+        .checked_sub(first)
+        .ok_or_else(|| format!("port range {text} ends before it begins"))?;
     Ok((first, more.saturating_add(1)))
 }
 
 fn port(text: &str) -> Result<u16, String> {
     let number = text.parse().ok().filter(|number| *number > 0);
-    number.ok_or_else(|| format!("{text:?} is not a port in 1..=65535"))
+    number.ok_or_else(|| format!("{text:?} is not a port number from 1 to 65535"))
 }
 
 #[cfg(test)]
@@ -177,13 +180,13 @@ mod tests {
     #[test]
     fn what_is_no_port_is_told() {
         let told = |text: &str| text.parse::<PublishedPort>().unwrap_err();
-        assert_eq!(told("80"), "[BIND:]PUBLISHED:TARGET[/PROTOCOL] is expected");
-        assert_eq!(told("0:80"), "\"0\" is not a port in 1..=65535");
+        assert_eq!(told("80"), "expected [BIND:]PUBLISHED:TARGET[/PROTOCOL]");
+        assert_eq!(told("0:80"), "\"0\" is not a port number from 1 to 65535");
         assert!(told("::1:8080:80").contains("in brackets"));
         assert!(told("target=80").contains("published=PORT is missing"));
         assert!(told("published=80").contains("target=PORT is missing"));
-        assert!(told("published=80,target=80,host").contains("not NAME=VALUE"));
-        assert!(told("published=80,target=80,to=80").contains("none of published"));
+        assert!(told("published=80,target=80,host").contains("expected NAME=VALUE"));
+        assert!(told("published=80,target=80,to=80").contains("unknown option"));
         assert_eq!("80/udp".parse::<TargetPort>().unwrap().protocol, "udp");
         assert!("http".parse::<TargetPort>().is_err());
     }
@@ -205,9 +208,12 @@ mod tests {
         }
         assert_eq!("80-80:81-81".parse::<PublishedPort>(), "80:81".parse());
         let told = |text: &str| text.parse::<PublishedPort>().unwrap_err();
-        assert_eq!(told("80-89:80"), "80-89 and 80 are not the same number of ports");
-        assert_eq!(told("89-80:89-80"), "89-80 ends before it begins");
-        assert_eq!(told("1-16385:1-16385"), "1-16385 is a range of 16385 ports, 16384 at most");
+        assert_eq!(told("80-89:80"), "80-89 and 80 must contain the same number of ports");
+        assert_eq!(told("89-80:89-80"), "port range 89-80 ends before it begins");
+        assert_eq!(
+            told("1-16385:1-16385"),
+            "range 1-16385 contains 16385 ports; the maximum is 16384"
+        );
         assert!(told("80-:80-").contains("not a port") && told("1-2-3:1-3").contains("not a port"));
         assert!("80-89/udp".parse::<TargetPort>().unwrap_err().contains("its first port"));
     }

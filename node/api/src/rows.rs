@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::payload::{DecodeError, Encoding, Payload};
 
-/// The kind of a table: its writers, and how long its rows live.
+/// The lifetime of a table, which determines which hosts can write a row and how long the row exists.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Lifetime {
-    /// A row belongs to the node that wrote it and leaves the view with it.
+    /// Each row belongs to the host that wrote it, and disappears when that host fails or leaves.
     Owner,
-    /// Any attached node may write any row; rows live until they are deleted.
+    /// Any attached host can write any row. Rows exist until they are deleted.
     Cluster,
 }
 
@@ -29,16 +29,16 @@ impl Lifetime {
     }
 }
 
-/// Names one write for ever.
+/// The unique ID of a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Dot {
-    /// The writer, in hexadecimal.
+    /// The ID of the host that made the write, in hexadecimal.
     pub node: String,
-    /// In which generation.
+    /// The writer's generation, which increases each time netnode starts.
     pub generation: u64,
-    /// In which of its attachments to the network.
+    /// The number that identifies the writer's attachment to the scope.
     pub attachment: u32,
-    /// The place in that stream of writes.
+    /// The sequence number of the write.
     pub sequence: u64,
 }
 
@@ -49,21 +49,21 @@ impl fmt::Display for Dot {
     }
 }
 
-/// State of a row's owner. Rows of `Cluster` lifetime have none and are always alive.
+/// The state of the host that owns a row. Rows with the `cluster` lifetime have no owner and are always `alive`.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum RowState {
-    /// It answers.
+    /// The host is responding.
     Alive,
-    /// Suspected of having failed: still in view, but steer new work away.
+    /// The host may have failed. Its rows are still visible, but clients should avoid sending it new work.
     Suspect,
-    /// It said that it restarts; its rows are held for a while.
+    /// The host announced that netnode is restarting. Its rows are kept for a grace period.
     Restarting,
-    /// It failed; its rows are shown only on request.
+    /// The host has failed. Its rows are returned only on request.
     Failed,
-    /// A state of a newer netnode.
+    /// A state added by a newer release of netnode.
     #[serde(other)]
     Unknown,
 }
@@ -81,62 +81,62 @@ impl RowState {
     }
 }
 
-/// One live row.
+/// A row of a table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Row {
-    /// The network.
+    /// The gossip scope that contains the table.
     pub network: String,
-    /// The table.
+    /// The name of the table.
     pub table: String,
     /// The table's lifetime.
     pub lifetime: Lifetime,
-    /// The key.
+    /// The key of the row.
     pub key: Payload,
-    /// The value.
+    /// The value of the row.
     pub value: Payload,
-    /// Field by field, where the node knows the table's format.
+    /// The decoded fields of the value, for built-in tables with a known format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decoded: Option<BTreeMap<String, String>>,
-    /// The owner's node id; none for `Cluster` lifetime.
+    /// The ID of the host that owns the row. Rows with the `cluster` lifetime have no owner.
     pub owner: Option<String>,
-    /// The owner's name, if known.
+    /// The name of the host that owns the row, if known.
     pub owner_name: Option<String>,
-    /// Which write it is.
+    /// The ID of the write that produced the row.
     pub dot: Dot,
-    /// The writer's clock reading, in microseconds since the Unix epoch.
+    /// The timestamp of the write, in microseconds since the Unix epoch.
     pub stamp_us: u64,
-    /// Cluster time since the stamp; 0 if the stamp is ahead.
+    /// The age of the write in milliseconds, or 0 if its timestamp is in the future.
     pub age_ms: u64,
-    /// The owner's state.
+    /// The state of the host that owns the row.
     pub state: RowState,
 }
 
-/// Selects rows. The default selects every visible row of every attached network.
+/// Selects rows. By default, all visible rows in all attached gossip scopes are selected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RowQuery {
-    /// Only this network.
+    /// Select only rows in this gossip scope or network.
     #[serde(default)]
     pub network: Option<String>,
-    /// Only tables of this name.
+    /// Select only tables with this name.
     #[serde(default)]
     pub table: Option<String>,
-    /// Only tables of this lifetime.
+    /// Select only tables with this lifetime.
     #[serde(default)]
     pub lifetime: Option<Lifetime>,
-    /// Only keys that start so, in `encoding`.
+    /// Select only keys that start with this prefix, in the format specified by `encoding`.
     #[serde(default)]
     pub prefix: Option<String>,
-    /// Only this key, in `encoding`. Not together with `prefix`.
+    /// Select only this key, in the format specified by `encoding`. Cannot be combined with `prefix`.
     #[serde(default)]
     pub key: Option<String>,
-    /// The encoding of `prefix` or `key`; text if absent.
+    /// The encoding of `prefix` or `key`. Defaults to `text`.
     #[serde(default)]
     pub encoding: Encoding,
-    /// Only rows of this owner: a node id in hexadecimal, or a name.
+    /// Select only rows owned by the host with this name or ID.
     #[serde(default)]
     pub owner: Option<String>,
-    /// Also the rows of failed nodes, marked so.
+    /// Include rows owned by failed hosts.
     #[serde(default)]
     pub failed: bool,
 }
@@ -187,34 +187,34 @@ impl RowQuery {
     }
 }
 
-/// One table of a network, summed up.
+/// A summary of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Table {
-    /// The network.
+    /// The gossip scope that contains the table.
     pub network: String,
-    /// Its name.
+    /// The name of the table.
     pub table: String,
-    /// Its lifetime; the two lifetimes of one name are different tables.
+    /// The table's lifetime. Tables with the same name but different lifetimes are separate tables.
     pub lifetime: Lifetime,
-    /// Visible rows.
+    /// The number of visible rows.
     pub rows: usize,
-    /// Their keys and values in bytes.
+    /// The total size of the visible keys and values, in bytes.
     pub bytes: usize,
-    /// Nodes that own rows in it; 0 for `Cluster` lifetime.
+    /// The number of hosts that own rows in the table. Always 0 for the `cluster` lifetime.
     pub owners: usize,
 }
 
-/// The kind of a write.
+/// A write operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Operation {
-    /// Fails if the row is in the local view.
+    /// Create a row. Fails if the row already exists on this host.
     Create,
-    /// Fails if it is not.
+    /// Update a row. Fails if the row does not exist on this host.
     Update,
-    /// Either.
+    /// Create a row, or update it if it exists.
     Upsert,
-    /// Fails if it is not in the local view.
+    /// Delete a row. Fails if the row does not exist on this host.
     Delete,
 }
 
@@ -230,48 +230,47 @@ impl Operation {
     }
 }
 
-/// A write of one row.
+/// A request to write or delete one row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Write {
-    /// An attached network.
+    /// The gossip scope or network to write to. This host must be attached to it.
     pub network: String,
-    /// The table.
+    /// The name of the table.
     pub table: String,
     /// The table's lifetime.
     pub lifetime: Lifetime,
-    /// The kind of the write.
+    /// The operation to perform.
     pub operation: Operation,
-    /// 1 to 256 bytes.
+    /// The key of the row, from 1 to 256 bytes long.
     pub key: Payload,
-    /// At most 65,536 bytes; absent for a delete.
+    /// The value of the row, up to 65,536 bytes long. Omit the value when deleting a row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Payload>,
 }
 
-/// A write was made and is on its way to the peers.
+/// Confirms that a write was applied on this host and is being replicated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Receipt {
-    /// Its name.
+    /// The ID of the write.
     pub dot: Dot,
-    /// Its stamp's time, in microseconds since the Unix epoch.
+    /// The timestamp of the write, in microseconds since the Unix epoch.
     pub stamp_us: u64,
 }
 
-/// The table for one load. The body of the request has one [`LoadRow`] per line.
+/// Query parameters for a bulk load. The request body contains one `LoadRow` per line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Load {
-    /// An attached network.
+    /// The gossip scope or network to write to. This host must be attached to it.
     pub network: String,
-    /// The table.
+    /// The name of the table.
     pub table: String,
     /// The table's lifetime.
     pub lifetime: Lifetime,
-    /// Create, update or upsert.
+    /// The operation to perform for each row: `create`, `update` or `upsert`.
     pub operation: Operation,
-    /// Go on after a row that is refused. Without it, only rows that are on their way already are
-    /// still written.
+    /// Continue after a row is rejected. By default, the load stops after finishing the writes already in progress.
     #[serde(default)]
     pub keep_going: bool,
 }
@@ -292,104 +291,104 @@ impl Load {
     }
 }
 
-/// One row of a load.
+/// One row of a bulk load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LoadRow {
-    /// The key.
+    /// The key of the row.
     pub key: Payload,
-    /// The value.
+    /// The value of the row.
     pub value: Payload,
 }
 
-/// The result of a load.
+/// The result of a bulk load.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Loaded {
-    /// Rows written.
+    /// The number of rows written.
     pub written: u64,
-    /// Rows refused.
+    /// The number of rows rejected.
     pub refused: u64,
-    /// The first of them, at most 16.
+    /// The errors for the first 16 rejected rows.
     pub refusals: Vec<Refusal>,
-    /// Those of the written rows that are not on disk yet; absent if all are.
+    /// The rows that were written but not yet saved to disk. Absent if all rows were saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved: Option<Unsaved>,
 }
 
-/// Rows that were written, and are lost if the node ends before its disk takes them.
+/// Rows that were written in memory and may be lost if netnode stops before saving them to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Unsaved {
-    /// Their number.
+    /// The number of unsaved rows.
     pub rows: u64,
-    /// The error of the disk.
+    /// The storage error that prevented the rows from being saved.
     pub error: crate::error::Problem,
 }
 
 /// Most refused rows that a load reports one by one.
 pub const MAX_REFUSALS: usize = 16;
 
-/// A row of a load that was not written.
+/// A row that was rejected during a bulk load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Refusal {
-    /// Which line of the body, from 1.
+    /// The line number in the request body, starting at 1.
     pub line: u64,
-    /// The reason.
+    /// The reason why the row was rejected.
     pub error: crate::error::Problem,
 }
 
-/// One event of a watch, from the answering node's point of view.
+/// An event in a watch stream, which reports changes to rows as seen from this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum WatchEvent {
-    /// A row appeared.
+    /// A row was created or became visible.
     Created {
-        /// The row now.
+        /// The new row.
         row: Box<Row>,
     },
-    /// Its value changed, or only the state of its owner.
+    /// The value of a row or the state of its owner changed.
     Updated {
-        /// The row now.
+        /// The row after the update.
         row: Box<Row>,
-        /// The row as this watcher last saw it.
+        /// The version of the row that was last sent to this watcher.
         old: Old,
     },
-    /// It left the view.
+    /// A row was deleted or is no longer visible.
     Deleted {
-        /// The row as this watcher last saw it.
+        /// The version of the row that was last sent to this watcher.
         row: Box<Row>,
-        /// The reason.
+        /// The reason why the row is no longer visible.
         reason: DeleteReason,
     },
-    /// Everything that was there when the watch began has been told.
+    /// All rows that existed when the watch started have been sent.
     Snapshot,
-    /// The node stops, and with it the watch.
+    /// The watch is ending because netnode is shutting down.
     End,
 }
 
-/// An updated row before the update.
+/// The previous version of an updated row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Old {
-    /// Its value.
+    /// The previous value of the row.
     pub value: Payload,
-    /// Which write it was.
+    /// The ID of the previous write.
     pub dot: Dot,
-    /// Its stamp's time, in microseconds since the Unix epoch.
+    /// The timestamp of the previous write, in microseconds since the Unix epoch.
     pub stamp_us: u64,
 }
 
-/// The reason why a row left the view.
+/// The reason why a row is no longer visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DeleteReason {
-    /// Somebody deleted it.
+    /// The row was deleted.
     Deleted,
-    /// Its owner failed; the row comes back with it.
+    /// The host that owns the row failed. The row reappears if the host recovers.
     OwnerFailed,
-    /// Its owner left the cluster.
+    /// The host that owns the row left the cluster.
     OwnerLeft,
-    /// Its owner left the network, or the answering node did.
+    /// The row's owner or this host detached from the gossip scope.
     Detached,
-    /// A reason of a newer netnode.
+    /// A reason added by a newer release of netnode.
     #[serde(other)]
     Unknown,
 }

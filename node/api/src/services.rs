@@ -7,112 +7,116 @@ use serde::{Deserialize, Serialize};
 
 use crate::{endpoints::EndpointState, node::Who, rows::RowState};
 
-/// A service to be created.
+/// A request to create a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateService {
-    /// Its name, unique in the cluster.
+    /// The name of the service, which must be unique in the cluster.
     pub name: String,
-    /// Its network: the name, the id, or the start of that.
+    /// The name, ID or ID prefix of the service's network.
     pub network: String,
-    /// How its name resolves: `vip`, to a virtual address, or `dnsrr`, to the addresses of its backends; `vip` by
-    /// default.
+    /// How the service name resolves: to a virtual IP (`vip`) or to the addresses of the backends (`dnsrr`). Defaults
+    /// to `vip`.
     #[serde(default)]
     pub mode: Option<String>,
-    /// Virtual addresses that it is to have, at most one of each family; others are chosen.
+    /// Static virtual IPs, at most one per address family. Virtual IPs that are not specified are allocated
+    /// automatically.
     #[serde(default)]
     pub vips: Vec<String>,
-    /// Ports at which hosts are to have it.
+    /// The ports to publish on the hosts.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,
-    /// Labels.
+    /// The labels to set on the service.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Whether a client is to get a backend of its own host, as long as one is ready there.
+    /// Whether to send clients to a backend on their own host when one is ready.
     #[serde(default)]
     pub prefer_local: bool,
-    /// Which backends get what comes by ports in the mode `ingress`: `cluster`, all, or `local`, those of the node that it
-    /// comes to; `cluster` if not said.
+    /// Which backends receive traffic from `ingress` ports: all backends (`cluster`), or only the backends on the host
+    /// that received the traffic (`local`). Defaults to `cluster`.
     #[serde(default)]
     pub external_traffic: Option<String>,
-    /// The label, `NAME` or `NAME=VALUE`, of the nodes that are to open its ports in the mode `ingress`; all if not said.
+    /// Publish `ingress` ports only on hosts with this label, as `NAME` or `NAME=VALUE`. Defaults to all hosts.
     #[serde(default)]
     pub publish_on: Option<String>,
-    /// A port of TCP at which each node is to say by HTTP whether it has backends that take what is new: 200 or 503.
+    /// A TCP port for HTTP health checks. Each host returns 200 if it has backends that accept new connections, and 503
+    /// otherwise.
     #[serde(default)]
     pub health_port: Option<u16>,
-    /// Further names on its network. They are kept as its label `netnode.aliases`, separated by commas.
+    /// Additional DNS names for the service. They are stored as a comma-separated list in the `netnode.aliases` label.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
 }
 
-/// Changes to a service.
+/// A request to update a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateService {
-    /// How its name resolves from now on: `vip` or `dnsrr`.
+    /// How the service name resolves: to a virtual IP (`vip`) or to the addresses of the backends (`dnsrr`).
     #[serde(default)]
     pub mode: Option<String>,
-    /// Virtual addresses that it is to have from now on, at most one of each family.
+    /// The new virtual IPs of the service, at most one per address family.
     #[serde(default)]
     pub vips: Vec<String>,
-    /// Ports at which hosts are to have it as well.
+    /// Additional ports to publish on the hosts.
     #[serde(default)]
     pub publish: Vec<PublishedPort>,
-    /// Ports of the backends that no port of the hosts is to lead to any more. The first port of a range stands for all
-    /// of it.
+    /// The target ports to stop publishing. To unpublish a range, specify its first port.
     #[serde(default)]
     pub unpublish: Vec<TargetPort>,
-    /// Notes that are added, or replaced.
+    /// The labels to add or replace.
     #[serde(default)]
     pub label: BTreeMap<String, String>,
-    /// Notes that go, by name.
+    /// The names of the labels to remove.
     #[serde(default)]
     pub unlabel: Vec<String>,
-    /// Whether a client is to get a backend of its own host from now on, as long as one is ready there.
+    /// Whether to send clients to a backend on their own host when one is ready.
     #[serde(default)]
     pub prefer_local: Option<bool>,
-    /// Which backends get what comes by ports in the mode `ingress` from now on: `cluster` or `local`.
+    /// Which backends receive traffic from `ingress` ports: all backends (`cluster`), or only the backends on the host
+    /// that received the traffic (`local`).
     #[serde(default)]
     pub external_traffic: Option<String>,
-    /// The label of the nodes that are to open its ports in the mode `ingress` from now on; empty: all.
+    /// Publish `ingress` ports only on hosts with this label. An empty string selects all hosts.
     #[serde(default)]
     pub publish_on: Option<String>,
-    /// The port of TCP at which each node is to say by HTTP whether it has backends that take what is new; 0: none any more.
+    /// The TCP port on which each host answers HTTP health checks for the service, or 0 to disable them.
     #[serde(default)]
     pub health_port: Option<u16>,
 }
 
-/// A port of hosts that leads to a service, or a range of such ports.
+/// A host port or port range that is forwarded to a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PublishedPort {
-    /// `tcp` or `udp`.
+    /// The transport protocol: `tcp` or `udp`.
     #[serde(default = "tcp")]
     pub protocol: String,
-    /// The hosts' port.
+    /// The port number on the hosts.
     pub published: u16,
-    /// The backends' port.
+    /// The port number on the backends.
     pub target: u16,
-    /// `ingress`: each host has it, and it leads to all backends; `host`: those that a backend is on.
+    /// The publish mode. With `ingress`, every host forwards the port through the routing mesh. With `host`, the port
+    /// is open only on hosts that run a backend.
     #[serde(default = "ingress")]
     pub mode: String,
-    /// Which address of a host has it; all if not said.
+    /// The host address to publish the port on. Defaults to all addresses.
     #[serde(default)]
     pub bind: Option<String>,
-    /// For a range: the number of its ports, 16,384 at most. `published` and `target` are the first ones.
+    /// The number of ports in a range, up to 16,384. The range starts at `published` on the hosts and at `target` on
+    /// the backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u16>,
 }
 
-/// A port of the backends.
+/// A target port on the backends of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TargetPort {
-    /// `tcp` or `udp`.
+    /// The transport protocol: `tcp` or `udp`.
     #[serde(default = "tcp")]
     pub protocol: String,
-    /// The port.
+    /// The port number on the backends.
     pub target: u16,
 }
 
@@ -127,129 +131,131 @@ fn ingress() -> String {
 /// A service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Service {
-    /// Names it for ever, 32 hexadecimal digits.
+    /// The permanent ID of the service, as 32 hexadecimal digits.
     pub id: String,
-    /// Its name.
+    /// The name of the service.
     pub name: String,
-    /// The id of its network.
+    /// The ID of the service's network.
     pub network: String,
-    /// The name of its network, if that still exists.
+    /// The name of the service's network, if the network still exists.
     pub network_name: Option<String>,
-    /// How its name resolves: `vip` or `dnsrr`.
+    /// How the service name resolves: to a virtual IP (`vip`) or to the addresses of the backends (`dnsrr`).
     pub mode: String,
-    /// Its virtual addresses.
+    /// The virtual IPs of the service.
     pub vips: Vec<String>,
-    /// Ports at which hosts have it.
+    /// The published ports of the service.
     pub ports: Vec<PublishedPort>,
-    /// Labels.
+    /// The labels of the service.
     pub labels: BTreeMap<String, String>,
-    /// Whether a client gets a backend of its own host, as long as one is ready there.
+    /// Whether clients are sent to a backend on their own host when one is ready.
     pub prefer_local: bool,
-    /// Which backends get what comes by ports in the mode `ingress`: `cluster` or `local`.
+    /// Which backends receive traffic from `ingress` ports: all backends (`cluster`), or only the backends on the host
+    /// that received the traffic (`local`).
     pub external_traffic: String,
-    /// The label of the nodes that open its ports in the mode `ingress`; all do if not said.
+    /// The label that selects the hosts that publish the `ingress` ports. If not set, all hosts publish them.
     pub publish_on: Option<String>,
-    /// The port at which each node says by HTTP whether it has backends that take what is new.
+    /// The TCP port on which each host answers HTTP health checks for the service.
     pub health_port: Option<u16>,
-    /// When it was created, in microseconds since the Unix epoch.
+    /// The creation time of the service, in microseconds since the Unix epoch.
     pub created_us: u64,
-    /// Names, ports and addresses that it claims, but an older service has.
+    /// The names, ports and addresses of this service that an older service already uses.
     pub conflicts: Vec<ServiceConflict>,
-    /// Ports of the mode `ingress` that are not open on the answering node.
+    /// The `ingress` ports that are not open on this host.
     pub closed: Vec<ClosedPort>,
-    /// Number of backends; absent if no node with the rows of its network answers.
+    /// The number of backends, or null if no host on the service's network responded.
     pub backends: Option<BackendCount>,
-    /// Backends of the answering node that are not as they should be: one that can't have a port of the service, for
-    /// one. How those of other nodes are, these know.
+    /// The backends on this host that have a problem, such as a port conflict. Backends on other hosts are not
+    /// included.
     pub hindered: Vec<Hindered>,
-    /// Hosts that its backends on the answering node can't talk to, or not well, and what to do.
+    /// Connectivity problems between this host's backends and other hosts, with suggested fixes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub degraded: Vec<String>,
-    /// Warnings about its Docker containers: ports that are not open, and different images or commands on different hosts.
+    /// Warnings about the service's Docker containers, such as closed ports, or images or commands that differ between
+    /// hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// Its state.
+    /// The state of the service.
     pub state: ServiceState,
 }
 
-/// A backend that is not as it should be on its host.
+/// A backend whose endpoint is not ready.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Hindered {
-    /// The node that it is on.
+    /// The host that the backend is on.
     pub node: Who,
-    /// The name of its endpoint.
+    /// The name of the backend's endpoint.
     pub endpoint: String,
-    /// The state of its node.
+    /// The state of the backend's endpoint.
     pub state: EndpointState,
 }
 
-/// Number of a service's backends.
+/// The number of backends that a service has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackendCount {
-    /// Backends that accept new connections.
+    /// The number of backends that accept new connections.
     pub ready: u64,
-    /// All of them.
+    /// The total number of backends.
     pub all: u64,
 }
 
-/// A port that a node does not open.
+/// A published port that is not open on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClosedPort {
-    /// The port: `8080:80/tcp`.
+    /// The port mapping, such as `8080:80/tcp`.
     pub port: String,
-    /// The reason: an endpoint or a process of its host has it.
+    /// The reason why the port is not open, for example because an endpoint or another process uses it.
     pub why: String,
 }
 
-/// An older service has what this one claims.
+/// A conflict with an older service over a name, port or address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceConflict {
-    /// The claim: `the name web`, `port 8080:80/tcp`.
+    /// The resource that both services use, such as `the name web` or `port 8080:80/tcp`.
     pub claim: String,
-    /// The id of the service that has it, or what clashes with it.
+    /// The ID of the conflicting service.
     pub with: String,
 }
 
-/// State of a service.
+/// The state of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", content = "why", rename_all = "snake_case")]
 pub enum ServiceState {
-    /// Somebody serves it, as far as the answering node knows.
+    /// The service is available, according to this host's information.
     Ready,
-    /// Nobody does, and why.
+    /// The service is not available yet. `why` contains the reason.
     Pending(String),
-    /// With what it clashes.
+    /// The service has a conflict, for example over a name or port. `why` describes the conflict.
     Conflict(String),
 }
 
-/// A service, and who serves it.
+/// A service and its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceDetail {
-    /// The service.
+    /// The definition and state of the service.
     pub service: Service,
-    /// Its backends; not said if those that hold the rows of its network don't answer.
+    /// The backends of the service, or null if no host on the service's network responded.
     pub backends: Option<Vec<Backend>>,
 }
 
-/// One of those that serve a service.
+/// A backend, which is an endpoint that handles connections to a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Backend {
-    /// Its name among the backends.
+    /// The name of the backend within its service.
     pub task: String,
-    /// The id of its endpoint.
+    /// The ID of the backend's endpoint.
     pub endpoint: String,
-    /// The name of its endpoint.
+    /// The name of the backend's endpoint.
     pub name: String,
-    /// Its addresses, each with the length of its subnet's prefix.
+    /// The IP addresses of the backend, in CIDR notation.
     pub addresses: Vec<String>,
-    /// The node that it is on.
+    /// The host that the backend is on.
     pub node: Who,
-    /// The state of that node.
+    /// The state of the backend's host.
     pub node_state: RowState,
-    /// Its share beside the other backends.
+    /// The load-balancing weight of the backend.
     pub weight: u16,
-    /// `healthy` or `unhealthy`.
+    /// The health of the backend: `healthy` or `unhealthy`.
     pub health: String,
-    /// `ready`, `draining` or `disabled`.
+    /// The state of the backend: `ready`, `draining` or `disabled`.
     pub state: String,
 }

@@ -3,48 +3,48 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// One setting.
+/// A netnode setting and its current value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Setting {
-    /// Its name, as in the file.
+    /// The name of the setting in the configuration file.
     pub name: String,
-    /// Under which heading it stands.
+    /// The group that the setting is listed under.
     pub group: String,
-    /// Its help text.
+    /// The help text of the setting.
     pub help: String,
-    /// The kind of its value: `TIME`, `BYTES`, `N`, or the possible words.
+    /// The type of the value, such as `TIME`, `BYTES` or `N`, or a list of the allowed values.
     pub unit: String,
-    /// Its value, if set.
+    /// The current value, if set.
     pub value: Option<String>,
-    /// Its default in the present profile, if any.
+    /// The default value in the current profile, if any.
     pub default: Option<String>,
-    /// The source of its value.
+    /// Where the current value was set.
     pub origin: Origin,
-    /// Whether a reload can change it; the others need a restart.
+    /// Whether the setting can be changed with a reload. If false, a change requires a restart.
     pub live: bool,
 }
 
-/// The source of a setting.
+/// Where the value of a setting was set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "by", rename_all = "snake_case")]
 pub enum Origin {
-    /// Nobody: the profile, or the built-in value.
+    /// The value is the profile's default or the built-in default.
     Default,
-    /// A line of the configuration file.
+    /// The value comes from the configuration file.
     File {
-        /// The file.
+        /// The path of the configuration file.
         path: String,
-        /// From 1.
+        /// The line number in the file, starting at 1.
         line: usize,
     },
-    /// An environment variable.
+    /// The value comes from an environment variable.
     Environment {
-        /// Its name.
+        /// The name of the environment variable.
         variable: String,
     },
-    /// A flag on the command line.
+    /// The value comes from a command-line flag.
     Flag {
-        /// The flag.
+        /// The name of the flag.
         flag: String,
     },
 }

@@ -51,7 +51,7 @@ fn path(socket: &Path) -> PathBuf {
 
 impl fmt::Display for StartFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "it failed: {}", self.message)
+        write!(f, "the daemon exited with an error: {}", self.message)
     }
 }
 

@@ -5,36 +5,36 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::Who;
 
-/// The links between all hosts.
+/// The quality of the links between all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AllLinks {
-    /// The hosts that answered, each with its links.
+    /// The links of each host that responded.
     pub hosts: Vec<HostLinks>,
-    /// Members that did not answer.
+    /// The hosts that did not respond.
     pub silent: Vec<Who>,
 }
 
-/// The links of one host.
+/// The links from one host to the other hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HostLinks {
-    /// The host.
+    /// The host that measured the links.
     pub host: Who,
-    /// Its links to others.
+    /// The measurements for each link to another host.
     pub links: Vec<HostLink>,
 }
 
 /// A link from one host to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HostLink {
-    /// The id of the other host.
+    /// The ID of the host at the other end of the link.
     pub to: String,
-    /// The smoothed round trip, in microseconds, once measured.
+    /// The smoothed round-trip time in microseconds, if it has been measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
-    /// How many of the latest packets of netnode were not confirmed in time, in thousandths.
+    /// The share of recent gossip packets that were not acknowledged in time, in parts per thousand.
     #[serde(default)]
     pub loss_permille: u16,
-    /// Whether packets of containers get lost between the two.
+    /// Whether container traffic between the two hosts is being dropped.
     #[serde(default)]
     pub cut_off: bool,
 }
@@ -42,52 +42,53 @@ pub struct HostLink {
 /// Traffic between services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AllFlows {
-    /// The busiest pairs first.
+    /// The traffic between each pair of services, busiest first.
     pub flows: Vec<Flow>,
-    /// Hosts that can't count, and why.
+    /// The hosts that cannot measure traffic.
     pub uncounted: Vec<Uncounted>,
-    /// Members that did not answer.
+    /// The hosts that did not respond.
     pub silent: Vec<Who>,
 }
 
 /// Current traffic from one service to another. An endpoint without a service appears under its own name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Flow {
-    /// The network.
+    /// The network that carries the traffic.
     pub network: String,
-    /// The sender.
+    /// The name of the sending service or endpoint.
     pub from: String,
-    /// The receiver.
+    /// The name of the receiving service or endpoint.
     pub to: String,
-    /// Bytes of IP packets a second.
+    /// The IP traffic rate, in bytes per second.
     pub bytes_per_s: u64,
-    /// TCP connections that the sender opens, in thousandths a second.
+    /// The number of TCP connections that the sender opens per 1,000 seconds.
     pub opened_per_1000_s: u64,
 }
 
-/// A host that can't count.
+/// A host that cannot measure traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Uncounted {
-    /// The host.
+    /// The host whose traffic is not measured.
     pub host: Who,
-    /// The reason.
+    /// The reason why the host cannot measure traffic.
     pub why: String,
 }
 
-/// How fast writes reached hosts since these started. The difference of two answers is what happened between them.
+/// Histograms of how long writes took to reach each host since netnode started there. Subtract two responses to measure
+/// an interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AllSpread {
-    /// The upper bounds of the classes, in microseconds; the last class has none.
+    /// The upper bounds of the histogram buckets, in microseconds. The last bucket has no upper bound.
     pub bounds_us: Vec<u64>,
-    /// The hosts that answered.
+    /// The histogram of each host that responded.
     pub hosts: Vec<HostSpread>,
 }
 
-/// Writes of others that reached one host.
+/// A histogram of how long writes from other hosts took to reach one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HostSpread {
-    /// The host.
+    /// The host that received the writes.
     pub host: Who,
-    /// Their number, by the time that they took.
+    /// The number of writes in each histogram bucket.
     pub counts: Vec<u64>,
 }

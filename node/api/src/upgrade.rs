@@ -5,29 +5,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::MemberState;
 
-/// Which version of the protocol the cluster follows.
+/// The status of the cluster's protocol version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Upgrade {
-    /// The version that the cluster follows.
+    /// The protocol version that the cluster uses.
     pub protocol: u8,
-    /// The highest version that the answering node speaks. Below `protocol`, it takes no part until it is upgraded.
+    /// The highest protocol version that this host supports. If it is lower than `protocol`, this host is disconnected
+    /// until netnode is upgraded.
     pub speaks: u8,
-    /// Members whose netnode is too old for the highest version that is spoken here.
+    /// The hosts that do not support this host's highest protocol version.
     pub behind: Vec<BehindHost>,
-    /// Every member speaks the next version: after this time the cluster follows it.
+    /// The time until the cluster switches to the next protocol version, in milliseconds. Set once all hosts support
+    /// that version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves_in_ms: Option<u64>,
 }
 
-/// A member whose netnode is too old.
+/// A host that runs an outdated release of netnode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BehindHost {
-    /// Its node id, in hexadecimal.
+    /// The host ID, in hexadecimal.
     pub id: String,
-    /// Its name, once that is known.
+    /// The name of the host, if known.
     pub name: Option<String>,
-    /// Its state.
+    /// The state of the host.
     pub state: MemberState,
-    /// The highest version that it speaks.
+    /// The highest protocol version that the host supports.
     pub speaks: u8,
 }

@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 /// The source that stands for clients of a published port.
 pub const OUTSIDE: &str = "outside";
 
-/// A connection to examine.
+/// A request to diagnose a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct WhyRequest {
-    /// A container on any host, as `NAME` or `NAME@HOST`, or `outside`.
+    /// The source: a container on any host, as `NAME` or `NAME@HOST`, or `outside` for an external client.
     pub from: String,
-    /// A container, a service, an outside name or an address, as `TO[:PORT[/udp]]`.
+    /// The destination: a container, service, external name or IP address, as `TO[:PORT[/udp]]`.
     pub to: String,
 }
 
@@ -23,13 +23,13 @@ impl WhyRequest {
     }
 }
 
-/// The results of all checks.
+/// The result of diagnosing a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Explanation {
-    /// Whether no check failed.
+    /// True if none of the checks failed.
     pub works: bool,
-    /// The checks, in the order in which a connection meets them.
+    /// The results of the checks, in order from the source to the destination.
     pub steps: Vec<Step>,
 }
 
@@ -44,16 +44,18 @@ impl From<Vec<Step>> for Explanation {
 #[non_exhaustive]
 #[schemars(rename = "WhyStep")]
 pub struct Step {
-    /// The check: `source`, `resolver`, `name`, `port`, `backends`, `path`, `firewall`, `listener` or `connect`.
+    /// The name of the check: `source`, `resolver`, `name`, `port`, `backends`, `path`, `firewall`, `listener` or
+    /// `connect`.
     pub check: String,
-    /// Its result.
+    /// The result of the check.
     pub result: StepResult,
-    /// For programs, a short name of what is wrong, such as `listen-address`. `docs/guides/troubleshooting.md` lists them.
+    /// A machine-readable cause of the failure, such as `listen-address`. The causes are listed in
+    /// `/usr/share/doc/netnode/docs/guides/troubleshooting.md`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The observation in words.
+    /// A description of what the check found.
     pub detail: String,
-    /// What to do.
+    /// A suggestion for fixing the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
 }
@@ -64,11 +66,11 @@ pub struct Step {
 #[non_exhaustive]
 #[schemars(rename = "WhyStepResult")]
 pub enum StepResult {
-    /// It passed.
+    /// The check passed.
     Ok,
-    /// Connections fail because of it, always or at times.
+    /// The check found a problem that makes some or all connections fail.
     Fail,
-    /// It is unusual or couldn't be checked, and connections may work.
+    /// The check found something unusual or could not be completed. Connections may still work.
     #[serde(other)]
     Warn,
 }

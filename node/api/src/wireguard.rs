@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::Who;
 
-/// WireGuard as the answering node sees it.
+/// The WireGuard status of the cluster, as seen from this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WireGuard {
-    /// Whether the cluster is to run over WireGuard.
+    /// Whether WireGuard is enabled for the cluster.
     pub on: bool,
-    /// All members, the answering node included.
+    /// The WireGuard status of every host, including this host.
     pub hosts: Vec<WireGuardHost>,
-    /// The members that the answering node's next step waits for.
+    /// The hosts that this host is waiting for before it moves to the next stage.
     pub waits_for: Vec<Who>,
-    /// Why the answering node has no link, though it should.
+    /// The reason why this host could not set up its WireGuard interface, if that is the case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
-    /// The MTU of its link in bytes, if it has one.
+    /// The MTU of this host's WireGuard interface in bytes, if the interface exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
 }
@@ -35,46 +35,47 @@ impl WireGuard {
             |host: &&WireGuardHost| Some(host.observed.first()?.parse::<SocketAddr>().ok()?.ip());
         let routers: BTreeSet<_> = others.iter().filter_map(router).collect();
         (self.on && is_only && routers.len() > 1).then(|| {
-            "this is the only public host of the cluster. Without it, hosts behind different routers lose each other at \
-             their next restart or change of address, or at once if it relays for them. They need another host with a public \
-             address, or `wireguard_endpoint` and a forwarded port on one of them"
+            "this is the only public host in the cluster. Without it, hosts behind different \
+             routers lose contact when they next restart or change address, or immediately if \
+             this host relays their traffic. Add another host with a public address, or forward a \
+             port to one of the remaining hosts and set `wireguard_endpoint` there"
                 .to_owned()
         })
     }
 }
 
-/// One member.
+/// The WireGuard status of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WireGuardHost {
-    /// The node.
+    /// The ID and name of the host.
     pub node: Who,
-    /// Whether its node runs, as far as is known.
+    /// Whether the host is considered to be up.
     pub is_up: bool,
-    /// How far it is inside of WireGuard.
+    /// The host's progress in switching to WireGuard.
     pub stage: Stage,
-    /// The UDP port of its link, if it has one.
+    /// The UDP port of the host's WireGuard interface, if the interface exists.
     pub port: Option<u16>,
-    /// Whether others are likely to reach it without its help. Such hosts are preferred as relays.
+    /// Whether the host is likely to be reachable without NAT traversal. Public hosts are preferred as relays.
     pub is_public: bool,
-    /// The endpoints that others see its packets come from, if a router translates them.
+    /// The external addresses and ports that other hosts see, if the host is behind NAT.
     pub observed: Vec<String>,
-    /// The way from the answering node to it.
+    /// The path used to reach the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub way: Option<Way>,
 }
 
-/// How far a host is inside of WireGuard.
+/// A host's progress in switching to WireGuard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "WireGuardStage")]
 pub enum Stage {
-    /// It has no link.
+    /// The host has no WireGuard interface.
     Off,
-    /// It has the link, and doesn't use it.
+    /// The host has a WireGuard interface but does not use it.
     Ready,
-    /// It uses the link where that works.
+    /// The host uses WireGuard for the peers that are reachable through it.
     Both,
-    /// It uses nothing else.
+    /// The host uses only WireGuard to reach other hosts.
     On,
 }
 
@@ -90,31 +91,31 @@ impl Stage {
     }
 }
 
-/// The way of packets to another host.
+/// The WireGuard path to another host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum Way {
-    /// They go to it directly.
+    /// Packets are sent directly to the host.
     Direct {
-        /// Its address and port outside of WireGuard.
+        /// The host's address and port on the underlying network.
         endpoint: Option<String>,
     },
-    /// Another member forwards them.
+    /// Packets are relayed through a third host.
     Relayed {
-        /// That member.
+        /// The host that relays the packets.
         by: Who,
     },
-    /// It doesn't answer, or no member reaches both.
+    /// There is no path, because the host is not responding or no relay can reach both hosts.
     None,
 }
 
-/// The request to switch the cluster.
+/// A request to enable or disable WireGuard for the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SwitchWireGuard {
-    /// Into WireGuard, or back.
+    /// True to enable WireGuard, false to disable it.
     pub on: bool,
-    /// Also without the hosts that don't answer, and though some need WireGuard to reach each other.
+    /// Switch even if some hosts are not responding, or need WireGuard to reach each other.
     #[serde(default)]
     pub force: bool,
 }

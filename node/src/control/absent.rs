@@ -34,7 +34,7 @@ impl Control {
         let state = if is_up {
             EndpointState::Ready
         } else {
-            EndpointState::Error("its host does not answer".to_owned())
+            EndpointState::Error("the endpoint's host is not responding".to_owned())
         };
         let network = self.networks.catalog();
         let network = network.get(record.network).map(|listed| listed.record.name.to_string());

@@ -88,7 +88,8 @@ fn open_tunnels(control: &Control) -> Option<String> {
     };
     control.endpoints.list().iter().any(is_overlay).then(|| {
         format!(
-            "users of this host can send into overlays: net.ipv4.ip_unprivileged_port_start is {first}, set it to 1024"
+            "unprivileged users on this host can inject packets into overlay networks, because \
+             net.ipv4.ip_unprivileged_port_start is {first}; set it to 1024"
         )
     })
 }
@@ -97,7 +98,9 @@ fn open_tunnels(control: &Control) -> Option<String> {
 fn last_epoch(keys: &KeysInfo) -> Option<String> {
     let is_last = keys.keys.iter().any(|key| key.primary && key.epoch == u64::MAX);
     is_last.then(|| {
-        "keys can't be rotated any more: a forged one of the last epoch is in use; found the cluster anew".to_owned()
+        "the cluster key can no longer be rotated, because a forged key with the highest possible \
+         epoch is in use; to recover, create a new cluster"
+            .to_owned()
     })
 }
 
@@ -180,13 +183,14 @@ pub(super) async fn rotate_keys(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Keys>, Refused> {
     control.db.rotate_keys().await?;
-    control.note(Kind::Cluster, "keys", None, "rotation begun").await;
+    control.note(Kind::Cluster, "keys", None, "rotation started").await;
     Ok(Json(control.shown_keys().await?))
 }
 
 pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<Token>, Refused> {
     let missing = || {
-        let message = "this node has not heard of the cluster's join token yet, or of the new one after a host left";
+        let message = "this host has not received the cluster's current join token yet (the token changes when \
+         a host leaves)";
         Problem::new(Code::Starting, message).with_hint("try again in a moment")
     };
     control.refuse_while_split().await?;
@@ -195,7 +199,7 @@ pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<To
     if token.expires.is_some_and(|at| at <= now) {
         // An expired token would let nobody in.
         token = control.db.rotate_token(Some(TOKEN_LASTS)).await?;
-        tracing::info!(id = %token.id, "the join token had expired, this is a new one");
+        tracing::info!(id = %token.id, "created a new join token because the previous token had expired");
     }
     control.shown_token(token).await
 }
@@ -209,7 +213,9 @@ pub(super) async fn rotate_token(
     let expires = Some(lasts).filter(|lasts| !lasts.is_zero());
     control.refuse_while_split().await?;
     let token = control.db.rotate_token(expires).await?;
-    control.note(Kind::Cluster, "token", None, "a new one, the old one ended").await;
+    control
+        .note(Kind::Cluster, "token", None, "rotated; the previous join token is no longer valid")
+        .await;
     control.shown_token(token).await
 }
 
@@ -245,7 +251,7 @@ pub(super) async fn reload(State(control): State<Arc<Control>>) -> Result<Json<R
     let (reply, answer) = oneshot::channel();
     control.orders.send(Order::Reload(reply)).await.map_err(|_| stopping())?;
     let reloaded = answer.await.map_err(|_| stopping())??;
-    control.note(Kind::Host, control.db.name().as_str(), None, "settings read again").await;
+    control.note(Kind::Host, control.db.name().as_str(), None, "settings reloaded").await;
     Ok(Json(reloaded))
 }
 
@@ -262,7 +268,7 @@ fn stopping() -> Problem {
 }
 
 pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, Refused> {
-    control.note(Kind::Host, control.db.name().as_str(), None, "leaves the cluster").await;
+    control.note(Kind::Host, control.db.name().as_str(), None, "leaving the cluster").await;
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();
     control.orders.send(Order::Leave(reply)).await.map_err(|_| stopping())?;

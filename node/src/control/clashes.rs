@@ -45,7 +45,7 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
         for clash in find(&control).await.ok()?.into_iter().filter(|it| found.contains(it)) {
             // The clash stays visible in `ls` and `doctor`, and the next round tries again.
             if let Err(error) = repair_one(&control, clash).await {
-                tracing::debug!(?clash, "failed to repair a clash: {error}");
+                tracing::debug!(?clash, "failed to resolve a network or service conflict: {error}");
             }
         }
     }
@@ -75,14 +75,16 @@ async fn repair_one(
         Clash::Vni(id) => {
             let vni = control.networks.replace_vni(id).await?;
             if let Some((vni, listed)) = vni.zip(control.networks.catalog().get(id)) {
-                let what =
-                    format!("got the new VNI {vni}, because an older network had the same one");
+                let what = format!(
+                    "was assigned the new VNI {vni}, because an older network had the same VNI"
+                );
                 control.note(Kind::Network, listed.record.name.as_str(), None, &what).await;
             }
         }
         Clash::Vip(id, lost) => {
             if let Some(listed) = control.services.replace_vip(id, lost).await? {
-                let what = format!("got a new virtual address, because {lost} was in use twice");
+                let what =
+                    format!("was assigned a new virtual IP, because {lost} was allocated twice");
                 control.note(Kind::Service, listed.record.name.as_str(), None, &what).await;
             }
         }
@@ -91,7 +93,7 @@ async fn repair_one(
                 && control.endpoints.nodes_on(id).await?.is_empty();
             if is_unused {
                 control.networks.remove(&id.to_string()).await?;
-                let what = "removed, because an older network of this name exists";
+                let what = "removed, because an older network has the same name";
                 control.note(Kind::Network, INGRESS, None, what).await;
             }
         }

@@ -61,37 +61,45 @@ fn problem(names: &Names, error: &DiffError) -> Problem {
     let name = |node: &NodeId| called(names, *node);
     match error {
         DiffError::Unknown(node) => {
-            Problem::new(Code::NotFound, format!("no member has the id {node}"))
-                .with_hint("`netdbctl members` lists them")
+            Problem::new(Code::NotFound, format!("no host has the ID {node}"))
+                .with_hint("run `netdbctl hosts` to list the hosts")
         }
         DiffError::Same(node) => {
-            let message = format!("both are {}: name two different members", name(node));
+            let message = format!(
+                "cannot compare host {} with itself; specify two different hosts",
+                name(node)
+            );
             Problem::new(Code::Invalid, message)
         }
         DiffError::Down { node, state } => {
             let state = convert::member_state(*state).as_str();
-            Problem::new(Code::Unreachable, format!("{} is {state}: it can't be asked", name(node)))
-                .with_hint("`netdbctl members` shows who is alive")
+            Problem::new(
+                Code::Unreachable,
+                format!("cannot query host {}: its state is {state}", name(node)),
+            )
+            .with_hint("run `netdbctl hosts` to see which hosts are alive")
         }
         DiffError::Unreachable(node) => {
-            let message = format!("{} can't be reached on streams", name(node));
+            let message = format!("cannot connect to host {} over TCP", name(node));
             Problem::new(Code::Unreachable, message).with_hint(
-                "members need TCP besides UDP, on the same port number: is it blocked on the way?",
+                "check that firewalls between the hosts allow both TCP and UDP on the gossip port",
             )
         }
         DiffError::Silent(node) => {
-            let message = format!("{} did not answer in time", name(node));
+            let message = format!("host {} did not respond in time", name(node));
             Problem::new(Code::Unreachable, message)
-                .with_hint("it is overloaded, stopped for the moment, or too old to be asked")
+                .with_hint("netnode on that host may be overloaded, paused, or too old to support this command")
         }
         DiffError::NotAttached { node, network } => {
-            let message = format!("{} is not attached to network {network}", name(node));
-            Problem::new(Code::NotAttached, message)
-                .with_hint(format!("`netdbctl scope peers {network}` lists who is"))
+            let message = format!("host {} is not attached to scope {network}", name(node));
+            Problem::new(Code::NotAttached, message).with_hint(format!(
+                "run `netdbctl scope peers {network}` to list the attached hosts"
+            ))
         }
         DiffError::Nonsense(node) => {
-            let message = format!("{} answered something else than it was asked", name(node));
-            Problem::new(Code::Unreachable, message).with_hint("is it of another version?")
+            let message = format!("host {} sent an unexpected response", name(node));
+            Problem::new(Code::Unreachable, message)
+                .with_hint("check that the hosts run the same version of netnode")
         }
         DiffError::Busy => Problem::new(Code::Full, error).with_hint("try again in a moment"),
         DiffError::TooLong => Problem::new(Code::Unreachable, error),

@@ -1,6 +1,6 @@
 //! Explains the answer that a sandbox of this host would get for a DNS name.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use axum::{
     Json,
@@ -9,7 +9,7 @@ use axum::{
 use netdb::{MemberInfo, Name, NodeId};
 use netnode_api::{
     dns::{DnsAnswer, DnsNetwork, DnsPart, DnsQuery},
-    endpoints::check_alias,
+    endpoints::{Backend, check_alias},
     error::{Code, Problem},
     node::Who,
     rows::RowState,
@@ -26,6 +26,9 @@ use crate::dns::{Explained, SeenNetwork};
 /// The type of record if the request names none.
 const DEFAULT_KIND: &str = "A";
 
+/// Backends by host and first address. DNS zones record whether a backend is ready, but not the reason.
+type Backends = BTreeMap<(NodeId, IpAddr), Backend>;
+
 /// Checks a name for something new, which containers must be able to ask for.
 pub(super) fn askable(text: &str) -> Result<Name, Refused> {
     let name = Name::new(text)?;
@@ -35,8 +38,11 @@ pub(super) fn askable(text: &str) -> Result<Name, Refused> {
 
 /// Refuses a name that differs in case alone from one that is there.
 pub(super) fn other_spelling(kind: &str, there: &Name, wanted: &Name) -> Problem {
-    let told = format!("{kind} {there} exists already, and DNS can't tell {wanted} from it");
-    Problem::new(Code::Exists, told).with_hint(format!("write {there}, or choose another name"))
+    let told = format!(
+        "{kind} {there} already exists, and {wanted} would have the same DNS name because DNS ignores case"
+    );
+    Problem::new(Code::Exists, told)
+        .with_hint(format!("use the spelling {there}, or choose a different name"))
 }
 
 /// Checks the aliases of an endpoint.
@@ -55,20 +61,32 @@ pub(super) async fn query(
     query: Result<Query<DnsQuery>, QueryRejection>,
 ) -> Result<Json<DnsAnswer>, Refused> {
     let Query(DnsQuery { endpoint, name, kind }) = query?;
-    let sandbox = control.endpoints.sandbox_of(&endpoint)?;
+    let sandbox = control.or_locate(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
     let kind = kind.as_deref().unwrap_or(DEFAULT_KIND);
     let explained = control.dns.explain(sandbox, &name, kind).await.map_err(|error| {
         let what = match error {
-            LookupError::Name => format!("{name:?} is not a name of DNS"),
-            LookupError::Kind => format!("{kind:?} is not a type of record, as A, AAAA, PTR"),
+            LookupError::Name => format!("{name:?} is not a valid DNS name"),
+            LookupError::Kind => {
+                format!("unknown DNS record type {kind:?}; use a type such as A, AAAA or PTR")
+            }
         };
         Problem::new(Code::Invalid, what)
     })?;
     let members = control.db.members().await?;
-    Ok(Json(shown(explained, &members)))
+    Ok(Json(shown(explained, &members, &backends(&control).await?)))
 }
 
-fn shown(explained: Explained, members: &[MemberInfo]) -> DnsAnswer {
+async fn backends(control: &Control) -> Result<Backends, Refused> {
+    let tables = control.networks.tables().latest().await?;
+    let records = tables.iter().flat_map(|(_, rows)| rows.records());
+    let backends = records.filter_map(|(place, record)| {
+        let backend = super::endpoints::backend(record.backend.as_ref()?);
+        Some(((place.0, record.addresses.first()?.addr()), backend))
+    });
+    Ok(backends.collect())
+}
+
+fn shown(explained: Explained, members: &[MemberInfo], backends: &Backends) -> DnsAnswer {
     let Explained { answered, networks, parts, resolvers } = explained;
     let network = |SeenNetwork { name, synced, internal }| DnsNetwork { name, synced, internal };
     let who = |node: NodeId| {
@@ -78,22 +96,39 @@ fn shown(explained: Explained, members: &[MemberInfo]) -> DnsAnswer {
             name: member.and_then(|info| Some(info.name.as_ref()?.to_string())),
         }
     };
+    let is_vip = |part: &Part| matches!(part, Part::Service { has_name: true, vips, .. } if !vips.is_empty());
+    let with_vip: Vec<String> =
+        parts.iter().filter(|(_, part)| is_vip(part)).map(|(network, _)| network.clone()).collect();
+    let part = |(network, part)| {
+        let has_vip = with_vip.contains(&network);
+        shown_part(network, part, has_vip, backends, who)
+    };
     DnsAnswer {
         status: answered.status,
         ours: answered.authoritative,
         records: answered.records,
         networks: networks.into_iter().map(network).collect(),
-        parts: parts.into_iter().map(|(network, part)| shown_part(network, part, who)).collect(),
+        parts: parts.into_iter().map(part).collect(),
         resolvers: resolvers.iter().map(ToString::to_string).collect(),
     }
 }
 
-fn shown_part(network: String, part: Part, who: impl Fn(NodeId) -> Who) -> DnsPart {
+fn shown_part(
+    network: String,
+    part: Part,
+    has_vip: bool,
+    backends: &Backends,
+    who: impl Fn(NodeId) -> Who,
+) -> DnsPart {
     match part {
         Part::Service { name, id, vips, has_name } => {
             let why = match (has_name, vips.is_empty()) {
-                (false, _) => Some(format!("an older service has the name, not {}", id.short())),
-                (true, true) => Some("its name comes to its backends".to_owned()),
+                (false, _) => {
+                    Some(format!("an older service has the same name as service {}", id.short()))
+                }
+                (true, true) => {
+                    Some("the service name resolves directly to its backends".to_owned())
+                }
                 (true, false) => None,
             };
             DnsPart {
@@ -107,15 +142,12 @@ fn shown_part(network: String, part: Part, who: impl Fn(NodeId) -> Who) -> DnsPa
                 why,
             }
         }
-        Part::Endpoint { name, node, addresses, standing, serves, told } => {
+        Part::Endpoint { name, node, addresses, standing, told, .. } => {
             let why = match standing {
                 _ if told => None,
-                OwnerStatus::Failed => Some("its node failed"),
-                _ if serves => Some(
-                    "the service has an address of its own, or the endpoint is draining, disabled, \
-                     unhealthy or weighs nothing",
-                ),
-                _ => Some("the service of that name has an address of its own"),
+                OwnerStatus::Failed => Some("the endpoint's host is down"),
+                _ if has_vip => Some("clients get the service's virtual IP"),
+                _ => Some(why_unready(addresses.first().and_then(|at| backends.get(&(node, *at))))),
             };
             DnsPart {
                 network,
@@ -132,5 +164,16 @@ fn shown_part(network: String, part: Part, who: impl Fn(NodeId) -> Who) -> DnsPa
                 why: why.map(str::to_owned),
             }
         }
+    }
+}
+
+fn why_unready(backend: Option<&Backend>) -> &'static str {
+    match backend.map(|it| (it.state.as_str(), it.health.as_str(), it.weight)) {
+        Some(("draining", ..)) => "the backend is draining",
+        Some(("disabled", ..)) => "the backend is disabled",
+        Some((_, "unhealthy", _)) => "the backend is unhealthy",
+        Some((.., 0)) => "the backend has weight 0",
+        // The backend changed after the query was answered.
+        _ => "the backend is not ready",
     }
 }

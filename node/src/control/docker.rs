@@ -57,8 +57,9 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     notes.sort_by_key(|note| !note.is_fault);
     if let Some(more @ 1..) = notes.len().checked_sub(MAX_FINDINGS) {
         notes.truncate(MAX_FINDINGS);
-        let what =
-            format!("{more} more: `netdbctl service ls` and `netdbctl endpoint ls` list them");
+        let what = format!(
+            "{more} more not shown; run `netdbctl service ls` and `netdbctl ps` to see all warnings"
+        );
         notes.push(Note { what, is_fault: false });
     }
     let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
@@ -79,8 +80,8 @@ fn blocked_containers(control: &Control, inventory: &Inventory) -> Vec<Note> {
                 && service != Some(name_of(record))
         })?;
         let what = format!(
-            "container {container} can't publish port {}, because service {} has that port on every host. Give one of \
-             them another port",
+            "container {container} cannot publish port {}, because service {} already publishes \
+             that port on every host. Use a different port for the container or the service",
             port.published, holder.name
         );
         Some(Note { what, is_fault: false })
@@ -105,14 +106,15 @@ async fn notes_of_own_services(control: &Control) -> Result<Vec<Note>, Stopped> 
 /// A network that is not what Docker's engine says of it.
 fn of_difference(Difference { name, network, what, is_used }: Difference) -> Finding {
     let effect = if is_used {
-        "its containers are on it all the same"
+        "Containers on this host are attached to it anyway"
     } else {
-        "containers on it don't start"
+        "Containers on this host that use it cannot start"
     };
     let what = what.join("; ");
     let told = format!(
-        "network {network} is not what Docker says of {name}: {what}. Here {effect}. Remove it on all hosts and create \
-         it anew, or create it here as it is in the cluster"
+        "cluster network {network} does not match Docker network {name}: {what}. {effect}. \
+         Recreate the Docker network on this host with the cluster's settings. To change the \
+         cluster's settings instead, remove the network on all hosts and create it again"
     );
     fault(Cause::Network, told)
 }

@@ -47,8 +47,9 @@ pub(super) async fn serve(
 ) -> Result<Response, Refused> {
     let name = name(&driver)?;
     let serving = control.endpoints.serve_driver(name.as_str()).ok_or_else(|| {
-        let message = format!("another program serves the driver {driver} on this host");
-        Problem::new(Code::Conflict, message).with_hint("end that one first")
+        let message =
+            format!("another process is already registered as driver {driver} on this host");
+        Problem::new(Code::Conflict, message).with_hint("stop that process first")
     })?;
     let (shown, catalog) = (control.endpoints.watch(), control.networks.watch());
     let (networks, endpoints) = (BTreeMap::new(), BTreeMap::new());
@@ -72,9 +73,9 @@ pub(super) fn name(text: &str) -> Result<LinkName, Problem> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
     let built_in = text.parse::<netnode_plan::records::Driver>().is_ok();
     LinkName::new(text).ok().filter(|_| is_plain && !built_in).ok_or_else(|| {
-        let message = format!("driver {text:?}: expected up to 15 letters, digits, - and _");
+        let message = format!("invalid driver name {text:?}");
         Problem::new(Code::Invalid, message)
-            .with_hint("the names of netnode's own drivers are taken")
+            .with_hint("use up to 15 letters, digits, '-' and '_', and do not use the name of a built-in driver")
     })
 }
 
@@ -173,7 +174,9 @@ pub(super) async fn report(
         EndpointState::Error(why) => planner::State::Error(why),
     };
     if !control.endpoints.report(&endpoint, state)? {
-        let message = format!("endpoint {endpoint} is on a network of netnode's own drivers");
+        let message = format!(
+            "cannot set the state of endpoint {endpoint}: its network uses a built-in driver"
+        );
         return Err(Problem::new(Code::Invalid, message).into());
     }
     endpoints::inspect(State(control), Path(endpoint)).await

@@ -63,7 +63,7 @@ pub(super) fn conflicts(control: &Control) -> impl Iterator<Item = String> {
     all.filter_map(|Endpoint { name, network, network_name, state, .. }| {
         let EndpointState::Conflict(why) = state else { return None };
         let network = network_name.unwrap_or(network);
-        Some(format!("endpoint {name} of network {network}: conflict: {why}"))
+        Some(format!("endpoint {name} on network {network} has a conflict: {why}"))
     })
 }
 
@@ -98,7 +98,10 @@ pub(super) async fn detach(
     State(control): State<Arc<Control>>,
     Path((network, endpoint)): Path<(String, String)>,
 ) -> Result<StatusCode, Refused> {
-    control.endpoints.detach(&network, &Name::new(&endpoint)?).await?;
+    match control.endpoints.detach(&network, &Name::new(&endpoint)?).await {
+        unknown @ Err(DetachError::Unknown(_)) => control.or_locate(&endpoint, unknown).await?,
+        detached => detached?,
+    }
     control.note(Kind::Endpoint, &endpoint, Some(&network), "detached").await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -107,7 +110,8 @@ pub(super) async fn inspect(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
 ) -> Result<Json<Endpoint>, Refused> {
-    Ok(Json(shown(&control, &control.endpoints.named(&endpoint)?)))
+    let endpoint = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?;
+    Ok(Json(shown(&control, &endpoint)))
 }
 
 pub(super) async fn change(
@@ -116,7 +120,7 @@ pub(super) async fn change(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Endpoint>, Refused> {
     let wanted = changes(body(bytes)?)?;
-    let before = control.endpoints.named(&endpoint)?.local;
+    let before = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?.local;
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }
@@ -146,7 +150,7 @@ pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
 ) -> Result<StatusCode, Refused> {
-    let endpoint = control.endpoints.named(&endpoint)?;
+    let endpoint = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?;
     let (detached, local) = (shown(&control, &endpoint), endpoint.local);
     control.endpoints.detach(&local.network.to_string(), &local.name).await?;
     note(&control, &detached, "detached").await;
@@ -161,7 +165,8 @@ pub(super) async fn serve(
     let ChangeBackend { health, state, grace_s } = body(bytes)?;
     let health = health.map(|health| parse("health", &health)).transpose()?;
     let state = state.map(|state| parse("state", &state)).transpose()?;
-    let endpoint = control.endpoints.serve(&endpoint, Served { health, state, grace_s }).await?;
+    let served = control.endpoints.serve(&endpoint, Served { health, state, grace_s }).await;
+    let endpoint = control.or_locate(&endpoint, served).await?;
     let changed = shown(&control, &endpoint);
     if let Some(Backend { service, health, state, .. }) = &changed.backend {
         let what = format!("is {health} and {state} as a backend of {service}");
@@ -192,7 +197,8 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
     let there = catalog.get(listed.record.network);
     let there = there
         .map_or_else(|| listed.record.network.short(), |network| network.record.name.to_string());
-    let message = format!("service {name} is on network {there}: who serves it is as well");
+    let message =
+        format!("service {name} is on network {there}; attach its backends to that network");
     Err(Problem::new(Code::Invalid, message).into())
 }
 
@@ -208,7 +214,8 @@ fn service(wanted: &AttachEndpoint) -> Result<Option<Service>, Refused> {
     let AttachEndpoint { service, task, weight, .. } = wanted;
     let Some(service) = service else {
         if task.is_some() || weight.is_some() {
-            let why = "a task and a weight are of a backend: name its service";
+            let why =
+                "a task name or weight can only be set for a backend; specify a service as well";
             return Err(Problem::new(Code::Invalid, why).into());
         }
         return Ok(None);
@@ -233,7 +240,7 @@ fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
 /// The caller's own id for an endpoint.
 fn key(text: String) -> Result<String, Refused> {
     if text.is_empty() || text.len() > MAX_KEY {
-        let told = format!("a key has 1 to {MAX_KEY} bytes, this one {}", text.len());
+        let told = format!("an endpoint key must be 1 to {MAX_KEY} bytes long, not {}", text.len());
         return Err(Problem::new(Code::Invalid, told).into());
     }
     Ok(text)
@@ -244,7 +251,9 @@ fn limits(
 ) -> Result<firewall::Bandwidth, Problem> {
     let rates = Bandwidth::RATES_BPS;
     if let Some(bad) = ingress_bps.iter().chain(&egress_bps).find(|bps| !rates.contains(bps)) {
-        let told = format!("bandwidth: a limit is in {rates:?} bits per second, not {bad}");
+        let (min, max) = (rates.start(), rates.end());
+        let told =
+            format!("a bandwidth limit must be between {min} and {max} bits per second, not {bad}");
         return Err(Problem::new(Code::Invalid, told));
     }
     Ok(firewall::Bandwidth { ingress_bps, egress_bps })
@@ -256,8 +265,8 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
         || wanted.mac.is_some()
         || service.is_some();
     if wanted.move_here && told {
-        let why = "an endpoint that moves keeps its addresses, its hardware address, its aliases and \
-                   what it serves";
+        let why = "cannot set IP addresses, a MAC address, aliases or a service when moving an endpoint; \
+         the endpoint keeps its existing values";
         return Err(Problem::new(Code::Invalid, why).into());
     }
     let addresses = wanted.addresses.iter().map(|address| parse("addresses", address));
@@ -295,7 +304,8 @@ pub(super) fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoi
     let firewall::Bandwidth { ingress_bps, egress_bps } = local.bandwidth;
     let misspelt = local.backend.as_ref().and_then(|records::Backend { service, .. }| {
         let there = misspelt_service(control, service, local.network)?;
-        Some(format!("it serves {service}, and the service is called {there}: attach it to that"))
+        Some(format!("the endpoint uses the service name {service}, but the service is spelt {there}; attach \
+         the endpoint again with that spelling"))
     });
     Endpoint {
         id: id.to_string(),
@@ -360,7 +370,7 @@ impl From<AttachError> for Refused {
         let with = |code| Problem::new(code, &error);
         match &error {
             AttachError::Kernel(_) => with(Code::Internal)
-                .with_hint("netnode has to run as root to attach sandboxes")
+                .with_hint("netnode must run as root to attach containers")
                 .into(),
             AttachError::Exists { .. }
             | AttachError::Port(PortError::InUse { .. })
@@ -369,21 +379,22 @@ impl From<AttachError> for Refused {
             | AttachError::MacInUse { .. } => with(Code::Exists).into(),
             AttachError::NoAddress { of, why }
             | AttachError::Named { of, why, .. }
-            | AttachError::InUse { of, why, .. } => ipam::allocation_problem(why, of, &error).into(),
-            AttachError::Gone(GoneError::TakenOver { .. }) => {
-                with(Code::Conflict).with_hint("--move takes it back").into()
+            | AttachError::InUse { of, why, .. } => {
+                ipam::allocation_problem(why, of, &error).into()
             }
+            AttachError::Gone(GoneError::TakenOver { .. }) => with(Code::Conflict)
+                .with_hint("use --move to move the endpoint back to this host")
+                .into(),
             AttachError::NotThere(_) => {
-                with(Code::NotFound).with_hint("leave out --move to make a new one").into()
+                with(Code::NotFound).with_hint("omit --move to create a new endpoint").into()
             }
             AttachError::NoV6(_) => with(Code::Conflict)
-                .with_hint(
-                    "start the kernel without ipv6.disable=1, or attach to a network of IPv4 alone",
-                )
+                .with_hint("boot the host without ipv6.disable=1, or use an IPv4-only network")
                 .into(),
             AttachError::NoIpsec => with(Code::Conflict)
                 .with_hint(
-                    "it needs ESP and AES-GCM: CONFIG_INET_ESP, CONFIG_INET6_ESP, CONFIG_CRYPTO_GCM",
+                    "use a kernel with ESP and AES-GCM support (CONFIG_INET_ESP, CONFIG_INET6_ESP \
+                     and CONFIG_CRYPTO_GCM)",
                 )
                 .into(),
             AttachError::Host
@@ -432,12 +443,12 @@ impl From<ServeError> for Refused {
         let with = |code| Problem::new(code, &error);
         match error {
             ServeError::Find(error) => error.into(),
-            ServeError::Several(_) => {
-                with(Code::Conflict).with_hint("`netdbctl endpoint ls --json` has the ids").into()
-            }
-            ServeError::NoService(_) => {
-                with(Code::Conflict).with_hint("attach it with --service").into()
-            }
+            ServeError::Several(_) => with(Code::Conflict)
+                .with_hint("specify the endpoint by its ID, which `netdbctl ps --json` shows")
+                .into(),
+            ServeError::NoService(_) => with(Code::Conflict)
+                .with_hint("to make the endpoint a backend, attach it with --service")
+                .into(),
             ServeError::Attach(error) => (*error).into(),
         }
     }
@@ -449,7 +460,7 @@ impl From<DetachError> for Refused {
         match &error {
             DetachError::Find(error) => error.clone().into(),
             DetachError::Unknown(_) => with(Code::NotFound)
-                .with_hint("`netdbctl endpoint ls` lists those of this host")
+                .with_hint("run `netdbctl ps` to list the endpoints on this host")
                 .into(),
             DetachError::File(_) => with(Code::Storage).into(),
             DetachError::Name(_) => with(Code::Invalid).into(),

@@ -136,7 +136,8 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 let news = stats.transport.joins_refused.saturating_sub(turned_away);
                 turned_away = stats.transport.joins_refused;
                 if news > 0 {
-                    let what = format!("refused {news}, with a wrong or expired token or of another cluster");
+                    let what = format!("refused {news} because the join token was invalid, expired or for a \
+                     different cluster");
                     control.note(Kind::Cluster, "joins", None, &what).await;
                 }
             }
@@ -196,7 +197,13 @@ async fn note_end(control: &Control, network: NetworkId, name: &str) {
     if !is_provisional(Kind::Endpoint, name) {
         let on = control.networks.catalog().get(network).map(|it| it.record.name.to_string());
         control
-            .note_quietly(Kind::Endpoint, name, on.as_deref(), "ended with its sandbox", None)
+            .note_quietly(
+                Kind::Endpoint,
+                name,
+                on.as_deref(),
+                "detached because its network namespace was removed",
+                None,
+            )
             .await;
     }
 }

@@ -48,9 +48,13 @@ pub(super) async fn evict(
         );
         let problem = Problem::new(
             Code::Conflict,
-            format!("{hosts} would ignore an eviction, and be cut off"),
+            format!(
+                "the authority key is not trusted by {hosts}, which would ignore the eviction and be \
+             cut off from the cluster"
+            ),
         );
-        let hint = "`netdbctl authority show` prints the command to run there; --force evicts all the same";
+        let hint = "run `netdbctl authority show` to get the command that makes a host trust the key, or use \
+         --force to evict anyway";
         return Err(problem.with_hint(hint).into());
     }
     let who = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| names.who(*node)).collect();
@@ -116,7 +120,7 @@ pub(super) async fn create_authority(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Authority>, Refused> {
     let id = control.db.create_authority().await?;
-    tracing::info!(%id, "the key that evicts nodes was made");
+    tracing::info!(%id, "created the authority key");
     authority(State(control)).await
 }
 
@@ -126,7 +130,7 @@ pub(super) async fn export_authority(
 ) -> Result<Json<ExportedAuthority>, Refused> {
     let ExportAuthority { passphrase } = body(bytes)?;
     let text = control.db.export_authority(&passphrase).await?;
-    tracing::info!("the key that evicts nodes was exported");
+    tracing::info!("exported the authority key");
     Ok(Json(ExportedAuthority { text }))
 }
 
@@ -136,7 +140,7 @@ pub(super) async fn import_authority(
 ) -> Result<Json<Authority>, Refused> {
     let ImportAuthority { text, passphrase } = body(bytes)?;
     control.db.import_authority(&text, &passphrase).await?;
-    tracing::info!("the key that evicts nodes was imported");
+    tracing::info!("imported the authority key");
     authority(State(control)).await
 }
 
@@ -145,10 +149,10 @@ pub(super) async fn trust_authority(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Authority>, Refused> {
     let TrustAuthority { id } = body(bytes)?;
-    let hint = "`netdbctl authority show` prints it on the host that holds the key";
+    let hint = "to get the public key, run `netdbctl authority show` on the host that has the authority key";
     let id = id.parse().map_err(|error| Problem::new(Code::Invalid, error).with_hint(hint))?;
     control.db.trust_authority(id).await?;
-    tracing::info!(%id, "this node obeys a key that evicts nodes");
+    tracing::info!(%id, "this host now trusts the authority key");
     authority(State(control)).await
 }
 
@@ -156,7 +160,7 @@ pub(super) async fn forget_authority(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Authority>, Refused> {
     control.db.forget_authority().await?;
-    tracing::info!("the key that evicts nodes was deleted here");
+    tracing::info!("deleted the authority key from this host");
     authority(State(control)).await
 }
 
@@ -165,8 +169,9 @@ impl From<AuthorityError> for Refused {
         let with = |code| Problem::new(code, &error);
         match error {
             AuthorityError::NotHere => {
-                let hint =
-                    "run this on that node, or there `netdbctl authority export` and here `import`";
+                let hint = "run this command on the host that has the authority key, or copy the key \
+                     with `netdbctl authority export` on that host and `netdbctl authority \
+                     import` on this host";
                 with(Code::NotFound).with_hint(hint).into()
             }
             AuthorityError::Exists(_) => with(Code::Exists).into(),
@@ -187,18 +192,17 @@ impl From<EvictError> for Refused {
         match error {
             EvictError::Starting => with(Code::Starting).with_hint("try again in a moment").into(),
             EvictError::Version(_) => {
-                let hint = "if all hosts run this release, type `netdbctl upgrade finish` first";
+                let hint = "if all hosts run this release, run `netdbctl upgrade finish` first";
                 with(Code::Conflict).with_hint(hint).into()
             }
             EvictError::FewWouldStay { .. } => {
-                let hint =
-                    "--force does it all the same; a host that is merely down needs no eviction";
+                let hint = "you do not need to evict a host just because it is down; use --force to evict anyway";
                 with(Code::Conflict).with_hint(hint).into()
             }
             EvictError::NoMember(_) => with(Code::NotFound).into(),
             EvictError::Oneself => {
-                let hint =
-                    "`netdbctl leave` here, or evict it from another host that holds the key";
+                let hint = "run `netdbctl leave` instead, or evict this host from another host that has \
+                     the authority key";
                 with(Code::Invalid).with_hint(hint).into()
             }
             EvictError::Nobody => with(Code::Invalid).into(),

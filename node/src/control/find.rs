@@ -12,7 +12,7 @@ use netnode_api::{
     error::{Code, Problem},
     hosts::{AllEndpoints, AllFound, FindQuery, Found, HostEndpoint, Kind},
 };
-use netnode_plan::tables::catalog::Listed;
+use netnode_plan::{host::publish::Published, tables::catalog::Listed};
 
 use super::{Control, convert, problem::Refused};
 
@@ -34,6 +34,13 @@ impl Wanted {
         self.text.len() >= MIN_ID && id.starts_with(&self.text)
     }
 
+    /// Whether the text is `PORT` or `PORT/PROTOCOL` and matches the host side of a published port or range.
+    fn is_port(&self, published: &Published) -> bool {
+        let front = &published.front;
+        let number = self.text.strip_suffix(&format!("/{}", front.protocol)).unwrap_or(&self.text);
+        number.parse().is_ok_and(|number| front.offset(number).is_some())
+    }
+
     /// Whether it is among these addresses, which may have a port or the length of a prefix.
     fn is_at<'a>(&self, addresses: impl IntoIterator<Item = &'a String>) -> bool {
         let plain = |text: &str| {
@@ -51,7 +58,11 @@ pub(super) async fn find(
 ) -> Result<Json<AllFound>, Refused> {
     let text = query?.0.what.trim().to_lowercase();
     if text.is_empty() {
-        return Err(Problem::new(Code::Invalid, "what: say a name or an address").into());
+        return Err(Problem::new(
+            Code::Invalid,
+            "specify a name, ID, address or port to search for",
+        )
+        .into());
     }
     let address = text.split('/').next().and_then(|address| address.parse().ok());
     let wanted = Wanted { text, address };
@@ -61,21 +72,46 @@ pub(super) async fn find(
     found.extend(
         catalog.iter().filter_map(|(id, listed)| network(&wanted, &id.to_string(), listed)),
     );
-    let services = control.services.all();
-    found.extend(services.iter().filter_map(|(id, listed)| {
-        let record = &listed.record;
-        let addresses: Vec<String> = record.vips.iter().map(ToString::to_string).collect();
-        let is_it = wanted.is_called(record.name.as_str())
-            || record.aliases().any(|alias| wanted.is_called(alias))
-            || wanted.is_id(&id.to_string())
-            || wanted.is_at(&addresses);
-        let network = catalog.get(record.network).map(|network| network.record.name.to_string());
-        let (name, state) = (record.name.to_string(), "its virtual address".to_owned());
-        is_it.then_some(Found { kind: Kind::Service, name, host: None, network, addresses, state })
-    }));
-    let AllEndpoints { endpoints, silent } = control.all_endpoints().await?;
+    let (services, endpoints) = tokio::join!(services(&control, &wanted), control.all_endpoints());
+    found.extend(services?);
+    let AllEndpoints { endpoints, silent } = endpoints?;
     found.extend(endpoints.into_iter().filter_map(|it| endpoint(&wanted, it)));
     Ok(Json(AllFound { found, silent }))
+}
+
+async fn services(control: &Control, wanted: &Wanted) -> Result<Vec<Found>, Refused> {
+    let (all, catalog) = (control.services.all(), control.networks.catalog());
+    let mut found = Vec::new();
+    for (id, listed) in all.iter() {
+        let record = &listed.record;
+        let addresses: Vec<String> = record.vips.iter().map(ToString::to_string).collect();
+        let port = record.ports.iter().find(|port| wanted.is_port(&Published::from(**port)));
+        let is_match = wanted.is_called(record.name.as_str())
+            || record.aliases().any(|alias| wanted.is_called(alias))
+            || wanted.is_id(&id.to_string())
+            || wanted.is_at(&addresses)
+            || port.is_some();
+        if !is_match {
+            continue;
+        }
+        let backends = control.services.standing(Some((record.network, &record.name))).await?;
+        let state = match backends.tally(record.network, &record.name) {
+            Some(tally) => format!("{}/{} ready", tally.ready, tally.all),
+            None => "backends unknown".to_owned(),
+        };
+        let network = catalog.get(record.network).map(|network| network.record.name.to_string());
+        let (name, state) = (record.name.to_string(), with_port(state, port));
+        found.push(Found { kind: Kind::Service, name, host: None, network, addresses, state });
+    }
+    Ok(found)
+}
+
+/// Appends the published port that matched, which no other field of a result shows.
+fn with_port(state: String, port: Option<impl std::fmt::Display>) -> String {
+    match port {
+        Some(port) => format!("{state}, publishes {port}"),
+        None => state,
+    }
 }
 
 fn host(wanted: &Wanted, info: &MemberInfo) -> Option<Found> {
@@ -93,7 +129,7 @@ fn network(wanted: &Wanted, id: &str, listed: &Listed) -> Option<Found> {
         |address: &IpAddr| record.subnets.iter().any(|subnet| subnet.prefix.contains(address));
     let is_within = wanted.address.as_ref().is_some_and(has_it);
     let is_it = wanted.is_called(record.name.as_str()) || wanted.is_id(id);
-    let state = if is_it { record.driver_name() } else { "its subnet".to_owned() };
+    let state = if is_it { record.driver_name() } else { "contains the address".to_owned() };
     (is_it || is_within).then(|| Found {
         kind: Kind::Network,
         name: record.name.to_string(),
@@ -108,11 +144,14 @@ fn endpoint(wanted: &Wanted, HostEndpoint { host, endpoint }: HostEndpoint) -> O
     let Endpoint { id, name, aliases, addresses, mac, backend, key, .. } = &endpoint;
     let backend = backend.as_ref().map(|backend| [&backend.task, &backend.service]);
     let mut called = [name].into_iter().chain(aliases).chain(backend.into_iter().flatten());
+    let port =
+        endpoint.published.iter().find(|port| port.parse().is_ok_and(|it| wanted.is_port(&it)));
     let is_it = called.any(|name| wanted.is_called(name))
         || wanted.is_id(id)
         || wanted.is_called(mac)
         || key.as_deref().is_some_and(|key| wanted.is_called(key) || wanted.is_id(key))
-        || wanted.is_at(addresses);
+        || wanted.is_at(addresses)
+        || port.is_some();
     let network = endpoint.network_name.clone().unwrap_or_else(|| endpoint.network.clone());
     is_it.then(|| Found {
         kind: Kind::Endpoint,
@@ -120,7 +159,7 @@ fn endpoint(wanted: &Wanted, HostEndpoint { host, endpoint }: HostEndpoint) -> O
         host: Some(host),
         network: Some(network),
         addresses: endpoint.addresses.clone(),
-        state: state(&endpoint),
+        state: with_port(state(&endpoint), port),
     })
 }
 
@@ -140,6 +179,14 @@ pub(super) fn state(endpoint: &Endpoint) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_matches_the_host_side_of_a_range_and_its_protocol() {
+        let range: Published = "8080-8089:80-89/udp".parse().unwrap();
+        let matches = |text: &str| Wanted { text: text.to_owned(), address: None }.is_port(&range);
+        assert_eq!(["8080", "8089", "8085/udp"].map(matches), [true; 3]);
+        assert_eq!(["80", "8090", "8080/tcp", "99999", "web"].map(matches), [false; 5]);
+    }
 
     #[test]
     fn an_address_is_found_however_it_is_written() {

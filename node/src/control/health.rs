@@ -75,7 +75,7 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
                         tracing::warn!(
                             port = port.0,
                             service = name,
-                            "its health is not told: {error}"
+                            "failed to open the service's health check port, will retry: {error}"
                         );
                     }
                 }

@@ -89,7 +89,11 @@ pub(super) struct Answers<T> {
 pub(crate) async fn serve(control: Arc<Control>) {
     let mut requests = match control.db.serve(TOPIC).await {
         Ok(requests) => requests,
-        Err(error) => return tracing::error!("other hosts get no answers: {error}"),
+        Err(error) => {
+            return tracing::error!(
+                "failed to start serving endpoint and event requests from other hosts: {error}"
+            );
+        }
     };
     while let Some(request) = requests.next().await {
         let answer = match serde_json::from_slice(request.body()) {

@@ -123,7 +123,7 @@ pub(super) async fn reclaim(
         inherited(ipam.inherited().await?).chain(lost).collect()
     } else {
         ipam.reclaim(&down, Heir::Anyone).await.map_err(|error| refused(&error, &names))?;
-        let what = "the ranges of these nodes will be taken over";
+        let what = "declared permanently down; other hosts will take over the address ranges";
         control.note(Kind::Cluster, &nodes.join(" "), None, what).await;
         inherited(ipam.inherited().await?).collect()
     };
@@ -173,33 +173,43 @@ fn shown(
 }
 
 /// The hint while other nodes may have taken over this node's ranges.
-const NOT_SYNCED: &str = "this host synchronizes as soon as it reaches a host that was up meanwhile, or most of the cluster; if \
-                          the others are down for good, run `netdbctl ipam reclaim --failed`";
+const NOT_SYNCED: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority of the \
+ cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
 
 /// The refusal with names of nodes instead of ids, and a hint.
 fn refused(error: &ReclaimError, names: &Names) -> Refused {
     let called = |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
     match error {
         ReclaimError::NotDown { node, state } => {
-            let message = format!("node {} is {state}", called(node));
-            let hint = "only what a node held that is down for good can be taken over: stop it \
-                        first, or let it leave, which hands everything over";
+            let message = format!(
+                "cannot reclaim the addresses of host {}: the host is {state}",
+                called(node)
+            );
+            let hint = "you can only reclaim addresses from a host that is permanently down. To remove a \
+             running host, run `netdbctl leave` on it, which transfers its addresses to other \
+             hosts";
             Problem::new(Code::Conflict, message).with_hint(hint).into()
         }
         ReclaimError::Takeover(TakeoverError::Absent(absent)) => {
             let absent: Vec<String> = absent.iter().map(called).collect();
-            let absent = absent.join(" ");
-            let message = format!("not here, and not called down for good: {absent}");
-            let hint = "they failed at about the same time, or with most of the cluster, so they may be cut off and hold \
-                        what the lost node gave them: wait until they are back, or name them as well if they are down \
-                        for good (--failed names all)";
+            let absent = absent.join(", ");
+            let message = format!(
+                "cannot reclaim addresses while other hosts are also unreachable: {absent}"
+            );
+            let hint = "these hosts may still be running behind a network partition, with addresses that \
+             they received from the lost host. Wait until they are back. If they are also \
+             permanently down, add them to the command, or use --failed to select all failed \
+             hosts";
             Problem::new(Code::Conflict, message).with_hint(hint).into()
         }
         ReclaimError::Takeover(TakeoverError::NotSynced) => {
             Problem::new(Code::Starting, error).with_hint(NOT_SYNCED).into()
         }
         ReclaimError::Takeover(TakeoverError::Alive(node)) => {
-            let message = format!("node {} is alive: stop it first", called(node));
+            let message = format!(
+                "cannot reclaim the addresses of host {}: the host is alive; stop it first",
+                called(node)
+            );
             Problem::new(Code::Conflict, message).into()
         }
         ReclaimError::Stopped(stopped) => (*stopped).into(),
@@ -216,24 +226,32 @@ pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Di
         TakeError::Refused(Refusal::Full(_)) => {
             let more = match of {
                 What::Subnet { .. } => {
-                    "detach endpoints, or create a network with a larger --subnet"
+                    "detach unused endpoints, or create a network with a larger --subnet"
                 }
-                What::Pool(_) => "name a subnet outside of the pool with --subnet",
-                What::Vni => "name a lower one with --opt vni=N",
+                What::Pool(_) => "use --subnet to specify a subnet outside the pool",
+                What::Vni => "use --opt vni=N to specify a VNI below the automatic range",
             };
-            (Code::Full, format!("{more}; {usage} shows who uses how much"))
+            (Code::Full, format!("{more}; run {usage} to see the current usage"))
         }
         TakeError::Refused(Refusal::Silent { .. } | Refusal::HolderSilent(_)) => {
-            let hint = "wait until they are back; of a host that is down for good, `netdbctl ipam \
-                        reclaim` gives to others what it held";
-            (Code::Unreachable, format!("{hint}; {usage} shows who holds how much"))
+            let hint =
+                "If a host is permanently down, free its ranges with `netdbctl ipam reclaim`";
+            (
+                Code::Unreachable,
+                format!(
+                    "wait until the unreachable hosts are back, or run {usage} to see the current \
+             usage. {hint}"
+                ),
+            )
         }
-        TakeError::Refused(Refusal::Taken(_)) => {
-            (Code::Exists, "name another address, or none".to_owned())
-        }
-        TakeError::Refused(Refusal::Reserved | Refusal::OutOfRange(_)) => {
-            (Code::Invalid, "name another address, or none".to_owned())
-        }
+        TakeError::Refused(Refusal::Taken(_)) => (
+            Code::Exists,
+            "specify a different address, or omit it to allocate one automatically".to_owned(),
+        ),
+        TakeError::Refused(Refusal::Reserved | Refusal::OutOfRange(_)) => (
+            Code::Invalid,
+            "specify a different address, or omit it to allocate one automatically".to_owned(),
+        ),
         TakeError::Refused(Refusal::Leaving) | TakeError::Stopped(_) => {
             return Problem::new(Code::Stopping, error);
         }
@@ -263,9 +281,8 @@ mod tests {
         let error = crate::endpoints::AttachError::NoAddress { of: of.clone(), why: why.clone() };
         let problem = allocation_problem(&why, &of, &error);
         assert_eq!(problem.code, Code::Full);
-        let told = "no address can be given of subnet 10.9.0.0/29 of network web: all of it is given: \
-                    5 of 5 in use, 8 held here, 0 by other nodes";
-        assert_eq!(problem.message, told);
+        assert_eq!(problem.message, error.to_string());
+        assert!(problem.message.contains("10.9.0.0/29") && problem.message.contains("5 of 5"));
         let hint = problem.hint.unwrap();
         assert!(hint.contains("larger --subnet") && hint.contains("ipam usage web"), "{hint}");
     }

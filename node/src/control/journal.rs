@@ -141,7 +141,7 @@ impl Journal {
         let saved = task::spawn_blocking(save).await.unwrap_or_else(|error| Err(error.into()));
         saved
             .inspect_err(|error| {
-                tracing::warn!("the latest events are not on disk: {FILE}: {error}");
+                tracing::warn!("failed to save recent events to {FILE}: {error}");
             })
             .is_ok()
     }

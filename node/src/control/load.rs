@@ -63,12 +63,19 @@ async fn begin(
 ) -> Result<(Table, Load, SemaphorePermit<'_>), Refused> {
     let Query(load) = query?;
     if load.operation == Operation::Delete {
-        return Err(Problem::new(Code::Invalid, "a load creates, updates or upserts").into());
+        return Err(Problem::new(
+            Code::Invalid,
+            "a bulk load cannot delete rows; use create, update or upsert",
+        )
+        .into());
     }
     let table = control.table(&load.network, &load.table, load.lifetime).await?;
     let place = control.loads.try_acquire().map_err(|_| {
-        let problem = Problem::new(Code::Full, format!("{MAX_LOADS} loads are running already"));
-        problem.with_hint("try again when one has ended")
+        let problem = Problem::new(
+            Code::Full,
+            format!("the limit of {MAX_LOADS} concurrent bulk loads has been reached"),
+        );
+        problem.with_hint("try again when another load has finished")
     })?;
     Ok((table, load, place))
 }
@@ -213,13 +220,14 @@ impl Lines {
             }
             searched = self.buffer.len();
             if searched > MAX_BODY {
-                let message = format!("line {} is over {MAX_BODY} bytes", self.number + 1);
+                let message =
+                    format!("line {} exceeds the limit of {MAX_BODY} bytes", self.number + 1);
                 return Err(Problem::new(Code::TooLarge, message).into());
             }
             match self.body.next().await {
                 Some(Ok(data)) => self.buffer.extend_from_slice(&data),
                 Some(Err(error)) => {
-                    let message = format!("the body broke off: {error}");
+                    let message = format!("failed to read the request body: {error}");
                     return Err(Problem::new(Code::Invalid, message).into());
                 }
                 None if self.buffer.is_empty() => return Ok(None),
@@ -259,7 +267,7 @@ mod tests {
         assert_eq!(refusals.iter().map(|refusal| refusal.line).collect::<Vec<_>>(), [4, 5]);
         let unsaved = unsaved.unwrap();
         assert_eq!(unsaved.rows, 2);
-        assert!(unsaved.error.message.contains("no space is left"), "{:?}", unsaved.error);
+        assert_eq!(unsaved.error.message, full().to_string());
     }
 
     fn lines(pieces: Vec<Vec<u8>>) -> Lines {

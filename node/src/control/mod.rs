@@ -24,6 +24,7 @@ mod ipam;
 mod journal;
 mod lb;
 mod load;
+mod locate;
 mod metrics;
 mod names;
 mod networks;
@@ -203,7 +204,10 @@ async fn finish_changes(request: Request, next: Next) -> Response {
     let asker = ASKER.try_with(|asker| *asker).ok().flatten();
     let ended = tokio::spawn(ASKER.scope(asker, next.run(request))).await;
     ended.unwrap_or_else(|error| {
-        let problem = Problem::new(Code::Internal, format!("the change was cut off: {error}"));
+        let problem = Problem::new(
+            Code::Internal,
+            format!("the request was interrupted by an internal error: {error}"),
+        );
         Refused::from(problem).into_response()
     })
 }
@@ -221,10 +225,11 @@ pub(crate) fn no_cluster_router(message: &str, hint: &str) -> Router {
 }
 
 async fn no_such_path(uri: Uri) -> Refused {
-    let problem = Problem::new(Code::NotFound, format!("there is no {}", uri.path()));
-    problem.with_hint("use the netdbctl of the same version as netnode").into()
+    let problem = Problem::new(Code::NotFound, format!("unknown API path {}", uri.path()));
+    problem.with_hint("install the same version of netdbctl and netnode").into()
 }
 
 async fn no_such_method(method: Method, uri: Uri) -> Refused {
-    Problem::new(Code::NotFound, format!("there is no {method} of {}", uri.path())).into()
+    Problem::new(Code::NotFound, format!("method {method} is not supported for {}", uri.path()))
+        .into()
 }

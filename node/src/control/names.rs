@@ -99,11 +99,11 @@ impl Names {
         };
         match found.as_slice() {
             [id] => Ok(*id),
-            [] => Err(Problem::new(Code::NotFound, format!("no member is called {text}"))
-                .with_hint("`netdbctl members` lists them")),
+            [] => Err(Problem::new(Code::NotFound, format!("host {text} not found"))
+                .with_hint("run `netdbctl hosts` to list the hosts")),
             several => {
-                let message = format!("{text} may be any of {} members", several.len());
-                Err(Problem::new(Code::Invalid, message).with_hint("give the whole id"))
+                let message = format!("{text} is ambiguous: it matches {} hosts", several.len());
+                Err(Problem::new(Code::Invalid, message).with_hint("specify the full host ID"))
             }
         }
     }

@@ -152,8 +152,9 @@ fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkReques
 
 /// The parser would call an address without a length invalid syntax, so the message says what is expected.
 fn prefixes(field: &str, texts: &[String]) -> Result<Vec<IpNet>, Problem> {
-    let wrong =
-        |text: &str| format!("{field}: {text:?} is not ADDRESS/LENGTH, such as 10.9.0.0/16");
+    let wrong = |text: &str| {
+        format!("invalid value {text:?} for {field}: expected ADDRESS/LENGTH, such as 10.9.0.0/16")
+    };
     let parse = |text: &String| text.parse().map_err(|_| Problem::new(Code::Invalid, wrong(text)));
     texts.iter().map(parse).collect()
 }
@@ -169,7 +170,9 @@ pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(
     field: &str,
     text: &str,
 ) -> Result<T, Problem> {
-    text.parse().map_err(|error| Problem::new(Code::Invalid, format!("{field}: {text:?}: {error}")))
+    text.parse().map_err(|error| {
+        Problem::new(Code::Invalid, format!("invalid value {text:?} for {field}: {error}"))
+    })
 }
 
 pub(super) fn network(id: NetworkId, listed: &Listed) -> Network {
@@ -212,9 +215,9 @@ impl From<FindError> for Refused {
         };
         let hint = match error.kind() {
             "endpoint" => {
-                "each host changes its own endpoints: `netdbctl find` says where one is".into()
+                "run this command on the endpoint's host, which `netdbctl find NAME` shows".into()
             }
-            kind => format!("`netdbctl {kind} ls` lists all"),
+            kind => format!("run `netdbctl {kind} ls` to list the {kind}s"),
         };
         Problem::new(code, error).with_hint(hint).into()
     }
@@ -231,13 +234,16 @@ impl From<CreateError> for Refused {
             | CreateError::Local(LocalError::Request(_) | LocalError::NoRoom(_)) => {
                 Problem::new(Code::Invalid, error).into()
             }
-            CreateError::OwnLan(_) | CreateError::Local(LocalError::OwnLan(_)) => {
-                Problem::new(Code::Conflict, error)
-                    .with_hint("name another with --subnet, or none: one is chosen then")
-                    .into()
-            }
+            CreateError::OwnLan(_) | CreateError::Local(LocalError::OwnLan(_)) => Problem::new(
+                Code::Conflict,
+                error,
+            )
+            .with_hint(
+                "specify a different --subnet, or omit it to allocate a subnet automatically",
+            )
+            .into(),
             CreateError::Vni { .. } => Problem::new(Code::Exists, error)
-                .with_hint("name another, or none: one is chosen then")
+                .with_hint("specify a different VNI, or omit it to allocate one automatically")
                 .into(),
             CreateError::Exists { .. }
             | CreateError::Claimed { .. }

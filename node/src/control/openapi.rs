@@ -9,9 +9,10 @@ use serde_json::{Map, Value, json};
 
 use super::routes::{Answer, Body, Route, Shape, routes};
 
-const ABOUT: &str = "Served on a Unix socket, /run/netnode.sock by default. Long lists come as one JSON \
-object per line, watches as server-sent events. Whatever is refused is answered with an ErrorBody. Fields \
-may be added; clients pass over those that they don't know.";
+const ABOUT: &str = "netnode serves this API on a Unix socket, /run/netnode.sock by default. Long lists are returned \
+ as one JSON object per line, and watches as server-sent events. Every error response contains an \
+ ErrorBody. Later releases may add fields, so clients must ignore unknown fields. In the \
+ descriptions, \"this host\" is the host that handles the request.";
 
 /// The description, the same at every call.
 pub(crate) fn text() -> &'static str {
@@ -50,7 +51,7 @@ fn describe() -> Value {
             "description": ABOUT,
             "license": { "name": "MIT OR Apache-2.0" },
         },
-        "servers": [{ "url": "http://netnode", "description": "any host name, on the socket" }],
+        "servers": [{ "url": "http://netnode", "description": "Connect to the Unix socket. The host name is ignored." }],
         "paths": paths,
         "components": { "schemas": generator.take_definitions(true) },
     })
@@ -63,16 +64,16 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     }
     let refused = generator.subschema_for::<ErrorBody>();
     let good = match route.answer {
-        Answer::Nothing => json!({ "204": { "description": "Done." } }),
+        Answer::Nothing => json!({ "204": { "The request succeeded.": "Done." } }),
         answer => {
-            json!({ "200": { "description": "Done.", "content": content(answer, generator) } })
+            json!({ "200": { "The request succeeded.": "Done.", "content": content(answer, generator) } })
         }
     };
     let mut responses = if let Value::Object(good) = good { good } else { Map::new() };
     responses.insert(
         "default".to_owned(),
         json!({
-            "description": "Refused: the code says why.",
+            "description": "The request failed. The body contains an error code and a message.",
             "content": { "application/json": { "schema": refused } },
         }),
     );

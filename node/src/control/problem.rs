@@ -42,10 +42,10 @@ pub(crate) fn body<T: DeserializeOwned>(body: Result<Bytes, BytesRejection>) -> 
             StatusCode::PAYLOAD_TOO_LARGE => Code::TooLarge,
             _ => Code::Invalid,
         };
-        Problem::new(code, format!("the body can't be used: {}", rejection.body_text()))
+        Problem::new(code, format!("failed to read the request body: {}", rejection.body_text()))
     })?;
     let text = if bytes.is_empty() { b"{}" } else { bytes.as_ref() };
-    let problem = |error| Problem::new(Code::Invalid, format!("the body can't be used: {error}"));
+    let problem = |error| Problem::new(Code::Invalid, format!("invalid request body: {error}"));
     Ok(serde_json::from_slice(text).map_err(problem)?)
 }
 
@@ -57,7 +57,7 @@ impl From<QueryRejection> for Refused {
 
 impl From<NameError> for Refused {
     fn from(error: NameError) -> Self {
-        Problem::new(Code::Invalid, format!("not a name: {error}")).into()
+        Problem::new(Code::Invalid, format!("invalid name: {error}")).into()
     }
 }
 
@@ -72,14 +72,15 @@ fn starting(error: impl std::fmt::Display) -> Problem {
 }
 
 pub(super) fn storage(message: impl std::fmt::Display) -> Problem {
-    Problem::new(Code::Storage, message)
-        .with_hint("the node goes on from memory and tries again; `netdbctl status` shows it")
+    Problem::new(Code::Storage, message).with_hint(
+        "netnode keeps its state in memory and retries saving it; run `netdbctl status` to check",
+    )
 }
 
 /// The error for a network that this node is not attached to.
 pub(crate) fn not_attached(network: &str) -> Problem {
-    Problem::new(Code::NotAttached, format!("this node is not attached to network {network}"))
-        .with_hint(format!("netdbctl scope attach {network}"))
+    Problem::new(Code::NotAttached, format!("this host is not attached to scope {network}"))
+        .with_hint(format!("run `netdbctl scope attach {network}` first"))
 }
 
 pub(crate) fn write_problem(error: &WriteError) -> Problem {
@@ -96,9 +97,10 @@ fn refused_write_problem(refused: &WriteRefused) -> Problem {
         WriteRefused::Starting => starting(refused),
         WriteRefused::NotAttached(network) => not_attached(network.as_str()),
         WriteRefused::Exists => with(Code::Exists),
-        WriteRefused::NotFound => {
-            with(Code::NotFound).with_hint("the two lifetimes of one name are different tables")
-        }
+        WriteRefused::NotFound => with(Code::NotFound).with_hint(
+            "check the lifetime; an owner table and a cluster table with the same name \
+             are separate tables",
+        ),
         WriteRefused::Reserved(_) => with(Code::Reserved),
         WriteRefused::KeyLength(_) => with(Code::Invalid),
         WriteRefused::ValueTooLarge(_) => with(Code::TooLarge),
@@ -152,7 +154,7 @@ impl From<UpgradeError> for Refused {
         match refused {
             UpgradeError::Starting => starting(refused).into(),
             UpgradeError::Behind(_) => {
-                let hint = "`netdbctl status` names them";
+                let hint = "run `netdbctl status` to see which hosts need an upgrade";
                 Problem::new(Code::Conflict, refused).with_hint(hint).into()
             }
             UpgradeError::Finished(_) => Problem::new(Code::Conflict, refused).into(),
@@ -167,7 +169,7 @@ impl From<netdb::Never> for Refused {
 }
 
 fn not_durable(error: &StorageError) -> Refused {
-    storage(format!("done, but not on disk yet: {error}")).into()
+    storage(format!("the change was applied but could not be saved to disk yet: {error}")).into()
 }
 
 impl From<StopError> for Refused {

@@ -41,7 +41,7 @@ pub(super) async fn rejoin(
     answer.warnings = warnings;
     control.wireguard.rejoin(&rejoiner, &given).await;
     if let Err(error) = control.contacts.remember(peers).await {
-        answer.warnings.push(format!("failed to remember the addresses: {error}"));
+        answer.warnings.push(format!("failed to save the addresses of the other hosts: {error}"));
     }
     answer.is_connected = is_connected(&control.db, member).await?;
     let name = control.db.name_of(member).await?;

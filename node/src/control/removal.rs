@@ -32,8 +32,9 @@ pub(super) async fn remove(
     let services = control.services.names_on(id);
     if !services.is_empty() {
         let names: Vec<&str> = services.iter().map(Name::as_str).collect();
-        let used = format!("services are on network {name}: {}", names.join(" "));
-        let hint = "`netdbctl service rm` removes them";
+        let used =
+            format!("cannot remove network {name}: it still has services: {}", names.join(", "));
+        let hint = "remove the services first with `netdbctl service rm`";
         return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
     }
     away.extend(control.networks.away(id, &listed).await?);
@@ -44,7 +45,7 @@ pub(super) async fn remove(
     control.networks.remove(&name).await?;
     let what = match away.as_slice() {
         [] => "removed".to_owned(),
-        away => format!("removed, though {} did not answer", away.join(" ")),
+        away => format!("removed by force, although {} did not respond", away.join(", ")),
     };
     control.note(Kind::Network, listed.record.name.as_str(), None, &what).await;
     Ok(StatusCode::NO_CONTENT)
@@ -61,22 +62,29 @@ async fn used_on(
     let called = nodes.iter().map(|node| names.of(*node).map_or(node.to_string(), str::to_owned));
     let on = match scope {
         Scope::Local => String::new(),
-        Scope::Cluster => format!(" on {}", called.collect::<Vec<_>>().join(" ")),
+        Scope::Cluster => format!(" on {}", called.collect::<Vec<_>>().join(", ")),
     };
-    let hint = "`netdbctl endpoint detach` removes them, each on its own host";
-    Ok(Problem::new(Code::Conflict, format!("network {network} has endpoints{on}")).with_hint(hint))
+    let hint =
+        "stop the containers first, or run `netdbctl endpoint detach NAME` on each endpoint's host";
+    Ok(Problem::new(
+        Code::Conflict,
+        format!("cannot remove network {network}: it still has endpoints{on}"),
+    )
+    .with_hint(hint))
 }
 
 /// The error for a network that hosts may use which don't answer.
 fn may_be_used_on(network: &str, away: &[&str]) -> Problem {
-    let (hosts, they, are) = match away {
-        [one] => ((*one).to_owned(), "it", "is"),
-        several => (several.join(" "), "they", "are"),
-    };
-    let told = format!("network {network} may have endpoints on {hosts}, which can't be reached");
+    let subject = if away.len() == 1 { "the host is" } else { "the hosts are" };
+    let hosts = away.join(" ");
+    let told = format!(
+        "cannot remove network {network}: it may have endpoints on {}, which cannot be reached",
+        away.join(", ")
+    );
     let hint = format!(
-        "remove it when {they} {are} back; `netdbctl network rm --force {network}` does it now, and cuts off containers \
-         there; if {they} {are} down for good, `netdbctl ipam reclaim {hosts}` says so"
+        "try again when {subject} back. To remove the network now and disconnect any containers \
+         that still use it, run `netdbctl network rm --force {network}`. If {subject} permanently \
+         down, run `netdbctl ipam reclaim {hosts}`"
     );
     Problem::new(Code::Conflict, told).with_hint(hint)
 }

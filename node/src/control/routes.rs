@@ -140,58 +140,58 @@ fn node_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::STATUS,
-            ("status", "The node and its cluster in short"),
+            ("status", "Get the status of this host and its cluster"),
             admin::status,
         )
         .json::<node::Status>(),
         Route::new(
             GET,
             paths::MEMBERS,
-            ("members", "Every member and how it is doing"),
+            ("members", "List the hosts of the cluster and their states"),
             admin::members,
         )
         .json::<Vec<node::Member>>(),
-        Route::new(GET, paths::STATS, ("stats", "Counters since start"), admin::stats)
+        Route::new(GET, paths::STATS, ("stats", "Get internal counters"), admin::stats)
             .json::<node::Stats>(),
         Route::new(
             GET,
             paths::METRICS,
-            ("metrics", "The node's figures, for Prometheus"),
+            ("metrics", "Get metrics in Prometheus text format"),
             metrics::metrics,
         )
         .text(crate::metrics::CONTENT_TYPE),
         Route::new(
             GET,
             paths::DEBUG,
-            ("debug", "Queues, timers and peers inside the node"),
+            ("debug", "Get internal queues, timers and links for debugging"),
             inside::debug,
         )
         .json::<debug::Debug>(),
-        Route::new(GET, paths::DIFF, ("diff", "In what two members differ"), diff::diff)
+        Route::new(GET, paths::DIFF, ("diff", "Compare the tables of two hosts"), diff::diff)
             .query::<differences::DiffQuery>()
             .json::<differences::Diff>(),
         Route::new(
             GET,
             paths::SETTINGS,
-            ("settings", "Every setting and who said it"),
+            ("settings", "List all settings with their values and sources"),
             admin::settings,
         )
         .json::<Vec<api_settings::Setting>>(),
         Route::new(
             POST,
             paths::RELOAD,
-            ("reload", "Take new settings where they can change live"),
+            ("reload", "Reload the settings that can change without a restart"),
             admin::reload,
         )
         .json::<node::Reloaded>(),
         Route::new(
             POST,
             paths::LEAVE,
-            ("leave", "Leave the cluster for good; netnode ends"),
+            ("leave", "Leave the cluster permanently and stop netnode"),
             admin::leave,
         )
         .json::<node::Left>(),
-        Route::new(GET, paths::OPENAPI, ("openapi", "This description"), openapi::serve)
+        Route::new(GET, paths::OPENAPI, ("openapi", "Get this API description"), openapi::serve)
             .text("application/json"),
     ]
 }
@@ -205,7 +205,7 @@ fn key_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::KEYS,
-            ("keys", "The keys and where the rotation stands"),
+            ("keys", "Get the status of the cluster keys and their rotation"),
             admin::keys,
         )
         .json::<keys::Keys>(),
@@ -219,23 +219,23 @@ fn key_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::UPGRADE,
-            ("upgrade", "The version of the protocol that the cluster follows"),
+            ("upgrade", "Get the protocol version that the cluster uses"),
             upgrade::show,
         )
         .json::<api_upgrade::Upgrade>(),
         Route::new(
             POST,
             paths::FINISH_UPGRADE,
-            ("finishUpgrade", "Follow the next version of the protocol without absent members"),
+            ("finishUpgrade", "Upgrade the protocol without waiting for hosts that are down"),
             upgrade::finish,
         )
         .json::<api_upgrade::Upgrade>(),
-        Route::new(GET, paths::TOKEN, ("token", "The join token: a secret"), admin::token)
+        Route::new(GET, paths::TOKEN, ("token", "Get the secret join token"), admin::token)
             .json::<keys::Token>(),
         Route::new(
             POST,
             paths::ROTATE_TOKEN,
-            ("rotateToken", "Make a new join token; the old one ends at once"),
+            ("rotateToken", "Create a new join token and revoke the old one"),
             admin::rotate_token,
         )
         .body::<keys::RotateToken>()
@@ -243,7 +243,7 @@ fn key_routes() -> Vec<Route> {
         Route::new(
             POST,
             paths::REJOIN,
-            ("rejoin", "Reconnect this member to its cluster"),
+            ("rejoin", "Reconnect this host to its cluster"),
             super::rejoin::rejoin,
         )
         .body::<node::Rejoin>()
@@ -256,38 +256,43 @@ fn eviction_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::EVICTIONS,
-            ("evictions", "The evicted nodes, and the members that have not heard of it yet"),
+            ("evictions", "List evicted hosts and hosts that have not confirmed the evictions"),
             evict::evictions,
         )
         .json::<api_evict::Evictions>(),
         Route::new(
             POST,
             paths::EVICTIONS,
-            ("evict", "Throw nodes out of the cluster for good"),
+            ("evict", "Evict hosts from the cluster permanently"),
             evict::evict,
         )
         .body::<api_evict::Evict>()
         .json::<api_evict::Evicted>(),
-        Route::new(GET, paths::AUTHORITY, ("authority", "Who can evict nodes"), evict::authority)
-            .json::<api_evict::Authority>(),
+        Route::new(
+            GET,
+            paths::AUTHORITY,
+            ("authority", "Get the status of the authority key"),
+            evict::authority,
+        )
+        .json::<api_evict::Authority>(),
         Route::new(
             POST,
             paths::AUTHORITY,
-            ("createAuthority", "Make the key that evicts nodes, in a cluster that has none"),
+            ("createAuthority", "Create an authority key for a cluster that has none"),
             evict::create_authority,
         )
         .json::<api_evict::Authority>(),
         Route::new(
             DELETE,
             paths::AUTHORITY,
-            ("forgetAuthority", "Delete the key that evicts nodes on this host"),
+            ("forgetAuthority", "Delete the authority key from this host"),
             evict::forget_authority,
         )
         .json::<api_evict::Authority>(),
         Route::new(
             POST,
             paths::EXPORT_AUTHORITY,
-            ("exportAuthority", "The key that evicts nodes, under a passphrase"),
+            ("exportAuthority", "Export the authority key, encrypted with a passphrase"),
             evict::export_authority,
         )
         .body::<api_evict::ExportAuthority>()
@@ -295,7 +300,7 @@ fn eviction_routes() -> Vec<Route> {
         Route::new(
             POST,
             paths::IMPORT_AUTHORITY,
-            ("importAuthority", "Give this node an exported key, so that it can evict others"),
+            ("importAuthority", "Import the authority key so that this host can evict hosts"),
             evict::import_authority,
         )
         .body::<api_evict::ImportAuthority>()
@@ -303,7 +308,7 @@ fn eviction_routes() -> Vec<Route> {
         Route::new(
             POST,
             paths::TRUST_AUTHORITY,
-            ("trustAuthority", "Have this node obey the key that was made on another one"),
+            ("trustAuthority", "Trust an authority key that was created on another host"),
             evict::trust_authority,
         )
         .body::<api_evict::TrustAuthority>()
@@ -313,7 +318,7 @@ fn eviction_routes() -> Vec<Route> {
 
 fn network_routes() -> Vec<Route> {
     vec![
-        Route::new(GET, paths::NETWORKS, ("networks", "All networks"), networks::list)
+        Route::new(GET, paths::NETWORKS, ("networks", "List networks"), networks::list)
             .json::<Vec<api_networks::Network>>(),
         Route::new(
             POST,
@@ -326,7 +331,7 @@ fn network_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::NETWORK,
-            ("inspectNetwork", "A network by its name or id, and how its addresses are shared out"),
+            ("inspectNetwork", "Get a network and its address usage"),
             networks::inspect,
         )
         .json::<api_networks::NetworkDetail>(),
@@ -337,7 +342,7 @@ fn network_routes() -> Vec<Route> {
 
 fn service_routes() -> Vec<Route> {
     vec![
-        Route::new(GET, paths::SERVICES, ("services", "All services"), services::list)
+        Route::new(GET, paths::SERVICES, ("services", "List services"), services::list)
             .json::<Vec<api_services::Service>>(),
         Route::new(
             POST,
@@ -350,22 +355,17 @@ fn service_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::SERVICE,
-            ("inspectService", "A service by its name or id, and who serves it"),
+            ("inspectService", "Get a service and its backends"),
             services::inspect,
         )
         .json::<api_services::ServiceDetail>(),
-        Route::new(
-            POST,
-            paths::SERVICE,
-            ("updateService", "Change how a service is reached, and its labels"),
-            services::update,
-        )
-        .body::<api_services::UpdateService>()
-        .json::<api_services::Service>(),
+        Route::new(POST, paths::SERVICE, ("updateService", "Update a service"), services::update)
+            .body::<api_services::UpdateService>()
+            .json::<api_services::Service>(),
         Route::new(
             DELETE,
             paths::SERVICE,
-            ("removeService", "Remove a service; its endpoints go on"),
+            ("removeService", "Remove a service without detaching its backends"),
             services::remove,
         ),
     ]
@@ -376,14 +376,14 @@ fn endpoint_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::ENDPOINTS,
-            ("endpoints", "The endpoints of this host"),
+            ("endpoints", "List the endpoints on this host"),
             endpoints::list,
         )
         .json::<Vec<api_endpoints::Endpoint>>(),
         Route::new(
             POST,
             paths::ENDPOINTS,
-            ("attachEndpoint", "Plug a sandbox of this host into a network"),
+            ("attachEndpoint", "Attach a container on this host to a network"),
             endpoints::attach,
         )
         .body::<api_endpoints::AttachEndpoint>()
@@ -391,20 +391,20 @@ fn endpoint_routes() -> Vec<Route> {
         Route::new(
             DELETE,
             paths::ENDPOINT,
-            ("detachEndpoint", "Plug an endpoint of this host out of its network"),
+            ("detachEndpoint", "Detach an endpoint on this host by network and name"),
             endpoints::detach,
         ),
         Route::new(
             GET,
             paths::ONE_ENDPOINT,
-            ("endpoint", "An endpoint of this host"),
+            ("endpoint", "Get an endpoint on this host"),
             endpoints::inspect,
         )
         .json::<api_endpoints::Endpoint>(),
         Route::new(
             POST,
             paths::ONE_ENDPOINT,
-            ("changeEndpoint", "Change an endpoint of this host while it works"),
+            ("changeEndpoint", "Update an endpoint on this host without detaching it"),
             endpoints::change,
         )
         .body::<api_endpoints::ChangeEndpoint>()
@@ -412,13 +412,13 @@ fn endpoint_routes() -> Vec<Route> {
         Route::new(
             DELETE,
             paths::ONE_ENDPOINT,
-            ("removeEndpoint", "Detach an endpoint of this host"),
+            ("removeEndpoint", "Detach an endpoint on this host by name, ID or key"),
             endpoints::remove,
         ),
         Route::new(
             POST,
             paths::BACKEND,
-            ("changeBackend", "Change what an endpoint of this host is to its service"),
+            ("changeBackend", "Set the health or state of a backend on this host"),
             endpoints::serve,
         )
         .body::<api_endpoints::ChangeBackend>()
@@ -431,7 +431,7 @@ fn dns_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::DNS_QUERY,
-            ("dnsQuery", "What a sandbox of this host would be told of a name, and why"),
+            ("dnsQuery", "Resolve a name as a container would, and explain the result"),
             dns::query,
         )
         .query::<api_dns::DnsQuery>()
@@ -444,7 +444,7 @@ fn lb_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::LB,
-            ("lb", "Backends of virtual addresses, their shares, and why one gets none"),
+            ("lb", "Show how connections to virtual IPs are distributed among backends"),
             lb::show,
         )
         .query::<api_lb::LbQuery>()
@@ -457,7 +457,7 @@ fn ipam_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::IPAM_USAGE,
-            ("ipamUsage", "Usage of subnets and pools, and each node's part"),
+            ("ipamUsage", "Get the usage of subnets and pools by host"),
             ipam::usage,
         )
         .query::<api_ipam::UsageQuery>()
@@ -465,7 +465,7 @@ fn ipam_routes() -> Vec<Route> {
         Route::new(
             POST,
             paths::IPAM_RECLAIM,
-            ("ipamReclaim", "Take over what nodes held that are down for good"),
+            ("ipamReclaim", "Reclaim the address ranges of hosts that are permanently down"),
             ipam::reclaim,
         )
         .body::<api_ipam::Reclaim>()
@@ -473,7 +473,7 @@ fn ipam_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::IPAM_TAKEOVERS,
-            ("ipamTakeovers", "What waits for those who are to take it over"),
+            ("ipamTakeovers", "List reclaimed ranges that are waiting to be transferred"),
             ipam::takeovers,
         )
         .json::<api_ipam::Takeovers>(),
@@ -485,29 +485,34 @@ fn scope_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::SCOPES,
-            ("scopes", "The attached networks, and the others in the cluster"),
+            ("scopes", "List the gossip scopes in the cluster"),
             scopes::list,
         )
         .json::<node::Scopes>(),
-        Route::new(PUT, paths::SCOPE, ("attach", "Attach this node to a network"), scopes::attach)
-            .json::<node::Scope>(),
+        Route::new(
+            PUT,
+            paths::SCOPE,
+            ("attach", "Attach this host to a gossip scope"),
+            scopes::attach,
+        )
+        .json::<node::Scope>(),
         Route::new(
             DELETE,
             paths::SCOPE,
-            ("detach", "Detach this node from a network; its rows there go"),
+            ("detach", "Detach this host from a gossip scope and remove the rows it owns"),
             scopes::detach,
         ),
         Route::new(
             GET,
             paths::PEERS,
-            ("peers", "The live members attached to a network"),
+            ("peers", "List the live hosts attached to a gossip scope"),
             scopes::peers,
         )
         .json::<Vec<node::Member>>(),
         Route::new(
             POST,
             paths::COMPLETE,
-            ("markComplete", "Say that this node's rows in a network are whole again"),
+            ("markComplete", "Finish republishing this host's rows and remove its stale rows"),
             scopes::complete,
         ),
     ]
@@ -518,7 +523,7 @@ fn row_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::TABLES,
-            ("tables", "The tables that have rows, summed up"),
+            ("tables", "List non-empty tables and their sizes"),
             rows::tables,
         )
         .query::<api_rows::RowQuery>()
@@ -526,7 +531,7 @@ fn row_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::ROWS,
-            ("rows", "Rows, by network, table, key and owner"),
+            ("rows", "List rows, sorted by scope, table, key and owner"),
             rows::list,
         )
         .query::<api_rows::RowQuery>()
@@ -534,12 +539,17 @@ fn row_routes() -> Vec<Route> {
         Route::new(POST, paths::ROWS, ("write", "Write or delete one row"), rows::write)
             .body::<api_rows::Write>()
             .json::<api_rows::Receipt>(),
-        Route::new(POST, paths::LOAD, ("load", "Write many rows"), load::load)
+        Route::new(POST, paths::LOAD, ("load", "Write rows in bulk"), load::load)
             .query::<api_rows::Load>()
             .body_lines::<api_rows::LoadRow>()
             .json::<api_rows::Loaded>(),
-        Route::new(GET, paths::WATCH, ("watch", "Rows, then every change to them"), watch::watch)
-            .query::<api_rows::RowQuery>()
-            .events::<api_rows::WatchEvent>(),
+        Route::new(
+            GET,
+            paths::WATCH,
+            ("watch", "Stream the current rows and all later changes"),
+            watch::watch,
+        )
+        .query::<api_rows::RowQuery>()
+        .events::<api_rows::WatchEvent>(),
     ]
 }

@@ -150,7 +150,7 @@ pub(super) async fn write(
 ) -> Result<Json<rows::Receipt>, Refused> {
     let write: Write = problem::body(body)?;
     if write.value.is_none() && write.operation != Operation::Delete {
-        let message = format!("to {} a row takes a value", write.operation.as_str());
+        let message = format!("a value is required to {} a row", write.operation.as_str());
         return Err(Problem::new(Code::Invalid, message).into());
     }
     let table = control.table(&write.network, &write.table, write.lifetime).await?;

@@ -54,8 +54,11 @@ pub(super) async fn detach(
         && let Ok(network) = scope.name().as_str().parse()
         && !endpoints::on(&control, network).is_empty()
     {
-        let used = format!("endpoints of this host are on network {name}, and need its tables");
-        let hint = "`netdbctl endpoint detach` removes them, and the tables with the last one";
+        let used = format!(
+            "cannot detach from scope {name}: this host still has endpoints on that network"
+        );
+        let hint = "detach the endpoints with `netdbctl endpoint detach NAME`; this host then leaves the \
+         scope automatically";
         return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
     }
     scope.detach().await?;
@@ -128,14 +131,15 @@ impl Control {
             return Ok(problem);
         }
         let hint = format!(
-            "netdbctl scope ls lists all that there are; netdbctl scope attach {name} makes a new one"
+            "run `netdbctl scope ls` to list the existing scopes, or `netdbctl scope attach \
+             {name}` to create this scope"
         );
         Ok(problem.with_hint(hint))
     }
 }
 
 fn without_tables(network: &Name) -> Problem {
-    let what = format!("network {network} is this host's alone, so it has no tables");
+    let what = format!("network {network} is local to this host, so it has no tables");
     Problem::new(Code::NotFound, what)
-        .with_hint(format!("netdbctl network inspect {network} shows what is on it"))
+        .with_hint(format!("run `netdbctl network inspect {network}` to list its endpoints"))
 }

@@ -30,10 +30,11 @@ impl Control {
     pub(super) async fn select(&self, query: &RowQuery) -> Result<Selection, Refused> {
         let names = Names::ask(&self.db).await?;
         if query.key.is_some() && query.prefix.is_some() {
-            let message = "a key and a prefix can't be asked for together";
+            let message = "specify either a key or a prefix, not both";
             return Err(Problem::new(Code::Invalid, message).into());
         }
-        let undecodable = |error| Problem::new(Code::Invalid, format!("key or prefix: {error}"));
+        let undecodable =
+            |error| Problem::new(Code::Invalid, format!("invalid key or prefix: {error}"));
         let bytes = query.prefix_bytes().map_err(undecodable)?;
         let network = match &query.network {
             Some(name) => Some(self.scope(name).await?.name().clone()),

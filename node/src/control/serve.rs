@@ -90,7 +90,7 @@ impl Listen for ControlSocket {
 
 /// For metrics and the health of services, and nothing else.
 impl Listen for TcpListener {
-    const NAME: &str = "the address of metrics or of a service's health";
+    const NAME: &str = "a metrics, health check or dashboard port";
     type Stream = TcpStream;
     async fn accept(&self) -> io::Result<TcpStream> {
         Ok(Self::accept(self).await?.0)
@@ -113,7 +113,7 @@ impl Server {
     /// Waits until every request is finished or cut off, and the socket's file is gone.
     pub(crate) async fn ended(self) {
         if let Err(error) = self.0.await {
-            tracing::error!(%error, "the task of the control API failed");
+            tracing::error!(%error, "the control API server stopped unexpectedly");
         }
     }
 }
@@ -145,7 +145,7 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
             }
             Ok(_) => tracing::debug!("too many connections to {}", L::NAME),
             Err(error) => {
-                tracing::warn!(%error, "a connection to {} can't be accepted", L::NAME);
+                tracing::warn!(%error, "failed to accept a connection to {}", L::NAME);
                 sleep(ACCEPT_RETRY).await;
             }
         }
@@ -154,7 +154,7 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
     drop(listener);
     let ended = async { while connections.join_next().await.is_some() {} };
     if timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
-        tracing::debug!(left = connections.len(), "cutting off requests that did not finish");
+        tracing::debug!(left = connections.len(), "aborting unfinished requests during shutdown");
     }
     connections.shutdown().await;
     refused.shutdown().await;
@@ -168,7 +168,7 @@ pub(super) async fn limit_body_time(request: Request, next: Next) -> Response {
     let end = Instant::now() + BODY_TIMEOUT;
     let limited = |body: Body| {
         Body::from_stream(stream::try_unfold(body.into_data_stream(), move |mut body| async move {
-            let late = |_| axum::Error::new(format!("it did not arrive within {BODY_TIMEOUT:?}"));
+            let late = |_| axum::Error::new(format!("timed out after {BODY_TIMEOUT:?}"));
             let data = timeout_at(end, body.try_next()).await.map_err(late)??;
             Ok::<_, axum::Error>(data.map(|data| (data, body)))
         }))
@@ -177,8 +177,10 @@ pub(super) async fn limit_body_time(request: Request, next: Next) -> Response {
 }
 
 fn too_many(name: &str) -> Refused {
-    let message = format!("{MAX_CONNECTIONS} connections to {name} are open already");
-    Problem::new(Code::Full, message).with_hint("end some watches").into()
+    let message = format!("too many connections to {name} (the limit is {MAX_CONNECTIONS})");
+    Problem::new(Code::Full, message)
+        .with_hint("close unused connections, such as running watches")
+        .into()
 }
 
 async fn connection(
@@ -210,6 +212,6 @@ async fn connection(
         }
     };
     if let Err(error) = served {
-        tracing::debug!(%error, "a connection broke");
+        tracing::debug!(%error, "a client connection failed");
     }
 }

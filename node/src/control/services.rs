@@ -153,8 +153,10 @@ fn with_earlier(mut service: Service, hosts: Option<&str>) -> Service {
     if let Some((range, hosts)) = range.zip(hosts)
         && !matches!(service.state, ServiceState::Conflict(_))
     {
-        let why =
-            format!("only the first port of {range} is open on {hosts}: upgrade netnode there");
+        let why = format!(
+            "only the first port of {range} is open on {hosts}; upgrade netnode there to support \
+             port ranges"
+        );
         service.state = ServiceState::Conflict(why);
     }
     service
@@ -192,10 +194,10 @@ fn labels(
     }
     if all.len() > MAX_LABEL {
         let told = format!(
-            "the aliases of a service have at most {MAX_LABEL} characters, with commas between them; these have {}",
+            "the aliases of a service can total at most {MAX_LABEL} characters including commas, not {}",
             all.len()
         );
-        let hint = "each of its endpoints can have further ones";
+        let hint = "set additional aliases on the service's endpoints instead";
         return Err(Problem::new(Code::Invalid, told).with_hint(hint).into());
     }
     Ok(labels)
@@ -263,7 +265,7 @@ fn service(
     let absent = ports.iter().filter(|port| shown.mesh.absent.contains(port));
     closed.extend(absent.map(|port| ClosedPort {
         port: port.to_string(),
-        why: "this host doesn't have the address".into(),
+        why: "the port is bound to an address that this host does not have".into(),
     }));
     let conflicts = listed.conflicts.iter().map(|conflict| ServiceConflict {
         claim: conflict.claim.to_string(),
@@ -302,7 +304,7 @@ fn with_lost_names(control: &Control, mut service: Service, lost: &Shadowed) -> 
         if !matches!(service.state, ServiceState::Conflict(_)) {
             let by = control.services.all().get(*with).map(|it| it.record.name.to_string());
             let by = by.unwrap_or_else(|| with.short());
-            service.state = ServiceState::Conflict(format!("service {by} has {claim}"));
+            service.state = ServiceState::Conflict(format!("service {by} already uses {claim}"));
         }
         service.conflicts.push(ServiceConflict { claim, with: with.to_string() });
     }
@@ -347,7 +349,7 @@ fn misled(control: &Control, listed: &Listed, names: &Names) -> Option<ServiceSt
     };
     let hosts = in_short(shown.mesh.earlier.iter().map(host));
     Some(ServiceState::Conflict(format!(
-        "port {port} leads to service {to} on {hosts}: upgrade netnode there"
+        "port {port} is wrongly forwarded to service {to} on {hosts}; upgrade netnode there"
     )))
 }
 
@@ -367,7 +369,7 @@ fn hindered(control: &Control, own: &[endpoints::Endpoint], names: &Names) -> Ve
 fn in_conflict(closed: &[ClosedPort], hindered: &[Hindered]) -> Option<ServiceState> {
     let of_port = closed
         .iter()
-        .map(|ClosedPort { port, why }| format!("port {port} is not open on this node: {why}"));
+        .map(|ClosedPort { port, why }| format!("port {port} is not open on this host: {why}"));
     let of_backend = hindered.iter().filter_map(|one| match &one.state {
         EndpointState::Conflict(why) => Some(format!("endpoint {}: {why}", one.endpoint)),
         _ => None,
@@ -383,7 +385,7 @@ fn describe_conflict(control: &Control, conflict: &Conflict) -> String {
         (Claim::Name(_), _) | (_, None) => conflict.with.short(),
         (_, Some(name)) => name,
     };
-    format!("{by} has {}", conflict.claim)
+    format!("service {by} already uses {}", conflict.claim)
 }
 
 fn shown_port(port: &Port) -> PublishedPort {
@@ -440,7 +442,7 @@ impl From<ChangeError> for Refused {
                 with(Code::Invalid).into()
             }
             ChangeError::NoNetwork(_) => {
-                with(Code::Conflict).with_hint("remove the service, and create it anew").into()
+                with(Code::Conflict).with_hint("remove the service and create it again").into()
             }
             ChangeError::Exists { .. } | ChangeError::Taken { .. } => with(Code::Exists).into(),
             ChangeError::NotPublished(..) => with(Code::NotFound).into(),

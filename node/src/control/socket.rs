@@ -29,27 +29,28 @@ const PROBE: Duration = Duration::from_secs(2);
 pub(crate) enum SocketError {
     /// Another process answers on it.
     #[error(
-        "{} is the control socket of {} already: stop it, or choose another socket (--socket)",
+        "control socket {} is already in use by {}; stop that process, or choose a different path \
+         with --socket",
         path.display(), holder(*pid)
     )]
     InUse { path: PathBuf, pid: Option<i32> },
     /// Something else has this name.
-    #[error("{} exists and is no socket: remove it, or choose another socket (--socket)", .0.display())]
+    #[error("{} exists and is not a socket; choose a different path with --socket, or remove the file", .0.display())]
     NotASocket(PathBuf),
     /// Its directory doesn't exist.
-    #[error("the directory {} does not exist: create it, or choose another socket (--socket)", .0.display())]
+    #[error("control socket directory {} does not exist; create it, or choose a different path with --socket", .0.display())]
     NoDirectory(PathBuf),
     /// The path is longer than the system's limit of about 100 bytes.
-    #[error("the path {} is too long for a socket: choose a shorter one (--socket)", .0.display())]
+    #[error("control socket path {} is too long; choose a shorter path with --socket", .0.display())]
     TooLong(PathBuf),
     /// No such group.
-    #[error("there is no group {0}: create it, or choose another (--socket-group)")]
+    #[error("group {0} does not exist; create it, or choose a different group with --socket-group")]
     UnknownGroup(String),
     /// The socket can't be given to the group.
-    #[error("{} can't be given to group {group}: {error}", path.display())]
+    #[error("failed to change the group of control socket {} to {group}: {error}", path.display())]
     Group { path: PathBuf, group: String, error: nix::Error },
     /// The system refused.
-    #[error("the control socket {} can't be {doing}: {error}", path.display())]
+    #[error("failed to {doing} control socket {}: {error}", path.display())]
     Io { doing: &'static str, path: PathBuf, error: io::Error },
 }
 
@@ -94,18 +95,18 @@ impl ControlSocket {
         group: Option<(String, Gid)>,
     ) -> Result<Self, SocketError> {
         let io = |doing| move |error| SocketError::Io { doing, path: path.to_owned(), error };
-        let listener = StdListener::bind(unfinished).map_err(io("made"))?;
+        let listener = StdListener::bind(unfinished).map_err(io("create"))?;
         let mode = fs::Permissions::from_mode(MODE);
-        fs::set_permissions(unfinished, mode).map_err(io("given its mode"))?;
+        fs::set_permissions(unfinished, mode).map_err(io("set the permissions of"))?;
         if let Some((group, gid)) = group {
             let refused =
                 |error| SocketError::Group { path: path.to_owned(), group: group.clone(), error };
             chown(unfinished, None, Some(gid)).map_err(refused)?;
         }
-        listener.set_nonblocking(true).map_err(io("used"))?;
-        let listener = UnixListener::from_std(listener).map_err(io("used"))?;
-        let file = fs::symlink_metadata(unfinished).map_err(io("made"))?;
-        fs::rename(unfinished, path).map_err(io("put in its place"))?;
+        listener.set_nonblocking(true).map_err(io("configure"))?;
+        let listener = UnixListener::from_std(listener).map_err(io("listen on"))?;
+        let file = fs::symlink_metadata(unfinished).map_err(io("create"))?;
+        fs::rename(unfinished, path).map_err(io("rename the temporary socket to"))?;
         Ok(Self { listener, path: path.to_owned(), file: (file.dev(), file.ino()) })
     }
 }
@@ -141,7 +142,7 @@ async fn make_way(path: &Path) -> Result<(), SocketError> {
     }
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(io("looked at")(error)),
+        Err(error) => return Err(io("inspect")(error)),
         Ok(found) if !found.file_type().is_socket() => {
             return Err(SocketError::NotASocket(path.to_owned()));
         }
@@ -152,7 +153,7 @@ async fn make_way(path: &Path) -> Result<(), SocketError> {
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
         // It was removed meanwhile.
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Ok(Err(error)) => Err(io("tried")(error)),
+        Ok(Err(error)) => Err(io("connect to the existing")(error)),
         Ok(Ok(stream)) => {
             let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
             Err(SocketError::InUse { path: path.to_owned(), pid })
@@ -189,7 +190,7 @@ mod tests {
         let socket = ControlSocket::bind(&path, None).await.unwrap();
         let error = refused(&path, None).await;
         let expected = format!(
-            "{} is the control socket of process {} already",
+            "control socket {} is already in use by process {}",
             path.display(),
             std::process::id()
         );
@@ -215,13 +216,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "x").unwrap();
-        assert!(refused(&file, None).await.contains("is no socket"));
+        assert!(refused(&file, None).await.contains("is not a socket"));
         assert_eq!(fs::read(&file).unwrap(), b"x");
         let missing = dir.path().join("none/s");
         assert!(refused(&missing, None).await.contains("none does not exist"));
         let long = dir.path().join("x".repeat(120));
         assert!(refused(&long, None).await.contains("too long"));
         let error = refused(&dir.path().join("s"), Some("no-such-group")).await;
-        assert!(error.contains("there is no group no-such-group"), "{error}");
+        assert!(error.contains("group no-such-group does not exist"), "{error}");
     }
 }

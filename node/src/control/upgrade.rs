@@ -17,7 +17,7 @@ pub(crate) async fn watch(db: NetDb) {
     let mut followed = None;
     while let Ok(VersionsInfo { agreed, speaks, .. }) = db.versions().await {
         if followed.is_some_and(|version| version < agreed) {
-            tracing::info!(version = agreed, "the cluster follows another version of the protocol");
+            tracing::info!(version = agreed, "the cluster switched to a new protocol version");
         }
         if followed != Some(agreed) && speaks < agreed {
             tracing::error!("{}", too_old(agreed, speaks));
@@ -34,7 +34,7 @@ pub(super) async fn show(State(control): State<Arc<Control>>) -> Result<Json<Upg
 
 pub(super) async fn finish(State(control): State<Arc<Control>>) -> Result<Json<Upgrade>, Refused> {
     let version = control.db.finish_upgrade().await?;
-    tracing::info!(version, "the next version of the protocol was requested");
+    tracing::info!(version, "requested a switch to the next protocol version");
     show(State(control)).await
 }
 
@@ -65,8 +65,8 @@ pub(super) fn warnings(upgrade: &Upgrade) -> Vec<String> {
         .map(|host| {
             let name = host.name.as_deref().unwrap_or(&host.id);
             format!(
-                "{name} is left out: its netnode speaks version {} of the protocol, the cluster {protocol}. Upgrade \
-                 netnode there",
+                "host {name} is cut off from the cluster: it supports protocol versions up to {}, \
+                 but the cluster uses version {protocol}. Upgrade netnode on {name}",
                 host.speaks
             )
         })
@@ -75,7 +75,7 @@ pub(super) fn warnings(upgrade: &Upgrade) -> Vec<String> {
 
 fn too_old(protocol: u8, speaks: u8) -> String {
     format!(
-        "this host is cut off: the cluster speaks version {protocol} of the protocol, this netnode none above \
-         {speaks}. Upgrade netnode here"
+        "this host is cut off from the cluster: it supports protocol versions up to {speaks}, but \
+         the cluster uses version {protocol}. Upgrade netnode on this host"
     )
 }

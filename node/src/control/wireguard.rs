@@ -93,20 +93,26 @@ fn stage(stage: Stage) -> api::Stage {
 impl From<SwitchError> for Refused {
     fn from(error: SwitchError) -> Self {
         let (code, hint) = match &error {
-            SwitchError::Older(_) => {
-                (Code::Conflict, "upgrade there, then run `netdbctl upgrade finish`")
+            SwitchError::Older(_) => (
+                Code::Conflict,
+                "upgrade netnode on the listed hosts, then run `netdbctl upgrade finish`",
+            ),
+            SwitchError::Version(_) => (
+                Code::Conflict,
+                "run `netdbctl upgrade finish` to switch to the new protocol version now",
+            ),
+            SwitchError::Obstacles(_) => {
+                (Code::Conflict, "nothing was changed; fix the listed problems and try again")
             }
-            SwitchError::Version(_) => {
-                (Code::Conflict, "`netdbctl upgrade finish` moves it on now")
-            }
-            SwitchError::Obstacles(_) => (Code::Conflict, "nothing was changed"),
             SwitchError::Silent(_) => (
                 Code::Unreachable,
-                "--force switches the others; a host that returns follows by itself",
+                "use --force to switch the reachable hosts now; the other hosts switch \
+                 automatically when they return",
             ),
             SwitchError::Needed(_) => (
                 Code::Conflict,
-                "--force switches all the same: for hosts that have set `advertise`, or are about to leave",
+                "if these hosts have `advertise` set or are about to leave the cluster, use \
+                 --force to switch anyway",
             ),
             SwitchError::Write(error) => return write_problem(error).into(),
             SwitchError::Stopped(stopped) => return (*stopped).into(),

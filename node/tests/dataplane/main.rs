@@ -42,6 +42,7 @@ mod inner_containers;
 mod ipsec;
 mod lab;
 mod link_groups;
+mod lookups;
 mod macvlan;
 mod many;
 mod mesh;

@@ -69,7 +69,9 @@ impl Lines {
     /// The next line; `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, ClientError> {
         loop {
-            let too_long = |TooLong| ClientError::NotUnderstood("a line over 2 MiB".to_owned());
+            let too_long = |TooLong| {
+                ClientError::NotUnderstood("a line exceeds the limit of 2 MiB".to_owned())
+            };
             if let Some(line) = self.buffer.next().map_err(too_long)? {
                 return Ok(Some(line));
             }

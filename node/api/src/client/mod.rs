@@ -59,7 +59,7 @@ type RequestBody = Either<Full<Bytes>, Channel<Bytes, io::Error>>;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// Nobody answers on the socket.
-    #[error("netnode can't be reached at {}: {source}", socket.display())]
+    #[error("cannot connect to netnode at {}: {source}", socket.display())]
     Unreachable {
         /// The socket.
         socket: PathBuf,
@@ -67,16 +67,16 @@ pub enum ClientError {
         source: io::Error,
     },
     /// The connection broke; whether the request took effect is not known.
-    #[error("the connection to netnode broke: {0}")]
+    #[error("lost the connection to netnode: {0}")]
     Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// No answer in time; whether the request took effect is not known.
-    #[error("netnode did not answer within {0:?}")]
+    #[error("netnode did not respond within {0:?}")]
     TimedOut(Duration),
     /// The daemon refused, and says why.
     #[error("{0}")]
     Refused(Problem),
     /// The answer is not what this version of the client understands.
-    #[error("netnode answered something that this client does not understand: {0}")]
+    #[error("unexpected response from netnode: {0}")]
     NotUnderstood(String),
 }
 
@@ -90,15 +90,15 @@ impl ClientError {
         match self {
             Self::Unreachable { source, .. } => Some(match source.kind() {
                 io::ErrorKind::PermissionDenied => {
-                    "become root or a member of the socket's group (netnode setting socket_group)"
+                    "use sudo, or join the group that owns the control socket (the socket_group setting)"
                         .to_owned()
                 }
                 _ => {
                     match source.get_ref().and_then(|inner| inner.downcast_ref::<StartFailure>()) {
                         Some(failure) => failure.hint.clone(),
                         None => format!(
-                            "is netnode running? `systemctl restart netnode` starts it. Another socket is named by --socket \
-                         or {}",
+                            "is netnode running? Start it with `systemctl restart netnode`. To \
+                             use a different control socket, set --socket or {}",
                             crate::SOCKET_VARIABLE
                         ),
                     }
@@ -106,9 +106,11 @@ impl ClientError {
             }),
             Self::Refused(problem) => problem.hint.clone(),
             Self::NotUnderstood(_) => {
-                Some("use the netdbctl of the same version as netnode".to_owned())
+                Some("install the same version of netdbctl and netnode".to_owned())
             }
-            Self::Broken(_) | Self::TimedOut(_) => None,
+            Self::Broken(_) | Self::TimedOut(_) => {
+Some("netnode may be hung or restarting; check `systemctl status netnode`".into())
+}
         }
     }
 }

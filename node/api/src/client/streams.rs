@@ -130,7 +130,7 @@ async fn next_event<T: DeserializeOwned>(lines: &mut Lines) -> Result<T, ClientE
             .await
             .map_err(|_| ClientError::TimedOut(PATIENCE))??;
         let Some(line) = line else {
-            let cut = "the watch ended without a word";
+            let cut = "the event stream ended unexpectedly";
             return Err(ClientError::Broken(cut.into()));
         };
         // Events have one data line each; names, comments and blank lines say nothing new.

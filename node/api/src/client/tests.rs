@@ -113,3 +113,10 @@ async fn a_load_goes_out_as_one_body() {
     assert!(asked.starts_with(&format!("POST {path} HTTP")), "{asked}");
     assert_eq!(asked.matches("\"encoding\":\"text\"").count(), 4);
 }
+
+#[test]
+fn a_hung_or_restarting_daemon_has_a_hint() {
+    for error in [ClientError::TimedOut(DEFAULT_TIMEOUT), ClientError::Broken("reset".into())] {
+        assert!(error.hint().unwrap().contains("systemctl status netnode"));
+    }
+}

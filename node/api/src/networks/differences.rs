@@ -78,11 +78,14 @@ impl CreateNetwork {
             return Ok(());
         }
         let name = &network.name;
-        let message =
-            format!("network {name} is not what is asked for: {}", differences.join("; "));
+        let message = format!(
+            "network {name} already exists with different settings: {}",
+            differences.join("; ")
+        );
         let hint = format!(
-            "ask for the same, choose another name, or remove that network from all hosts first: `netdbctl network rm \
-             {name}` says which ones use it"
+            "use the same settings or a different name. If you no longer need the existing \
+             network, remove it with `netdbctl network rm {name}`, which lists any hosts that \
+             still use it"
         );
         Err(Problem::new(Code::Conflict, message).with_hint(hint))
     }
@@ -193,7 +196,8 @@ mod tests {
         let problem = both.check(&network()).unwrap_err();
         assert_eq!(
             problem.message,
-            "network web is not what is asked for: internal is false, not true; option encrypted is false, not true"
+            "network web already exists with different settings: internal is false, not true; \
+             option encrypted is false, not true"
         );
     }
 }

@@ -97,8 +97,9 @@ pub(super) async fn open(
 ) -> Result<Response, Refused> {
     let OpenDashboard { port } = body(bytes)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
-        let message = format!("the dashboard can't listen on 127.0.0.1:{port}: {error}");
-        Problem::new(Code::Conflict, message).with_hint("name another port, or none")
+        let message = format!("failed to open the dashboard on 127.0.0.1:{port}: {error}");
+        Problem::new(Code::Conflict, message)
+            .with_hint("choose a different port, or omit the port to use any free one")
     })?;
     let port = listener.local_addr().map_or(port, |address| address.port());
     let mut secret = [0; SECRET];
@@ -175,8 +176,11 @@ async fn check(State(proof): State<Arc<str>>, request: Request, next: Next) -> R
     if is_proven(request.headers(), &proof) {
         return next.run(request).await;
     }
-    let problem = Problem::new(Code::Invalid, "the link's secret is missing or from another time");
-    let refused = Refused::from(problem.with_hint("open the dashboard again: netdbctl dashboard"));
+    let problem = Problem::new(
+        Code::Invalid,
+        "the access token in the dashboard link is missing or has expired",
+    );
+    let refused = Refused::from(problem.with_hint("run `netdbctl dashboard` to get a new link"));
     (StatusCode::UNAUTHORIZED, refused).into_response()
 }
 

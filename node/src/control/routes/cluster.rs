@@ -10,17 +10,14 @@ pub(super) fn driver_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::DRIVER,
-            (
-                "serveDriver",
-                "What a network driver outside of netnode has to do; who asks is that driver",
-            ),
+            ("serveDriver", "Register as an external network driver and stream its events"),
             control::drivers::serve,
         )
         .events::<drivers::DriverEvent>(),
         Route::new(
             POST,
             paths::ENDPOINT_STATE,
-            ("reportEndpoint", "The state of an endpoint, from the driver of its network"),
+            ("reportEndpoint", "Report the state of an endpoint from an external driver"),
             control::drivers::report,
         )
         .body::<endpoints::EndpointState>()
@@ -33,14 +30,14 @@ pub(super) fn host_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::ALL_ENDPOINTS,
-            ("allEndpoints", "The endpoints of all hosts"),
+            ("allEndpoints", "List the endpoints on all hosts"),
             control::hosts::list,
         )
         .json::<hosts::AllEndpoints>(),
         Route::new(
             GET,
             paths::FIND,
-            ("find", "Hosts, networks, services and endpoints with a name or an address"),
+            ("find", "Search the cluster by name, ID, address or published port"),
             control::find::find,
         )
         .query::<hosts::FindQuery>()
@@ -48,7 +45,7 @@ pub(super) fn host_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::EVENTS,
-            ("events", "Changes on all hosts, as they happen"),
+            ("events", "Stream events from all hosts"),
             control::events::follow,
         )
         .query::<hosts::EventsQuery>()
@@ -56,28 +53,31 @@ pub(super) fn host_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::LINKS,
-            ("links", "Round trips and losses between all hosts"),
+            ("links", "Get round-trip times and packet loss between all hosts"),
             control::traffic::links,
         )
         .json::<traffic::AllLinks>(),
         Route::new(
             GET,
             paths::FLOWS,
-            ("flows", "Traffic between services; the first request starts the counters"),
+            ("flows", "Get traffic rates between services (the first request starts measuring)"),
             control::traffic::flows,
         )
         .json::<traffic::AllFlows>(),
         Route::new(
             GET,
             paths::SPREAD,
-            ("spread", "How long writes took to reach each host"),
+            ("spread", "Get histograms of how long writes took to reach each host"),
             control::traffic::spread,
         )
         .json::<traffic::AllSpread>(),
         Route::new(
             POST,
             paths::DASHBOARD,
-            ("openDashboard", "A page on a loopback port, until the connection ends"),
+            (
+                "openDashboard",
+                "Serve the dashboard on a loopback port until the client disconnects",
+            ),
             control::dashboard::open,
         )
         .body::<dashboard::OpenDashboard>()
@@ -90,14 +90,14 @@ pub(super) fn diagnosis_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::DOCTOR,
-            ("doctor", "Diagnose why this host or its containers can't reach others"),
+            ("doctor", "Diagnose connectivity problems of this host and its containers"),
             control::findings::doctor,
         )
         .json::<doctor::Diagnosis>(),
         Route::new(
             GET,
             paths::DOCTOR_FINDINGS,
-            ("findings", "The findings that need no test of other hosts"),
+            ("findings", "List diagnostic findings without testing other hosts"),
             control::findings::list,
         )
         .json::<Vec<doctor::Finding>>(),
@@ -125,14 +125,14 @@ pub(super) fn wireguard_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::WIREGUARD,
-            ("wireguard", "Whether the cluster runs over WireGuard, and the way to each host"),
+            ("wireguard", "Get the WireGuard status and the path to each host"),
             control::wireguard::show,
         )
         .json::<wireguard::WireGuard>(),
         Route::new(
             POST,
             paths::WIREGUARD,
-            ("switchWireguard", "Move all hosts into WireGuard, or back"),
+            ("switchWireguard", "Enable or disable WireGuard on all hosts"),
             control::wireguard::switch,
         )
         .body::<wireguard::SwitchWireGuard>()

@@ -37,7 +37,7 @@ fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
     let backend = container.endpoint.backend.as_ref()?;
     match (backend.health.as_str(), backend.state.as_str(), backend.weight) {
         ("healthy", "ready", 1..) => None,
-        ("healthy", "ready", 0) => Some("has the weight 0".to_owned()),
+        ("healthy", "ready", 0) => Some("has weight 0".to_owned()),
         ("healthy", state, _) => Some(format!("is {state}")),
         _ => Some("is unhealthy or still starting".to_owned()),
     }
@@ -49,7 +49,11 @@ pub(super) fn reasons(cluster: &Cluster, all: &[&Container]) -> String {
         .iter()
         .filter_map(|it| Some(format!("{} {}", it.endpoint.name, why_unready(cluster, it)?)));
     let reasons: Vec<String> = reasons.collect();
-    if all.is_empty() { "no container serves it".to_owned() } else { in_short(reasons.into_iter()) }
+    if all.is_empty() {
+        "the service has no backends".to_owned()
+    } else {
+        in_short(reasons.into_iter())
+    }
 }
 
 /// Adds the steps about the backends of a service, and returns those that are ready.
@@ -68,9 +72,10 @@ pub(super) async fn ready<'a>(
         }
         _ if ready.is_empty() => {
             let advice = if all.is_empty() {
-                "Start a container of the service."
+                "Start a container for the service."
             } else {
-                "`netdbctl service inspect` shows the backends, and `docker inspect` their health checks."
+                "Run `netdbctl service ps NAME` to list the backends, and `docker inspect` to see \
+                 their health checks."
             };
             steps.push(
                 Step::fail(
@@ -92,7 +97,10 @@ pub(super) async fn ready<'a>(
         }
     }
     if ready.len() > MAX_BACKENDS {
-        steps.push(Step::warn("backends", format!("only the first {MAX_BACKENDS} are checked")));
+        steps.push(Step::warn(
+            "backends",
+            format!("only the first {MAX_BACKENDS} backends were checked"),
+        ));
         ready.truncate(MAX_BACKENDS);
     }
     ready
@@ -139,7 +147,8 @@ pub(super) async fn paths(
         if member.is_none_or(|it| it.state != MemberState::Alive) {
             steps.push(Step::warn(
                 "path",
-                format!("{route} is untested, because netnode doesn't answer there"),
+                format!("the path from {route} was not tested, because netnode on the destination host is \
+                 not responding"),
             ));
             continue;
         }
@@ -251,7 +260,7 @@ pub(super) fn unknown_listeners(cluster: &Cluster, container: &Container) -> Ste
     Step::warn(
         "listener",
         format!(
-            "{} doesn't report the ports of {}",
+            "{} did not report which ports {} listens on",
             cluster.host(container.node),
             container.endpoint.name
         ),

@@ -48,7 +48,10 @@ pub(super) async fn check(
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], ""),
         None => match name::resolve(control, cluster, source, &to.host).await {
-            Ok(it) => (it.addresses, if it.is_from_file { ", by its /etc/hosts" } else { "" }),
+            Ok(it) => (
+                it.addresses,
+                if it.is_from_file { " (from the container's /etc/hosts)" } else { "" },
+            ),
             Err(step) => return Ok([checks.steps, vec![step]].concat()),
         },
     };
@@ -74,7 +77,10 @@ pub(super) async fn check(
         let step = Step::fail(
             "connect",
             "not-checked",
-            format!("{address} is a link-local or metadata address"),
+            format!(
+                "{address} is a link-local or metadata address, which can only be tested from the \
+             container's host"
+            ),
         );
         checks
             .steps
@@ -105,7 +111,8 @@ impl Checks<'_> {
             _ => return Some((first, None)),
         };
         let warning = Step::warn("connect", self.connection(fails, &probed).detail).with_advice(
-            "Clients that try only that IP version fail. Make the server listen on both.",
+            "Clients that use only this IP version cannot connect. Make the server listen on both \
+             IPv4 and IPv6.",
         );
         Some((works, Some(warning)))
     }
@@ -125,7 +132,7 @@ impl Checks<'_> {
         let (host, name, network) = (&self.to.host, &service.name, network.unwrap_or_default());
         self.steps.push(Step::ok(
             "name",
-            format!("{host} is service {name} on network {network}, {vip}{origin}"),
+            format!("{host} is service {name} on network {network} at {vip}{origin}"),
         ));
         let all = self.cluster.backends(service);
         let ready = backends::ready(self.control, self.cluster, &all, &mut self.steps).await;
@@ -161,7 +168,10 @@ impl Checks<'_> {
             (in_short(all.iter().map(|it| self.cluster.describe(it))), first.network());
         self.steps.push(Step::ok(
             "name",
-            format!("{} is container {names}, network {network}, {address}{origin}", self.to.host),
+            format!(
+                "{} is container {names}, on network {network} at {address}{origin}",
+                self.to.host
+            ),
         ));
         let paused = all.iter().map(|it| missing::paused(self.control, self.cluster, it));
         self.steps.extend(join_all(paused.collect::<Vec<_>>()).await.into_iter().flatten());
@@ -263,7 +273,8 @@ impl Checks<'_> {
         }
         let Some(listeners) = listeners else {
             let advice = format!(
-                "Check that {name} listens on that port at 0.0.0.0, and the firewall rules inside it."
+                "Check that {name} listens on 0.0.0.0 on that port, and that no firewall rule \
+                 inside the container blocks it."
             );
             return Step::fail("connect", "connection", detail).with_advice(advice);
         };
@@ -271,11 +282,13 @@ impl Checks<'_> {
             listeners.iter().all(|it| it.is_ipv6() || Some(it.port()) != self.to.port);
         let advice = if *probed == Probed::Refused && listens_on_v6 && at.is_ipv4() {
             format!(
-                "{name} may listen for IPv6 only: make it listen on 0.0.0.0. Otherwise check the firewall rules inside {name} and {source}."
+                "{name} may be listening on IPv6 only. Make it listen on 0.0.0.0, or check the \
+                 firewall rules inside {name} and {source}."
             )
         } else {
             format!(
-                "The hosts deliver the packets. Check the firewall rules, routes and interfaces inside {name} and {source}."
+                "The path between the hosts works. Check the firewall rules, routes and \
+                 interfaces inside {name} and {source}."
             )
         };
         Step::fail("connect", "inside-container", detail).with_advice(advice)
@@ -284,8 +297,10 @@ impl Checks<'_> {
     /// Checks a loopback address.
     async fn itself(&mut self, address: IpAddr) {
         let (probed, name) = (self.probe(address).await, &self.source.name);
-        let detail =
-            format!("{} is {name} itself, not its host or another container", self.to.host);
+        let detail = format!(
+            "{} refers to {name} itself, not to its host or another container",
+            self.to.host
+        );
         let step = Step::fail("name", "loopback", detail.clone())
             .with_advice("Use the name of the other container or service.");
         self.steps.push(if probed.is_failure() { step } else { Step::ok("name", detail) });
@@ -300,7 +315,7 @@ impl Checks<'_> {
         let is = if self.to.address().is_some() {
             String::new()
         } else {
-            format!(" {address}{origin},")
+            format!(" resolves to {address}{origin}, which")
         };
         let catalog = self.control.networks.catalog();
         let near = source
@@ -317,12 +332,14 @@ impl Checks<'_> {
             _ if !probed.is_failure() => None,
             (_, Some(network)) => {
                 let subnet = format!("the subnet of network {}", network.name);
-                let detail = format!("{host} is{is} in {subnet}, where no container has it");
+                let detail =
+                    format!("{host}{is} is in {subnet}, but no container has that address");
                 let advice = if origin.is_empty() {
-                    "Use a name, because addresses change. If a machine outside has this address, create the network with \
-                     another `--subnet`."
+                    "Connect by name, because container addresses change. If this address belongs \
+                     to an external machine, recreate the network with a different `--subnet`."
                 } else {
-                    "Remove that entry from `extra_hosts` or `--add-host`: addresses change, and names resolve without it."
+                    "Remove the entry from `extra_hosts` or `--add-host`. Container addresses \
+                     change, and netnode resolves container names automatically."
                 };
                 Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
             }
@@ -338,7 +355,7 @@ impl Checks<'_> {
         }
         self.steps.push(Step::ok(
             "name",
-            format!("{host} is{is} outside of the networks of {}", source.name),
+            format!("{host}{is} is outside the networks of {}", source.name),
         ));
         if probed == Probed::NoRoute {
             return self.steps.push(self.no_route(address));
@@ -360,7 +377,8 @@ impl Checks<'_> {
         match (outcome, self.to.port) {
             (Some(Outcome::Delivered), _) => {
                 format!(
-                    "That is an address of {host}. Check that a program listens there, and not only on 127.0.0.1."
+                    "This address belongs to {host}. Check that a process listens on it, and not \
+                     only on 127.0.0.1."
                 )
             }
             (Some(Outcome::Forwarded), Some(port))
@@ -374,7 +392,8 @@ impl Checks<'_> {
                 )
             }
             _ => format!(
-                "The destination is down or doesn't listen there, or its firewall blocks it. Check `ip route get {address}` on {host} too."
+                "The destination may be down, not listening on that port, or behind a firewall. \
+                 Also check `ip route get {address}` on {host}."
             ),
         }
     }
@@ -385,11 +404,15 @@ impl Checks<'_> {
         let is_internal =
             |it: &Local| catalog.get(it.network).is_some_and(|on| on.record.options.internal);
         let (cause, advice) = if self.source.locals.iter().all(is_internal) {
-            ("internal-network", "Its networks are internal. Attach it to one that isn't.")
+            (
+                "internal-network",
+                "The container is only on internal networks. Attach it to a non-internal network.",
+            )
         } else {
             (
                 "no-route",
-                "Check its default route, and that its network and its host have this IP version.",
+                "Check the container's default route, and that its network and host support this \
+                 IP version.",
             )
         };
         let detail = format!("{} has no route to {address}", self.source.name);
@@ -420,7 +443,7 @@ impl Checks<'_> {
             Outcome::Unrouted => {
                 Step::fail("path", "no-route", format!("{host} doesn't route {subject}"))
                     .with_advice(format!(
-                        "Check `ip route get {to}` and `sysctl net.ipv4.ip_forward` there."
+                        "Check `ip route get {to}` and `sysctl net.ipv4.ip_forward` on {host}."
                     ))
             }
             Outcome::Delivered | Outcome::Forwarded => {

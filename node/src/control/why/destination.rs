@@ -36,13 +36,13 @@ impl FromStr for Destination {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = |why: &str| {
-            format!("{text:?} is no destination: {why}; write NAME, NAME:PORT or NAME:PORT/udp")
+            format!("invalid destination {text:?}: {why}; use NAME, NAME:PORT or NAME:PORT/udp")
         };
         let (rest, protocol) = match text.split_once('/') {
             None => (text, Protocol::Tcp),
             Some((rest, "tcp")) => (rest, Protocol::Tcp),
             Some((rest, "udp")) => (rest, Protocol::Udp),
-            Some(_) => return Err(invalid("only tcp or udp can follow a slash")),
+            Some(_) => return Err(invalid("the protocol must be tcp or udp")),
         };
         let is_address = |text: &str| unbracketed(text).parse::<IpAddr>().is_ok();
         let (host, port) = match rest.rsplit_once(':') {
@@ -56,18 +56,19 @@ impl FromStr for Destination {
             None => (rest, None),
         };
         let number = |port: &str| port.parse().ok().filter(|port| *port > 0);
-        let port = port
-            .map(|port| number(port).ok_or_else(|| invalid("a port is a number from 1 to 65535")));
+        let port = port.map(|port| {
+            number(port).ok_or_else(|| invalid("the port must be a number from 1 to 65535"))
+        });
         let is_name =
             host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
         if !is_name && !is_address(host) {
-            return Err(invalid("a name has letters, digits, '.', '_' and '-'"));
+            return Err(invalid("a name can contain only letters, digits, '.', '_' and '-'"));
         }
         let mut labels = host.strip_suffix('.').unwrap_or(host).split('.');
         if (port.is_none() || !host.is_empty())
             && labels.any(|it| it.is_empty() || it.len() > MAX_LABEL)
         {
-            return Err(invalid("each part of a name has 1 to 63 characters"));
+            return Err(invalid("each part of a name must be 1 to 63 characters long"));
         }
         Ok(Self { host: unbracketed(host).to_ascii_lowercase(), port: port.transpose()?, protocol })
     }

@@ -45,14 +45,28 @@ pub(super) fn blocked(
     );
     let link = if link.as_str().starts_with(BRIDGE_PREFIX) { "nn-+" } else { link.as_str() };
     step.with_advice(match (&dropper.tool, &dropper.hook) {
-        (Tool::User { .. }, _) => "Change that rule if the connection should be allowed.".to_owned(),
-        (Tool::Netnode { .. }, _) => "Networks are isolated from each other. Attach both containers to one network, or use a published port.".to_owned(),
-        (Tool::Ufw, Hook::Input) => format!("Run `ufw allow in on {link} to any port {port} proto {protocol}` on {host}."),
-        (Tool::Firewalld { zone }, Hook::Input) => {
-            format!("Add port {port}/{protocol} to firewalld's zone {} on {host}.", zone.as_deref().unwrap_or("of the bridge"))
+        (Tool::User { .. }, _) => {
+            "Change that rule if the connection should be allowed.".to_owned()
         }
-        (_, Hook::Input) => format!("Allow port {port}/{protocol} from the link {link} on {host}."),
-        _ => format!("Run `netdbctl doctor` on {host}. If it names no missing rule, a rule blocks this connection in particular."),
+        (Tool::Netnode { .. }, _) => {
+            "Networks are isolated from each other. Attach both containers to the same \
+         network, or use a published port."
+                .to_owned()
+        }
+        (Tool::Ufw, Hook::Input) => {
+            format!("Run `ufw allow in on {link} to any port {port} proto {protocol}` on {host}.")
+        }
+        (Tool::Firewalld { zone }, Hook::Input) => {
+            let zone = zone.as_deref().unwrap_or("of the bridge");
+            format!("Add port {port}/{protocol} to the firewalld zone {zone} on {host}.")
+        }
+        (_, Hook::Input) => format!(
+            "Allow incoming traffic to port {port}/{protocol} on interface {link} of {host}."
+        ),
+        _ => format!(
+            "Run `netdbctl doctor` on {host}. If it reports no missing rules, look for a firewall \
+         rule that blocks this specific connection."
+        ),
     })
 }
 

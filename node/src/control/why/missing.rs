@@ -75,24 +75,28 @@ pub(super) fn in_docker(
     let fail = |cause, what: &str| Step::fail(check, cause, format!("{subject} {what}"));
     if !found.is_running {
         return fail("not-running", "is not running")
-            .with_advice("`docker logs` there shows why it ended.");
+            .with_advice("Run `docker logs` on that host to see why the container stopped.");
     }
     if let Some(owner) = &found.shares_network_of {
         return fail("no-common-network", &format!("uses the network of container {owner}"))
-            .with_advice(format!("Use the name {owner}."));
+            .with_advice(format!("Use the name {owner} instead."));
     }
     let step = match found.networks.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        [] => fail("no-common-network", "is on no network"),
-        ["bridge"] => fail("default-bridge", "is on Docker's default bridge only"),
+        [] => fail("no-common-network", "is not attached to any network"),
+        ["bridge"] => fail("default-bridge", "is only on Docker's default bridge"),
         [mode @ ("host" | "none")] => {
-            fail("no-common-network", &format!("has the network mode {mode}"))
+            fail("no-common-network", &format!("uses network mode {mode}"))
         }
         _ => {
             let networks = in_short(found.networks.iter().cloned());
-            fail("no-common-network", &format!("is on Docker's own network {networks} only"))
+            fail(
+                "no-common-network",
+                &format!("is only on networks that netnode does not manage: {networks}"),
+            )
         }
     };
-    step.with_advice("Put both containers on a network with the driver netnode: `--network NAME`, or `networks:` in Compose.")
+    step.with_advice("Attach both containers to a network that uses the netnode driver, with `--network NAME` or \
+     with `networks:` in Compose.")
 }
 
 /// The step for a paused container. Its kernel still accepts connections.
@@ -109,7 +113,7 @@ pub(super) async fn paused(
         .filter(|it| it.is_paused)?;
     let step =
         Step::fail("backends", "not-running", format!("{} is paused", cluster.describe(container)));
-    Some(step.with_advice("Run `docker unpause` there."))
+    Some(step.with_advice("Run `docker unpause` on that host."))
 }
 
 pub(super) async fn own_container(control: &Control, name: &str) -> Option<FoundContainer> {

@@ -97,7 +97,7 @@ fn answer(
                 _ => json!([Step::fail(
                     "source",
                     "unknown-name",
-                    "the container or port has just moved or ended"
+                    "the container or port was moved or removed during the check"
                 )]),
             },
             Question::Listeners { endpoint, protocol } => {
@@ -122,7 +122,7 @@ async fn check(
     is_forwarded: bool,
 ) -> Result<(Cluster, Progress), Refused> {
     if request.from.is_empty() || request.from.len().max(request.to.len()) > MAX_TEXT {
-        let message = format!("FROM and TO need 1 to {MAX_TEXT} characters");
+        let message = format!("FROM and TO must be 1 to {MAX_TEXT} characters long");
         return Err(Problem::new(Code::Invalid, message).into());
     }
     let to: Destination =
@@ -131,8 +131,11 @@ async fn check(
     let progress = if request.from == OUTSIDE {
         outside::check(control, &cluster, &to, is_forwarded).await?
     } else if to.host.is_empty() {
-        let problem = Problem::new(Code::Invalid, format!("{} has no name or address", request.to));
-        return Err(problem.with_hint("write the destination as NAME:PORT").into());
+        let problem = Problem::new(
+            Code::Invalid,
+            format!("destination {} is missing a name or address", request.to),
+        );
+        return Err(problem.with_hint("specify the destination as NAME:PORT").into());
     } else {
         match source::find(control, &cluster, &request.from).await? {
             source::Found::Here(source) => Progress::Done(

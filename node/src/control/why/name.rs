@@ -168,17 +168,24 @@ async fn explain(
     if !uses_ours && (is_shared || matches!(failure, Lookup::NoAnswer)) {
         let servers = if servers.is_empty() { "no name server" } else { &servers };
         let effect = if is_shared {
-            "which doesn't know the names of containers"
+            "so container names cannot be resolved"
         } else {
-            "and no answer comes"
+            "and DNS queries get no response"
         };
         let ours =
             control.dns.listen().map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
-        return Step::fail("resolver", "resolv-conf", format!("the resolv.conf of {} names {servers}, {effect}", source.name))
-            .with_advice(format!("Make {ours} its first name server: attach it with `--resolv-conf`, and don't mount another file there."));
+        return Step::fail(
+            "resolver",
+            "resolv-conf",
+            format!("the resolv.conf of {} lists {servers}, {effect}", source.name),
+        )
+        .with_advice(format!(
+            "Make {ours} the container's first name server. Attach the container with \
+             `--resolv-conf`, and do not mount another file over /etc/resolv.conf."
+        ));
     }
     if matches!(failure, Lookup::NoAnswer) {
-        return Step::fail("resolver", "resolver-blocked", format!("{} gets no answer from netnode's resolver at {servers}", source.name))
+        return Step::fail("resolver", "resolver-blocked", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
     if let Some(step) = in_cluster(control, cluster, source, short).await {
@@ -206,11 +213,11 @@ async fn explain_outside(
             "name",
             "internal-network",
             format!(
-                "{} is on the internal network {} only, so outside names don't resolve",
+                "{} is only on internal networks ({}), so it cannot resolve external names",
                 source.name, source.networks
             ),
         )
-        .with_advice("Attach it to a network that isn't internal as well.");
+        .with_advice("Attach the container to a non-internal network as well.");
     }
     let upstreams = in_short(upstreams.iter().map(|at| at.ip().to_string()));
     let asked = match foreign {
@@ -222,7 +229,7 @@ async fn explain_outside(
             let does = if dead.is_empty() {
                 format!("can't resolve {name}: {status}")
             } else {
-                "doesn't answer".to_owned()
+                "is not responding".to_owned()
             };
             Step::fail("name", "dead-resolver", format!("{asked} {does}"))
                 .with_advice(format!("{ADVICE}."))
@@ -277,9 +284,9 @@ async fn in_cluster(
 
 pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> Step {
     let detail =
-        format!("{name} is on network {network}, and {} is on {}", source.name, source.networks);
+        format!("{name} is on network {network}, but {} is on {}", source.name, source.networks);
     Step::fail("name", "no-common-network", detail)
-        .with_advice("Attach both to one network, or use a published port.")
+        .with_advice("Attach both containers to the same network, or use a published port.")
 }
 
 /// Explains a name without a dot that nothing on our networks has.
@@ -293,7 +300,7 @@ async fn unknown(control: &Control, cluster: &Cluster, source: &Source, name: &s
     let step = Step::fail(
         "name",
         "unknown-name",
-        format!("nothing is called {name} on {}", source.networks),
+        format!("no container or service named {name} was found on {}", source.networks),
     );
     let down = cluster.members.iter().map(|it| it.member.id).filter(|node| cluster.is_down(*node));
     let down: Vec<String> = down.map(|node| cluster.host(node)).collect();
@@ -303,11 +310,14 @@ async fn unknown(control: &Control, cluster: &Cluster, source: &Source, name: &s
         ));
     }
     let similar = missing::most_similar(name, known).map(|it| format!("Did you mean {it}?"));
-    let down = (!down.is_empty())
-        .then(|| format!("It may be on {}, which is down.", in_short(down.into_iter())));
+    let down = (!down.is_empty()).then(|| {
+        format!("The container may be on a host that is down: {}.", in_short(down.into_iter()))
+    });
     let hints: Vec<String> = down.into_iter().chain(similar).collect();
     if hints.is_empty() {
-        step.with_advice("`netdbctl endpoint ls --all` and `netdbctl service ls` list the names.")
+        step.with_advice(
+            "Run `netdbctl ps --all` and `netdbctl service ls` to list the available names.",
+        )
     } else {
         step.with_advice(hints.join(" "))
     }

@@ -33,6 +33,9 @@ use crate::{control::Control, doctor::listeners, kernel::outside_peers};
 
 /// Ends the warning about a firewall that lets only certain addresses in.
 const BLOCKS_SOME: &str = "blocks some clients";
+/// The advice for a connection that fails although all other checks pass.
+const CHECK_FIREWALLS: &str = "Check any firewalls between the hosts, such as your cloud provider's, and the \
+    firewall rules inside the container.";
 
 pub(super) async fn check(
     control: &Control,
@@ -81,7 +84,10 @@ pub(super) async fn check(
         let own = cluster.host(cluster.own);
         Step::warn(
             "name",
-            format!("no member advertises {}; assuming that it leads to {own}", to.host),
+            format!(
+                "no host advertises {}; assuming that this address is forwarded to {own}",
+                to.host
+            ),
         )
     });
     let number = to.port.unwrap_or(found.port.front.port);
@@ -173,9 +179,11 @@ async fn examine(
     steps.push(match (probed.is_failure(), steps.iter().any(Step::is_failure)) {
         (false, _) => Step::ok("connect", detail),
         (true, true) => failure,
-        (true, false) if blocks_some => Step::warn("connect", detail)
-            .with_advice("That host may be one of the blocked clients. Try from a client that the rule allows."),
-        (true, false) => failure.with_advice("Check the firewalls between the hosts, such as the cloud's, and the rules inside the container."),
+        (true, false) if blocks_some => Step::warn("connect", detail).with_advice(
+            "The host that ran the test may be one of the blocked clients. Try from a client that \
+             the rule allows.",
+        ),
+        (true, false) => failure.with_advice(CHECK_FIREWALLS),
     });
     Ok(steps)
 }
@@ -210,31 +218,31 @@ fn port_step(
     port: &Published,
 ) -> Step {
     let (shown, host) = (control.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
-    let subject = format!("port {}/{} of {host}", port.front.port, port.front.protocol);
+    let subject = format!("port {}/{} on {host}", port.front.port, port.front.protocol);
     let closed = |why: &str| {
         Step::fail(
             "port",
             "port-closed",
-            format!("{subject} doesn't lead to {}: {why}", found.owner),
+            format!("{subject} is not forwarded to {}: {why}", found.owner),
         )
     };
     match (&port.front.bind, &found.mesh) {
         (Bind::Address(at), _) if at.is_loopback() => {
-            closed(&format!("it is published on {at} only"))
-                .with_advice("Publish it without that address.")
+            closed(&format!("the port is published only on {at}"))
+                .with_advice("Publish the port without the loopback address.")
         }
         _ if shown.program_ports.contains(&found.port) => {
-            closed("a program of this host had the port first")
-                .with_advice("Move one of them to another port.")
+            closed("another process on the host was already using the port")
+                .with_advice("Publish a different port, or move that process to another port.")
         }
         (_, Some(mesh)) if let Some(why) = shown.mesh.closed.get(mesh) => closed(why),
         (_, Some(mesh))
             if shown.mesh.elsewhere.contains(mesh) || shown.mesh.absent.contains(mesh) =>
         {
-            closed("it is published on hosts with another label or address")
-                .with_advice("Name one of those hosts: `netdbctl why outside HOST:PORT`.")
+            closed("the port is published only on hosts with a specific label or address")
+                .with_advice("Test one of those hosts with `netdbctl why outside HOST:PORT`.")
         }
-        _ => Step::ok("port", format!("{subject} leads to port {} of {}", port.to, found.owner)),
+        _ => Step::ok("port", format!("{subject} forwards to port {} of {}", port.to, found.owner)),
     }
 }
 
@@ -261,13 +269,16 @@ async fn firewalls(
         (Some((dropper, peer)), false) => steps.push(firewall::blocked(
             dropper,
             (&host, &peer.link),
-            &format!("clients of port {number}"),
+            &format!("connections to port {number}"),
             (number, protocol),
         )),
         (Some((dropper, _)), true) => steps
             .push(Step::warn("firewall", format!("{} on {host} {BLOCKS_SOME}", dropper.name()))),
         (None, true) => {
-            steps.push(Step::ok("firewall", format!("{host} forwards port {number} from outside")));
+            steps.push(Step::ok(
+                "firewall",
+                format!("{host} allows external traffic to port {number}"),
+            ));
         }
         (None, false) => {}
     }

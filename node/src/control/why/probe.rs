@@ -57,10 +57,10 @@ impl Probed {
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Answered(us) => format!("succeeded in {}", millis(Duration::from_micros(*us))),
-            Self::Sent => "was not refused; UDP confirms nothing more".to_owned(),
+            Self::Sent => "was sent without an error, but UDP does not confirm delivery".to_owned(),
             Self::Refused => "was refused".to_owned(),
             Self::TimedOut => "timed out".to_owned(),
-            Self::NoRoute => "has no route".to_owned(),
+            Self::NoRoute => "failed: no route to the destination".to_owned(),
             Self::Failed(error) => format!("failed: {error}"),
         }
     }

@@ -100,10 +100,10 @@ pub(super) fn unknown(cluster: &Cluster, name: &str) -> Step {
         .flat_map(Container::names)
         .chain(cluster.services.iter().flat_map(service_names));
     let advice = missing::most_similar(name, known)
-        .map_or("`netdbctl service ls` lists the services.".to_owned(), |it| {
+        .map_or("Run `netdbctl service ls` to list the services.".to_owned(), |it| {
             format!("Did you mean {it}?")
         });
-    Step::fail("name", "unknown-name", format!("no service, container or host is called {name}"))
+    Step::fail("name", "unknown-name", format!("no service, container or host is named {name}"))
         .with_advice(advice)
 }
 
@@ -117,10 +117,10 @@ pub(super) fn unpublished(
     let port = to.port.map_or("any port".to_owned(), |port| format!("port {port}/{}", to.protocol));
     let others: BTreeSet<String> = all.iter().map(|it| it.port.to_string()).collect();
     let advice = if others.is_empty() {
-        "Publish it with `ports:` in Compose, or with `--publish`.".to_owned()
+        "Publish the port with `ports:` in Compose, or with `--publish`.".to_owned()
     } else {
         format!(
-            "It publishes {}. Clients outside use the first number of a pair.",
+            "Published ports: {}. External clients must use the first port of each pair.",
             in_short(others.into_iter())
         )
     };

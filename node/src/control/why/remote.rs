@@ -59,9 +59,12 @@ impl Silence {
                 "not-checked",
                 format!("{host} runs an older release of netnode, or is busy"),
             )
-            .with_advice("Upgrade netnode there, or try again."),
-            Self::Unreachable => Step::fail(check, "host-down", format!("{host} doesn't answer"))
-                .with_advice("Check that the host is on and that netnode runs there."),
+            .with_advice("Try again, or upgrade netnode on that host."),
+            Self::Unreachable => {
+                Step::fail(check, "host-down", format!("{host} is not responding")).with_advice(
+                    "Check that the host is switched on and that netnode is running on it.",
+                )
+            }
         }
     }
 }
@@ -93,7 +96,9 @@ where
     let mut requests = match db.serve(TOPIC).await {
         Ok(requests) => requests,
         Err(error) => {
-            return tracing::error!("`netdbctl why` on other hosts gets no answers: {error}");
+            return tracing::error!(
+                "failed to start serving `netdbctl why` requests from other hosts: {error}"
+            );
         }
     };
     let (running, held) =

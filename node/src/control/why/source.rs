@@ -61,8 +61,8 @@ pub(super) async fn find(
 ) -> Result<Found, Refused> {
     let (name, host) = text.split_once('@').map_or((text, None), |(name, host)| (name, Some(host)));
     let no_host = |host| {
-        Problem::new(Code::NotFound, format!("no host is called {host}"))
-            .with_hint("`netdbctl members` lists them")
+        Problem::new(Code::NotFound, format!("host {host} not found"))
+            .with_hint("run `netdbctl hosts` to list the hosts")
     };
     let host = host.map(|host| cluster.find_host(host).ok_or_else(|| no_host(host))).transpose()?;
     let mut found = select(cluster, name, host);
@@ -80,10 +80,11 @@ pub(super) async fn find(
     let Some(found) = found else {
         let similar =
             missing::most_similar(name, cluster.containers.iter().flat_map(Container::names));
-        let hint = similar.map_or("`netdbctl endpoint ls --all` lists them".to_owned(), |it| {
-            format!("did you mean {it}?")
-        });
-        return Err(Problem::new(Code::NotFound, format!("no container is called {text}"))
+        let hint = similar
+            .map_or("run `netdbctl ps --all` to list the containers".to_owned(), |it| {
+                format!("did you mean {it}?")
+            });
+        return Err(Problem::new(Code::NotFound, format!("container {text} not found"))
             .with_hint(hint)
             .into());
     };

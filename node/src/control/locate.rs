@@ -1,0 +1,48 @@
+//! Points the user to the right host when a request names an endpoint of another host.
+//!
+//! Must never query other hosts: runtimes often name endpoints that are gone, and need the error immediately.
+
+use std::collections::BTreeSet;
+
+use netdb::{Name, NodeId};
+use netnode_api::error::{Code, Problem};
+
+use super::{Control, names::Names, problem::Refused};
+use crate::members::in_short;
+
+impl Control {
+    /// Replaces a "not found" error with the endpoint's location, if this host's tables contain it.
+    pub(super) async fn or_locate<T>(
+        &self,
+        endpoint: &str,
+        result: Result<T, impl Into<Refused>>,
+    ) -> Result<T, Refused> {
+        match result.map_err(Into::into) {
+            Err(Refused(problem)) if problem.code == Code::NotFound => {
+                Err(self.located(endpoint).await.unwrap_or(problem).into())
+            }
+            other => other,
+        }
+    }
+
+    async fn located(&self, endpoint: &str) -> Option<Problem> {
+        let name = Name::new(endpoint).ok()?;
+        let tables = self.networks.tables().latest().await.ok()?;
+        let mut hosts = BTreeSet::<NodeId>::new();
+        for (_, rows) in tables.iter() {
+            let named = rows.records().filter(|(_, record)| record.name == name);
+            hosts.extend(named.map(|(place, _)| place.0));
+        }
+        if hosts.is_empty() || hosts.contains(&self.db.id()) {
+            return None;
+        }
+        let names = Names::ask(&self.db).await.ok()?;
+        let (noun, place) =
+            if hosts.len() == 1 { ("host", "that host") } else { ("hosts", "one of those hosts") };
+        let hosts = in_short(
+            hosts.iter().map(|id| names.of(*id).map_or_else(|| id.short(), str::to_owned)),
+        );
+        let problem = Problem::new(Code::NotFound, format!("endpoint {name} is on {noun} {hosts}"));
+        Some(problem.with_hint(format!("run this command on {place}")))
+    }
+}

@@ -1,0 +1,60 @@
+//! Lookups give specific results: ready backends, published ports, an endpoint's host, and why DNS omits an address.
+
+use netnode_api::{
+    endpoints::{ChangeBackend, ChangeEndpoint},
+    services::CreateService,
+};
+
+use crate::{
+    daemon::{cluster, serving, until},
+    lab::Lab,
+};
+
+#[test]
+fn lookups_report_the_state_and_location_of_a_backend() {
+    let Some(lab) = Lab::new("lookups_report_the_state_and_location_of_a_backend", 2) else {
+        return;
+    };
+    let daemons = cluster(&lab, 2);
+    let (here, there) = (&daemons[0], &daemons[1]);
+    let boxes = ["a", "b"].map(|name| lab.namespace(name));
+    let service = CreateService {
+        name: "api".into(),
+        network: "web".into(),
+        ports: vec!["8080:80".parse().unwrap()],
+        ..CreateService::default()
+    };
+    here.ask(here.client.create_service(&service)).unwrap();
+    here.publish("web", "client", &boxes[0], &["9090:90"]).unwrap();
+    there.ask(there.client.attach_endpoint(&serving("web", "api-b", &boxes[1]))).unwrap();
+
+    let find = |text| here.ask(here.client.find(text)).unwrap().found.remove(0);
+    until("the backend is counted", || find("api").state == "1/1 ready");
+    assert_eq!(find("8080").state, "1/1 ready, publishes 8080:80/tcp");
+    assert_eq!(find("9090/tcp").name, "client");
+
+    let error = here.ask(here.client.remove_endpoint("api-b")).unwrap_err();
+    assert_eq!(error.to_string(), "endpoint api-b is on host n1");
+
+    let expect_reason = |name: &str, reason: &str| {
+        until(reason, || {
+            let answer = here.ask(here.client.dns_query("client", name, "A")).unwrap();
+            answer.parts.iter().any(|part| part.why.as_deref() == Some(reason))
+        });
+    };
+    expect_reason("api", "clients get the service's virtual IP");
+    let weightless = ChangeEndpoint { weight: Some(0), ..ChangeEndpoint::default() };
+    there.ask(there.client.change_endpoint("api-b", &weightless)).unwrap();
+    expect_reason("tasks.api", "the backend has weight 0");
+    for (health, state, reason) in [
+        ("unhealthy", "ready", "the backend is unhealthy"),
+        ("healthy", "draining", "the backend is draining"),
+        ("healthy", "disabled", "the backend is disabled"),
+    ] {
+        let change =
+            ChangeBackend { health: Some(health.into()), state: Some(state.into()), grace_s: None };
+        there.ask(there.client.change_backend("api-b", &change)).unwrap();
+        expect_reason("tasks.api", reason);
+    }
+    assert_eq!(find("api").state, "0/1 ready");
+}
