@@ -172,6 +172,11 @@ fn beside(mut file: ResolvConf, others: impl Iterator<Item = ResolvConf>) -> Res
     let mut same = others.filter(|other| other.path == file.path);
     if let Some(first) = same.find(|other| file.before.as_ref() == Some(&other.after)) {
         file.before = first.before;
+        // The header comment differs between releases, and an endpoint restores only the exact text that it wrote.
+        let is_setting = |line: &&str| !line.starts_with('#');
+        if file.after.lines().filter(is_setting).eq(first.after.lines().filter(is_setting)) {
+            file.after = first.after;
+        }
     }
     file
 }

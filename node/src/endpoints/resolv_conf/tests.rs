@@ -175,3 +175,16 @@ async fn of_two_that_wrote_it_both_know_what_was_there_first() {
     put_back(&third).await.unwrap();
     assert_eq!(read(&path), "theirs");
 }
+
+#[test]
+fn a_shared_file_keeps_the_header_of_an_earlier_release() {
+    let file = |before, header: &str| ResolvConf {
+        path: "/resolv.conf".into(),
+        before,
+        inode: None,
+        after: format!("# {header}\n{OURS}"),
+    };
+    let first = file(None, "old");
+    let second = file(Some(first.after.clone()), "new");
+    assert_eq!(beside(second, [first.clone()].into_iter()), first);
+}
