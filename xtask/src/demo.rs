@@ -46,8 +46,8 @@ const FLAGS: &[&str] = &["--key-retire-after", "1s"];
 const NEXT: &str = "\
 Nothing of this is left on the machine. Next, on real hosts:
    cargo xtask dist           builds the package
-   README.md, \"On hosts\"      connects two of them with Compose
-   docs/getting-started.md    goes on from there";
+   docs/getting-started.md    connects two hosts with Docker Compose
+   docs/README.md             lists all pages of the manual";
 
 #[derive(Args)]
 pub(crate) struct Options {

@@ -28,12 +28,18 @@ use self::{
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
 /// Commands that only ask, or refuse until a lost host counts as failed: what they answer may still be on its way.
 const ASKING: [&str; 9] =
-    ["curl ", " --replace", " members", " status", " ls", " list", " inspect", " usage", " query"];
+    ["curl ", " --replace", " hosts", " status", " ls", " list", " inspect", " usage", " query"];
 /// How long it may be on its way.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Before it is asked again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Where the first page takes down what others go on with.
+/// The endings of commands whose output differs between a pipe and a terminal. Pages show the terminal's.
+const ON_TERMINAL: [&str; 4] = [" hosts", " status", " ls", " list"];
+const TERMINAL_COLUMNS: usize = 120;
+/// The guides that create the cluster and the service for the other guides.
+const INSTALL: &str = "docs/guides/install.md";
+const ATTACH: &str = "docs/guides/attach-namespace.md";
+/// The section of [`ATTACH`] that removes the service again.
 const CLEANING: &str = "## Clean up";
 
 fn read(page: &str) -> String {
@@ -51,18 +57,32 @@ fn getting_started_does_what_it_says() {
 }
 
 #[test]
+fn attach_namespace_does_what_it_says() {
+    typed("attach a namespace", &[(INSTALL, None), (ATTACH, None)]);
+}
+
+#[test]
 fn operations_do_what_they_say() {
-    // It is about the cluster of the first page.
+    // The guides share one cluster, so the guides that remove hosts come last.
     typed(
         "operations",
-        &[("docs/getting-started.md", Some(CLEANING)), ("docs/guides/operations.md", None)],
+        &[
+            (INSTALL, None),
+            (ATTACH, Some(CLEANING)),
+            ("docs/guides/monitor.md", None),
+            ("docs/guides/upgrade.md", None),
+            ("docs/guides/back-up.md", None),
+            ("docs/guides/rotate-keys.md", None),
+            ("docs/guides/remove-host.md", None),
+            ("docs/guides/replace-host.md", None),
+        ],
     );
 }
 
 #[test]
 fn settings_on_pages_are_accepted() {
     let netnode = Binaries::find().unwrap().netnode;
-    let page = read("docs/guides/operations.md");
+    let page = read("docs/reference/hosts.md") + &read("docs/guides/monitor.md");
     let blocks: Vec<&str> = page.split("```toml\n").skip(1).collect();
     assert!(!blocks.is_empty());
     for block in blocks {
@@ -92,8 +112,7 @@ fn typed(test: &str, pages: &[(&str, Option<&str>)]) {
         for step in steps(&read(page), *until) {
             let done = follow(&step, &mut hosts, &mut names);
             let said = done.with_context(|| format!("{page}, line {}", step.line)).unwrap();
-            let host = hosts.get_mut(step.host.as_str());
-            picture.add(host, &step, said);
+            picture.add(&step, &said);
         }
     }
     picture.save();
@@ -107,7 +126,11 @@ fn follow(step: &Step, hosts: &mut BTreeMap<&str, Host>, names: &mut Names) -> R
         return Ok(Vec::new());
     }
     let host = hosts.get_mut(step.host.as_str()).context("there is no such host")?;
-    let command = names.typed(&step.command);
+    let mut command = names.typed(&step.command);
+    if ON_TERMINAL.iter().any(|ending| command.ends_with(ending)) {
+        command =
+            format!("NO_COLOR=1 script -qec 'stty cols {TERMINAL_COLUMNS}; {command}' /dev/null");
+    }
     let deadline = Instant::now() + PATIENCE;
     loop {
         let said = host.enter(&command)?;

@@ -51,6 +51,7 @@ mod docker_labels;
 mod docker_networks;
 mod docker_restarts;
 mod events;
+mod getting_started;
 mod home_lab;
 mod kubernetes;
 mod names;

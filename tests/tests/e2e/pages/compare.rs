@@ -67,6 +67,8 @@ impl Names {
         }
         match (kind(shown), kind(said)) {
             (Some(Kind::Figure), Some(Kind::Figure)) => true,
+            // A short ID can consist of digits only.
+            (Some(Kind::Id), Some(Kind::Figure)) => shown.len() == said.len(),
             (Some(one), Some(other)) if one == other => {
                 self.0.entry(shown.to_owned()).or_insert_with(|| said.to_owned()) == said
             }
@@ -135,6 +137,7 @@ mod tests {
         assert!(!agree(&mut names, &["one"], &["one", "two"]));
         assert!(!agree(&mut names, &["3 alive"], &["2 alive"]));
         assert!(agree(&mut names, &["one", MORE], &["zero", "one", "two"]));
+        assert!(agree(&mut names, &["ID 5f0e12ab"], &["ID 12345678"]));
         assert!(agree(&mut names, &["ID 5f0e12ab…"], &["ID 77e0d1ab77e0d1ab"]));
     }
 }

@@ -2,6 +2,9 @@
 
 /// A host that is lost from here on, told in a comment that no reader sees.
 const GONE: &str = "<!-- gone: ";
+/// These comments enclose steps that the `engines` tests run instead.
+const DOCKER_START: &str = "<!-- needs Docker -->";
+const DOCKER_END: &str = "<!-- needs Docker end -->";
 
 /// Commands of Docker, and the language of its files.
 const DOCKER: &str = "docker ";
@@ -28,9 +31,11 @@ pub(super) struct Step {
 pub(super) fn steps(page: &str, until: Option<&str>) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let (mut within, mut is_file) = (false, false);
-    let lines = page.lines().zip(1..).take_while(|(line, _)| Some(*line) != until);
-    for (line, number) in lines {
-        if let Some(language) = line.strip_prefix("```") {
+    let mut lines = page.lines().zip(1..).take_while(|(line, _)| Some(*line) != until);
+    while let Some((line, number)) = lines.next() {
+        if line == DOCKER_START {
+            assert!(lines.any(|(line, _)| line == DOCKER_END), "line {number}: no {DOCKER_END}");
+        } else if let Some(language) = line.strip_prefix("```") {
             let is_known = within || is_file || ["console", COMPOSE, SETTINGS].contains(&language);
             assert!(is_known, "line {number}: a block of `{language}`");
             within = language == "console";
@@ -61,6 +66,14 @@ pub(super) fn steps(page: &str, until: Option<&str>) -> Vec<Step> {
 fn prompt(line: &str) -> Option<(&str, &str)> {
     let (host, command) = line.split_once("# ")?;
     (host.len() == 1 && host.chars().all(|c| c.is_ascii_lowercase())).then_some((host, command))
+}
+
+#[test]
+fn steps_that_need_docker_are_skipped() {
+    let page =
+        format!("{DOCKER_START}\n```console\nb# one\n```\n{DOCKER_END}\n```console\na# two\n```");
+    let commands: Vec<_> = steps(&page, None).into_iter().map(|step| step.command).collect();
+    assert_eq!(commands, ["two"]);
 }
 
 #[test]

@@ -1,18 +1,15 @@
 //! Draws what was typed and said as a terminal: the picture in the README.
 //!
-//!     NETDB_PICTURE=docs/images/terminal.svg cargo test -p netdb-tests --test e2e getting_started
+//!     NETDB_PICTURE=docs/images/terminal.svg cargo test -p netdb-tests --test e2e attach_namespace
 
 use std::{env, fmt::Write, fs, path::Path};
 
-use super::{host::Host, page::Step};
+use super::page::Step;
 
 /// The path of the picture, from the root of the project.
 const PATH: &str = "NETDB_PICTURE";
 /// Commands that are shown, by a part of them.
-const SHOWN: [&str; 5] = ["members", "network create", "service create", "service ls", "seq 20"];
-/// Those that print tables, which look different on a terminal.
-const ASKING: [&str; 2] = ["members", "ls"];
-const COLUMNS: usize = 92;
+const SHOWN: [&str; 5] = ["hosts", "network create", "service create", "service ls", "seq 20"];
 /// Pixels of a character and of a line.
 const CHARACTER: f64 = 7.85;
 const LINE: usize = 19;
@@ -23,16 +20,10 @@ const MARGIN: usize = 18;
 pub(super) struct Picture(Vec<(bool, String)>);
 
 impl Picture {
-    pub(super) fn add(&mut self, host: Option<&mut Host>, step: &Step, mut said: Vec<String>) {
+    pub(super) fn add(&mut self, step: &Step, said: &[String]) {
         let Step { command, host: name, .. } = step;
         if env::var_os(PATH).is_none() || !SHOWN.iter().any(|part| command.contains(part)) {
             return;
-        }
-        if let Some(host) = host.filter(|_| ASKING.iter().any(|part| command.ends_with(part))) {
-            // Again, on a terminal.
-            let typed =
-                format!("NO_COLOR=1 script -qec 'stty cols {COLUMNS}; {command}' /dev/null");
-            said = host.enter(&typed).unwrap().lines;
         }
         self.0.push((true, format!("{name}# {command}")));
         self.0.extend(said.iter().map(|line| (false, line.replace('\r', ""))));

@@ -1,0 +1,83 @@
+//! Follows the Docker steps of `docs/getting-started.md`. The `pages` tests in `e2e` run the other steps.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use netdb_tests::{
+    engines::{Engines, IMAGE},
+    node::LAN_PROFILE,
+    wait::until,
+};
+use nix::sys::signal::Signal;
+
+const PAGE: &str = include_str!("../../../docs/getting-started.md");
+
+#[tokio::test]
+async fn the_tutorial_works() {
+    let Some(mut engines) = Engines::start("the_tutorial_works", 2).await.unwrap() else { return };
+    let section = PAGE.split("<!-- needs Docker").nth(1).unwrap();
+    let mut blocks = section.split("```").skip(1).step_by(2);
+    // The name and the command are changed as the page describes for Compose 1.
+    let file = blocks.next().unwrap().strip_prefix("yaml\nname: shop\n").unwrap();
+    for (machine, node) in engines.machines.iter().zip(&mut engines.cluster.nodes) {
+        fs::write(machine.folder().join("compose.yml"), file).unwrap();
+        machine.docker(&["tag", IMAGE, "busybox"]).await.unwrap();
+        // The harness's default failure detector would take 20 seconds to notice the power-off.
+        node.add_flags(LAN_PROFILE);
+        node.terminate().await.unwrap();
+        node.start().await.unwrap();
+    }
+    engines.cluster.wait_whole().await.unwrap();
+
+    let mut lines = blocks.flat_map(|block| block.lines().skip(1)).peekable();
+    let mut is_b_off = false;
+    while let Some(line) = lines.next() {
+        if line == "b# poweroff" {
+            switch_b_off(&mut engines).await.unwrap();
+            is_b_off = true;
+            continue;
+        }
+        let (host, command) = line.split_once("# ").unwrap();
+        if host == "b" && is_b_off {
+            switch_b_on(&mut engines).await.unwrap();
+            is_b_off = false;
+        }
+        let machine = &engines.machines[usize::from(host == "b")];
+        let command = command.replace("docker compose", "docker-compose -p shop");
+        let shown: Vec<_> =
+            std::iter::from_fn(|| lines.next_if(|next| !next.contains("# "))).collect();
+        if shown.is_empty() {
+            machine.shell(&command).await.unwrap();
+            continue;
+        }
+        until(line, async || {
+            let output = machine.shell(&command).await?;
+            ensure!(output == shown.join("\n"), "{output}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+    until("the service is removed", async || {
+        let services = engines.cluster.nodes[0].client().services().await?;
+        ensure!(services.is_empty(), "{services:?}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+/// Simulates a power cut, so that the other host gets no notice.
+async fn switch_b_off(engines: &mut Engines) -> Result<()> {
+    engines.cluster.nodes[1].kill()?;
+    let machine = &mut engines.machines[1];
+    let container = machine.pid("web-b").await?;
+    machine.end("dockerd", Signal::SIGKILL).await?;
+    machine.shell(&format!("kill -9 {container}; ip link set eth0 down")).await.map(drop)
+}
+
+async fn switch_b_on(engines: &mut Engines) -> Result<()> {
+    engines.machines[1].shell("ip link set eth0 up").await?;
+    engines.cluster.nodes[1].start().await?;
+    engines.machines[1].start_docker(&[]).await
+}
