@@ -8,7 +8,7 @@ use netdb::LAST_VERSION;
 
 use crate::settings::{
     DEFAULT_CONFIG, Sources,
-    table::{NODE, SETTINGS, Setting},
+    table::{SETTINGS, Setting, flag_of, variable_of},
 };
 
 /// What to do, and what was said about settings.
@@ -51,29 +51,38 @@ pub(crate) enum Action {
     Man(PathBuf),
 }
 
+/// The settings that `--help` lists. `--help-all` and the man pages list every setting.
+const EVERYDAY_SETTINGS: [&str; 8] =
+    ["profile", "state_dir", "listen", "advertise", "name", "labels", "log_level", "subnet_pool"];
+
 const AFTER: &str = "\
-Every setting is a flag (--probe-period 1s), an environment variable (NETNODE_PROBE_PERIOD=1s) and a
-key of the TOML file (probe_period = \"1s\"). Flags beat the environment, and that beats the file, which
-is /etc/netnode/netnode.toml if it is there and --config names no other.
---help shows all of them, -h the usual ones.
+Use --help-all to list all settings. You can specify each setting as a flag
+(`--log-level debug`), as an environment variable (NETNODE_LOG_LEVEL=debug) or
+in /etc/netnode/netnode.toml (`log_level = \"debug\"`). Flags override
+environment variables, which override the file.
 
 Examples:
-  netnode init                              make a cluster; prints the token that others join with
-  netnode join ndb1-... 10.0.0.1            enter a cluster
-  netnode                                   run
-  netnode --config new.toml config check
+  netnode init                    # Create a cluster and print its join token
+  netnode join ndb1-... 10.0.0.1  # Join an existing cluster
+  netnode                         # Run the daemon
+  netnode config check            # Validate the configuration
 
-Signals: TERM and INT stop (the cluster is told to expect a restart), HUP reads the settings again.
-Only `netdbctl leave` leaves the cluster.
-Exit codes: 0 stopped or done, 1 failed, 2 wrong command line or settings.";
+SIGHUP reloads the configuration. SIGTERM and SIGINT stop the daemon and notify
+the other hosts to expect a restart. To remove the host from the cluster, run
+`netdbctl leave`.
+
+The exit code is 0 on success, 1 on failure, and 2 if the command line or a
+setting is invalid.";
 
 const AFTER_INIT: &str = "\
-Makes the node's keys and a cluster of one node in the state directory, which must not hold one yet.
-The join token goes to standard output: it is a secret.
+Generates this host's keys and creates a cluster that contains only this host.
+The state directory must not already contain a cluster. The join token is
+printed to standard output. Keep the token secret.
 
-The cluster follows the newest version of the protocol, and refuses hosts that don't speak it. With
---protocol it moves on once all its members have spoken a newer one for ten minutes: have an older
-host join before that.
+A new cluster uses the latest protocol version and rejects hosts that do not
+support it. To add hosts that run an older release, pass --protocol and join one
+of them within ten minutes. Otherwise, the cluster upgrades its protocol
+automatically.
 
 Examples:
   netnode init
@@ -82,16 +91,17 @@ Examples:
   netnode init --subnet-pool 172.20.0.0/14/24";
 
 const AFTER_JOIN: &str = "\
-The token comes from `netdbctl token show` on a node of the cluster; `-` reads it from standard input,
-where other users of this host don't see it. Addresses are those of running nodes, with or without
-port; they are asked one after the other.
+To get the token, run `netdbctl token show` on any host of the cluster. To hide
+the token from other users of this host, pass `-` and supply the token on
+standard input. If you specify several addresses, they are tried in order.
 
-On a host that is a member already, the command reconnects it to its cluster, for example after all
-hosts got new addresses. netnode has to be running, and the host keeps its identity and containers.
+If this host already belongs to the cluster, the command reconnects it, for
+example after the addresses of all hosts have changed. In that case, netnode
+must be running. The host keeps its identity and its containers.
 
-A host that was installed anew has a new identity. With --replace it takes over the addresses, subnets
-and VNIs that its old node held, as `netdbctl ipam reclaim` gives them to others: the old node must be
-down for good, and all other nodes must be there.
+A reinstalled host has a new identity. Use --replace to take over the addresses,
+subnets and VNIs of its previous installation. The previous installation must
+never run again, and all other hosts must be reachable.
 
 Examples:
   netnode join ndb1-... 10.0.0.1 10.0.0.2:7941
@@ -105,16 +115,17 @@ Examples:
   netnode config show > new.toml";
 
 const AFTER_SHOW: &str = "\
-The output is a configuration file: each setting with its unit, who said what it is, what it is by
-default if that differs, and `live` where a reload can change it. What a running node uses is shown by
-`netdbctl config show`.
+The output is a valid configuration file. Comments show each setting's unit, its
+source, its default value if that differs, and whether a reload can apply it. To
+see the settings of the running daemon, use `netdbctl config show`.
 
 Examples:
   netnode config show > new.toml
   netnode config show --json | jq '.[] | select(.live)'";
 
 const AFTER_TEMPLATE: &str = "\
-Every setting stands in it with what it does and what holds without it, behind a #.
+The template lists every setting, commented out, with its description and
+default value.
 
 Examples:
   netnode config template > new.toml";
@@ -124,15 +135,19 @@ Examples:
   netnode config manual | less";
 
 const AFTER_CLEANUP: &str = "\
-Removes links, packet filter, rules of routing, IPsec keys and namespaces that netnode made, and puts
-back the resolv.conf of containers, which are cut off. The host stays a member of its cluster: `netdbctl
-leave` is for one that goes for good, and does this as well. netnode has to be stopped.
+Removes the interfaces, packet filter rules, routing rules, IPsec keys and
+namespaces that netnode created. Containers are disconnected, and their
+resolv.conf files are restored. Stop netnode before you run this command.
+
+The host remains in its cluster. To clean up and also leave the cluster
+permanently, use `netdbctl leave` instead.
 
 Examples:
   systemctl stop netnode && netnode cleanup";
 
 const AFTER_OPENAPI: &str = "\
-The same is served by a running netnode at /v1/openapi.json of its control socket.
+The running daemon serves the same document at /v1/openapi.json on its control
+socket.
 
 Examples:
   netnode openapi
@@ -149,7 +164,7 @@ Examples:
   netnode man /usr/local/share/man/man1";
 
 const AFTER_METRICS: &str = "\
-Their figures are printed by `netdbctl metrics`.
+To see the current values, run `netdbctl metrics`.
 
 Examples:
   netnode metrics";
@@ -191,17 +206,15 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
 }
 
 fn flags(matches: &ArgMatches) -> Vec<(&'static str, String)> {
-    let said = |setting: &'static Setting| {
-        Some((setting.name, matches.get_one::<String>(setting.name)?.clone()))
-    };
-    SETTINGS.iter().filter_map(said).collect()
+    let value = |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
+    SETTINGS.iter().flat_map(Setting::names).filter_map(value).collect()
 }
 
 /// The whole command line.
 pub(crate) fn command() -> Command {
     Command::new("netnode")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("Runs a node of the cluster on this host")
+        .about("Run the daemon that connects containers across hosts. Use netdbctl to manage it.")
         .after_help(AFTER)
         .args_override_self(true)
         .max_term_width(100)
@@ -213,15 +226,18 @@ pub(crate) fn command() -> Command {
                 .value_name("PATH")
                 .value_parser(value_parser!(PathBuf))
                 .env("NETNODE_CONFIG")
-                .help_heading(NODE)
-                .help(format!("Read settings from this TOML file, and not from {DEFAULT_CONFIG}")),
+                .help(format!("Read settings from this TOML file instead of {DEFAULT_CONFIG}")),
         )
-        .args(SETTINGS.iter().map(flag))
-        .subcommand(Command::new("run").about("Run (also without a command)").after_help(AFTER))
+        .disable_help_flag(true)
+        .args(help_flags())
+        .args(SETTINGS.iter().flat_map(setting_flags))
+        .subcommand(
+            Command::new("run").about("Run the daemon (the default command)").after_help(AFTER),
+        )
         .subcommands([init(), join(), config()])
         .subcommand(
             Command::new("cleanup")
-                .about("Remove what netnode made on this host, while it is stopped")
+                .about("Remove the network configuration that netnode created on this host")
                 .after_help(AFTER_CLEANUP),
         )
         .subcommands(generators().map(without_settings))
@@ -230,7 +246,7 @@ pub(crate) fn command() -> Command {
 /// Doesn't show the settings, which mean nothing to this command. They are accepted all the same.
 fn without_settings(command: Command) -> Command {
     let config = Arg::new("config").long("config").value_parser(value_parser!(PathBuf));
-    let settings = SETTINGS.iter().map(|setting| flag(setting).global(false));
+    let settings = SETTINGS.iter().flat_map(setting_flags).map(|flag| flag.global(false));
     command.args(settings.chain([config]).map(|arg| arg.hide(true)))
 }
 
@@ -239,58 +255,63 @@ fn init() -> Command {
         .long("protocol")
         .value_name("VERSION")
         .value_parser(value_parser!(u8).range(1..=i64::from(LAST_VERSION)))
-        .help(
-            "Begin with this version of the protocol, so that hosts with an older netnode can join",
-        );
+        .help("Initial protocol version, for compatibility with hosts that run an older release");
     let wireguard = Arg::new("wireguard")
         .long("wireguard")
         .action(ArgAction::SetTrue)
         .conflicts_with("protocol")
-        .help("Connect the hosts by WireGuard: encrypted, and also from behind NAT");
+        .help("Use WireGuard to encrypt traffic between hosts and to connect hosts behind NAT");
     Command::new("init")
-        .about("Make a new cluster")
+        .about("Create a new cluster")
         .args([wireguard, protocol])
         .after_help(AFTER_INIT)
 }
 
 fn join() -> Command {
-    let token = Arg::new("token").required(true).value_name("TOKEN").help("The join token, or -");
+    let token = Arg::new("token")
+        .required(true)
+        .value_name("TOKEN")
+        .help("Join token, or `-` to read the token from standard input");
     let address = Arg::new("address")
         .required(true)
         .num_args(1..)
         .value_name("ADDRESS")
-        .help("Running nodes of the cluster");
-    let replace = Arg::new("replace")
-        .long("replace")
-        .value_name("NODE")
-        .help("Take over what this host's old node held: its name, its id, or the start of that");
-    let join = Command::new("join").about("Enter a cluster").after_help(AFTER_JOIN);
+        .help("Address of a running host in the cluster, with an optional port");
+    let replace = Arg::new("replace").long("replace").value_name("HOST").help(
+        "Take over the addresses of this host's previous installation (name, ID or ID prefix)",
+    );
+    let join = Command::new("join").about("Join an existing cluster").after_help(AFTER_JOIN);
     join.arg(token).arg(address).arg(replace)
 }
 
 fn config() -> Command {
     Command::new("config")
-        .about("Check or show the settings")
+        .about("Validate or show the configuration")
         .after_help(AFTER_CONFIG)
         .subcommand_required(true)
-        .subcommand(Command::new("check").about("Say what is wrong").after_help(AFTER_CONFIG))
+        .subcommand(
+            Command::new("check").about("Validate the configuration").after_help(AFTER_CONFIG),
+        )
         .subcommand(
             Command::new("template")
-                .about("Print a configuration file to begin with")
+                .about("Print a configuration file template")
                 .after_help(AFTER_TEMPLATE),
         )
         .subcommand(
             Command::new("manual")
-                .about("Print the page that explains every setting")
+                .about("Print the settings reference as Markdown")
                 .after_help(AFTER_MANUAL),
         )
         .subcommand(
-            Command::new("show").about("Every setting and who said it").after_help(AFTER_SHOW).arg(
-                Arg::new("json")
-                    .long("json")
-                    .action(ArgAction::SetTrue)
-                    .help("As one JSON document"),
-            ),
+            Command::new("show")
+                .about("Show the value and the source of each setting")
+                .after_help(AFTER_SHOW)
+                .arg(
+                    Arg::new("json")
+                        .long("json")
+                        .action(ArgAction::SetTrue)
+                        .help("Print the output as JSON"),
+                ),
         )
 }
 
@@ -300,35 +321,55 @@ fn generators() -> [Command; 4] {
         .required(true)
         .value_name("SHELL")
         .value_parser(value_parser!(Shell))
-        .help("The shell");
+        .help("Shell to generate the script for");
     let dir = Arg::new("dir")
         .required(true)
         .value_name("DIR")
         .value_parser(value_parser!(PathBuf))
-        .help("Where to, made if it is not there");
+        .help("Output directory (created if it does not exist)");
     let completions = Command::new("completions")
-        .about("Print what completes this command in a shell")
+        .about("Generate a shell completion script")
         .after_help(AFTER_COMPLETIONS);
     let man =
-        Command::new("man").about("Write manual pages, one for each command").after_help(AFTER_MAN);
+        Command::new("man").about("Generate a man page for each command").after_help(AFTER_MAN);
     let metrics = Command::new("metrics")
-        .about("Every metric and what it means, as a page")
+        .about("Print the metrics reference as Markdown")
         .after_help(AFTER_METRICS);
     let openapi = Command::new("openapi")
-        .about("The description of the control API (OpenAPI 3.1)")
+        .about("Print the OpenAPI 3.1 description of the control API")
         .after_help(AFTER_OPENAPI);
     [metrics, openapi, completions.arg(shell), man.arg(dir)]
 }
 
-fn flag(setting: &'static Setting) -> Arg {
-    let live = if setting.live { ", live" } else { "" };
-    Arg::new(setting.name)
-        .long(setting.name.replace('_', "-"))
-        .global(true)
-        .value_name(setting.value)
-        .help_heading(setting.group)
-        .hide_short_help(setting.group != NODE && !setting.name.starts_with("log_"))
-        .help(format!("{} [env: {}{live}]", setting.help, setting.variable()))
+/// Replaces clap's help flag, whose long form would list every setting.
+fn help_flags() -> [Arg; 2] {
+    let flag = |name: &'static str| Arg::new(name).long(name).global(true);
+    [
+        flag("help").short('h').action(ArgAction::HelpShort).help("Print help"),
+        flag("help-all")
+            .action(ArgAction::HelpLong)
+            .help("Print help, including advanced settings"),
+    ]
+}
+
+/// One flag per name. With a clap alias, using both names would silently discard one value.
+fn setting_flags(setting: &'static Setting) -> impl Iterator<Item = Arg> {
+    let reloadable = if setting.live { " (reloadable)" } else { "" };
+    setting.names().map(move |name| {
+        let help = if name == setting.preferred_name() {
+            setting.help.to_owned()
+        } else {
+            format!("Same as {}", flag_of(setting.preferred_name()))
+        };
+        Arg::new(name)
+            .long(name.replace('_', "-"))
+            .global(true)
+            .value_name(setting.value)
+            .help_heading(setting.heading())
+            .hide_short_help(!EVERYDAY_SETTINGS.contains(&name))
+            .long_help(format!("{help}{reloadable} [env: {}]", variable_of(name)))
+            .help(help)
+    })
 }
 
 #[cfg(test)]
@@ -368,6 +409,24 @@ mod tests {
         assert!(old(&again.action), "{again:?}");
         assert!(parsed("netnode join ndb1-x").is_err());
         assert!(parsed("netnode jion").unwrap_err().contains("join"));
+    }
+
+    #[test]
+    fn only_help_all_lists_advanced_settings() {
+        for command in ["netnode", "netnode init", "netnode join", "netnode run"] {
+            for flag in ["-h", "--help", "--help-all"] {
+                let help = parsed(&format!("{command} {flag}")).unwrap_err();
+                assert!(help.contains("--advertise <") && help.contains("--help-all"), "{help}");
+                assert_eq!(help.contains("--probe-period <"), flag == "--help-all", "{help}");
+            }
+        }
+    }
+
+    #[test]
+    fn both_names_of_a_flag_reach_the_settings() {
+        let parsed = parsed("netnode --host-expiry 1d run --give-up-after 2d").unwrap();
+        let expected = [("host_expiry", "1d".to_owned()), ("give_up_after", "2d".to_owned())];
+        assert_eq!(parsed.sources.flags, expected);
     }
 
     #[test]

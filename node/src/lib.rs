@@ -111,14 +111,20 @@ impl From<netdb::JoinError> for Failure {
             _ => None,
         };
         let hint = match attempt {
-            Some(TokenUnknown) => Some("`netdbctl token show` on a member prints the present one"),
-            Some(TokenExpired) => Some("`netdbctl token rotate` on a member makes a new one"),
+            Some(TokenUnknown) => {
+                Some("run `netdbctl token show` on a host of the cluster to get the current token")
+            }
+            Some(TokenExpired) => {
+                Some("run `netdbctl token rotate` on a host of the cluster to create a new token")
+            }
             // firewalld rejects with "No route to host", and ufw drops silently.
             Some(Connect { .. } | NotReached(_)) => Some(
-                "if that host is up, its firewall probably blocks the port: run `netdbctl doctor --fix` there, and check the firewall of its cloud",
+                "if that host is running, a firewall is probably blocking the cluster port (TCP and UDP 7940 by \
+                 default); run `netdbctl doctor --fix` on that host, and check your cloud provider's firewall",
             ),
             _ if matches!(error, netdb::JoinError::Replaces(_)) => Some(
-                "a host that has just died counts as up for some seconds; its id tells it from others of its name",
+                "if the old host has only just stopped, wait a few seconds and try again; if several hosts have \
+                 the same name, specify the host ID",
             ),
             _ => None,
         };
@@ -226,11 +232,11 @@ fn leave_reason(socket: &Path, failure: &Failure) {
     }
     // With wrong settings the unit stays active for Docker's sake, so `systemctl start` would do nothing.
     let again = if service::is_managed() {
-        format!("`systemctl restart {}`", service::UNIT)
+        format!("run `systemctl restart {}`", service::UNIT)
     } else {
         "start netnode again".to_owned()
     };
-    let hint = format!("{} (then {again})", failure.hint.as_deref().unwrap_or("mend that"));
+    let hint = format!("{}; then {again}", failure.hint.as_deref().unwrap_or("fix this error"));
     // The reason is on standard error as well.
     let _ = StartFailure { message: failure.message.clone(), hint }.write(socket);
 }
@@ -250,7 +256,7 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
 
 fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| Failure::new(format!("the runtime can't start: {error}")))?;
+    let runtime = runtime
+        .map_err(|error| Failure::new(format!("failed to start the async runtime: {error}")))?;
     runtime.block_on(work)
 }

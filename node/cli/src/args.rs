@@ -22,12 +22,12 @@ use crate::{help, terminal::ColorChoice};
 /// The heading of options that all commands have.
 const GLOBAL: &str = "Global options";
 
-/// Shows and changes a running netnode.
+/// Manage container networks, services and hosts through the netnode daemon.
 #[derive(Debug, Parser)]
 #[command(name = "netdbctl", version, after_help = help::TOP, max_term_width = 100)]
 #[command(propagate_version = true)]
 pub struct Args {
-    /// The control socket of the netnode to talk to
+    /// Path of netnode's control socket
     #[arg(
         long,
         help_heading = GLOBAL,
@@ -37,10 +37,10 @@ pub struct Args {
         default_value = netnode_api::DEFAULT_SOCKET
     )]
     pub(crate) socket: PathBuf,
-    /// When to colour (`NO_COLOR` is heeded)
+    /// When to use colour in the output
     #[arg(long, help_heading = GLOBAL, global = true, value_enum, value_name = "WHEN", default_value = "auto")]
     pub(crate) color: ColorChoice,
-    /// Seconds to wait for an answer
+    /// Maximum time to wait for a response from netnode
     #[arg(long, help_heading = GLOBAL, global = true, value_name = "SECONDS", default_value = "30")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) timeout: u64,
@@ -50,55 +50,70 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// The node and its cluster in short
+    /// Show the status of this host and its cluster
     #[command(after_help = help::STATUS)]
     Status {
         #[command(flatten)]
         json: Json,
     },
-    /// Every member and how it is doing
-    #[command(after_help = help::MEMBERS)]
+    /// List the hosts of the cluster
+    #[command(visible_alias = "hosts", after_help = help::MEMBERS)]
     Members {
         #[command(flatten)]
         format: Format,
     },
-    /// Networks for containers: create, list, inspect, remove
+    /// List attached containers (same as `endpoint ls`)
+    #[command(after_help = help::ENDPOINT_LS)]
+    Ps(endpoint::List),
+    /// Show the versions of netdbctl and netnode
+    #[command(after_help = help::VERSION)]
+    Version {
+        #[command(flatten)]
+        json: Json,
+    },
+    /// Manage networks
     #[command(alias = "networks", after_help = help::NETWORK)]
     Network {
         #[command(subcommand)]
         command: network::Network,
     },
-    /// Services: create, list, inspect, update, remove
+    /// Manage services and their published ports
     #[command(alias = "services", after_help = help::SERVICE)]
     Service {
         #[command(subcommand)]
         command: service::Service,
     },
-    /// Endpoints of this host: attach, detach, list, drain, health
+    /// Manage endpoints (containers' attachments to networks)
     #[command(alias = "endpoints", after_help = help::ENDPOINT)]
     Endpoint {
         #[command(subcommand)]
         command: endpoint::Endpoint,
     },
-    /// Names: resolve one as a container would
+    /// Test name resolution from a container
     #[command(after_help = help::DNS_QUERY)]
     Dns {
+        /// Network of the `--as` endpoint, if several containers use the same endpoint name
+        #[arg(long, short, global = true)]
+        network: Option<String>,
         #[command(subcommand)]
         command: dns::Dns,
     },
-    /// Load balancing: backends of virtual addresses, and their shares
+    /// Show how connections are load balanced
     #[command(after_help = help::LB_SHOW)]
     Lb {
+        /// Network of the `--as` endpoint, if several containers use the same endpoint name
+        #[arg(long, short, global = true)]
+        network: Option<String>,
         #[command(subcommand)]
         command: lb::Lb,
     },
-    /// Addresses, subnets and VNIs: usage, and taking over those of lost nodes
+    /// Show address usage and reclaim addresses from lost hosts
     #[command(after_help = help::IPAM)]
     Ipam {
         #[command(subcommand)]
         command: ipam::Ipam,
     },
-    /// Gossip scopes: the networks whose tables this node replicates
+    /// Manage which networks' tables this host replicates
     #[command(alias = "scopes", after_help = help::SCOPE)]
     Scope {
         #[command(subcommand)]
@@ -106,205 +121,205 @@ pub(crate) enum Command {
         #[command(flatten)]
         format: Format,
     },
-    /// Tables: list, dump, watch, read and write
+    /// Read and write the replicated tables
     #[command(alias = "tables", after_help = help::TABLE)]
     Table {
         #[command(subcommand)]
         command: table::Table,
     },
-    /// Nodes: evict them from the cluster
-    #[command(alias = "nodes", after_help = help::EVICT)]
+    /// List or evict hosts
+    #[command(visible_alias = "host", alias = "nodes", after_help = help::HOST)]
     Node {
         #[command(subcommand)]
-        command: evict::Node,
+        command: evict::Host,
     },
-    /// The key that can evict nodes: show, export, import
+    /// Manage the authority key, which is required to evict hosts
     #[command(after_help = help::AUTHORITY)]
     Authority {
         #[command(subcommand)]
         command: evict::Authority,
     },
-    /// The keys that protect the cluster's packets
+    /// Manage the cluster keys, which encrypt control traffic
     #[command(after_help = help::KEYS)]
     Keys {
         #[command(subcommand)]
         command: keys::Keys,
     },
-    /// The upgrade of the cluster to a new version of its protocol
+    /// Show or finish an upgrade of the cluster protocol
     #[command(after_help = help::UPGRADE)]
     Upgrade {
         #[command(subcommand)]
         command: Upgrade,
     },
-    /// WireGuard between the hosts
+    /// Manage WireGuard encryption between hosts
     #[command(name = "wireguard", after_help = help::WIREGUARD)]
     WireGuard {
         #[command(subcommand)]
         command: wireguard::WireGuard,
     },
-    /// The token with which new nodes join
+    /// Manage the join token
     #[command(after_help = help::TOKEN)]
     Token {
         #[command(subcommand)]
         command: keys::Token,
     },
-    /// Print the command that joins another host to this cluster
+    /// Print the command that adds another host to this cluster
     #[command(after_help = help::JOIN)]
     Join {
         #[command(flatten)]
         json: Json,
     },
-    /// Leave the cluster for good
+    /// Remove this host from the cluster permanently
     #[command(after_help = help::LEAVE)]
     Leave {
-        /// Don't ask
+        /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Apply changed settings that need no restart
+    /// Reload the configuration without restarting netnode
     #[command(after_help = help::RELOAD)]
     Reload {
         #[command(flatten)]
         json: Json,
     },
-    /// Declare that this node has published all its rows in a network
+    /// Drop rows that this host has not rewritten since restarting
     #[command(after_help = help::COMPLETE)]
     Complete {
-        /// The network
+        /// Network name
         network: String,
         #[command(flatten)]
         json: Json,
     },
-    /// Metrics in the format of Prometheus
+    /// Print metrics in Prometheus format
     #[command(after_help = help::METRICS)]
     Metrics {
         #[command(flatten)]
         json: Json,
     },
-    /// Differences between two members
+    /// Compare the replicated tables of two hosts
     #[command(after_help = help::DIFF)]
     Diff {
-        /// One member: its name, its id, or the start of that
-        #[arg(value_name = "NODE")]
+        /// First host (name, ID or ID prefix)
+        #[arg(value_name = "HOST")]
         left: String,
-        /// The other
-        #[arg(value_name = "NODE")]
+        /// Second host (name, ID or ID prefix)
+        #[arg(value_name = "HOST")]
         right: String,
-        /// Only this network
+        /// Limit the output to this network
         #[arg(long, short)]
         network: Option<String>,
-        /// Every column in full, however wide
+        /// Show all columns and do not truncate values
         #[arg(long, short, conflicts_with = "json")]
         wide: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Find hosts, networks, services and endpoints by name or address
+    /// Search the cluster by name, address, ID or port
     #[command(after_help = help::FIND)]
     Find {
-        /// A name, an IP address, a hardware address, or the start of an id
-        #[arg(value_name = "NAME|ADDRESS")]
+        /// Name, IP address, MAC address, ID prefix or published port to search for
+        #[arg(value_name = "NAME|ADDRESS|PORT")]
         what: String,
         #[command(flatten)]
         format: Format,
     },
-    /// Changes on all hosts as they happen, and who made them
+    /// Stream events from all hosts
     #[command(after_help = help::EVENTS)]
     Events {
-        /// Begin with changes of this long ago: 90s, 30m, 24h, 7d. As text in a pipe, it ends after them
+        /// Include past events from this period, for example 90s, 30m, 24h or 7d
         #[arg(long, value_name = "TIME", value_parser = parse_since)]
         since: Option<u64>,
-        /// End after this many
+        /// Exit after this number of events
         #[arg(long, value_name = "N")]
         count: Option<u64>,
-        /// End after what `--since` shows
+        /// Exit after printing past events
         #[arg(long)]
         no_follow: bool,
-        /// Go on after what `--since` shows, also in a pipe
+        /// Keep streaming new events, even when the output is piped
         #[arg(long, short, conflicts_with = "no_follow")]
         follow: bool,
         #[command(flatten)]
         json: Lines,
     },
-    /// Diagnose why this host or its containers can't reach others
+    /// Diagnose connectivity problems and suggest fixes
     #[command(after_help = help::DOCTOR)]
     Doctor {
-        /// Open this host's firewall for the cluster's ports and for the traffic of containers
+        /// Configure this host's firewall to allow cluster and container traffic
         #[arg(long)]
         fix: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Explain why a container can't reach another one, a service or an address
+    /// Explain why a container cannot reach a destination
     #[command(after_help = help::WHY)]
     Why {
-        /// A container on any host, as NAME or NAME@HOST, or `outside` for a published port
+        /// Source: a container on any host (NAME or NAME@HOST), or `outside` to test a published port
         from: String,
-        /// A container, a service, an outside name or an address
+        /// Destination: a container, a service, an external host name or an IP address
         #[arg(value_name = "TO[:PORT]")]
         to: String,
         #[command(flatten)]
         json: Json,
     },
-    /// A page in the browser: hosts, paths, networks, services, events
+    /// Serve a read-only web dashboard
     #[command(after_help = help::DASHBOARD)]
     Dashboard {
-        /// The loopback port of the page; any free one by default
+        /// Loopback port to listen on (default: any free port)
         #[arg(long, default_value_t = 0, hide_default_value = true)]
         port: u16,
         #[command(flatten)]
         json: Json,
     },
-    /// Queues, timers and peers inside the node
+    /// Show netnode's internal queues, timers and peers
     #[command(after_help = help::DEBUG)]
     Debug {
-        /// Only this network, with all of its writers
+        /// Show only this network, including every host that writes to it
         #[arg(long, short)]
         network: Option<String>,
-        /// Every column in full, however wide
+        /// Show all columns and do not truncate values
         #[arg(long, short, conflicts_with = "json")]
         wide: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Members, rates, peers, networks and queues, live
+    /// Show a live view of hosts, control traffic and queues
     #[command(after_help = help::TOP_VIEW)]
     Top {
-        /// Seconds between two frames
+        /// Refresh interval
         #[arg(long, short, value_name = "SECONDS", default_value = "2")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
         interval: u64,
-        /// One frame, after one interval
+        /// Measure for one interval, print the result and exit
         #[arg(long)]
         once: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// The settings of the node
+    /// Show the settings of the running daemon
     #[command(after_help = help::CONFIG)]
     Config {
         #[command(subcommand)]
         command: Config,
     },
-    /// Counters since start
+    /// Show counters accumulated since netnode started
     #[command(after_help = help::STATS)]
     Stats {
         #[command(flatten)]
         json: Json,
     },
-    /// Completions for a shell
+    /// Generate a shell completion script
     #[command(after_help = help::COMPLETIONS)]
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         #[arg(value_enum)]
         shell: Shell,
     },
-    /// Manual pages, one for each command
+    /// Generate a man page for each command
     #[command(after_help = help::MAN)]
     Man {
-        /// The directory, created if need be
+        /// Output directory (created if it does not exist)
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
@@ -312,11 +327,11 @@ pub(crate) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
-    /// Every setting in effect, and its source
+    /// Show the current value and the source of each setting
     #[command(after_help = help::CONFIG)]
     Show {
-        /// Only explicitly set ones
-        #[arg(long)]
+        /// Show only settings that were set explicitly
+        #[arg(long = "explicit", visible_alias = "said")]
         said: bool,
         #[command(flatten)]
         format: Format,
@@ -325,62 +340,62 @@ pub(crate) enum Config {
 
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
 pub(crate) struct Json {
-    /// As one JSON document
+    /// Print the output as JSON
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
 pub(crate) struct Lines {
-    /// As one JSON object per line
+    /// Print one JSON object per line
     #[arg(long, alias = "jsonl")]
     pub(crate) json: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
 pub(crate) struct Format {
-    /// As one JSON document
+    /// Print the output as JSON
     #[arg(long)]
     pub(crate) json: bool,
-    /// As one JSON object per line
+    /// Print one JSON object per line
     #[arg(long, conflicts_with = "json")]
     pub(crate) jsonl: bool,
-    /// Every column in full, however wide
+    /// Show all columns and do not truncate values
     #[arg(long, short, conflicts_with_all = ["json", "jsonl"])]
     pub(crate) wide: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Scope {
-    /// The attached networks, and the others in the cluster
+    /// List the scopes of the cluster and whether this host is attached to them
     #[command(after_help = help::SCOPE)]
     Ls {
         #[command(flatten)]
         format: Format,
     },
-    /// The live members attached to a network
+    /// List the running hosts that replicate a network's tables
     #[command(after_help = help::SCOPE)]
     Peers {
-        /// The network
+        /// Network name
         network: String,
         #[command(flatten)]
         format: Format,
     },
-    /// Attach this node to a network
+    /// Start replicating a network's tables on this host
     #[command(after_help = help::SCOPE)]
     Attach {
-        /// The network
+        /// Network name
         network: String,
-        /// Wait until its tables are in sync
+        /// Wait until the tables are in sync
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Detach this node from a network and drop its rows there
+    /// Stop replicating a network's tables and drop the rows that this host owns
     #[command(after_help = help::SCOPE)]
     Detach {
-        /// The network
+        /// Network name
         network: String,
         #[command(flatten)]
         json: Json,
@@ -389,13 +404,13 @@ pub(crate) enum Scope {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Upgrade {
-    /// The version that the cluster follows, and the hosts that the next one waits for
+    /// Show the cluster's protocol version and which hosts are delaying an upgrade
     #[command(after_help = help::UPGRADE)]
     Status {
         #[command(flatten)]
         json: Json,
     },
-    /// Follow the next version now, without the hosts that are absent
+    /// Switch to the new protocol version without waiting for hosts that are down
     #[command(after_help = help::UPGRADE)]
     Finish {
         #[command(flatten)]

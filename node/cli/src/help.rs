@@ -1,20 +1,33 @@
 //! The longer texts of `--help`: exit codes and examples.
 
+pub(crate) mod groups;
+
 pub(crate) const TOP: &str = "\
+Run `netdbctl COMMAND --help` for more information about a command.
+
 Examples:
   netdbctl status
-  netdbctl table dump --network blue --wide
-  netdbctl table watch --network blue --jsonl | jq -r .type
-  netdbctl --socket /run/other.sock members
+  netdbctl ps --all
+  netdbctl doctor
+  netdbctl why web-1 db:5432
 
 Exit codes:
-  0  done
-  1  failed for another reason than those below
-  2  the command line is wrong
-  3  there is no such row, network or member
-  4  netnode does not answer, or is just starting or stopping
-  5  it exists already, or something of the kind is under way
-`diff` has its own: 0 equal, 1 different, 2 could not compare.";
+  0  Success
+  1  An error that is not listed below
+  2  Invalid command line
+  3  The host, network, service, endpoint or row was not found
+  4  netnode is not responding, or is starting or stopping
+  5  The object already exists, or the request conflicts with the current state
+
+`netdbctl diff` uses different exit codes, which are listed in its help.";
+
+pub(crate) const VERSION: &str = "\
+If netnode is unreachable, the command prints the version of netdbctl and a
+warning, and still exits with code 0.
+
+Examples:
+  netdbctl version
+  netdbctl version --json | jq -r .daemon";
 
 pub(crate) const STATUS: &str = "\
 Examples:
@@ -23,8 +36,8 @@ Examples:
 
 pub(crate) const MEMBERS: &str = "\
 Examples:
-  netdbctl members
-  netdbctl members --json | jq -r '.[] | select(.state == \"failed\") | .name'";
+  netdbctl hosts
+  netdbctl hosts --json | jq -r '.[] | select(.state == \"failed\") | .name'";
 
 pub(crate) const STATS: &str = "\
 Examples:
@@ -32,8 +45,8 @@ Examples:
   netdbctl stats --json | jq .counters";
 
 pub(crate) const METRICS: &str = "\
-`netnode metrics` says what each of them means. `curl --unix-socket
-/run/netnode.sock http://netnode/v1/metrics` prints the same.
+Run `netnode metrics` for a description of each metric. The metrics are also
+available at /v1/metrics on the control socket.
 
 Examples:
   netdbctl metrics
@@ -41,61 +54,73 @@ Examples:
   netdbctl metrics --json | jq -r '.[].samples[] | select(.value > 0) | .name'";
 
 pub(crate) const FIND: &str = "\
+Searches the hosts, networks, services and endpoints of the whole cluster. Exits
+with code 3 if nothing matches.
+
 Examples:
   netdbctl find 10.0.0.7
   netdbctl find api-1
-  netdbctl find 02:42:0a:00:00:07 --json
-
-Every host is asked for its endpoints. Exit code 3 means that nothing was found.";
+  netdbctl find 8080
+  netdbctl find 02:42:0a:00:00:07 --json";
 
 pub(crate) const EVENTS: &str = "\
+Each event shows what changed and who changed it. Each host keeps its last 1,024
+events, even across restarts. Host failures are reported from this host's point
+of view.
+
+If you use --since and pipe the output, the command exits after the past events
+unless you also pass --follow, --json or --count.
+
 Examples:
   netdbctl events
   netdbctl events --since 1h | tail
-  netdbctl events --since 1h --json --no-follow | jq -r .what
-
-Each host remembers its latest 1,024 changes, also over restarts. Members that
-fail are reported as this host sees them.";
+  netdbctl events --since 1h --json --no-follow | jq -r .what";
 
 pub(crate) const DASHBOARD: &str = "\
-Prints a link and serves the page until Ctrl-C. Only this host can open it, and
-only with the secret in the link; the page can change nothing.
+Prints a link and serves the dashboard until you press Ctrl-C. The dashboard
+shows hosts, the paths between them, networks, services and events. It accepts
+connections only from this host and requires the secret in the link. To open it
+from another computer, forward the port with SSH.
 
 Examples:
   netdbctl dashboard
   netdbctl dashboard --port 9741
-  ssh -L 9741:127.0.0.1:9741 HOST     from your desk, for the page of HOST";
+  ssh -L 9741:127.0.0.1:9741 HOST  # Run this on your own computer";
 
 pub(crate) const DOCTOR: &str = "\
+Checks this host and tests the tunnels to every other host in both directions,
+which takes a few seconds. Exits with code 1 if it finds a fault. Notes do not
+affect the exit code.
+
+Each finding is explained in
+/usr/share/doc/netnode/docs/guides/troubleshooting.md.
+
 Examples:
   netdbctl doctor
-  netdbctl doctor --fix
-
-Takes some seconds, in which it tests the tunnels to every other host in both
-directions. What it finds is explained in docs/guides/troubleshooting.md. Exit code 1
-means that there are faults; notes alone are none.";
+  netdbctl doctor --fix";
 
 pub(crate) const WHY: &str = "\
+Checks name resolution, each backend, the paths between hosts, firewalls and
+listening ports, and then tries to connect from the container. If you omit the
+port, the command sends a ping instead. Exits with code 1 if a check fails.
+
 Examples:
   netdbctl why web-1 db:5432
   netdbctl why web-1 dns:53/udp
   netdbctl why web-1 example.com:443
-  netdbctl why outside web:8080
-
-Checks the name, each backend, the paths between hosts, firewalls and listeners,
-and then connects from the container. Without a port it sends a ping. Exit code
-1 means that a check failed.";
+  netdbctl why outside web:8080";
 
 pub(crate) const DIFF: &str = "\
-Compares the tables of two members, row by row. Each side shows the write that
-it has for a row:
-  NODE#7          write 7 of NODE
-  deleted NODE#8  write 8 deleted the row
-  gone            the other's write was received, and is deleted or overwritten
-  not received    the other's write has not arrived
-Writes of the last second are not compared: they are on their way.
+For each row that differs, the output shows which write each host has:
+  HOST#7          The row comes from write number 7 of HOST
+  deleted HOST#8  The row was deleted by write number 8 of HOST
+  gone            The other side's write arrived but was deleted or overwritten
+  not received    The other side's write has not arrived
 
-Exit codes: 0 equal, 1 different, 2 could not compare.
+Writes from the last second are ignored because they may still be in transit.
+
+Exits with code 0 if the tables are equal, 1 if they differ, and 2 if they could
+not be compared.
 
 Examples:
   netdbctl diff host-1 host-2
@@ -103,9 +128,9 @@ Examples:
   netdbctl diff host-1 host-2 --json | jq -r '.networks[].rows[].key.data'";
 
 pub(crate) const DEBUG: &str = "\
-Queues, packets dropped by reason, networks and how far their writers got,
-writes that are kept aside because their stamp is too far ahead, whom this node
-sends its own writes to, links and timers.
+Shows queues, dropped packets by reason, the replication progress of each
+network, writes that are deferred because their timestamp is too far in the
+future, the peers that this host sends its writes to, links and timers.
 
 Examples:
   netdbctl debug
@@ -113,8 +138,8 @@ Examples:
   netdbctl debug --json | jq '.links[] | select(.late > 0)'";
 
 pub(crate) const TOP_VIEW: &str = "\
-Ends with q or Ctrl-C. Where the output is no terminal, frames follow one
-another as plain text.
+Press q or Ctrl-C to exit. If the output is not a terminal, each update is
+appended as plain text.
 
 Examples:
   netdbctl top
@@ -122,13 +147,13 @@ Examples:
   netdbctl top --once --json | jq .rates";
 
 pub(crate) const CONFIG: &str = "\
-The settings that the running node uses: LIVE ones change at `netdbctl reload`,
-the others at a restart. `netnode config check` looks at a file before it is
-used.
+Run `netdbctl reload` to apply changes to reloadable settings. All other
+settings require a restart of netnode. To validate a configuration file before
+you apply it, run `netnode config check`.
 
 Examples:
   netdbctl config show
-  netdbctl config show --said
+  netdbctl config show --explicit
   netdbctl config show --json | jq '.[] | select(.origin.by != \"default\")'";
 
 pub(crate) const COMPLETIONS: &str = "\
@@ -150,8 +175,8 @@ Examples:
   netdbctl network rm --force web";
 
 pub(crate) const NETWORK_CREATE: &str = "\
-Options are those of `docker network create`. Networks of the bridge driver
-exist on this host only.
+The options match those of `docker network create`. By default, a bridge network
+exists only on this host, and other networks span the cluster.
 
 Examples:
   netdbctl network create web
@@ -159,62 +184,99 @@ Examples:
   netdbctl network create --ipv6 --opt encrypted --label team=shop web
   netdbctl network create --subnet 10.9.0.0/16 --gateway 10.9.0.1 --internal db
   netdbctl network create -d macvlan --subnet 192.168.0.0/16 \\
-    --ip-range 192.168.41.0/24 --aux-address favorite_ip_ever=192.168.41.2 \\
+    --ip-range 192.168.41.0/24 --aux-address printer=192.168.41.2 \\
     --gateway 192.168.41.1 -o parent=eth0.41 macnet41";
 
-pub(crate) const ENDPOINT: &str = "\
+pub(crate) const ENDPOINT_ATTACH: &str = "\
+Creates a network interface in the container and assigns its addresses. Identify
+the container with --netns or --pid.
+
 Examples:
   ip netns add box
-  netdbctl endpoint attach --network web --name api-1 --netns /run/netns/box
-  netdbctl endpoint attach --network web --name api-2 --ip 10.0.0.9 --pid 4711
-  netdbctl endpoint attach --network web --name api-4 --pid 4712 \\
+  netdbctl endpoint attach api-1 --network web --netns /run/netns/box
+  netdbctl endpoint attach api-2 --network web --ip 10.0.0.9 --pid 4711
+  netdbctl endpoint attach api-4 --network web --pid 4712 \\
     --resolv-conf /run/api-4/resolv.conf
-  netdbctl endpoint attach --network box --name www -p 8080:80 \\
+  netdbctl endpoint attach www --network box -p 8080:80 \\
     -p [::1]:53:53/udp --netns /run/netns/www
-  netdbctl endpoint attach --network web --name api-3 --service api \\
+  netdbctl endpoint attach api-3 --network web --service api \\
     --weight 2 --pid 4711
-  netdbctl endpoint attach --network web --name api-1 --move \\
+  netdbctl endpoint attach api-1 --network web --move \\
     --netns /run/netns/elsewhere
-  netdbctl endpoint attach --network web --name probe --netns host
-  netdbctl endpoint ls
-  netdbctl endpoint ls --all
-  netdbctl endpoint inspect api-1
-  netdbctl endpoint detach --network web --name api-1";
+  netdbctl endpoint attach probe --network web --netns host";
 
-pub(crate) const ENDPOINT_SERVING: &str = "\
-`drain` stops new connections, and closes the existing ones after the grace
-period; `--now` closes them at once, `--undo` ends draining. An unhealthy
-backend gets no new connections until it is healthy. All hosts know of a change
-at once.
+pub(crate) const ENDPOINT: &str = "\
+An endpoint is a container's attachment to a network. To inspect or change an
+endpoint, run the command on the container's host. If the same endpoint name
+exists on several networks, select the network with --network.
+
+Examples:
+  netdbctl endpoint attach api-1 --network web --pid 4711
+  netdbctl endpoint inspect api-1
+  netdbctl endpoint detach api-1
+  netdbctl endpoint detach api-1 --network web";
+
+pub(crate) const ENDPOINT_LS: &str = "\
+A container is listed once for each network that it is attached to.
+
+Examples:
+  netdbctl ps
+  netdbctl ps --all
+  netdbctl endpoint ls --json";
+
+pub(crate) const ENDPOINT_DRAIN: &str = "\
+A draining backend receives no new connections, and its existing connections are
+closed after the grace period. The change is sent to all hosts immediately.
 
 Examples:
   netdbctl endpoint drain web-1
   netdbctl endpoint drain --grace 60 web-1
   netdbctl endpoint drain --now web-1
-  netdbctl endpoint drain --undo web-1
-  netdbctl endpoint health web-1 unhealthy";
+  netdbctl endpoint drain --undo web-1";
+
+pub(crate) const ENDPOINT_HEALTH: &str = "\
+An unhealthy backend receives no new connections until it is marked as healthy
+again. The change is sent to all hosts immediately.
+
+Examples:
+  netdbctl endpoint health web-1 unhealthy
+  netdbctl endpoint health web-1 healthy";
 
 pub(crate) const SERVICE: &str = "\
-A service is the set of endpoints that name it. READY counts backends that
-accept new connections, of all.
+A service distributes connections across a group of endpoints, called its
+backends. In `service ls`, READY 2/3 means that two of the three backends accept
+new connections.
 
 Examples:
   netdbctl service create --network shop web
-  netdbctl endpoint attach --network shop --name web-1 --service web \\
+  netdbctl endpoint attach web-1 --network shop --service web \\
     --netns /run/netns/web-1
   netdbctl service ls
   netdbctl service inspect web
   netdbctl service rm web";
 
-pub(crate) const SERVICE_CREATE: &str = "\
-Ports are written as for Docker. [BIND:]PUBLISHED:TARGET[/PROTOCOL] opens a
-port on every host, which leads to all backends.
-mode=host,published=PORT,target=PORT[,protocol=PROTOCOL][,bind=ADDRESS] opens
-it on hosts with a backend, which leads to that backend.
+pub(crate) const SERVICE_PS: &str = "\
+The state `ready` means that the backend can receive new connections. A backend
+without a health check counts as ready even if its application is not
+responding. To test a connection, use `netdbctl why`.
 
-Both ports may be ranges FIRST-LAST of the same length: up to 16384 ports, or
-1024 if the numbers differ. A client of a service with a range gets the same
-backend at all ports of a host.
+Examples:
+  netdbctl service ps web
+  netdbctl service ps web --json";
+
+pub(crate) const SERVICE_CREATE: &str = "\
+Published ports use Docker's syntax. To open a port on every host and forward
+it to all backends, use:
+  [BIND:]PUBLISHED:TARGET[/PROTOCOL]
+
+To open a port only on hosts that run a backend, and forward it to the local
+backend, use:
+  mode=host,published=PORT,target=PORT[,protocol=PROTOCOL][,bind=ADDRESS]
+
+The published and target ports can be ranges (FIRST-LAST) of equal length. A
+range can contain up to 16,384 ports, or 1,024 if the published and target port
+numbers differ. If a service publishes a range, each host forwards all of a
+client's connections to the same backend.
 
 Examples:
   netdbctl service create --network shop web
@@ -226,8 +288,8 @@ Examples:
     -p mode=host,published=9100,target=9100 db";
 
 pub(crate) const SERVICE_UPDATE: &str = "\
-With --endpoint-mode dnsrr it gives its virtual address back; with vip it takes
-one.
+Switching to `--endpoint-mode dnsrr` releases the service's virtual IP.
+Switching to `--endpoint-mode vip` allocates a virtual IP.
 
 Examples:
   netdbctl service update web --publish-add 8443:443 --publish-rm 80
@@ -237,21 +299,22 @@ Examples:
 pub(crate) const IPAM: &str = "\
 Examples:
   netdbctl ipam usage
-  netdbctl ipam usage web --nodes
+  netdbctl ipam usage web --hosts
   netdbctl ipam reclaim host-3";
 
 pub(crate) const IPAM_RECLAIM: &str = "\
-The addresses, subnets and VNIs of a host wait for it while it is down. After
-three days (setting give_up_after) the majority gives it up, and divides them.
-This command does so at once, also without a majority. The others take over when
-they have been up for 30 s (setting takeover_after).
+While a host is down, its addresses, subnets and VNIs (VXLAN network IDs) stay
+reserved. After three days (the host_expiry setting), the other hosts reclaim
+them automatically, provided that a majority of the hosts is running. This
+command skips that wait and does not require a majority. The remaining hosts
+must have been up for 30 seconds (the takeover_after setting).
 
-The lost host must be down and stay so. If it still ran, cut off from the
-others, addresses could be given twice. Hosts that failed together with it must
-be back, or be named as lost, too. Scripts need --yes.
+Warning: the lost host must be down and must stay down. If it is still running
+but unreachable, the same address could be allocated twice. If other hosts are
+also down, start them first or list them as lost too. In scripts, pass --yes.
 
-A host that is installed anew takes its own over by `netnode join --replace`,
-and `netdbctl leave` needs none of this.
+You do not need this command after `netdbctl leave`. If you reinstalled a host,
+use `netnode join --replace` on that host instead.
 
 Examples:
   netdbctl ipam reclaim host-3
@@ -260,19 +323,20 @@ Examples:
     jq -r '.ranges[] | [.network, .space, .numbers] | @tsv'";
 
 pub(crate) const IPAM_USAGE: &str = "\
-Every node is asked what it uses and what it could give now. Addresses that
-were released within the last minute are in neither. Without a network, all
-networks and pools are shown.
+Queries every host for its used and available addresses. Released addresses are
+quarantined for one minute by default, and count as neither used nor available
+during that time. If you omit the network, all networks and pools are shown.
 
 Examples:
   netdbctl ipam usage
-  netdbctl ipam usage web --nodes
+  netdbctl ipam usage web --hosts
   netdbctl ipam usage --json |
     jq -r '.spaces[] | select(.percent >= 75) | .network'";
 
 pub(crate) const SCOPE: &str = "\
-A node holds and gossips the tables of the networks that it is attached to, and
-no others.
+Each network has a gossip scope, which is the group of hosts that replicate the
+network's tables. A host stores only the tables of the scopes that it is
+attached to.
 
 Examples:
   netdbctl scope
@@ -281,10 +345,12 @@ Examples:
   netdbctl scope detach blue";
 
 pub(crate) const TABLE: &str = "\
-A table has a name and a lifetime; the two lifetimes of one name are different
-tables:
-  owner    a row belongs to the node that wrote it and leaves the view with it
-  cluster  any attached node may write any row; rows live until they are deleted
+A table is identified by its name and its lifetime, so two tables can have the
+same name. The lifetimes are:
+  owner    Each row belongs to the host that wrote it, and disappears when that
+           host fails or leaves
+  cluster  Any attached host can write any row, and rows persist until they are
+           deleted
 
 Examples:
   netdbctl table ls
@@ -298,10 +364,10 @@ Examples:
   netdbctl table ls blue --json";
 
 pub(crate) const DUMP: &str = "\
-On a terminal the columns are aligned and cut to fit (with …); elsewhere they
-are separated by tabs and never cut. Keys and values are shown as text where
-they are text, else in hexadecimal after 0x; rows of members and keys are shown
-field by field.
+On a terminal, the table is fitted to the width of the window. Piped output is
+tab-separated and never truncated. Binary keys and values are printed in
+hexadecimal with the prefix 0x. Rows that describe hosts and cluster keys are
+decoded into fields.
 
 Examples:
   netdbctl table dump
@@ -314,18 +380,24 @@ Examples:
     jq -r 'select(.lifetime == \"owner\") | .key.data'";
 
 pub(crate) const WATCH: &str = "\
-Starts with the rows that are there (+), then says so (=), then tells every
-change as this node sees it: + created, ~ updated, - deleted with the reason.
+Each line is marked with a symbol:
+  +  The row already existed or was created
+  =  All existing rows have been printed
+  ~  The row was updated
+  -  The row was deleted (the reason is shown)
 
 Examples:
   netdbctl table watch --network blue --table names
   netdbctl table watch --network blue --jsonl
-  netdbctl table watch --network blue --count 1 --changes  (the next one)";
+  netdbctl table watch --network blue --count 1 --changes";
 
 pub(crate) const GET: &str = "\
+In a table with the lifetime `owner`, each host can have its own row for the
+same key, so the command may print several rows.
+
 Examples:
   netdbctl table get blue names web
-  netdbctl table get blue names web --value  (its bytes, nothing else)";
+  netdbctl table get blue names web --value";
 
 pub(crate) const WRITE: &str = "\
 Examples:
@@ -339,9 +411,10 @@ Examples:
   netdbctl table delete blue flags x --lifetime owner";
 
 pub(crate) const LOAD: &str = "\
-Lines of tsv are a key, a tab and a value, taken as they are. Blank lines are
-passed over, and so are lines without a key, which are counted. All rows of a
-file go into one table: dump each table to a file of its own.
+In TSV format, each line contains a key, a tab and a value, without quoting or
+escaping. Blank lines are ignored. Lines without a key are skipped and counted.
+All rows are imported into the same table, so use a separate file for each
+table.
 
 Examples:
   netdbctl table load blue hosts hosts.tsv
@@ -356,15 +429,22 @@ Examples:
   netdbctl keys rotate --wait";
 
 pub(crate) const WIREGUARD: &str = "\
-With WireGuard, everything between hosts is encrypted, and hosts behind NAT
-reach each other: directly where their routers allow it, else through a member
-that forwards. `on` and `off` first check every host, then move the running
-cluster; containers keep their connections. A new cluster begins that way with
-`netnode init --wireguard`.
+WireGuard encrypts all traffic between hosts and connects hosts that are behind
+NAT. Hosts connect directly if their routers allow it. Otherwise, another host
+relays the traffic.
 
-A host goes through four stages: off; ready, with a link that it does not use
-yet; both, using the link where it works; and on. Then its address in `members`
-is one inside of WireGuard, from 244.0.0.0/7.
+The `on` and `off` commands check every host and then switch the running cluster
+without interrupting container connections. To enable WireGuard in a new
+cluster, use `netnode init --wireguard`.
+
+Each host goes through four stages:
+  off    WireGuard is disabled
+  ready  The WireGuard interface exists but is not used yet
+  both   WireGuard is used for the hosts that it can reach
+  on     WireGuard is used for all hosts
+
+When WireGuard is on, `netdbctl hosts` shows each host's WireGuard address,
+which is in 244.0.0.0/7.
 
 Examples:
   netdbctl wireguard status
@@ -372,94 +452,108 @@ Examples:
   netdbctl wireguard off";
 
 pub(crate) const UPGRADE: &str = "\
-Hosts are upgraded one by one, and old and new ones work side by side. Once
-every host has run the new release for ten minutes, the cluster follows its
-version of the protocol. Until then each host can go back to the old release;
-afterwards an old release is left out, and joins are refused.
+You can upgrade hosts one at a time, because old and new releases work together.
+When every host has run the new release for ten minutes, the cluster switches to
+the new protocol version. Until then, you can downgrade any host. After the
+switch, hosts that run the old release are excluded and cannot join.
 
-The cluster waits for hosts that are down, a day at most. `finish` does not
-wait: such a host is excluded until netnode is upgraded there.
+The cluster waits up to one day for hosts that are down. Use `upgrade finish` to
+skip the wait. Those hosts are then excluded until you upgrade netnode on them.
 
 Examples:
   netdbctl upgrade status
   netdbctl upgrade finish";
 
-pub(crate) const EVICT: &str = "\
-For a host that is no longer trusted: stolen, broken into, sold. It can't come
-back with its keys, its containers are removed from names and services, and the
-join token changes. A host that you retire can `leave` instead.
+pub(crate) const HOST: &str = "\
+Examples:
+  netdbctl host ls
+  netdbctl host evict host-3";
 
-This needs the key on the host where the cluster was made; `netdbctl authority`
-can move it. Members that are down learn of it when they are back.
+pub(crate) const EVICT: &str = "\
+Evict a host that you no longer trust, for example because it was stolen,
+compromised or sold. The host can no longer connect with its keys, its
+containers are removed from DNS and from services, and the join token is
+replaced. To retire a trusted host, run `netdbctl leave` on that host instead.
+
+Run the eviction on a host that holds the authority key. By default, that is the
+host where you created the cluster (see `netdbctl authority`). Hosts that are
+down apply the eviction when they reconnect.
 
 Examples:
-  netdbctl node evict host-3
-  netdbctl node evict --yes --with-let-in host-3
-  netdbctl node evicted";
+  netdbctl host evict host-3
+  netdbctl host evict --yes --with-let-in host-3
+  netdbctl host evicted";
 
 pub(crate) const AUTHORITY: &str = "\
-Only `netdbctl node evict` needs this key. Whoever has it can throw out every
-node, so keep a copy where the hosts are not. The passphrase is asked for, or
-read from standard input; `import` reads the key first.
+The authority key is used only by `netdbctl host evict`. Anyone who has the key
+can evict any host. Keep a backup in a safe place outside the cluster.
+
+The `export` and `import` commands prompt for a passphrase or read it from
+standard input. For `import`, supply the key before the passphrase.
+
+If an older release created the cluster without an authority key, run `create`
+on one host and then `trust` on every other host.
 
 Examples:
   netdbctl authority show
   netdbctl authority export > authority.txt
   (cat authority.txt; echo PASSPHRASE) | netdbctl authority import
-  netdbctl authority create  (in a cluster that an older release founded)
-  netdbctl authority trust ID  (then, on every other host)";
+  netdbctl authority create
+  netdbctl authority trust ID";
 
 pub(crate) const TOKEN: &str = "\
-The token is a secret: whoever has it can join the cluster. It is good for a
-day unless you say otherwise; `show` makes a new one when the last has expired.
+Keep the join token secret, because anyone who has it can join the cluster. A
+token is valid for 24 hours by default. If the token has expired, `token show`
+creates a new token.
 
 Examples:
   netdbctl token show
   netdbctl token rotate --expires 24h";
 
 pub(crate) const JOIN: &str = "\
-A node joins before it runs, so joining is done by netnode itself, on the new
-host. Where netnode is installed as a service, that starts it, too:
-  netnode join TOKEN ADDRESS...
-
-This command prints the line to run there, with this cluster's token and this
-node's address. The token is a secret.
+Prints a `netnode join` command that contains the join token and this host's
+address. Run that command on the new host. If netnode is installed as a systemd
+service, the command also starts the service. Keep the token secret.
 
 Examples:
   netdbctl join
   netdbctl join | ssh root@new-host sh";
 
 pub(crate) const LEAVE: &str = "\
-Disconnects the containers of this host, hands its addresses over to others,
-removes what netnode made here, and stops netnode. The host can only return by
-joining again. Addresses that nobody takes within 15 s are left for `netdbctl
-ipam reclaim`, with a warning. The other hosts change the join token and the
-cluster's key.
+Disconnects this host's containers, transfers its address ranges to other hosts,
+removes the network configuration that netnode created, and stops netnode. The
+remaining hosts replace the join token and the cluster key. To use this host
+again, you must join it to the cluster again.
 
-To stop netnode for a while, stop the process instead.
+If the address ranges cannot be transferred within 15 seconds, the command
+prints a warning. You can recover them with `netdbctl ipam reclaim` on another
+host.
+
+To stop netnode temporarily, use `systemctl stop netnode` instead.
 
 Examples:
   netdbctl leave
   netdbctl leave --yes";
 
 pub(crate) const RELOAD: &str = "\
-Reads the configuration again, as SIGHUP does, and says what is in force now
-and what needs a restart.
+Reports which changes were applied and which require a restart. Sending SIGHUP
+to netnode also reloads the configuration.
 
 Examples:
   netdbctl reload";
 
 pub(crate) const COMPLETE: &str = "\
-After a restart, the rows that a node had before stay visible for a while. A
-program that has written all its rows again can end that with this command:
-rows that it did not write again are dropped at once.
+This command is for applications that write their own tables. After netnode
+restarts, this host's previous rows stay visible for a grace period. Run the
+command when your application has rewritten all of its rows. Any rows that were
+not rewritten are dropped immediately.
 
 Examples:
   netdbctl complete blue";
 
 pub(crate) const LB_SHOW: &str = "\
-Connections to the virtual address of a service are spread over its backends by
-weight. WHY says why a backend gets none.
+Connections to a service's virtual IP are distributed across its backends by
+weight. If a backend receives no connections, the last column shows the reason.
 
 Examples:
   netdbctl lb show web
@@ -467,9 +561,9 @@ Examples:
   netdbctl lb show web --json | jq '.[].backends[].share_percent'";
 
 pub(crate) const DNS_QUERY: &str = "\
-Names are those of endpoints, their aliases, SERVICE, tasks.SERVICE (its
-backends) and TASK.SERVICE; each of them also with .NETWORK. Other names go to
-the host's resolvers.
+netnode resolves endpoint names, aliases, SERVICE, tasks.SERVICE (all backends
+of a service) and BACKEND.SERVICE (a single backend). You can append .NETWORK to
+any of these names. Other queries are forwarded to the upstream resolvers.
 
 Examples:
   netdbctl dns query --as client-1 web

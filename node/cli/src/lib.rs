@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use clap::Parser;
+use clap::FromArgMatches;
 use netnode_api::client::Client;
 
 use args::Args;
@@ -43,7 +43,8 @@ pub struct Io<'a> {
 
 /// Runs one command line and returns its exit code.
 pub async fn run(args: impl IntoIterator<Item = OsString>, io: &mut Io<'_>) -> u8 {
-    let args = match Args::try_parse_from(args::joined(args)) {
+    let matches = help::groups::command().try_get_matches_from(args::joined(args));
+    let args = match matches.and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,
         Err(error) => return refuse(&error, io),
     };

@@ -16,7 +16,7 @@ fn main() -> ExitCode {
         Ok(runtime) => ExitCode::from(runtime.block_on(run(std::env::args_os(), &mut io))),
         Err(error) => {
             // Standard error may be gone; there is nobody else to tell.
-            let _ = writeln!(io.err, "netdbctl: the runtime can't start: {error}");
+            let _ = writeln!(io.err, "netdbctl: error: failed to start the async runtime: {error}");
             ExitCode::FAILURE
         }
     }

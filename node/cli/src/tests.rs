@@ -1,5 +1,9 @@
 //! Whole command lines without a daemon: help, mistakes, exit codes.
 
+mod aliases;
+
+use std::sync::mpsc::{Receiver, sync_channel};
+
 use super::*;
 
 async fn run_line(line: &str) -> (u8, String, String) {
@@ -86,22 +90,21 @@ async fn every_command_has_a_manual_page_with_its_options_and_examples() {
     assert!(err.contains(file.to_str().unwrap()), "{err}");
 }
 
-/// Answers one request on a socket with this status and body.
-fn answers_once(path: &std::path::Path, status: u16, body: &'static str) {
-    use std::io::{Read, Write};
+/// Answers one request per response, in order. Returns the request lines.
+fn mock_daemon(path: &std::path::Path, responses: Vec<(u16, String)>) -> Receiver<String> {
     let listener = std::os::unix::net::UnixListener::bind(path).unwrap();
+    let (sender, requests) = sync_channel(responses.len());
     std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        let mut request = Vec::new();
-        let mut byte = [0];
-        while !request.ends_with(b"\r\n\r\n") {
-            stream.read_exact(&mut byte).unwrap();
-            request.extend(byte);
+        for (status, body) in responses {
+            let (mut stream, _) = listener.accept().unwrap();
+            let lines = io::BufReader::new(&stream).lines().map(Result::unwrap);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let _ = sender.send(head[0].clone());
+            let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n", body.len());
+            stream.write_all(format!("{head}{body}").as_bytes()).unwrap();
         }
-        let length = body.len();
-        let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n");
-        stream.write_all(format!("{head}{body}").as_bytes()).unwrap();
     });
+    requests
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +127,7 @@ async fn the_exit_code_of_diff_is_that_of_diff() {
     for (status, body, expected) in cases {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("s");
-        answers_once(&socket, status, body);
+        mock_daemon(&socket, vec![(status, body.to_owned())]);
         let (code, out, err) =
             run_line(&format!("netdbctl --socket {} diff a b", socket.display())).await;
         assert_eq!(code, expected, "{out}{err}");

@@ -25,6 +25,6 @@ fn the_exit_code_reaches_the_shell() {
     let done = netdbctl(&["--socket", "/nonexistent/s", "status"]).output().unwrap();
     assert_eq!(done.status.code(), Some(4));
     let told = String::from_utf8(done.stderr).unwrap();
-    assert!(told.starts_with("netdbctl: error: netnode can't be reached at /nonexistent/s"));
+    assert!(told.starts_with("netdbctl: error: cannot connect to netnode at /nonexistent/s"));
     assert_eq!(netdbctl(&["stauts"]).output().unwrap().status.code(), Some(2));
 }

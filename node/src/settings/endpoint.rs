@@ -29,7 +29,7 @@ impl Text for Option<Endpoint> {
             Some(_) => Ok(Some(Endpoint(text.to_owned()))),
             None if text.is_empty() => Ok(None),
             None => Err(
-                "expected a host name or address, with or without a port: home.example.org:7941"
+                "expected a host name or IP address with an optional port, for example home.example.org:7941"
                     .to_owned(),
             ),
         }

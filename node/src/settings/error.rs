@@ -58,11 +58,11 @@ impl fmt::Display for SettingsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreadable { path, error } => {
-                write!(f, "the configuration file {} can't be read: {error}", path.display())
+                write!(f, "failed to read the configuration file {}: {error}", path.display())
             }
             Self::Syntax { path, error, unseen } => {
                 let error = error.to_string();
-                write!(f, "{} is no valid TOML: {}", path.display(), error.trim_end())?;
+                write!(f, "{} is not valid TOML: {}", path.display(), error.trim_end())?;
                 unseen.iter().try_for_each(|unseen| write!(f, "\n{unseen}"))
             }
             Self::Problems(problems) => {

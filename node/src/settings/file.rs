@@ -27,10 +27,11 @@ pub(super) fn read(path: &Path, problems: &mut Vec<Problem>) -> Result<Vec<Said>
     let file = File::open(path).map_err(unreadable)?;
     file.take(MAX_FILE + 1).read_to_end(&mut content).map_err(unreadable)?;
     if content.len() as u64 > MAX_FILE {
-        return Err(unusable(format!("it is over {MAX_FILE} bytes")));
+        return Err(unusable(format!("the file is larger than {MAX_FILE} bytes")));
     }
-    let content = String::from_utf8(content)
-        .map_err(|_| unusable("it is not in UTF-8: save it in that encoding".to_owned()))?;
+    let content = String::from_utf8(content).map_err(|_| {
+        unusable("the file is not valid UTF-8; save it with UTF-8 encoding".to_owned())
+    })?;
     let content = with_line_feeds(&content);
     let values: BTreeMap<Spanned<String>, Value> = toml::from_str(&content).map_err(|error| {
         let line = error.span().and_then(|at| content.lines().nth(line_of(&content, at) - 1));
@@ -47,10 +48,10 @@ pub(super) fn read(path: &Path, problems: &mut Vec<Problem>) -> Result<Vec<Said>
             continue;
         };
         if let Some(text) = text_of(setting, &value) {
-            said.push(Said { setting, text, origin });
+            said.push(Said { setting, name: key, text, origin });
         } else {
-            let or_list = if setting.is_list() { ", or a list of them," } else { "" };
-            let what = format!("text or a whole number{or_list} is expected");
+            let or_list = if setting.is_list() { ", or an array of these values" } else { "" };
+            let what = format!("expected a string or an integer{or_list}");
             problems.push(Problem { setting: key, text: value.to_string(), origin, what });
         }
     }
@@ -89,12 +90,13 @@ fn text_of(setting: &Setting, value: &Value) -> Option<String> {
 }
 
 fn unknown(key: &str) -> String {
-    let nearest = SETTINGS.iter().map(|setting| (distance(key, setting.name), setting.name)).min();
+    let nearest =
+        SETTINGS.iter().flat_map(Setting::names).map(|name| (distance(key, name), name)).min();
     match nearest {
         Some((distance, name)) if distance <= 3 => {
-            format!("there is no such setting; did you mean {name}?")
+            format!("unknown setting; did you mean {name}?")
         }
-        _ => "there is no such setting; `netnode config show` lists them".to_owned(),
+        _ => "unknown setting; run `netnode --help-all` to list all settings".to_owned(),
     }
 }
 

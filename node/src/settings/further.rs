@@ -19,7 +19,7 @@ impl Further {
         let deaf = self.0.iter().find(|ip| !hears(ip))?;
         let all = if deaf.is_ipv4() { "0.0.0.0" } else { "[::]" };
         let port = listen.port();
-        Some(format!("this node doesn't listen at {deaf}: set listen = \"{all}:{port}\""))
+        Some(format!("netnode does not listen on {deaf}; set listen = \"{all}:{port}\""))
     }
 }
 
@@ -30,7 +30,7 @@ impl Text for Further {
         let fits = |ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast();
         let addresses = addresses.filter(|all| all.len() <= MAX_FURTHER && all.iter().all(fits));
         addresses.map(Self).ok_or_else(|| {
-            format!("expected up to {MAX_FURTHER} addresses of this host with ',' between them, as in 10.0.0.5,fd00::5")
+            format!("expected up to {MAX_FURTHER} comma-separated IP addresses of this host, for example 10.0.0.5,fd00::5")
         })
     }
 

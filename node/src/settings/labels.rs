@@ -23,8 +23,8 @@ impl Text for Labels {
         };
         if all.len() > MAX_LABELS || !all.iter().all(fits) {
             return Err(format!(
-                "expected up to {MAX_LABELS} labels with ',' between them, as in edge,zone=a, each name and \
-                 value of at most {MAX_LABEL} bytes"
+                "expected up to {MAX_LABELS} comma-separated labels, for example edge,zone=a; each name and \
+                 value can be at most {MAX_LABEL} bytes"
             ));
         }
         Ok(Self(all))
@@ -49,7 +49,7 @@ mod tests {
         assert_eq!(Labels::read("").map(|none| none.show()), Ok(None));
         let long = "a".repeat(MAX_LABEL + 1);
         for bad in ["=a", long.as_str()] {
-            assert!(Labels::read(bad).unwrap_err().contains("as in edge,zone=a"), "{bad}");
+            assert!(Labels::read(bad).unwrap_err().contains("for example edge,zone=a"), "{bad}");
         }
     }
 }

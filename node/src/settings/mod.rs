@@ -20,7 +20,7 @@ mod unseen;
 
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, mem,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     num::NonZeroU16,
     ops::RangeInclusive,
@@ -255,6 +255,8 @@ pub struct Resolved {
     pub settings: Settings,
     /// The source of every setting that was set explicitly.
     origins: BTreeMap<&'static str, Origin>,
+    /// The name that each setting was specified with, so that errors use the same name.
+    spellings: BTreeMap<&'static str, String>,
     /// Warnings about what was ignored.
     pub warnings: Vec<String>,
     /// Warnings about values that were corrected.
@@ -294,16 +296,22 @@ impl Resolved {
 
     /// An error about a setting that is impossible on this host.
     pub(crate) fn impossible(&self, name: &str, what: impl fmt::Display) -> SettingsError {
+        SettingsError::Problems(vec![self.problem(name, what.to_string())])
+    }
+
+    fn problem(&self, name: &str, what: String) -> Problem {
         let text = table::find(name).and_then(|setting| (setting.get)(&self.settings));
         let (text, origin) = (text.unwrap_or_default(), self.origin(name).clone());
-        let problem = Problem { setting: name.to_owned(), text, origin, what: what.to_string() };
-        SettingsError::Problems(vec![problem])
+        let setting = self.spellings.get(name).map_or(name, String::as_str).to_owned();
+        Problem { setting, text, origin, what }
     }
 }
 
 /// One setting from one source.
 struct Said {
     setting: &'static Setting,
+    /// The name that the source used, which may be an alias.
+    name: String,
     text: String,
     origin: Origin,
 }
@@ -333,7 +341,8 @@ impl Sources {
         let in_file = in_file.filter(|said| said.setting.name == name).map(|said| said.text);
         let is_it = |variable: &str| setting_of_variable(variable).is_some_and(|s| s.name == name);
         let variables = self.variables.iter().filter(|(variable, _)| is_it(variable));
-        let flags = self.flags.iter().filter(|(flag, _)| *flag == name);
+        let flags =
+            self.flags.iter().filter(|(flag, _)| table::find(flag).is_some_and(|s| s.name == name));
         let others = variables.map(|(_, text)| text).chain(flags.map(|(_, text)| text)).cloned();
         in_file.chain(others).last()
     }
@@ -351,26 +360,46 @@ impl Sources {
             match setting_of_variable(name) {
                 Some(setting) => {
                     let (text, origin) = (text.clone(), Origin::Variable(name.clone()));
-                    said.push(Said { setting, text, origin });
+                    let name = name.trim_start_matches(VARIABLE_PREFIX).to_lowercase();
+                    said.push(Said { setting, name, text, origin });
                 }
                 None if is_known_variable(name) => {}
-                None => warnings.push(format!("environment variable {name} names no setting")),
+                None => warnings.push(format!("ignoring unknown environment variable {name}")),
             }
         }
         for (name, text) in &self.flags {
             if let Some(setting) = table::find(name) {
-                let (text, origin) = (text.clone(), Origin::Flag(setting.flag()));
-                said.push(Said { setting, text, origin });
+                let (text, origin) = (text.clone(), Origin::Flag(table::flag_of(name)));
+                said.push(Said { setting, name: (*name).to_owned(), text, origin });
             }
         }
+        problems.extend(alias_conflicts(&said));
         let resolved = apply(said, warnings, &mut problems);
         problems.extend(check(&resolved));
         if problems.is_empty() { Ok(resolved) } else { Err(SettingsError::Problems(problems)) }
     }
 }
 
+/// Finds settings that one source specifies under both names. Between sources, the usual precedence applies.
+fn alias_conflicts(values: &[Said]) -> impl Iterator<Item = Problem> {
+    values.iter().filter(|value| value.name != value.setting.name).filter_map(|alias| {
+        let source = mem::discriminant(&alias.origin);
+        let Said { name, origin, .. } = values.iter().find(|other| {
+            other.name == alias.setting.name && mem::discriminant(&other.origin) == source
+        })?;
+        Some(Problem {
+            setting: alias.name.clone(),
+            text: alias.text.clone(),
+            origin: alias.origin.clone(),
+            what: format!(
+                "the same setting is also specified as {name} ({origin}); remove one of them"
+            ),
+        })
+    })
+}
+
 fn setting_of_variable(name: &str) -> Option<&'static Setting> {
-    SETTINGS.iter().find(|setting| setting.variable() == name)
+    SETTINGS.iter().find(|setting| setting.names().any(|known| table::variable_of(known) == name))
 }
 
 fn is_known_variable(name: &str) -> bool {
@@ -381,15 +410,16 @@ fn is_known_variable(name: &str) -> bool {
 fn apply(said: Vec<Said>, mut warnings: Vec<String>, problems: &mut Vec<Problem>) -> Resolved {
     let mut settings = Settings::of_profile(Profile::default());
     let (mut origins, mut guessed) = (BTreeMap::new(), Vec::new());
+    let mut spellings = BTreeMap::new();
     let (profile, others): (Vec<_>, Vec<_>) =
         said.into_iter().partition(|said| said.setting.name == "profile");
     let last = profile.len();
     for (i, said) in profile.into_iter().chain(others).enumerate() {
         let unseen = unseen::in_value(&said.text);
         if let Err(what) = (said.setting.set)(&mut settings, &said.text) {
-            let Said { setting, text, origin } = said;
+            let Said { name, text, origin, .. } = said;
             let what = unseen.unwrap_or(what);
-            problems.push(Problem { setting: setting.name.into(), text, origin, what });
+            problems.push(Problem { setting: name, text, origin, what });
             continue;
         }
         if i < last {
@@ -397,9 +427,10 @@ fn apply(said: Vec<Said>, mut warnings: Vec<String>, problems: &mut Vec<Problem>
         }
         if let Some(unseen) = unseen {
             // Paths and labels may contain it: a host that ran with it yesterday must start today.
-            warnings.push(format!("{} ({}): {unseen}", said.setting.name, said.origin));
+            warnings.push(format!("{} ({}): {unseen}", said.name, said.origin));
         }
-        let Said { setting, text, origin } = said;
+        let Said { setting, name, text, origin } = said;
+        spellings.insert(setting.name, name);
         origins.insert(setting.name, origin.clone());
         if let Some(what) = text::guessed_pool(setting.name, &text) {
             // Members ignore this setting: a host that ran with it yesterday must start today.
@@ -408,7 +439,7 @@ fn apply(said: Vec<Said>, mut warnings: Vec<String>, problems: &mut Vec<Problem>
             guessed.push(problem);
         }
     }
-    Resolved { settings, origins, warnings, guessed }
+    Resolved { settings, origins, spellings, warnings, guessed }
 }
 
 /// Limits for `takeover_after`: longer than a partition can go unnoticed.
@@ -454,6 +485,5 @@ fn check(resolved: &Resolved) -> Option<Problem> {
         Err(error @ netdb::ConfigError::HostName { .. }) => ("name", error.to_string()),
         Err(error) => ("advertise", error.to_string()),
     };
-    let text = table::find(name).and_then(|setting| (setting.get)(settings)).unwrap_or_default();
-    Some(Problem { setting: name.into(), text, origin: resolved.origin(name).clone(), what })
+    Some(resolved.problem(name, what))
 }

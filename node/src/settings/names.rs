@@ -32,7 +32,7 @@ impl Text for Option<DnsAddress> {
         let fits = |at: &SocketAddr| !at.ip().is_unspecified() && !at.ip().is_multicast();
         let address = address(text, PORT).filter(|at| fits(at) && at.port() != 0);
         address.map(|address| Some(DnsAddress(address))).ok_or_else(|| {
-            "expected one address inside sandboxes, as in 127.0.0.11 or 127.0.0.11:53, or off"
+            "expected `off` or a unicast IP address, for example 127.0.0.11 or 127.0.0.11:53"
                 .to_owned()
         })
     }
@@ -49,7 +49,7 @@ impl Text for Domain {
         };
         if text.len() > MAX_DOMAIN || !text.split('.').all(is_label) {
             return Err(format!(
-                "expected a domain of at most {MAX_DOMAIN} bytes, as in netnode.internal"
+                "expected a domain name of at most {MAX_DOMAIN} bytes, for example netnode.internal"
             ));
         }
         Ok(Self(text.to_ascii_lowercase()))
@@ -67,7 +67,7 @@ impl Text for Resolvers {
         addresses.filter(|all| all.len() <= netnode_dns::limits::MAX_UPSTREAMS).map(Self).ok_or_else(
             || {
                 format!(
-                    "expected up to {} addresses with ',' between them, as in 192.0.2.1,[2001:db8::1]:53",
+                    "expected up to {} comma-separated IP addresses, for example 192.0.2.1,[2001:db8::1]:53",
                     netnode_dns::limits::MAX_UPSTREAMS
                 )
             },

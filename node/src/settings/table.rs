@@ -24,12 +24,38 @@ pub struct Setting {
 impl Setting {
     /// Its flag.
     pub fn flag(&self) -> String {
-        format!("--{}", self.name.replace('_', "-"))
+        flag_of(self.name)
     }
 
     /// Its environment variable.
     pub fn variable(&self) -> String {
-        format!("{VARIABLE_PREFIX}{}", self.name.to_uppercase())
+        variable_of(self.name)
+    }
+
+    /// The name that the manual uses. Output that scripts parse keeps the released `name`.
+    pub(crate) fn preferred_name(&self) -> &'static str {
+        match self.name {
+            "advertise_further" => "advertise_additional",
+            "give_up_after" => "host_expiry",
+            "address_rest" => "address_quarantine",
+            name => name,
+        }
+    }
+
+    /// Every accepted name, starting with the preferred name.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
+        let alias = Some(self.preferred_name()).filter(|name| *name != self.name);
+        alias.into_iter().chain([self.name])
+    }
+
+    /// The heading in the help and the manual. JSON output keeps the released `group`.
+    pub(crate) fn heading(&self) -> &'static str {
+        match self.group {
+            NODE => "Host",
+            LOG => "Logging",
+            NAMES => "DNS",
+            group => group,
+        }
     }
 
     /// Whether it is a list separated by ',': a file may have an array.
@@ -43,9 +69,17 @@ impl Setting {
     }
 }
 
-/// The setting of this name.
+pub(crate) fn flag_of(name: &str) -> String {
+    format!("--{}", name.replace('_', "-"))
+}
+
+pub(crate) fn variable_of(name: &str) -> String {
+    format!("{VARIABLE_PREFIX}{}", name.to_uppercase())
+}
+
+/// The setting with this name or alias.
 pub fn find(name: &str) -> Option<&'static Setting> {
-    SETTINGS.iter().find(|setting| setting.name == name)
+    SETTINGS.iter().find(|setting| setting.names().any(|known| known == name))
 }
 
 /// Heading of the settings that most people need.
@@ -89,7 +123,7 @@ const MAX_MEMBERS: Setting = Setting {
     value: "N",
     group: MEMBERS,
     live: false,
-    help: "Most nodes in the cluster",
+    help: "Maximum number of hosts in the cluster",
     set: |settings, text| {
         set_max_members(&mut settings.node, usize::read(text)?);
         Ok(())
@@ -99,64 +133,122 @@ const MAX_MEMBERS: Setting = Setting {
 
 /// Every setting, in the order in which it is shown.
 pub const SETTINGS: &[Setting] = &[
-    setting!(NODE false "profile" "local|lan|wan" profile, "The preset of timings: `lan` for one data centre, `wan` for several regions"),
-    setting!(NODE false "state_dir" "PATH" state_dir, "Directory of the node's keys and durable tables"),
-    setting!(NODE false "socket" "PATH" socket, "The control socket, mode 0660"),
-    setting!(NODE false "socket_group" "GROUP" socket_group, "The group (name or number) that may use the control socket"),
-    setting!(NODE false "metrics_listen" "ADDRESS" metrics_listen, "Loopback address that serves metrics over HTTP; none by default"),
-    setting!(NODE false "listen" "ADDRESS" listen, "Address and port to listen on, UDP and TCP"),
-    setting!(NODE false "advertise" "ADDRESS" advertise, "The address that other nodes send to, if it differs from `listen`"),
-    setting!(NODE false "advertise_further" "ADDRESSES" advertise_further, "Up to 3 further addresses of this host, separated by commas; other nodes prefer the first that answers"),
-    setting!(NODE false "vxlan_port" "PORT" vxlan_port, "UDP port of VXLAN between hosts; must be the same on all nodes"),
-    setting!(NODE false "vxlan_ipsec_port" "PORT" vxlan_ipsec_port, "The same for encrypted overlays; `vxlan_port` + 1 by default"),
-    setting!(NODE false "wireguard_port" "PORT" wireguard_port, "UDP port of WireGuard; 7941 by default, or a spare one behind a router that changes that port"),
-    setting!(NODE false "wireguard_endpoint" "HOST[:PORT]" wireguard_endpoint, "Name or address at which all hosts reach this one's WireGuard, as with a forwarded port or dynamic DNS"),
-    setting!(NODE false "wireguard_mtu" "N" wireguard_mtu, "MTU of the WireGuard link in bytes; by default 80 less than the uplink's"),
-    setting!(NODE false "wireguard_relay" "on|off" wireguard_relay, "Whether this host forwards for hosts that have no direct way"),
-    setting!(NODE false "name" "NAME" name, "Name of the node; the host's name by default"),
-    setting!(NODE false "labels" "LABELS" labels, "Labels of the node, such as `edge,zone=a`; a service can publish its ports on labelled nodes only"),
-    setting!(LOG false "log_format" "human|json" log_format, "Format of logs"),
-    setting!(LOG true "log_level" "LEVEL" log_level, "Log level: off, error, warn, info, debug, trace, or a list of target=level"),
-    setting!(MEMBERS false "probe_period" "TIME" node.gossip.probe_period, "Interval between two probes of neighbours"),
-    setting!(MEMBERS false "probe_timeout" "TIME" node.gossip.probe_timeout, "Time without an answer after which other nodes are asked to probe"),
-    setting!(MEMBERS false "indirect_probes" "N" node.gossip.indirect_probes, "Number of nodes that are asked then"),
-    setting!(MEMBERS false "random_probe_every" "N" node.gossip.random_probe_every, "A random member is probed as well every so many probe periods"),
-    setting!(MEMBERS false "suspicion" "TIME" node.gossip.suspicion, "Time that a suspected node has to refute the suspicion"),
-    setting!(MEMBERS false "gossip_period" "TIME" node.gossip.gossip_period, "The least time between two rounds of membership gossip"),
-    setting!(MEMBERS false "gossip_fanout" "N" node.gossip.gossip_fanout, "Number of members that each round goes to"),
-    setting!(MEMBERS false "announce_period" "TIME" node.gossip.announce_period, "How often a random member is asked for the members it knows"),
-    setting!(MEMBERS false "announce_down_min" "TIME" node.gossip.announce_down_min, "First interval at which a member that is down is tried again"),
-    setting!(MEMBERS false "announce_down_max" "TIME" node.gossip.announce_down_max, "Longest interval at which it is tried again"),
-    setting!(MEMBERS false "forget_down_after" "TIME" node.gossip.forget_down_after, "Time after which a member that is down is tried only now and then"),
-    setting!(MEMBERS true "give_up_after" "TIME|never" node.give_up_after, "Time after which the majority gives up a host that is down, and takes over its addresses; a longer time of that host counts instead"),
+    setting!(NODE false "profile" "local|lan|wan" profile,
+        "Timing preset: `lan` for a single site, `wan` for several regions, or `local` for tests on one machine"),
+    setting!(NODE false "state_dir" "PATH" state_dir, "Directory that stores this host's keys and persistent tables"),
+    setting!(NODE false "socket" "PATH" socket, "Path of the control socket, which is created with mode 0660"),
+    setting!(NODE false "socket_group" "GROUP" socket_group,
+        "Group (name or ID) that is allowed to use the control socket"),
+    setting!(NODE false "metrics_listen" "ADDRESS" metrics_listen,
+        "Loopback address and port on which to serve metrics over HTTP (disabled by default)"),
+    setting!(NODE false "listen" "ADDRESS" listen, "Address and port on which to listen for other hosts (UDP and TCP)"),
+    setting!(NODE false "advertise" "ADDRESS" advertise,
+        "Address that other hosts use to reach this host, if it differs from `listen`"),
+    setting!(NODE false "advertise_further" "ADDRESSES" advertise_further,
+        "Up to 3 additional addresses of this host, separated by commas. Other hosts use the first reachable address \
+         and fall back to `advertise`"),
+    setting!(NODE false "vxlan_port" "PORT" vxlan_port,
+        "UDP port for VXLAN traffic, which must be the same on all hosts"),
+    setting!(NODE false "vxlan_ipsec_port" "PORT" vxlan_ipsec_port,
+        "UDP port for the VXLAN traffic of encrypted overlay networks, which must be the same on all hosts (default: \
+         `vxlan_port` + 1)"),
+    setting!(NODE false "wireguard_port" "PORT" wireguard_port,
+        "UDP port for WireGuard. By default, netnode uses 7941, or another port if a NAT router remaps 7941"),
+    setting!(NODE false "wireguard_endpoint" "HOST[:PORT]" wireguard_endpoint,
+        "Host name or address that other hosts use to reach this host over WireGuard. Set this if you use port \
+         forwarding or dynamic DNS"),
+    setting!(NODE false "wireguard_mtu" "N" wireguard_mtu,
+        "MTU of the WireGuard interface in bytes (default: the uplink's MTU minus 80)"),
+    setting!(NODE false "wireguard_relay" "on|off" wireguard_relay,
+        "Whether this host relays traffic between hosts that cannot connect directly"),
+    setting!(NODE false "name" "NAME" name, "Name of this host in the cluster (default: the system's host name)"),
+    setting!(NODE false "labels" "LABELS" labels,
+        "Labels of this host, for example `edge,zone=a`. A service can use a label to select the hosts that publish \
+         its ports"),
+    setting!(LOG false "log_format" "human|json" log_format, "Log format"),
+    setting!(LOG true "log_level" "LEVEL" log_level,
+        "Log level: off, error, warn, info, debug, trace, or a comma-separated list of target=level pairs"),
+    setting!(MEMBERS false "probe_period" "TIME" node.gossip.probe_period,
+        "Interval between the probes that check whether another host is up"),
+    setting!(MEMBERS false "probe_timeout" "TIME" node.gossip.probe_timeout,
+        "Time to wait for a response to a probe before requesting indirect probes from other hosts"),
+    setting!(MEMBERS false "indirect_probes" "N" node.gossip.indirect_probes,
+        "Number of hosts that are asked to probe an unresponsive host"),
+    setting!(MEMBERS false "random_probe_every" "N" node.gossip.random_probe_every,
+        "Number of probe periods between additional probes of a randomly chosen host"),
+    setting!(MEMBERS false "suspicion" "TIME" node.gossip.suspicion,
+        "Time that a host suspected of being down has to respond before it is marked as failed"),
+    setting!(MEMBERS false "gossip_period" "TIME" node.gossip.gossip_period,
+        "Minimum interval between rounds of membership gossip"),
+    setting!(MEMBERS false "gossip_fanout" "N" node.gossip.gossip_fanout,
+        "Number of hosts that receive each round of membership gossip"),
+    setting!(MEMBERS false "announce_period" "TIME" node.gossip.announce_period,
+        "Interval at which this host requests the host list from a randomly chosen host"),
+    setting!(MEMBERS false "announce_down_min" "TIME" node.gossip.announce_down_min,
+        "Initial interval between attempts to reconnect to a host that is down"),
+    setting!(MEMBERS false "announce_down_max" "TIME" node.gossip.announce_down_max,
+        "Maximum interval between attempts to reconnect to a host that is down"),
+    setting!(MEMBERS false "forget_down_after" "TIME" node.gossip.forget_down_after,
+        "Time after which a host that is down is contacted only occasionally"),
+    setting!(MEMBERS true "give_up_after" "TIME|never" node.give_up_after,
+        "How long a host can be down before it expires and its addresses are reclaimed. Expiry requires a majority of \
+         the hosts to be running. If the host that is down has a longer value, that value applies"),
     MAX_MEMBERS,
-    setting!(PACKETS false "mtu" "BYTES" node.gossip.mtu, "The largest datagram, without IP and UDP headers"),
-    setting!(PACKETS false "min_rto" "TIME" node.gossip.min_rto, "Shortest retransmission timeout"),
-    setting!(PACKETS false "initial_rto" "TIME" node.gossip.initial_rto, "Retransmission timeout before a round trip was measured"),
-    setting!(PACKETS false "max_retries" "N" node.gossip.max_retries, "Retransmissions of a frame before it is given up"),
-    setting!(PACKETS false "window" "N" node.gossip.window, "The most packets in flight to one peer"),
-    setting!(PACKETS false "queue_bytes" "BYTES" node.gossip.queue_bytes, "The most bytes queued for one peer"),
-    setting!(TABLES true "fanout" "N" node.fanout, "Number of nodes that each node passes a write on to"),
-    setting!(TABLES true "compare_interval" "TIME" node.compare_interval, "Interval between comparisons with a peer while tables change"),
-    setting!(TABLES true "compare_interval_max" "TIME" node.compare_interval_max, "Longest interval between comparisons while nothing differs"),
-    setting!(TABLES true "tombstone_life" "TIME" node.tombstone_life, "Lifetime of tombstones"),
-    setting!(TABLES true "restart_hold" "TIME" node.restart_hold, "Time that the rows of a restarting node stay visible"),
-    setting!(TABLES true "replace_after" "TIME" node.replace_after, "Time that a restarted node has to publish its rows again"),
-    setting!(TABLES true "purge_failed_after" "TIME" node.purge_failed_after, "Time after which the hidden rows of a failed node are purged"),
-    setting!(TABLES true "max_entries" "N" node.max_entries, "Most rows in a network; then a host may only write its share, this divided by the number of hosts"),
-    setting!(TABLES true "max_bytes" "BYTES" node.max_bytes, "Most bytes in a network; then a host may only write its share"),
-    setting!(TABLES true "max_tombstones" "N" node.max_tombstones, "Most tombstones in a network"),
-    setting!(ADDRESSES false "subnet_pool" "POOL" subnet_pool, "IPv4 pool for networks without a subnet of their own: a range and the length of each subnet, 10.0.0.0/8/20 by default. Read by `netnode init` only"),
-    setting!(ADDRESSES false "subnet_pool_v6" "POOL" subnet_pool_v6, "The same for IPv6; a random /48 in subnets of /64 by default"),
-    setting!(ADDRESSES false "takeover_after" "TIME" takeover_after, "Time that all other nodes must have been up before `ipam reclaim` takes over the ranges of a lost node"),
-    setting!(ADDRESSES false "address_rest" "TIME" address_rest, "Time before a released address is given again, unless no other is left"),
+    setting!(PACKETS false "mtu" "BYTES" node.gossip.mtu,
+        "Maximum size of a gossip datagram, excluding the IP and UDP headers"),
+    setting!(PACKETS false "min_rto" "TIME" node.gossip.min_rto, "Minimum retransmission timeout"),
+    setting!(PACKETS false "initial_rto" "TIME" node.gossip.initial_rto,
+        "Retransmission timeout used until the round-trip time has been measured"),
+    setting!(PACKETS false "max_retries" "N" node.gossip.max_retries,
+        "Maximum number of retransmissions before a frame is considered lost"),
+    setting!(PACKETS false "window" "N" node.gossip.window, "Maximum number of unacknowledged packets per peer"),
+    setting!(PACKETS false "queue_bytes" "BYTES" node.gossip.queue_bytes, "Maximum number of bytes queued per peer"),
+    setting!(TABLES true "fanout" "N" node.fanout, "Number of peers to which each host forwards a write"),
+    setting!(TABLES true "compare_interval" "TIME" node.compare_interval,
+        "Interval at which tables are compared with a peer while they are changing"),
+    setting!(TABLES true "compare_interval_max" "TIME" node.compare_interval_max,
+        "Maximum interval between comparisons while the tables are in sync"),
+    setting!(TABLES true "tombstone_life" "TIME" node.tombstone_life,
+        "How long tombstones (records of deleted rows) are kept"),
+    setting!(TABLES true "restart_hold" "TIME" node.restart_hold,
+        "How long a host's rows stay visible while the host restarts"),
+    setting!(TABLES true "replace_after" "TIME" node.replace_after,
+        "Time allowed for a restarted host to republish its rows before its old rows are dropped"),
+    setting!(TABLES true "purge_failed_after" "TIME" node.purge_failed_after,
+        "How long the rows of a failed host are kept in case the host returns"),
+    setting!(TABLES true "max_entries" "N" node.max_entries,
+        "Maximum number of rows per network. When a network is full, each host can still use its share, which is this \
+         limit divided by the number of hosts"),
+    setting!(TABLES true "max_bytes" "BYTES" node.max_bytes,
+        "Maximum total size of the rows per network. When a network is full, each host can still use its share of \
+         this limit"),
+    setting!(TABLES true "max_tombstones" "N" node.max_tombstones, "Maximum number of tombstones per network"),
+    setting!(ADDRESSES false "subnet_pool" "POOL" subnet_pool,
+        "IPv4 pool from which subnets are allocated. The default, 10.0.0.0/8/20, divides 10.0.0.0/8 into /20 subnets. \
+         Only `netnode init` uses this setting"),
+    setting!(ADDRESSES false "subnet_pool_v6" "POOL" subnet_pool_v6,
+        "IPv6 pool from which subnets are allocated. The default is a random /48, divided into /64 subnets. Only \
+         `netnode init` uses this setting"),
+    setting!(ADDRESSES false "takeover_after" "TIME" takeover_after,
+        "How long all remaining hosts must have been up before `netdbctl ipam reclaim` takes over a lost host's \
+         addresses"),
+    setting!(ADDRESSES false "address_rest" "TIME" address_rest,
+        "How long a released address is quarantined before reuse. It is reused earlier only if no other address is \
+         free"),
     setting!(NAMES false "dns_listen" "ADDRESS|off" dns_listen, "Address of the DNS server inside each container"),
-    setting!(NAMES false "dns_gateways" "on|off" dns_gateways, "Answer DNS at the gateways of overlays and bridges as well; costs 3 to 7 % of TCP throughput"),
-    setting!(NAMES false "dns_domain" "DOMAIN" dns_domain, "Domain of the names of containers and services"),
-    setting!(NAMES false "dns_ttl" "TIME" dns_ttl, "Time to live of answers about names of containers and services"),
-    setting!(NAMES false "dns_resolvers" "ADDRESSES" dns_resolvers, "Upstream resolvers for all other names, separated by commas; those of /etc/resolv.conf by default"),
-    setting!(DOCKER false "docker_plugin" "PATH" docker_plugin, "Socket of the plugin for Docker; its file name is the drivers' name. None by default, /run/docker/plugins/netnode.sock in the service"),
-    setting!(DOCKER false "docker_engine" "PATH" docker_engine, "Socket of Docker's engine"),
-    setting!(KEYS true "key_rotation" "TIME|never" node.key_rotation, "Interval between automatic key rotations"),
-    setting!(KEYS true "key_retire_after" "TIME" node.key_retire_after, "Time that a retired key still opens packets"),
+    setting!(NAMES false "dns_gateways" "on|off" dns_gateways,
+        "Whether to also answer DNS queries on the gateway addresses of overlay and bridge networks. Enabling this \
+         reduces TCP throughput by 3 to 7%"),
+    setting!(NAMES false "dns_domain" "DOMAIN" dns_domain, "DNS domain for container and service names"),
+    setting!(NAMES false "dns_ttl" "TIME" dns_ttl, "Time to live (TTL) of DNS records for containers and services"),
+    setting!(NAMES false "dns_resolvers" "ADDRESSES" dns_resolvers,
+        "Upstream resolvers for external names, separated by commas (default: the resolvers in /etc/resolv.conf)"),
+    setting!(DOCKER false "docker_plugin" "PATH" docker_plugin,
+        "Path of the Docker plugin socket, whose file name determines the driver name. The plugin is disabled by \
+         default, but the systemd service sets this to /run/docker/plugins/netnode.sock"),
+    setting!(DOCKER false "docker_engine" "PATH" docker_engine, "Path of the Docker Engine socket"),
+    setting!(KEYS true "key_rotation" "TIME|never" node.key_rotation,
+        "Interval between automatic rotations of the cluster key"),
+    setting!(KEYS true "key_retire_after" "TIME" node.key_retire_after,
+        "How long the previous cluster key is still accepted after a rotation"),
 ];

@@ -111,7 +111,7 @@ fn mistakes_are_told_together_with_their_place() {
     assert!(lines[0].starts_with("mtuu (") && lines[0].contains("netnode.toml:1"), "{error}");
     assert!(lines[0].ends_with("did you mean mtu?"), "{error}");
     assert!(lines[1].contains("netnode.toml:2"), "{error}");
-    let expected = "listen = nowhere (environment NETNODE_LISTEN): expected an address";
+    let expected = "listen = nowhere (environment NETNODE_LISTEN): expected an IP address";
     assert!(lines[2].starts_with(expected), "{error}");
 }
 
@@ -124,9 +124,9 @@ fn a_value_out_of_range_names_who_said_it() {
     let error = refused("", &[], &[("takeover_after", "100ms")]);
     assert_eq!(error, "takeover_after = 100ms (flag --takeover-after): must be 1s to 10m");
     let error = refused("subnet_pool = \"fd00::/48/64\"\n", &[], &[]);
-    assert!(error.ends_with("netnode.toml:1): expected addresses of IPv4"), "{error}");
+    assert!(error.ends_with("netnode.toml:1): expected an IPv4 address pool"), "{error}");
     let error = refused("", &[], &[("subnet_pool", "10.0.0.0/8/4")]);
-    assert!(error.ends_with("subnets of /4 can't be cut out of 10.0.0.0/8"), "{error}");
+    assert!(error.ends_with("cannot divide 10.0.0.0/8 into /4 subnets"), "{error}");
     let error = refused("", &[], &[("advertise", "0.0.0.0:1")]);
     assert!(error.starts_with("advertise = 0.0.0.0:1 (flag --advertise):"), "{error}");
 }
@@ -134,7 +134,7 @@ fn a_value_out_of_range_names_who_said_it() {
 #[test]
 fn a_pool_with_bits_behind_its_prefix_makes_no_cluster_and_stops_no_member() {
     let resolved = sources("subnet_pool = \"10.1.2.3/8/20\"\n", &[], &[]).resolve().unwrap();
-    let told = "10.1.2.3/8/20 has bits set behind its prefix; 10.0.0.0/8/20 is meant?";
+    let told = "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?";
     assert!(resolved.warnings[0].ends_with(told), "{:?}", resolved.warnings);
     assert!(resolved.check_founding().unwrap_err().to_string().ends_with(told));
     assert_eq!(resolved.settings.subnet_pool.unwrap().0.to_setting(), "10.0.0.0/8/20");
@@ -146,11 +146,14 @@ fn a_pool_with_bits_behind_its_prefix_makes_no_cluster_and_stops_no_member() {
 fn a_file_that_is_missing_or_no_toml_is_named() {
     let missing = Sources { config: Some("/nonexistent/n.toml".into()), ..Sources::default() };
     let error = missing.resolve().unwrap_err().to_string();
-    assert!(error.starts_with("the configuration file /nonexistent/n.toml can't be read"));
+    assert!(error.starts_with("failed to read the configuration file /nonexistent/n.toml"));
     let error = refused("mtu = \n", &[], &[]);
-    assert!(error.contains("netnode.toml is no valid TOML") && error.contains("line 1"), "{error}");
+    assert!(
+        error.contains("netnode.toml is not valid TOML") && error.contains("line 1"),
+        "{error}"
+    );
     let error = refused("[gossip]\nmtu = 1000\n", &[], &[]);
-    assert!(error.contains("gossip") && error.contains("no such setting"), "{error}");
+    assert!(error.contains("gossip") && error.contains("unknown setting"), "{error}");
 }
 
 #[test]
@@ -171,7 +174,7 @@ fn lists_and_switches_may_be_those_of_toml() {
     assert_eq!(shown("dns_gateways = true", "dns_gateways").as_deref(), Some("on"));
     assert_eq!(shown("dns_listen = false", "dns_listen").as_deref(), Some("off"));
     for wrong in ["name = true", "mtu = [1000]", "socket_group = false", "labels = [[1]]"] {
-        assert!(refused(wrong, &[], &[]).contains("is expected"), "{wrong}");
+        assert!(refused(wrong, &[], &[]).contains("expected a string"), "{wrong}");
     }
 }
 
@@ -190,7 +193,7 @@ fn a_file_of_any_editor_is_read_or_told_what_is_wrong_with_it() {
     assert!(error.contains("typographic quotation mark (U+201C)"), "{error}");
     let error = refused("listen = \"10.0.0.1\u{a0}\"\n", &[], &[]);
     assert!(error.starts_with("listen = 10.0.0.1\\u{a0} ("), "{error}");
-    assert!(error.ends_with("there is a non-breaking space (U+00A0) in it: remove it"), "{error}");
+    assert!(error.ends_with("a non-breaking space (U+00A0); remove that character"), "{error}");
     let resolved = sources("", &[("NETNODE_MTU", "1000\r")], &[]).resolve().unwrap();
     assert!(resolved.warnings[0].contains("a carriage return (U+000D)"), "{:?}", resolved.warnings);
     // A path may have one: hosts that ran with it start.
@@ -200,7 +203,7 @@ fn a_file_of_any_editor_is_read_or_told_what_is_wrong_with_it() {
     let sources = sources("", &[], &[]);
     let utf16: Vec<u8> = "\u{feff}mtu = 1000\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     fs::write(sources.config.as_ref().unwrap(), utf16).unwrap();
-    assert!(sources.resolve().unwrap_err().to_string().contains("not in UTF-8"));
+    assert!(sources.resolve().unwrap_err().to_string().contains("not valid UTF-8"));
 }
 
 #[test]
@@ -208,12 +211,48 @@ fn a_file_at_the_limit_is_read_and_one_over_it_is_not() {
     let limit = usize::try_from(file::MAX_FILE).unwrap();
     let comment = |len: usize| format!("#{}", "x".repeat(len - 1));
     assert!(sources(&comment(limit), &[], &[]).resolve().is_ok());
-    assert!(refused(&comment(limit + 1), &[], &[]).contains("over 1048576 bytes"));
+    assert!(refused(&comment(limit + 1), &[], &[]).contains("larger than 1048576 bytes"));
 }
 
 #[test]
 fn variables_that_name_nothing_are_told_but_do_no_harm() {
     let variables = [("NETNODE_MTUU", "1"), ("NETNODE_CONFIG", "x")];
     let resolved = sources("", &variables, &[]).resolve().unwrap();
-    assert_eq!(resolved.warnings, ["environment variable NETNODE_MTUU names no setting"]);
+    assert_eq!(resolved.warnings, ["ignoring unknown environment variable NETNODE_MTUU"]);
+}
+
+#[test]
+fn an_alias_works_in_every_source_but_not_together_with_the_released_name() {
+    for (alias, name, value) in [
+        ("advertise_additional", "advertise_further", "192.0.2.1"),
+        ("host_expiry", "give_up_after", "9d"),
+        ("address_quarantine", "address_rest", "9s"),
+    ] {
+        let line = format!("{alias} = \"{value}\"\n");
+        let variables = [alias, name].map(table::variable_of);
+        let variables = [(&*variables[0], value), (&*variables[1], value)];
+        let flags = [(alias, value), (name, value)];
+        for source in [
+            sources(&line, &[], &[]),
+            sources("", &variables[..1], &[]),
+            sources("", &[], &flags[..1]),
+        ] {
+            let listed = list(&source.resolve().unwrap());
+            let setting = listed.iter().find(|setting| setting.name == name).unwrap();
+            assert_eq!(setting.value.as_deref(), Some(value));
+        }
+        let both = format!("{line}{name} = \"{value}\"\n");
+        for error in
+            [refused(&both, &[], &[]), refused("", &variables, &[]), refused("", &[], &flags)]
+        {
+            assert!(error.starts_with(alias), "{error}");
+            assert!(error.contains(&format!("also specified as {name}")), "{error}");
+        }
+    }
+}
+
+#[test]
+fn an_alias_overrides_an_earlier_source_and_is_named_in_errors() {
+    let error = refused("address_rest = \"1s\"", &[], &[("address_quarantine", "2h")]);
+    assert_eq!(error, "address_quarantine = 2h (flag --address-quarantine): must be 0s to 1h");
 }

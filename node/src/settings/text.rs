@@ -78,7 +78,7 @@ impl Text for LogLevel {
         let known = !bare || levels.contains(&text);
         match EnvFilter::builder().parse(text) {
             Ok(_) if known => Ok(Self(text.to_owned())),
-            _ => Err(format!("expected {}, or a list of target=level", levels.join(", "))),
+            _ => Err(format!("expected {}, or a list of target=level pairs", levels.join(", "))),
         }
     }
     fn show(&self) -> Option<String> {
@@ -123,7 +123,7 @@ const UNITS: [(&str, u64); 6] = [
 impl Text for Duration {
     fn read(text: &str) -> Result<Self, String> {
         let expected =
-            || "expected a whole number and a unit, as in 150ms, 2s, 30m, 12h".to_owned();
+            || "expected a whole number and a unit (for example 150ms, 2s, 30m or 12h)".to_owned();
         let (number, unit) = text.split_at(text.trim_end_matches(char::is_alphabetic).len());
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(expected)?;
         let number: u64 = number.trim_end().parse().map_err(|_| expected())?;
@@ -142,7 +142,7 @@ impl Text for Option<Duration> {
     fn read(text: &str) -> Result<Self, String> {
         match text {
             "never" => Ok(None),
-            text => Duration::read(text).map(Some).map_err(|error| format!("{error}, or never")),
+            text => Duration::read(text).map(Some).map_err(|error| format!("{error}, or `never`")),
         }
     }
     fn show(&self) -> Option<String> {
@@ -158,9 +158,9 @@ impl Text for usize {
             .find_map(|(unit, factor)| Some((text.strip_suffix(unit)?.trim_end(), *factor)))
             .unwrap_or((text, 1));
         let number: Option<Self> = number.replace('_', "").parse().ok();
-        number
-            .and_then(|number| number.checked_mul(factor))
-            .ok_or_else(|| "expected a whole number, with KiB, MiB or GiB for bytes".to_owned())
+        number.and_then(|number| number.checked_mul(factor)).ok_or_else(|| {
+            "expected a whole number, optionally followed by KiB, MiB or GiB".to_owned()
+        })
     }
     fn show(&self) -> Option<String> {
         Some(self.to_string())
@@ -178,7 +178,7 @@ impl Text for u32 {
 
 impl Text for NonZeroU16 {
     fn read(text: &str) -> Result<Self, String> {
-        text.parse().map_err(|_| "expected a port, 1 to 65535".to_owned())
+        text.parse().map_err(|_| "expected a port number from 1 to 65535".to_owned())
     }
     fn show(&self) -> Option<String> {
         Some(self.to_string())
@@ -203,7 +203,7 @@ pub(super) fn address(text: &str, usual_port: u16) -> Option<SocketAddr> {
 impl Text for SocketAddr {
     fn read(text: &str) -> Result<Self, String> {
         address(text, netdb::DEFAULT_PORT).ok_or_else(|| {
-            "expected an address, as in 10.0.0.1:7940, [fd00::1]:7940, 10.0.0.1".into()
+            "expected an IP address with an optional port, for example 10.0.0.1, 10.0.0.1:7940 or [fd00::1]:7940".into()
         })
     }
     fn show(&self) -> Option<String> {
@@ -226,8 +226,8 @@ impl Text for MetricsAddress {
     fn read(text: &str) -> Result<Self, String> {
         let address = text.parse().ok().filter(|address: &SocketAddr| address.ip().is_loopback());
         address.map(Self).ok_or_else(|| {
-            "expected a loopback address with a port, as in 127.0.0.1:9740: metrics are told to \
-             whoever asks, so they are for this host only"
+            "expected a loopback address and port, for example 127.0.0.1:9740, because metrics are served \
+             without authentication"
                 .into()
         })
     }
@@ -292,7 +292,7 @@ macro_rules! pool {
                 let pool = read_pool(text).map_err(|error| error.to_string())?;
                 match pool.base().addr().$version() {
                     true => Ok(Self(pool)),
-                    false => Err(format!("expected addresses of {}", $family)),
+                    false => Err(format!("expected an {} address pool", $family)),
                 }
             }
             fn show(&self) -> Option<String> {

@@ -16,7 +16,7 @@ const NAMES: [(char, &str); 9] = [
 /// The first invisible or misleading character of a setting, by name. Line breaks are allowed in a list.
 pub(super) fn in_value(text: &str) -> Option<String> {
     let found = text.chars().find(|c| is_unseen(*c) && !matches!(c, '\n' | '\t'))?;
-    Some(format!("there is {} in it: remove it", name(found)))
+    Some(format!("the value contains {}; remove that character", name(found)))
 }
 
 /// The same for a line that is no TOML, where typographic quotation marks are wrong as well.
@@ -24,8 +24,8 @@ pub(super) fn in_line(line: &str) -> Option<String> {
     let is_quote = |c| matches!(c, '\u{2018}' | '\u{2019}' | '\u{201c}' | '\u{201d}');
     let found = line.chars().find(|c| (is_unseen(*c) && *c != '\t') || is_quote(*c))?;
     let instead =
-        if is_quote(found) { "type \" instead" } else { "type an ordinary space instead" };
-    Some(format!("there is {} in it: {instead}", name(found)))
+        if is_quote(found) { "replace it with \"" } else { "replace it with an ordinary space" };
+    Some(format!("the line contains {}; {instead}", name(found)))
 }
 
 /// The text with such characters written out.
@@ -61,11 +61,11 @@ mod tests {
     fn what_nobody_sees_is_named() {
         assert_eq!(in_value("10.0.0.1,\n\tzone=a grün \u{200d}"), None);
         let told = in_value("10.0.0.1\u{a0}").unwrap();
-        assert_eq!(told, "there is a non-breaking space (U+00A0) in it: remove it");
+        assert_eq!(told, "the value contains a non-breaking space (U+00A0); remove that character");
         assert!(in_value("1000\r").unwrap().contains("a carriage return (U+000D)"));
         assert!(in_value("a\u{2003}b").unwrap().contains("an invisible character (U+2003)"));
         assert_eq!(in_line("mtu\t= "), None);
-        assert!(in_line("name = “a”").unwrap().ends_with("(U+201C) in it: type \" instead"));
+        assert!(in_line("name = “a”").unwrap().ends_with("(U+201C); replace it with \""));
         assert_eq!(shown("a\u{a0}b c"), "a\\u{a0}b c");
         assert_eq!(harmless("a\u{9b}2J\n\u{1b}b"), "a\\u{9b}2J\n\\u{1b}b");
     }

@@ -7,18 +7,18 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Dns {
-    /// Resolve a name as a container of this host would
+    /// Resolve a name as a container on this host would
     #[command(after_help = help::DNS_QUERY)]
     Query {
-        /// An endpoint of this host, by its name, its id, or the start of that
+        /// Endpoint on this host to query from (name, ID or ID prefix)
         #[arg(long = "as", value_name = "ENDPOINT")]
         endpoint: String,
-        /// The name, or with `--type PTR` an address
+        /// Name to resolve, or an IP address with `--type PTR`
         name: String,
-        /// The type of the records
+        /// DNS record type
         #[arg(long = "type", short = 't', value_name = "TYPE", default_value = "A")]
         kind: String,
-        /// Also show why: networks, and everything with that name
+        /// Explain the answer by listing the networks searched and every match
         #[arg(long)]
         trace: bool,
         #[command(flatten)]

@@ -7,112 +7,133 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Endpoint {
-    /// Connect a container of this host to a network
-    #[command(after_help = help::ENDPOINT)]
+    /// Attach a container on this host to a network
+    #[command(after_help = help::ENDPOINT_ATTACH)]
     Attach(Box<Attach>),
-    /// Disconnect an endpoint of this host from its network
+    /// Detach an endpoint on this host from its network
     #[command(after_help = help::ENDPOINT)]
-    Detach {
-        /// The network: its name, its id, or the start of that
-        #[arg(long, short)]
-        network: String,
-        /// The endpoint's name
-        #[arg(long)]
-        name: String,
-        #[command(flatten)]
-        json: Json,
-    },
-    /// Stop new connections to a backend; existing ones continue
-    #[command(after_help = help::ENDPOINT_SERVING)]
+    Detach(Detach),
+    /// Stop sending new connections to a backend
+    #[command(after_help = help::ENDPOINT_DRAIN)]
     Drain {
-        /// The endpoint: its name, its id, or the start of that
-        endpoint: String,
-        /// Close existing connections as well
+        #[command(flatten)]
+        endpoint: Selector,
+        /// Close existing connections immediately
         #[arg(long)]
         now: bool,
-        /// How long its connections may continue, in seconds
+        /// Time to wait before closing existing connections
         #[arg(long, value_name = "SECONDS", default_value_t = 300, conflicts_with_all = ["now", "undo"])]
         grace: u64,
-        /// Accept new connections again
+        /// Stop draining and accept new connections again
         #[arg(long, conflicts_with = "now")]
         undo: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Set the health of a backend
-    #[command(after_help = help::ENDPOINT_SERVING)]
+    /// Mark a backend as healthy or unhealthy
+    #[command(after_help = help::ENDPOINT_HEALTH)]
     Health {
-        /// The endpoint: its name, its id, or the start of that
-        endpoint: String,
-        /// healthy or unhealthy
+        #[command(flatten)]
+        endpoint: Selector,
+        /// New health status: `healthy` or `unhealthy`
         health: String,
         #[command(flatten)]
         json: Json,
     },
-    /// One endpoint of this host, with all its aliases
+    /// Show details of an endpoint on this host
     #[command(after_help = help::ENDPOINT)]
     Inspect {
-        /// The endpoint: its name, its id, or the start of that
-        endpoint: String,
+        #[command(flatten)]
+        endpoint: Selector,
         #[command(flatten)]
         json: Json,
     },
-    /// The endpoints of this host
-    #[command(alias = "list", after_help = help::ENDPOINT)]
-    Ls {
-        /// Those of all hosts
-        #[arg(long, short)]
-        all: bool,
-        #[command(flatten)]
-        format: Format,
-    },
+    /// List the endpoints on this host
+    #[command(alias = "list", after_help = help::ENDPOINT_LS)]
+    Ls(List),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// List the endpoints on all hosts
+    #[arg(long, short)]
+    pub(crate) all: bool,
+    #[command(flatten)]
+    pub(crate) format: Format,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Selector {
+    /// Endpoint name, ID or ID prefix
+    pub(crate) endpoint: String,
+    /// Network of the endpoint, if its name exists on several networks
+    #[arg(long, short)]
+    pub(crate) network: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Detach {
+    /// Endpoint name, ID or ID prefix
+    #[arg(required_unless_present = "name", conflicts_with = "name")]
+    pub(crate) endpoint: Option<String>,
+    /// Network of the endpoint, if its name exists on several networks
+    #[arg(long, short)]
+    pub(crate) network: Option<String>,
+    /// Endpoint name (alternative to the positional argument)
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    #[command(flatten)]
+    pub(crate) json: Json,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Attach {
-    /// The network: its name, its id, or the start of that
+    /// Name of the new endpoint
+    #[arg(required_unless_present = "name", conflicts_with = "name")]
+    pub(crate) endpoint: Option<String>,
+    /// Network name, ID or ID prefix
     #[arg(long, short)]
     pub(crate) network: String,
-    /// Its name there
+    /// Name of the new endpoint (alternative to the positional argument)
     #[arg(long)]
-    pub(crate) name: String,
-    /// Further name, of up to 253 characters; at most 1,024 of them
+    pub(crate) name: Option<String>,
+    /// Additional DNS name of up to 253 characters (can be repeated up to 1,024 times)
     #[arg(long)]
     pub(crate) alias: Vec<String>,
-    /// Request an address, at most one in each subnet
+    /// IP address to assign (at most one per subnet)
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) ip: Vec<String>,
-    /// Its hardware address; follows from the IP address by default
+    /// MAC address (default: generated automatically)
     #[arg(long)]
     pub(crate) mac: Option<String>,
-    /// Name of its interface; the next free ethN by default
+    /// Interface name in the container (default: the next free ethN)
     #[arg(long)]
     pub(crate) interface: Option<String>,
-    /// Publish a port of this host, or a range FIRST-LAST:FIRST-LAST; TCP by default
+    /// Publish a container port on this host (TCP by default); write a range as FIRST-LAST:FIRST-LAST
     #[arg(long, short, value_name = "[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]")]
     pub(crate) publish: Vec<String>,
-    /// The service that it is a backend of; can be created later
+    /// Add the endpoint as a backend of this service, which does not have to exist yet
     #[arg(long)]
     pub(crate) service: Option<String>,
-    /// Its name among the backends of that service; that of the endpoint by default
+    /// Backend name within the service (default: the endpoint name)
     #[arg(long, requires = "service")]
     pub(crate) task: Option<String>,
-    /// Its weight among the backends, 0 to 256; 1 by default
+    /// Load balancing weight, from 0 to 256 (default: 1)
     #[arg(long, value_name = "N", requires = "service")]
     pub(crate) weight: Option<u16>,
-    /// The endpoint with the highest priority has the container's default route
+    /// Gateway priority; the endpoint with the highest priority provides the container's default route
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     pub(crate) gw_priority: i32,
-    /// Take an endpoint over from another host, with its addresses
+    /// Move an existing endpoint from another host, keeping its addresses
     #[arg(long = "move", conflicts_with_all = ["ip", "mac", "alias", "service"])]
     pub(crate) move_here: bool,
-    /// The container's resolv.conf, which gets netnode's name server; restored by detach
+    /// Point this resolv.conf file at netnode's DNS server until the endpoint is detached
     #[arg(long, value_name = "PATH")]
     pub(crate) resolv_conf: Option<String>,
-    /// The container's network namespace, by path or its name in `ip netns`; `host` is the host itself
+    /// Network namespace of the container: a path, a name from `ip netns`, or `host` for the host's namespace
     #[arg(long, value_name = "PATH", required_unless_present = "pid", conflicts_with = "pid")]
     pub(crate) netns: Option<String>,
-    /// The container's network namespace, by a process in it
+    /// Use the network namespace of this process
     #[arg(long, value_name = "PID")]
     pub(crate) pid: Option<u32>,
     #[command(flatten)]

@@ -2,30 +2,42 @@
 
 use clap::Subcommand;
 
-use super::Json;
+use super::{Format, Json};
 use crate::help;
 
 #[derive(Debug, Subcommand)]
+pub(crate) enum Host {
+    /// List the hosts of the cluster (same as `netdbctl hosts`)
+    #[command(alias = "list", after_help = help::MEMBERS)]
+    Ls {
+        #[command(flatten)]
+        format: Format,
+    },
+    #[command(flatten)]
+    Eviction(Node),
+}
+
+#[derive(Debug, Subcommand)]
 pub(crate) enum Node {
-    /// Exclude nodes from the cluster for good
+    /// Permanently ban untrusted hosts from the cluster
     #[command(after_help = help::EVICT)]
     Evict {
-        /// The nodes: names, ids, or starts of ids
-        #[arg(required = true, value_name = "NODE")]
+        /// Hosts to evict (names, IDs or ID prefixes)
+        #[arg(required = true, value_name = "HOST")]
         nodes: Vec<String>,
-        /// Evict nodes that joined through them, too
+        /// Also evict hosts that joined the cluster through these hosts
         #[arg(long)]
         with_let_in: bool,
-        /// Evict even if fewer than half of the members stay
+        /// Evict even if fewer than half of the hosts would remain
         #[arg(long)]
         force: bool,
-        /// Don't ask
+        /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Evicted nodes, and members that don't know of it yet
+    /// List evicted hosts, and hosts that have not yet confirmed an eviction
     #[command(after_help = help::EVICT)]
     Evicted {
         #[command(flatten)]
@@ -35,39 +47,39 @@ pub(crate) enum Node {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Authority {
-    /// Which host can evict nodes
+    /// Show which host holds the authority key
     #[command(after_help = help::AUTHORITY)]
     Show {
         #[command(flatten)]
         json: Json,
     },
-    /// Make the key, in a cluster that an older release founded
+    /// Create an authority key for a cluster that an older release created without one
     #[command(after_help = help::AUTHORITY)]
     Create {
-        /// Even if other hosts say that they obey one already
+        /// Create a key even if other hosts already trust an authority key
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Obey the key that `create` made on another host
+    /// Trust an authority key that was created on another host
     #[command(after_help = help::AUTHORITY)]
     Trust {
-        /// Its id, as `create` or `show` print it there
+        /// Key ID, as printed by `authority create` or `authority show` on that host
         id: String,
         #[command(flatten)]
         json: Json,
     },
-    /// Print the key under a passphrase
+    /// Print the authority key, encrypted with a passphrase
     #[command(after_help = help::AUTHORITY)]
     Export {
-        /// Delete it here once it is printed
+        /// Delete the key from this host after printing it
         #[arg(long)]
         remove: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Take an exported key, so that this host can evict nodes
+    /// Import an authority key so that this host can evict other hosts
     #[command(after_help = help::AUTHORITY)]
     Import {
         #[command(flatten)]

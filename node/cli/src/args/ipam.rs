@@ -7,30 +7,30 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Ipam {
-    /// Usage of subnets and pools
+    /// Show how much of each subnet and pool is in use
     #[command(after_help = help::IPAM_USAGE)]
     Usage {
-        /// Only this network: its name, its id, or the start of that
+        /// Show only this network (name, ID or ID prefix)
         network: Option<String>,
-        /// Also by node
-        #[arg(long, conflicts_with_all = ["json", "jsonl"])]
+        /// Also show the usage of each host
+        #[arg(long = "hosts", visible_alias = "nodes", conflicts_with_all = ["json", "jsonl"])]
         nodes: bool,
         #[command(flatten)]
         format: Format,
     },
-    /// Take over addresses, subnets and VNIs of hosts that are lost for good
+    /// Reclaim the addresses, subnets and VNIs of permanently lost hosts
     #[command(after_help = help::IPAM_RECLAIM)]
     Reclaim {
-        /// All lost nodes: names, ids, or starts of ids
-        #[arg(required_unless_present = "failed", value_name = "NODE")]
+        /// All of the lost hosts (names, IDs or ID prefixes)
+        #[arg(required_unless_present = "failed", value_name = "HOST")]
         nodes: Vec<String>,
-        /// Every host that `netdbctl members` shows as failed
+        /// Reclaim from every host that `netdbctl hosts` shows as failed
         #[arg(long, conflicts_with = "nodes")]
         failed: bool,
-        /// Don't ask
+        /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
-        /// Don't wait until others have taken them over
+        /// Do not wait for the remaining hosts to take over the addresses
         #[arg(long)]
         no_wait: bool,
         #[command(flatten)]

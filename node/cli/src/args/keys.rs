@@ -7,16 +7,16 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Keys {
-    /// The keys of this node and where the rotation stands
+    /// List the cluster keys on this host and show the progress of a rotation
     #[command(alias = "ls", after_help = help::KEYS)]
     List {
         #[command(flatten)]
         format: Format,
     },
-    /// Change to a new key: install it everywhere, use it, remove the old ones
+    /// Replace the cluster key on all hosts
     #[command(after_help = help::KEYS)]
     Rotate {
-        /// Wait until every live node has followed
+        /// Wait until every running host uses the new key
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -32,10 +32,10 @@ pub(crate) enum Token {
         #[command(flatten)]
         json: Json,
     },
-    /// Make a new one; the old one ends at once
+    /// Create a new join token and revoke the current token immediately
     #[command(after_help = help::TOKEN)]
     Rotate {
-        /// Time that it is valid: 90s, 30m, 24h, 7d, or `never` to end [default: 24h]
+        /// Time until the token expires, for example 90s, 30m, 7d or `never` (default: 24h)
         #[arg(long, value_name = "TIME", value_parser = parse_expiry)]
         expires: Option<Expiry>,
         #[command(flatten)]
@@ -63,11 +63,12 @@ pub(super) fn parse_span(text: &str) -> Result<u64, String> {
         "m" => 60,
         "h" => 3600,
         "d" => 86_400,
-        _ => return Err("a number and a unit is expected: 90s, 30m, 24h, 7d".to_owned()),
+        _ => return Err("expected a number and a unit, for example 90s, 30m, 24h or 7d".to_owned()),
     };
     let number: u64 = number.parse().map_err(|_| format!("{number:?} is not a whole number"))?;
     match number.checked_mul(factor) {
-        Some(0) | None => Err("out of range".to_owned()),
+        Some(0) => Err("the duration must be greater than zero".to_owned()),
+        None => Err("the duration is too long".to_owned()),
         Some(secs) => Ok(secs),
     }
 }

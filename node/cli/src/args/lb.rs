@@ -7,12 +7,12 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Lb {
-    /// Backends of virtual addresses, their shares, and why one gets none
+    /// Show the backends of each virtual IP and their share of new connections
     #[command(after_help = help::LB_SHOW)]
     Show {
-        /// The service: its name, its id, or the start of that; all if not said
+        /// Service name, ID or ID prefix (default: all services)
         service: Option<String>,
-        /// Services that the container of this endpoint reaches: its name, its id, or the start of that
+        /// Show the services that this endpoint's container can reach (name, ID or ID prefix)
         #[arg(long = "as", value_name = "ENDPOINT")]
         endpoint: Option<String>,
         #[command(flatten)]

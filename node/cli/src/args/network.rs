@@ -7,19 +7,19 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Network {
-    /// Create a network for the whole cluster, or for this host
+    /// Create a network
     #[command(after_help = help::NETWORK_CREATE)]
     Create(Create),
-    /// All networks
+    /// List networks
     #[command(alias = "list", after_help = help::NETWORK)]
     Ls {
         #[command(flatten)]
         format: Format,
     },
-    /// A network with its options, endpoints and usage
+    /// Show a network's options, endpoints and address usage
     #[command(after_help = help::NETWORK)]
     Inspect {
-        /// The network: its name, its id, or the start of that
+        /// Network name, ID or ID prefix
         network: String,
         #[command(flatten)]
         json: Json,
@@ -27,10 +27,10 @@ pub(crate) enum Network {
     /// Remove networks
     #[command(alias = "remove", after_help = help::NETWORK)]
     Rm {
-        /// The networks: names, ids, or starts of ids
+        /// Networks to remove (names, IDs or ID prefixes)
         #[arg(required = true)]
         networks: Vec<String>,
-        /// Also if hosts that can't be reached may use them: containers there are cut off
+        /// Remove a network even if unreachable hosts may be using it, which disconnects their containers
         #[arg(long, short)]
         force: bool,
         #[command(flatten)]
@@ -40,39 +40,39 @@ pub(crate) enum Network {
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Its name
+    /// Name of the new network
     pub(crate) name: String,
-    /// Its driver: overlay, bridge, macvlan, host, none, or a program's
+    /// Network driver: overlay, bridge, macvlan, host, none, or the name of an external driver
     #[arg(long, short, value_name = "DRIVER", default_value = "overlay")]
     pub(crate) driver: String,
-    /// Its scope: cluster or local; by default local for a bridge, cluster for all others
+    /// Where the network exists: `cluster` or `local` (default: `local` for bridge networks, otherwise `cluster`)
     #[arg(long, value_name = "SCOPE")]
     pub(crate) scope: Option<String>,
-    /// A subnet, as ADDRESS/LENGTH; chosen by default
+    /// Subnet in CIDR format (default: allocated automatically)
     #[arg(long, value_name = "SUBNET")]
     pub(crate) subnet: Vec<String>,
-    /// Range that endpoints get addresses from, as ADDRESS/LENGTH
+    /// Allocate endpoint addresses from this part of the subnet, in CIDR format
     #[arg(long, value_name = "RANGE")]
     pub(crate) ip_range: Vec<String>,
-    /// A subnet's gateway; its first address by default
+    /// Gateway address (default: the first address of the subnet)
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) gateway: Vec<String>,
-    /// An address in use by something else
+    /// Reserve an address so that it is not allocated to an endpoint
     #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
     pub(crate) aux_address: Vec<(String, String)>,
-    /// An option of the driver: parent, `macvlan_mode`, mtu, vni, encrypted, masquerade
+    /// Set a driver option: `parent`, `macvlan_mode`, `mtu`, `vni`, `encrypted` or `masquerade`
     #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = option)]
     pub(crate) opt: Vec<(String, String)>,
     /// Add an IPv6 subnet
     #[arg(long)]
     pub(crate) ipv6: bool,
-    /// No access to the outside
+    /// Block access to external networks
     #[arg(long)]
     pub(crate) internal: bool,
-    /// Accepted for compatibility with Docker: every network is attachable
+    /// Accepted for compatibility with Docker; all networks are attachable
     #[arg(long)]
     pub(crate) attachable: bool,
-    /// A label
+    /// Set a label (can be repeated)
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = option)]
     pub(crate) label: Vec<(String, String)>,
     #[command(flatten)]
@@ -80,7 +80,8 @@ pub(crate) struct Create {
 }
 
 fn pair(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("NAME=ADDRESS is expected")?;
+    let (name, value) =
+        text.split_once('=').ok_or("expected NAME=ADDRESS, for example router=10.0.0.2")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 

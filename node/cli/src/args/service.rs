@@ -11,30 +11,38 @@ pub(crate) enum Service {
     /// Create a service on a network
     #[command(after_help = help::SERVICE_CREATE)]
     Create(Create),
-    /// All services
+    /// List services
     #[command(alias = "list", after_help = help::SERVICE)]
     Ls {
         #[command(flatten)]
         format: Format,
     },
-    /// A service with its backends
+    /// List the backends of a service with their host and state
+    #[command(after_help = help::SERVICE_PS)]
+    Ps {
+        /// Service name, ID or ID prefix
+        service: String,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Show details of a service and its backends
     #[command(after_help = help::SERVICE)]
     Inspect {
-        /// The service: its name, its id, or the start of that
+        /// Service name, ID or ID prefix
         service: String,
-        /// Every column in full, however wide
+        /// Show all columns and do not truncate values
         #[arg(long, short, conflicts_with = "json")]
         wide: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Change how a service is reached, and its labels
+    /// Update a service's ports, virtual IP, load balancing or labels
     #[command(after_help = help::SERVICE_UPDATE)]
     Update(Update),
-    /// Remove services; their endpoints stay
+    /// Remove services without detaching their endpoints
     #[command(alias = "remove", after_help = help::SERVICE)]
     Rm {
-        /// The services: names, ids, or starts of ids
+        /// Services to remove (names, IDs or ID prefixes)
         #[arg(required = true)]
         services: Vec<String>,
         #[command(flatten)]
@@ -44,36 +52,36 @@ pub(crate) enum Service {
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Its name, unique in the cluster
+    /// Name of the new service, which must be unique in the cluster
     pub(crate) name: String,
-    /// The network: its name, its id, or the start of that
+    /// Network name, ID or ID prefix
     #[arg(long, short)]
     pub(crate) network: String,
-    /// How its name resolves: vip, to a virtual address, or dnsrr, to the addresses of its backends
+    /// Resolve the service name to a virtual IP (`vip`) or to the backends' addresses (`dnsrr`)
     #[arg(long, value_name = "MODE", default_value = "vip")]
     pub(crate) endpoint_mode: String,
-    /// Request a virtual address, at most one of each IP version
+    /// Virtual IP to assign (at most one IPv4 and one IPv6 address)
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) vip: Vec<String>,
-    /// Publish a port or a range of ports; TCP by default
+    /// Publish a port or a port range (TCP by default)
     #[arg(long, short, value_name = PublishedPort::FORM)]
     pub(crate) publish: Vec<PublishedPort>,
-    /// A further name on its network
+    /// Additional DNS name for the service on its network
     #[arg(long, value_name = "NAME")]
     pub(crate) alias: Vec<String>,
-    /// A label
+    /// Set a label (can be repeated)
     #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = option)]
     pub(crate) label: Vec<(String, String)>,
-    /// Clients use backends on their own host while there are any
+    /// Prefer backends that run on the same host as the client
     #[arg(long)]
     pub(crate) prefer_local: bool,
-    /// Backends of published ports: `cluster` for all, `local` for those of the host that is asked
-    #[arg(long, value_name = "WHICH")]
+    /// Forward published ports to backends on any host (`cluster`) or only on the receiving host (`local`)
+    #[arg(long, value_name = "POLICY")]
     pub(crate) external_traffic: Option<String>,
-    /// Only hosts with this label open its ports: see `netnode --labels`
+    /// Publish ports only on hosts that have this label (see netnode's `labels` setting)
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub(crate) publish_on: Option<String>,
-    /// A port at which each host answers HTTP with 200 while it has ready backends
+    /// Port for HTTP health checks; each host returns 200 while it has ready backends
     #[arg(long, value_name = "PORT")]
     pub(crate) health_port: Option<u16>,
     #[command(flatten)]
@@ -82,18 +90,18 @@ pub(crate) struct Create {
 
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// The service: its name, its id, or the start of that
+    /// Service name, ID or ID prefix
     pub(crate) service: String,
-    /// Change how its name resolves: vip or dnsrr
+    /// Resolve the service name to a virtual IP (`vip`) or to the backends' addresses (`dnsrr`)
     #[arg(long, value_name = "MODE")]
     pub(crate) endpoint_mode: Option<String>,
-    /// Change its virtual address
+    /// Change the virtual IP
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) vip: Vec<String>,
-    /// Publish a further port or range of ports
+    /// Publish an additional port or port range
     #[arg(long, value_name = PublishedPort::FORM)]
     pub(crate) publish_add: Vec<PublishedPort>,
-    /// No longer publish this port of the backends, or the range that begins with it
+    /// Stop publishing this target port, or the range that starts at this target port
     #[arg(long, value_name = "TARGET[/PROTOCOL]")]
     pub(crate) publish_rm: Vec<TargetPort>,
     /// Add or replace a label
@@ -102,16 +110,16 @@ pub(crate) struct Update {
     /// Remove a label
     #[arg(long, value_name = "NAME")]
     pub(crate) label_rm: Vec<String>,
-    /// Whether clients use backends on their own host while there are any
+    /// Prefer backends that run on the same host as the client
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) prefer_local: Option<bool>,
-    /// Change the backends of published ports: cluster or local
-    #[arg(long, value_name = "WHICH")]
+    /// Forward published ports to backends on any host (`cluster`) or only on the receiving host (`local`)
+    #[arg(long, value_name = "POLICY")]
     pub(crate) external_traffic: Option<String>,
-    /// Only hosts with this label open its ports; empty: all
+    /// Publish ports only on hosts that have this label; an empty value selects all hosts
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub(crate) publish_on: Option<String>,
-    /// A port at which each host answers HTTP with 200 while it has ready backends; 0: none
+    /// Port for HTTP health checks (0 to disable); each host returns 200 while it has ready backends
     #[arg(long, value_name = "PORT")]
     pub(crate) health_port: Option<u16>,
     #[command(flatten)]

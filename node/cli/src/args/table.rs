@@ -10,67 +10,67 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Table {
-    /// The tables that have rows, summed up
+    /// List the tables that contain rows
     #[command(after_help = help::TABLE_LS)]
     Ls {
-        /// Only this network
+        /// Limit the output to this network
         network: Option<String>,
         #[command(flatten)]
         format: Format,
     },
-    /// Rows with all details
+    /// Print rows and their metadata
     #[command(after_help = help::DUMP)]
     Dump {
         #[command(flatten)]
         select: Select,
         #[command(flatten)]
         format: Format,
-        /// As CSV, safe to open in a spreadsheet
+        /// Print CSV that is safe to open in a spreadsheet
         #[arg(long, conflicts_with_all = ["json", "jsonl", "wide", "raw"])]
         csv: bool,
-        /// Values as they are stored, never field by field
+        /// Print values as stored, without decoding them into fields
         #[arg(long)]
         raw: bool,
     },
-    /// Rows, then every change to them
+    /// Print the current rows, then stream changes
     #[command(after_help = help::WATCH)]
     Watch {
         #[command(flatten)]
         select: Select,
-        /// As one JSON object per line
+        /// Print one JSON object per line
         #[arg(long)]
         jsonl: bool,
-        /// Values as they are stored, never field by field
+        /// Print values as stored, without decoding them into fields
         #[arg(long)]
         raw: bool,
-        /// Only what changes from now on
+        /// Skip the current rows and print only changes
         #[arg(long)]
         changes: bool,
-        /// End after so many events
+        /// Exit after this number of events
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
     },
-    /// The row of a key; with the lifetime `owner` there may be one for each node
+    /// Print the row with the specified key
     #[command(after_help = help::GET)]
     Get {
         #[command(flatten)]
         place: RowArgs,
-        /// Only tables of this lifetime
+        /// Include only tables with this lifetime
         #[arg(long, value_enum)]
         lifetime: Option<LifetimeArg>,
         #[command(flatten)]
         format: Format,
-        /// The value's bytes and nothing else; there must be one row
+        /// Print only the raw value; exactly one row must match
         #[arg(long, conflicts_with_all = ["json", "jsonl", "wide"])]
         value: bool,
     },
-    /// Write a row; fails if it exists
+    /// Create a row that does not exist yet
     #[command(after_help = help::WRITE)]
     Create(WriteArgs),
-    /// Write a row; fails if it doesn't exist
+    /// Update an existing row
     #[command(after_help = help::WRITE)]
     Update(WriteArgs),
-    /// Write a row, new or not
+    /// Create a row, or update it if it exists
     #[command(after_help = help::WRITE)]
     Upsert(WriteArgs),
     /// Delete a row
@@ -78,35 +78,35 @@ pub(crate) enum Table {
     Delete {
         #[command(flatten)]
         place: RowArgs,
-        /// The table's lifetime
+        /// Lifetime of the table
         #[arg(long, value_enum, default_value = "cluster")]
         lifetime: LifetimeArg,
         #[command(flatten)]
         json: Json,
     },
-    /// Write many rows from a file
+    /// Import rows from a file
     #[command(after_help = help::LOAD)]
     Load {
-        /// An attached network
+        /// Network whose tables this host replicates (see `netdbctl scope`)
         network: String,
-        /// The table
+        /// Table name
         table: String,
-        /// The file to read, or `-` for standard input
+        /// File to read, or `-` for standard input
         #[arg(value_name = "FILE", conflicts_with = "file")]
         input: Option<PathBuf>,
-        /// The same
+        /// File to read (alternative to the positional argument)
         #[arg(long, value_name = "PATH", required_unless_present = "input")]
         file: Option<PathBuf>,
-        /// The file's format
+        /// Format of the file
         #[arg(long, value_enum, default_value = "tsv")]
         from: RowFormat,
-        /// The table's lifetime: `cluster` unless given
+        /// Lifetime of the table (default: cluster)
         #[arg(long, value_enum)]
         lifetime: Option<LifetimeArg>,
-        /// Fail for rows that exist, instead of overwriting them
+        /// Report an error for existing rows instead of overwriting them
         #[arg(long)]
         create: bool,
-        /// Go on after a bad row; without it, loading stops there, and a few rows after it may be written
+        /// Continue after an invalid row (by default the import stops, although a few later rows may be written)
         #[arg(long)]
         keep_going: bool,
         #[command(flatten)]
@@ -116,35 +116,35 @@ pub(crate) enum Table {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Select {
-    /// Only this network
+    /// Limit the output to this network
     #[arg(long, short)]
     pub(crate) network: Option<String>,
-    /// Only tables of this name
+    /// Include only tables with this name
     #[arg(long, short)]
     pub(crate) table: Option<String>,
-    /// Only keys that start so
+    /// Include only keys that start with this prefix
     #[arg(long, short)]
     pub(crate) prefix: Option<String>,
-    /// Only rows of this node: a name, or the start of an id
-    #[arg(long, short)]
+    /// Include only rows owned by this host (name or ID prefix)
+    #[arg(long, short, visible_alias = "host", value_name = "HOST")]
     pub(crate) owner: Option<String>,
-    /// Only tables of this lifetime
+    /// Include only tables with this lifetime
     #[arg(long, short, value_enum)]
     pub(crate) lifetime: Option<LifetimeArg>,
-    /// Also the rows of failed nodes
+    /// Include rows owned by failed hosts
     #[arg(long)]
     pub(crate) failed: bool,
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct RowArgs {
-    /// An attached network
+    /// Network whose tables this host replicates (see `netdbctl scope`)
     pub(crate) network: String,
-    /// The table
+    /// Table name
     pub(crate) table: String,
-    /// The key
+    /// Row key
     pub(crate) key: String,
-    /// The key (and the value) is in hexadecimal
+    /// Interpret the key and any value as hexadecimal
     #[arg(long)]
     pub(crate) hex: bool,
 }
@@ -153,9 +153,9 @@ pub(crate) struct RowArgs {
 pub(crate) struct WriteArgs {
     #[command(flatten)]
     pub(crate) place: RowArgs,
-    /// The value, or `-` to read it from standard input
+    /// Value to write, or `-` to read the value from standard input
     pub(crate) value: String,
-    /// The table's lifetime
+    /// Lifetime of the table
     #[arg(long, value_enum, default_value = "cluster")]
     pub(crate) lifetime: LifetimeArg,
     #[command(flatten)]
@@ -164,9 +164,9 @@ pub(crate) struct WriteArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LifetimeArg {
-    /// A row belongs to the node that wrote it and leaves the view with it
+    /// Each row belongs to the host that wrote it, and disappears when that host fails or leaves
     Owner,
-    /// Any attached node may write any row; rows live until they are deleted
+    /// Any attached host can write any row, and rows persist until they are deleted
     Cluster,
 }
 
@@ -182,11 +182,11 @@ impl From<LifetimeArg> for Lifetime {
 /// The format of a file with rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RowFormat {
-    /// Lines `key<TAB>value`
+    /// One `key<TAB>value` pair per line
     Tsv,
-    /// With a heading that names the columns `key` and `value`, as `table dump --csv` has it
+    /// CSV with a header that includes `key` and `value`, as printed by `table dump --csv`
     Csv,
-    /// An object per line, as `table dump --jsonl` has it
+    /// One JSON object per line, as printed by `table dump --jsonl`
     Jsonl,
 }
 

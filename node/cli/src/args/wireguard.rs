@@ -7,26 +7,26 @@ use crate::help;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum WireGuard {
-    /// Whether the cluster runs over WireGuard, and the way to each host
+    /// Show whether WireGuard is enabled, and the path to each host
     #[command(after_help = help::WIREGUARD)]
     Status {
         #[command(flatten)]
         json: Json,
     },
-    /// Move all hosts into WireGuard, while they run
+    /// Enable WireGuard on all hosts without restarting them
     #[command(after_help = help::WIREGUARD)]
     On(Switch),
-    /// Move all hosts back to their own addresses
+    /// Disable WireGuard on all hosts
     #[command(after_help = help::WIREGUARD)]
     Off(Switch),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Switch {
-    /// Also without the hosts that don't answer, and though some need WireGuard
+    /// Proceed even if some hosts do not respond or can only be reached through WireGuard
     #[arg(long)]
     pub(crate) force: bool,
-    /// Return at once, not when all hosts have followed
+    /// Do not wait for all hosts to switch
     #[arg(long)]
     pub(crate) no_wait: bool,
     #[command(flatten)]

@@ -1,5 +1,7 @@
 //! Endpoints of this host: attaching, detaching, listing.
 
+pub(super) mod lookup;
+
 use std::path::Path;
 
 use netnode_api::{
@@ -11,7 +13,7 @@ use serde_json::json;
 use super::{hosts, print_facts, print_json, print_list, print_notes};
 use crate::{
     Io,
-    args::endpoint::{Attach, Endpoint},
+    args::endpoint::{Attach, Detach, Endpoint, List, Selector},
     failure::Failure,
     layout::{Cell, Column},
     terminal::Look,
@@ -37,13 +39,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     match command {
         Endpoint::Attach(wanted) => attach(*wanted, client, io).await,
-        Endpoint::Detach { network, name, json } => {
-            client.detach_endpoint(&network, &name).await?;
-            if json.json {
-                return print_json(io, &json!({ "detached": name, "network": network }));
-            }
-            Ok(writeln!(io.out, "{}", text::escaped(&name))?)
-        }
+        Endpoint::Detach(args) => detach(args, client, io).await,
         Endpoint::Drain { endpoint, now, undo, grace, json } => {
             let state = match (now, undo) {
                 (true, _) => "disabled",
@@ -59,28 +55,55 @@ pub(super) async fn run(
             let wanted = ChangeBackend { health: Some(health), ..ChangeBackend::default() };
             serve(client, io, &endpoint, &wanted, json.json).await
         }
-        Endpoint::Inspect { endpoint, json } => {
-            let endpoint = client.endpoint(&endpoint).await?;
+        Endpoint::Inspect { endpoint: Selector { endpoint, network }, json } => {
+            let endpoint = lookup::find(client, &endpoint, network.as_deref()).await?;
             if json.json {
                 print_json(io, &endpoint)
             } else {
                 print_facts(io, 12, &facts(&endpoint))
             }
         }
-        Endpoint::Ls { all: true, format } => hosts::endpoints(client, io, format).await,
-        Endpoint::Ls { all: false, format } => {
-            let endpoints = client.endpoints().await?;
-            print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint).into())?;
-            print_notes(io, format, endpoints.iter().map(|one| (&one.name, &one.notes)))
-        }
+        Endpoint::Ls(args) => list(args, client, io).await,
     }
+}
+
+pub(super) async fn list(args: List, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    let List { all, format } = args;
+    if all {
+        return hosts::endpoints(client, io, format).await;
+    }
+    let endpoints = client.endpoints().await?;
+    print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint).into())?;
+    print_notes(io, format, endpoints.iter().map(|one| (&one.name, &one.notes)))
+}
+
+async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    let (name, network) = match (args.name, args.network) {
+        // This form never matches an ID, and succeeds if the endpoint has just ended with its container.
+        (Some(name), Some(network)) => {
+            if let Err(error) = client.detach_endpoint(&network, &name).await {
+                return Err(lookup::explain(client, &name, Some(&network), error).await.into());
+            }
+            (name, network)
+        }
+        (name, network) => {
+            let name = name.or(args.endpoint).unwrap_or_default();
+            let endpoint = lookup::find(client, &name, network.as_deref()).await?;
+            client.remove_endpoint(&endpoint.id).await?;
+            (endpoint.name.clone(), lookup::network_of(&endpoint).to_owned())
+        }
+    };
+    if args.json.json {
+        return print_json(io, &json!({ "detached": name, "network": network }));
+    }
+    Ok(writeln!(io.out, "{}", text::escaped(&name))?)
 }
 
 fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
     let mut facts = vec![
         ("id", endpoint.id.clone()),
         ("name", endpoint.name.clone()),
-        ("network", endpoint.network_name.as_ref().unwrap_or(&endpoint.network).clone()),
+        ("network", lookup::network_of(endpoint).to_owned()),
         ("state", state(&endpoint.state).0),
         ("netns", endpoint.netns.clone()),
         ("interface", endpoint.interface.clone()),
@@ -106,16 +129,33 @@ fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
 async fn serve(
     client: &Client,
     io: &mut Io<'_>,
-    endpoint: &str,
+    selector: &Selector,
     wanted: &ChangeBackend,
     json: bool,
 ) -> Result<(), Failure> {
-    let changed = client.change_backend(endpoint, wanted).await?;
+    let endpoint = lookup::find(client, &selector.endpoint, selector.network.as_deref()).await?;
+    let changed = client.change_backend(&endpoint.id, wanted).await?;
     if json {
         return print_json(io, &changed);
     }
+    if let Some(backend) = changed.backend.as_ref().filter(|_| io.terminal.width.is_some()) {
+        return Ok(writeln!(io.out, "{}", text::escaped(&confirmation(&changed.name, backend)))?);
+    }
     let (name, serves) = (text::escaped(&changed.name), changed.backend.as_ref().map(serving));
     Ok(writeln!(io.out, "{name}: {}", serves.unwrap_or_default())?)
+}
+
+/// Describes a backend after a change of its health or state.
+fn confirmation(name: &str, backend: &Backend) -> String {
+    let condition = match (backend.state.as_str(), backend.health.as_str()) {
+        ("ready", "healthy") if backend.weight > 0 => {
+            return format!("{name} is healthy and ready");
+        }
+        ("ready", "healthy") => "has weight 0".to_owned(),
+        ("ready", condition) | (condition, "healthy") => format!("is {condition}"),
+        (state, health) => format!("is {state} and {health}"),
+    };
+    format!("{name} {condition}, so it receives no new connections for service {}", backend.service)
 }
 
 /// The service, and what keeps its backend from taking something new.
@@ -143,7 +183,7 @@ async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), 
     };
     let request = AttachEndpoint {
         network: wanted.network,
-        name: wanted.name,
+        name: wanted.name.or(wanted.endpoint).unwrap_or_default(),
         aliases: wanted.alias,
         addresses: wanted.ip,
         mac: wanted.mac,
@@ -169,15 +209,17 @@ async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), 
             writeln!(io.err, "warning: {}", text::harmless(fault))?;
         }
     }
-    let network = endpoint.network_name.as_ref().unwrap_or(&endpoint.network);
+    let network = lookup::network_of(&endpoint);
     if endpoint.works { Ok(()) } else { works(network, &endpoint.name, &endpoint.state) }
 }
 
 /// A warning for scripts that start a program in the sandbox next: it can't be reached.
 fn works(network: &str, name: &str, state: &EndpointState) -> Result<(), Failure> {
     let (EndpointState::Conflict(why) | EndpointState::Error(why)) = state else { return Ok(()) };
-    let undo = format!("`netdbctl endpoint detach --network {network} --name {name}`");
-    let told = format!("{name} is attached, but does not work: {why}; {undo} undoes it");
+    let told = format!(
+        "{name} was attached, but has a connectivity problem: {why}\n\
+         To detach it, run `netdbctl endpoint detach {name} --network {network}`"
+    );
     Err(Failure::Failed(told))
 }
 
@@ -227,8 +269,8 @@ mod tests {
     fn an_attach_that_does_not_work_fails_and_says_how_it_is_undone() {
         assert!(works("web", "api", &EndpointState::Pending("a moment".into())).is_ok());
         let failure = works("web", "api", &EndpointState::Error("no VXLAN".into())).unwrap_err();
-        let told = "api is attached, but does not work: no VXLAN; `netdbctl endpoint detach \
-                    --network web --name api` undoes it";
+        let told = "api was attached, but has a connectivity problem: no VXLAN\n\
+                    To detach it, run `netdbctl endpoint detach api --network web`";
         assert_eq!((failure.to_string().as_str(), failure.code()), (told, 1));
     }
 
@@ -242,7 +284,11 @@ mod tests {
             state: "ready".into(),
         };
         assert_eq!(serving(&backend), "web");
+        assert_eq!(confirmation("web-1", &backend), "web-1 is healthy and ready");
         backend.state = "draining".into();
+        assert!(
+            confirmation("web-1", &backend).starts_with("web-1 is draining, so it receives no")
+        );
         assert_eq!(serving(&backend), "web draining");
         (backend.health, backend.weight) = ("unhealthy".into(), 0);
         assert_eq!(serving(&backend), "web draining unhealthy weight 0");

@@ -20,10 +20,10 @@ pub(super) fn completions(io: &mut Io<'_>, shell: Shell) -> Result<(), Failure> 
 /// One page for each command.
 pub(super) fn man(io: &mut Io<'_>, dir: &Path) -> Result<(), Failure> {
     let failed = |error| {
-        Failure::Failed(format!("the manual pages can't be written to {}: {error}", dir.display()))
+        Failure::Failed(format!("failed to write the man pages to {}: {error}", dir.display()))
     };
     fs::create_dir_all(dir).map_err(failed)?;
     let command = Args::command().disable_help_subcommand(true);
     clap_mangen::generate_to(command, dir).map_err(failed)?;
-    Ok(writeln!(io.out, "wrote the manual pages to {}", dir.display())?)
+    Ok(writeln!(io.out, "wrote the man pages to {}", dir.display())?)
 }

@@ -21,6 +21,7 @@ mod service;
 mod sheet;
 mod top;
 mod upgrade;
+mod version;
 mod watch;
 mod why;
 mod wireguard;
@@ -40,6 +41,9 @@ use crate::{
     Io,
     args::{
         Command, Config, Format,
+        dns::Dns,
+        evict::Host,
+        lb::Lb,
         table::{LifetimeArg, Table},
     },
     failure::Failure,
@@ -51,7 +55,11 @@ use crate::{
 pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
         Command::Status { json } => node::status(client, io, json.json).await,
-        Command::Members { format } => node::members(client, io, format).await,
+        Command::Ps(list) => endpoint::list(list, client, io).await,
+        Command::Version { json } => version::version(client, io, json.json).await,
+        Command::Members { format } | Command::Node { command: Host::Ls { format } } => {
+            node::members(client, io, format).await
+        }
         Command::Stats { json } => node::stats(client, io, json.json).await,
         Command::Metrics { json } => node::metrics(client, io, json.json).await,
         Command::Completions { shell } => generated::completions(io, shell),
@@ -90,20 +98,54 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Network { command } => network::run(command, client, io).await,
         Command::Service { command } => service::run(command, client, io).await,
         Command::Endpoint { command } => endpoint::run(command, client, io).await,
-        Command::Dns { command } => dns::run(command, client, io).await,
-        Command::Lb { command } => lb::run(command, client, io).await,
+        Command::Dns { network, command } => dns_as(command, network.as_deref(), client, io).await,
+        Command::Lb { network, command } => lb_as(command, network.as_deref(), client, io).await,
         Command::Ipam { command } => ipam::run(command, client, io).await,
         Command::Scope { command, format } => scope::run(command, format, client, io).await,
         Command::Complete { network, json } => {
             scope::complete(client, io, &network, json.json).await
         }
-        Command::Node { command } => evict::node(command, client, io).await,
+        Command::Node { command: Host::Eviction(command) } => {
+            evict::node(command, client, io).await
+        }
         Command::Authority { command } => evict::authority(command, client, io).await,
         Command::Keys { command } => keys::run(command, client, io).await,
         Command::Upgrade { command } => upgrade::run(command, client, io).await,
         Command::WireGuard { command } => wireguard::run(command, client, io).await,
         Command::Token { command } => keys::token(command, client, io).await,
         Command::Table { command } => table(command, client, io).await,
+    }
+}
+
+/// Runs a DNS command for the container that `--as` selects.
+async fn dns_as(
+    command: Dns,
+    network: Option<&str>,
+    client: &Client,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let Dns::Query { endpoint, name, kind, trace, json } = command;
+    let query = |endpoint| dns::run(Dns::Query { endpoint, name, kind, trace, json }, client, io);
+    endpoint::lookup::run_as(client, &endpoint, network, query).await
+}
+
+/// Runs a load balancer command for the container that `--as` selects, if any.
+async fn lb_as(
+    command: Lb,
+    network: Option<&str>,
+    client: &Client,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let Lb::Show { service, endpoint, json } = command;
+    let show = |endpoint| lb::run(Lb::Show { service, endpoint, json }, client, io);
+    match (endpoint, network) {
+        (Some(name), _) => {
+            endpoint::lookup::run_as(client, &name, network, |name| show(Some(name))).await
+        }
+        (None, None) => show(None).await,
+        (None, Some(_)) => {
+            Err(Failure::Usage("--network can only be used with --as ENDPOINT".to_owned()))
+        }
     }
 }
 
@@ -249,14 +291,14 @@ fn confirm(io: &mut Io<'_>, question: &str) -> Result<(), Failure> {
     io.input.read_line(&mut answer)?;
     match answer.trim() {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::Failed("nothing was done".to_owned())),
+        _ => Err(Failure::Failed("cancelled; no changes were made".to_owned())),
     }
 }
 
 /// Progress of a node's copy of a network.
 fn sync_state(synced: bool, aside: usize) -> Cell {
     if aside > 0 {
-        Cell::new("rows set aside").look(Look::Bad)
+        Cell::new("rows set aside").on_terminal("rows deferred").look(Look::Bad)
     } else if synced {
         Cell::new("in sync").look(Look::Good)
     } else {

@@ -1,8 +1,9 @@
 //! Services: creating, listing, inspecting, changing and removing them.
 
 use netnode_api::{
-    client::Client,
+    client::{Client, ClientError},
     endpoints::EndpointState,
+    error::{Code, Problem},
     rows::RowState,
     services::{
         Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as Shown,
@@ -25,13 +26,24 @@ use crate::{
 const COLUMNS: [Column; 7] = [
     Column::new("NAME", 8),
     Column::new("NETWORK", 8),
-    Column::new("MODE", 5),
+    Column::new("MODE", 5).first_to_go(),
     Column::new("VIP", 12),
-    Column::new("PORTS", 8),
+    Column::new("PORTS", 8).essential(),
     Column::new("READY", 5),
     Column::new("STATE", 5),
 ];
 
+/// There is no HEALTH column, because the API also reports `healthy` for a backend without a health check.
+const BACKEND_SUMMARY: [Column; 6] = [
+    Column::new("BACKEND", 8),
+    Column::new("HOST", 6).essential(),
+    Column::new("ADDRESSES", 14),
+    Column::new("STATE", 5),
+    Column::new("WEIGHT", 4).right(),
+    Column::new("ENDPOINT", 8).first_to_go(),
+];
+
+/// The columns of `service inspect` in piped output.
 const BACKENDS: [Column; 7] = [
     Column::new("TASK", 8),
     Column::new("ADDRESSES", 14),
@@ -49,6 +61,16 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
             let services = client.services().await?;
             print_list(io, format, &COLUMNS, &services, cells)?;
             print_notes(io, format, services.iter().map(|one| (&one.name, &one.notes)))
+        }
+        Service::Ps { service, format } => {
+            let backends = client.service(&service).await?.backends.ok_or_else(|| {
+                let message = format!(
+                    "failed to list the backends of {service}: no host on its network responded"
+                );
+                let hint = "run `netdbctl hosts` to see which hosts are down";
+                ClientError::Refused(Problem::new(Code::Unreachable, message).with_hint(hint))
+            })?;
+            print_list(io, format, &BACKEND_SUMMARY, &backends, backend_summary)
         }
         Service::Inspect { service, wide, json } => {
             let detail = client.service(&service).await?;
@@ -160,22 +182,25 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
     facts.extend(service.vips.iter().map(|vip| ("vip", vip.clone())));
     facts.extend(service.ports.iter().map(|published| ("port", port(published))));
     if service.prefer_local {
-        facts.push(("prefers", "backends of the client's host".to_owned()));
+        facts.push(("prefers", "backends on the client's host".to_owned()));
     }
     if service.external_traffic != "cluster" {
-        facts.push(("from outside", "to backends of the host that it comes to".to_owned()));
+        facts.push(("from outside", "forwarded only to backends on the receiving host".to_owned()));
     }
-    facts.extend(
-        service.publish_on.iter().map(|label| ("opened by", format!("hosts with {label}"))),
-    );
+    facts.extend(service.publish_on.iter().map(|label| {
+        (io.terminal.wording("opened by", "published on"), format!("hosts with label {label}"))
+    }));
     facts.extend(service.health_port.map(|port| ("health port", port.to_string())));
     let named = |(name, value): (&String, &String)| format!("{name}={value}");
     facts.extend(service.labels.iter().map(|label| ("label", named(label))));
     for conflict in &service.conflicts {
-        facts.push(("conflict", format!("service {} has {}", conflict.with, conflict.claim)));
+        facts.push((
+            "conflict",
+            format!("service {} already uses {}", conflict.with, conflict.claim),
+        ));
     }
     for ClosedPort { port, why } in &service.closed {
-        facts.push(("closed", format!("{port} on the node asked: {why}")));
+        facts.push(("closed", format!("{port} on this host: {why}")));
     }
     for Hindered { node, endpoint, state } in &service.hindered {
         let how = match state {
@@ -184,7 +209,10 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
             EndpointState::Conflict(why) => format!("conflict: {why}"),
             EndpointState::Error(why) => format!("error: {why}"),
         };
-        facts.push(("hindered", format!("{endpoint} on {}: {how}", called(node))));
+        facts.push((
+            io.terminal.wording("hindered", "problem"),
+            format!("{endpoint} on {}: {how}", called(node)),
+        ));
     }
     facts.extend(service.degraded.iter().map(|why| ("degraded", why.clone())));
     facts.extend(service.notes.iter().map(|note| ("note", note.clone())));
@@ -192,10 +220,38 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
     match &detail.backends {
         Some(backends) => {
             heading(io, "backends")?;
-            print_items(io, &BACKENDS, wide, backends, backend)
+            if io.terminal.width.is_some() {
+                print_items(io, &BACKEND_SUMMARY, wide, backends, backend_summary)
+            } else {
+                print_items(io, &BACKENDS, wide, backends, backend)
+            }
         }
-        None => heading(io, "backends: nobody who holds the rows of the network answers"),
+        None => heading(io, "backends: unknown, because no host on the network responded"),
     }
+}
+
+fn backend_summary(backend: &Backend) -> Vec<Cell> {
+    let problems = [
+        (backend.node_state != RowState::Alive)
+            .then(|| format!("host {}", backend.node_state.as_str())),
+        (backend.health != "healthy").then(|| backend.health.clone()),
+        (backend.state != "ready").then(|| backend.state.clone()),
+        (backend.weight == 0).then(|| "weight 0".to_owned()),
+    ];
+    let problems: Vec<_> = problems.into_iter().flatten().collect();
+    let state = if problems.is_empty() {
+        Cell::new("ready").look(Look::Good)
+    } else {
+        Cell::new(problems.join(", ")).look(Look::Doubtful)
+    };
+    vec![
+        Cell::new(&*backend.task),
+        Cell::new(called(&backend.node)),
+        Cell::new(backend.addresses.join(" ")),
+        state,
+        Cell::new(backend.weight.to_string()),
+        Cell::new(&*backend.name),
+    ]
 }
 
 fn backend(backend: &Backend) -> Vec<Cell> {
@@ -271,8 +327,12 @@ mod tests {
         };
         let narrow = printed(false);
         assert!(narrow.lines().all(|line| text::width(line) <= 80), "{narrow}");
-        assert!(narrow.contains("2/3") && narrow.contains("11111111"), "{narrow}");
+        assert!(
+            narrow.contains("2/3") && narrow.contains("a-service-with-a-long-name"),
+            "{narrow}"
+        );
         let wide = printed(true);
+        assert!(wide.contains("11111111"), "{wide}");
         assert!(wide.contains(conflict) && wide.contains("[2001:db8::1]:8081:80/tcp"), "{wide}");
     }
 
