@@ -40,7 +40,7 @@ fn a_second_node_joins_sees_rows_and_leaves() {
     until("the other sees it gone", || !one.ok("members").contains("two\talive"));
     let again = two.netnode(&[]);
     assert_eq!(again.code, Some(1));
-    assert!(again.stderr.contains("belongs to no cluster"), "{}", again.stderr);
+    assert!(again.stderr.contains("does not belong to a cluster"), "{}", again.stderr);
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn events_end_in_a_pipe_and_say_how_to_end_them_otherwise() {
             run_ctl(&socket, line, &mut io)
         });
         let first = io::BufRead::lines(io::BufReader::new(&mut out)).next().unwrap().unwrap();
-        assert!(first.contains("until Ctrl-C"), "{line}: {first}");
+        assert!(first.contains("press Ctrl-C to stop"), "{line}: {first}");
         host.stop();
         following.join().unwrap();
         host.start(&[]);

@@ -53,7 +53,7 @@ fn docker_gets_an_answer_before_there_is_a_cluster() {
     host.spawn(command);
     until("the plugin's socket is there", || plugin.exists());
     let told = refused(&plugin);
-    assert!(told.contains("belongs to no cluster yet") && told.contains("netnode init"), "{told}");
+    assert!(told.contains("not part of a cluster yet") && told.contains("netnode init"), "{told}");
     host.signal(Signal::SIGTERM);
     assert!(host.ended().success());
     assert!(!plugin.exists());

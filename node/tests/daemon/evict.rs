@@ -44,11 +44,11 @@ fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
     until("the others know", || {
         [&one, &two].into_iter().all(|host| state(host, "three") == "left")
             && !two.ok("table dump --network blue").contains("three")
-            && !one.ctl("node evicted").err.contains("not told")
+            && !one.ctl("node evicted").err.contains("not yet confirmed")
     });
     assert!(one.ok("node evicted").starts_with("three "));
     assert_ne!(one.ok("token show"), token);
-    let why = "cut off: refused by ";
+    let why = "this host is isolated: it was rejected by ";
     until("it knows why it is cut off", || three.ok("status").contains(why));
     let doctor = three.ctl("doctor");
     assert!(doctor.out.contains(why) && !doctor.out.contains("fault blocked"), "{doctor:?}");
@@ -69,10 +69,13 @@ fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
         let imported = two.ctl_with("authority import", &mut input, None);
         assert_eq!(imported.code, code, "{imported:?}");
     }
-    assert!(two.ok("authority show").starts_with("this host can evict"));
+    let shown = two.ok("authority show");
+    assert!(
+        shown.starts_with("this host holds authority key") && shown.contains("can evict hosts")
+    );
     two.ok("node evict --yes one");
     until("the founder is out", || {
-        state(&two, "one") == "left" && one.ok("status").contains("cut off")
+        state(&two, "one") == "left" && one.ok("status").contains("this host is isolated")
     });
 }
 
@@ -97,7 +100,10 @@ fn a_leave_changes_token_and_key_and_says_so() {
     let mut two = Host::joined("two", &one);
     let old = one.ok("token show");
     let left = two.ctl("leave --yes");
-    assert!(left.code == 0 && left.err.contains("`netdbctl token show` on a member"), "{left:?}");
+    assert!(
+        left.code == 0 && left.err.contains("`netdbctl token show` on a remaining host"),
+        "{left:?}"
+    );
     assert!(two.ended().success());
     // At once, for a script that adds the next host.
     assert_ne!(one.ok("token show"), old);
@@ -164,8 +170,5 @@ fn a_leave_that_nobody_hears_says_so() {
     until("they have met", || state(&two, "one") == "alive");
     one.stop();
     let left = two.ctl("leave --yes");
-    assert!(
-        left.code == 0 && left.err.contains("no other host hears that this one leaves"),
-        "{left:?}"
-    );
+    assert!(left.code == 0 && left.err.contains("no other host could be notified"), "{left:?}");
 }

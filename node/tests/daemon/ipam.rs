@@ -101,7 +101,7 @@ fn a_node_that_leaves_hands_its_ranges_over() {
         all["ranges"] != 0 && !holders.is_empty() && !holders.contains(&"one".to_owned())
     });
     let log = one.log();
-    assert!(!log.contains("no other node took"), "{log}");
+    assert!(!log.contains("timed out transferring"), "{log}");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     hosts[0].ok("network create web");
     let refused = hosts[1].ctl("ipam reclaim --yes one");
     assert_eq!(refused.code, 5, "{refused:?}");
-    assert!(refused.err.contains("node one is alive"), "{}", refused.err);
+    assert!(refused.err.contains("host one: the host is alive"), "{}", refused.err);
     for host in [0, 2] {
         hosts[host].signal(Signal::SIGKILL);
         hosts[host].ended();
@@ -161,9 +161,9 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     until("both are down", || {
         state(&hosts[1], "one") == "failed" && state(&hosts[1], "three") == "failed"
     });
-    until("it is logged by name", || hosts[1].log().contains("a member failed name=\"three\""));
+    until("it is logged by name", || hosts[1].log().contains("host is down name=\"three\""));
     let refused = hosts[1].ctl("ipam reclaim --yes one");
-    assert!(refused.err.contains("not called down for good: three"), "{}", refused.err);
+    assert!(refused.err.contains("other hosts are also unreachable: three"), "{}", refused.err);
     hosts[2].start(&[]);
     until("three is back", || state(&hosts[1], "three") == "alive");
     // Without a terminal, the command needs --yes.
@@ -176,13 +176,16 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     let mut io = Io { out: &mut out, err: &mut err, input: &mut "n\n".as_bytes(), terminal };
     assert_eq!(run_ctl(&hosts[1].socket(), "ipam reclaim one", &mut io), 1);
     let asked = text(&err);
-    for part in ["assumes that one is down for good", "VNI\tone", "[y/N]", "nothing was done"] {
+    for part in ["Is one permanently down?", "VNI\tone", "[y/N]", "no changes were made"] {
         assert!(asked.contains(part), "{part} in {asked}");
     }
     assert!(holders(&hosts[1]).contains(&"one".to_owned()));
     let done = hosts[1].ctl("ipam reclaim --yes one");
     assert_eq!(done.code, 0, "{done:?}");
-    assert!(done.err.contains("waiting until all others") && done.err.ends_with("taken over\n"));
+    assert!(
+        done.err.contains("waiting until all remaining hosts")
+            && done.err.ends_with("have been reclaimed\n")
+    );
     assert!(done.out.contains("-\tVNI\tone\t") && done.out.contains("web\t10.0.0.0/20\tone\t"));
     assert!(!holders(&hosts[1]).contains(&"one".to_owned()));
     until("all take it for gone", || (1..3).all(|host| state(&hosts[host], "one") == "left"));
@@ -236,7 +239,8 @@ fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
     let mut hosts = cluster(&["one", "two", "three", "four", "five"]);
     until("all speak the last version", || hosts[0].ctl("upgrade finish").code == 0);
     hosts[0].stop();
-    hosts[0].start(&["--max-members", "5"]);
+    // The note appears without delay only if this host can expire within an hour.
+    hosts[0].start(&["--max-members", "5", "--give-up-after", "1h"]);
     until("it is back", || {
         state(&hosts[0], "five") == "alive" && state(&hosts[1], "one") == "alive"
     });
@@ -247,7 +251,10 @@ fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
         seen == ["alive", "failed", "failed", "failed"] && status().contains("reclaim --failed")
     });
     until("they are given up", || hosts[0].ctl("ipam reclaim --failed --yes").code == 0);
-    until("it is no minority", || !status().contains("minority"));
+    until("it is no minority", || {
+        let status = status();
+        !status.contains("minority") && !status.contains("reclaim --failed")
+    });
     let six = Host::joined("six", &hosts[0]);
     until("a new host has their place", || state(&hosts[0], "six") == "alive");
     until("it gets numbers", || six.ctl("network create web").code == 0);
@@ -267,7 +274,8 @@ fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
         ["two", "three"].map(|name| state(&hosts[0], name)) == ["failed", "alive"]
     });
     let told = hosts[0].ctl("doctor").out;
-    assert!(told.contains("note down: host two is down, and another member has its"), "{told}");
+    let note = "note down: host two cannot be reached, and another host now uses the same address";
+    assert!(told.contains(note), "{told}");
 }
 
 #[test]
@@ -291,7 +299,7 @@ fn a_host_installed_anew_takes_over_its_own() {
         nodes.len() == 1 && nodes[0]["node"]["id"] == status["node"]
     });
     until("it is over", || !anew.path("state").join("replaces").exists());
-    assert!(anew.log().contains("has what its old one held"), "{}", anew.log());
+    assert!(anew.log().contains("finished taking over the address ranges"), "{}", anew.log());
     until("its old node is gone", || {
         [&anew, &hosts[1]].iter().all(|host| {
             let members: Value = serde_json::from_str(&host.ok("members --json")).unwrap();
@@ -307,12 +315,12 @@ fn the_founder_chooses_the_subnet_pool() {
     let wrong = one.netnode(&["init", "--subnet-pool", "10.0.0.0/8"]);
     let told = wrong.stderr;
     assert_eq!(wrong.code, Some(2), "{told}");
-    assert!(told.contains("--subnet-pool") && told.contains("as in 10.0.0.0/8/20"), "{told}");
+    assert!(told.contains("--subnet-pool") && told.contains("for example 10.0.0.0/8/20"), "{told}");
     let made = one.netnode(&["init", "--subnet-pool", "172.20.0.0/14/24"]);
     assert_eq!(made.code, Some(0), "{made:?}");
     // A later setting has no effect, and a warning says so.
     one.start(&["--subnet-pool", "10.0.0.0/8/20"]);
-    let told = "subnet_pool = 10.0.0.0/8/20 has no effect: it was 172.20.0.0/14/24";
+    let told = "ignoring subnet_pool = 10.0.0.0/8/20: this setting was fixed at 172.20.0.0/14/24";
     assert!(one.log().contains(told), "{}", one.log());
     let two = Host::joined("two", &one);
     assert_eq!(space(&one, "172.20.0.0/14 in /24")["size"], "1024");

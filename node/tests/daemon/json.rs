@@ -32,9 +32,11 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 const WIREGUARD: [&str; 1] = ["wireguard on"];
 
 /// A command line for each command, in an order that works.
-const LINES: [&str; 54] = [
+const LINES: [&str; 58] = [
     "status",
+    "version",
     "members",
+    "node ls",
     "network create -o mtu=1400 web",
     "network ls",
     "network inspect web",
@@ -43,10 +45,12 @@ const LINES: [&str; 54] = [
     "service ls",
     "service inspect api",
     "service update api --label-add tier=front --endpoint-mode vip",
+    "service ps api",
     "lb show api",
     "service rm api",
     "network rm web",
     "endpoint ls",
+    "ps",
     "find a",
     "events --since 1h --count 1",
     "scope attach blue --wait",

@@ -23,7 +23,7 @@ fn init_makes_one_cluster_and_shows_its_token() {
     let again = host.netnode(&["init"]);
     assert_eq!(again.code, Some(1));
     let told = again.stderr;
-    assert!(told.contains("belongs to a cluster already"), "{told}");
+    assert!(told.contains("already belongs to a cluster"), "{told}");
     host.start(&[]);
     assert_eq!(host.ok("token show").trim(), token);
     let join = host.ok("join");
@@ -126,7 +126,7 @@ fn a_reload_takes_what_can_change_and_names_the_rest() {
     host.ok("table create blue t a 1");
     let full = host.ctl("table create blue t b 1");
     assert_eq!(full.code, 1, "{full:?}");
-    assert!(full.err.contains("setting max_entries"), "{full:?}");
+    assert!(full.err.contains("`max_entries` setting"), "{full:?}");
     fs::write(&file, "max_entries = 2\nmtu = 1200\nlog_level = \"debug\"\n").unwrap();
     let told = host.ok("reload");
     let expected = "in force: log_level info -> debug\nin force: max_entries 1 -> 2\n\
@@ -154,7 +154,7 @@ fn keys_are_rotated_and_the_rotation_waited_for() {
     let before = host.ok("keys list");
     assert!(before.lines().nth(1).unwrap().contains("\tseals\t1 of 1"), "{before}");
     let done = host.ok("keys rotate --wait");
-    assert!(done.starts_with("every live node seals with key "), "{done}");
+    assert!(done.starts_with("every running host now encrypts with key "), "{done}");
     let after = host.ok("keys list");
     assert_ne!(before.lines().nth(1), after.lines().nth(1));
 }

@@ -29,7 +29,7 @@ fn a_path_is_typed_as_elsewhere_and_what_others_write_is_read() {
     fs::write(&file, "\u{feff}k1\tv1\r\n\t#\r\n\t\r\nk2\tv2\r\n").unwrap();
     let done = host.ctl(&format!("table load blue t {}", file.display()));
     assert_eq!((done.code, done.out.as_str()), (0, "2 rows written to table t of network blue\n"));
-    assert!(done.err.contains("without a key, passed over: 1; the first is line 2"), "{done:?}");
+    assert!(done.err.contains("skipped 1 line without a key (first at line 2)"), "{done:?}");
     assert_eq!(host.ok("table get blue t k1 --value"), "v1");
     fs::write(&file, "k1\tv1\nno tab\n").unwrap();
     let done = host.ctl(&format!("table load blue t {}", file.display()));
@@ -54,7 +54,7 @@ fn a_refused_row_stops_the_load_or_is_passed_over() {
     let rows = "a\t1\n\ntaken\t2\nb\t3\nnew\t4\n";
     let done = host.ctl_with("table load blue t - --create", &mut rows.as_bytes(), None);
     assert_eq!(done.code, 1, "{done:?}");
-    assert!(done.err.contains("line 3: the row exists already"), "{done:?}");
+    assert!(done.err.contains("line 3: the row already exists"), "{done:?}");
     assert_eq!(host.ok("table get blue t a --value"), "1");
     assert_eq!(host.ok("table get blue t taken --value"), "x");
     host.ok("table upsert blue t b old");
@@ -72,7 +72,7 @@ fn a_load_that_can_not_begin_says_so_however_much_is_sent() {
     let rows = lines(20_000, |n| format!("key-{n}\t{}\n", "x".repeat(100)));
     let done = host.ctl_with("table load red t -", &mut rows.as_bytes(), None);
     assert_eq!(done.code, 3, "{done:?}");
-    assert!(done.err.contains("not attached to network red"), "{done:?}");
+    assert!(done.err.contains("not attached to scope red"), "{done:?}");
     let done = host.ctl_with("table load red t -", &mut "no tab\n".as_bytes(), None);
     assert_ne!(done.code, 0, "{done:?}");
 }

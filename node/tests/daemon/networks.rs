@@ -25,7 +25,7 @@ fn a_network_is_everywhere_and_its_name_is_given_once() {
     until("the other has it", || two.ctl("network inspect web").code == 0);
     let refused = two.ctl("network create web");
     assert_eq!(refused.code, one.ctl("network create web").code);
-    assert!(refused.err.contains(&format!("exists already: {web}")), "{}", refused.err);
+    assert!(refused.err.contains(&format!("already exists (ID {web})")), "{}", refused.err);
     // The second node allocates from its own share of subnets and VNIs.
     two.ok("network create --ipv6 db");
     until("the first has it", || one.ctl("network inspect db").code == 0);
@@ -139,13 +139,13 @@ fn impossible_networks_are_refused_and_leave_nothing() {
     for host in [&one, &two] {
         let refused = host.ctl("network create --subnet 10.1.0.0/16 --gateway 10.2.0.1 web");
         assert!(
-            refused.err.contains("--gateway 10.2.0.1 is in none of the subnets"),
+            refused.err.contains("--gateway 10.2.0.1 is not in any of the network's subnets"),
             "{refused:?}"
         );
         let refused = host.ctl("network create -o parnet=eth0 web");
-        assert!(refused.err.contains("no driver has the option parnet"), "{refused:?}");
+        assert!(refused.err.contains("unknown driver option parnet"), "{refused:?}");
         let refused = host.ctl("network create -d bridge --scope cluster web");
-        assert!(refused.err.contains("can't have the scope cluster"), "{refused:?}");
+        assert!(refused.err.contains("does not support cluster scope"), "{refused:?}");
     }
     assert_eq!(two.ctl("network inspect web").code, one.ctl("network rm web").code);
     one.ok("network create web");
@@ -156,14 +156,17 @@ fn networks_that_would_never_work_are_refused_at_once() {
     let host = Host::running("a");
     host.ok("network create -o vni=5000 web");
     for (wanted, told) in [
-        ("-o vni=5000 db", "network web has the VNI 5000 already"),
-        ("-d macvlan --subnet 10.7.0.0/24 db", "name it with -o parent=INTERFACE"),
-        ("--subnet 10.7.0.0 db", "\"10.7.0.0\" is not ADDRESS/LENGTH"),
-        ("--subnet 10.7.0.0/24 --ip-range 10.7.0.1/32 db", "10.7.0.1/32 has no address left"),
-        ("--subnet 10.7.0.0/24 --ip-range 10.7.0.9/28 db", "10.7.0.0/28 is meant?"),
+        ("-o vni=5000 db", "VNI 5000 is already in use by network web"),
+        ("-d macvlan --subnet 10.7.0.0/24 db", "specify it with -o parent=INTERFACE"),
+        ("--subnet 10.7.0.0 db", "\"10.7.0.0\" for subnet: expected ADDRESS/LENGTH"),
+        (
+            "--subnet 10.7.0.0/24 --ip-range 10.7.0.1/32 db",
+            "10.7.0.1/32 has no addresses for endpoints",
+        ),
+        ("--subnet 10.7.0.0/24 --ip-range 10.7.0.9/28 db", "did you mean 10.7.0.0/28?"),
         (
             "--subnet 10.7.0.0/24 --aux-address a=10.7.0.5 --aux-address a=10.7.0.6 db",
-            "--aux-address a is 10.7.0.5 and 10.7.0.6",
+            "--aux-address a is specified twice (10.7.0.5 and 10.7.0.6)",
         ),
     ] {
         let refused = host.ctl(&format!("network create {wanted}"));
@@ -180,7 +183,7 @@ fn removing_several_networks_goes_on_after_a_failure() {
     }
     let removed = host.ctl("network rm web mail news db");
     assert_eq!((removed.code, &*removed.out), (3, "web\ndb\n"));
-    assert!(removed.err.contains("id mail") && removed.err.contains("id news"), "{removed:?}");
+    assert!(removed.err.contains("ID mail") && removed.err.contains("ID news"), "{removed:?}");
     let removed = host.ctl("network rm --json mail api");
     assert_eq!((removed.code, removed.out.trim()), (3, r#"{"removed":["api"]}"#));
 }
@@ -281,7 +284,7 @@ fn a_hosts_own_network_is_nobody_elses_and_survives_a_restart() {
     one.ok("network create web");
     until("the other has it", || two.ctl("network inspect web").code == 0);
     let refused = two.ctl("network create -d bridge web");
-    assert!(refused.err.contains("exists already"), "{refused:?}");
+    assert!(refused.err.contains("already exists"), "{refused:?}");
     let own = one.ok("network create -d bridge --ipv6 box").trim().to_owned();
     one.ok("network create -d macvlan --scope local --subnet 10.7.0.0/24 -o parent=eth0 wire");
     // Both hosts have a network of this name, and they are different ones.
@@ -296,7 +299,7 @@ fn a_hosts_own_network_is_nobody_elses_and_survives_a_restart() {
     // A host's own network does not keep others from using its name.
     two.ok("network create wire");
     let taken = one.ctl("network create box");
-    assert!(taken.err.contains(&format!("exists already: {own}")), "{taken:?}");
+    assert!(taken.err.contains(&format!("already exists (ID {own})")), "{taken:?}");
     until("the cluster's goes before", || {
         network(&one, "wire")["network"]["driver"].as_str() == Some("overlay")
     });

@@ -84,7 +84,9 @@ fn a_connection_over_the_limit_is_told_so_and_a_freed_one_is_served() {
     assert!(host.ctl("status").code == 0);
     until("the limit is reached", || {
         open.push(connect());
-        host.ctl("status").err.contains("256 connections to the control socket are open already")
+        host.ctl("status")
+            .err
+            .contains("too many connections to the control socket (the limit is 256)")
     });
     open.clear();
     until("connections are served again", || host.ctl("status").code == 0);
@@ -107,8 +109,8 @@ fn clients_that_stall_in_a_body_lose_their_connections() {
     let mut answer = String::new();
     stalled[0].set_read_timeout(Some(Duration::from_mins(1))).unwrap();
     stalled[0].read_to_string(&mut answer).unwrap();
-    assert!(answer.contains("did not arrive within 5s"), "{answer}");
+    assert!(answer.contains("timed out after 5s"), "{answer}");
     let mut row = std::io::Cursor::new("k\tv\n");
     let refused = host.ctl_with("table load blue t -", &mut row, None);
-    assert!(refused.err.contains("32 loads are running already"), "{refused:?}");
+    assert!(refused.err.contains("limit of 32 concurrent bulk loads"), "{refused:?}");
 }

@@ -53,8 +53,13 @@ fn a_service_without_a_cluster_waits_and_says_what_to_type() {
     let (manager, command) = managed(&host);
     host.spawn(command);
     let state = host.path("state").display().to_string();
-    let typed = "`netnode init` makes a new cluster, `netnode join TOKEN ADDRESS` enters one";
-    hear(&manager, &format!("STATUS={state} belongs to no cluster yet: {typed}"));
+    let typed = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an existing cluster";
+    hear(
+        &manager,
+        &format!(
+            "STATUS=this host is not part of a cluster yet (state directory: {state}); {typed}"
+        ),
+    );
     hear(&manager, "WATCHDOG=1");
     let asked = host.ctl("status");
     assert!(asked.code != 0 && asked.err.contains(typed), "{asked:?}");

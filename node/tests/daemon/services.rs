@@ -87,16 +87,19 @@ fn a_service_is_everywhere_and_its_name_and_ports_are_given_once() {
     assert_eq!(shown["labels"]["tier"], "front");
     for host in [&one, &two] {
         let refused = host.ctl("service create --network shop web");
-        assert!(refused.err.contains(&format!("exists already: {}", web.trim())), "{refused:?}");
+        assert!(
+            refused.err.contains(&format!("already exists (ID {})", web.trim())),
+            "{refused:?}"
+        );
         let refused = host.ctl("service create --network shop -p 192.0.2.1:8080:80 db");
-        let told = "port 192.0.2.1:8080:80/tcp is taken by service web";
+        let told = "port 192.0.2.1:8080:80/tcp is already in use by service web";
         assert!(refused.err.contains(told), "{refused:?}");
     }
     // Ports in mode host, and those of the other protocol, are different ones.
     two.ok("service create --network shop -p mode=host,published=8080,target=80 db");
     two.ok("service create --network shop -p 8080:80/udp dns");
     let refused = two.ctl("network rm shop");
-    assert!(refused.err.contains("services are on network shop: "), "{refused:?}");
+    assert!(refused.err.contains("network shop: it still has services: "), "{refused:?}");
     for name in ["web", "db", "dns"] {
         assert!(refused.err.contains(name), "{refused:?}");
     }
@@ -111,7 +114,7 @@ fn virtual_addresses_are_in_use_until_the_service_is_gone() {
     one.ok("network create --subnet 10.9.0.0/29 shop");
     until("the other has it", || two.ctl("network inspect shop").code == 0);
     let refused = one.ctl("service create --network shop --vip 10.8.0.1 web");
-    assert!(refused.err.contains("10.8.0.1 is in none of the network's subnets"), "{refused:?}");
+    assert!(refused.err.contains("10.8.0.1 is not in any of the network's subnets"), "{refused:?}");
     one.ok("service create --network shop --vip 10.9.0.4 web");
     until("the other has it", || two.ctl("service inspect web").code == 0);
     assert_eq!(vip(&two, "web"), "10.9.0.4");
@@ -140,7 +143,7 @@ fn virtual_addresses_are_in_use_until_the_service_is_gone() {
     all.dedup();
     assert_eq!(all.len(), 5, "{all:?}");
     let refused = one.ctl("service create --network shop s5");
-    assert!(refused.err.contains("all of it is given: 5 of 5 in use"), "{refused:?}");
+    assert!(refused.err.contains("the pool is exhausted (5 of 5 in use"), "{refused:?}");
     // Another node than the one that allocated the address removes the service. The address rests, but no other
     // is left.
     two.ok("service rm web");
@@ -224,9 +227,9 @@ fn an_update_changes_what_it_names_and_takes_or_gives_the_address() {
     assert_eq!(after["labels"], serde_json::json!({ "new": "" }));
     assert_eq!((&after["vips"], &after["id"]), (&before["vips"], &before["id"]));
     let refused = host.ctl("service update web --publish-rm 80/udp");
-    assert!(refused.err.contains("no port that leads to 80/udp"), "{refused:?}");
+    assert!(refused.err.contains("no published port with target port 80/udp"), "{refused:?}");
     let refused = host.ctl("service update web --endpoint-mode dnsrr");
-    assert!(refused.err.contains("publishes ports in the mode host only"), "{refused:?}");
+    assert!(refused.err.contains("can publish ports only with mode=host"), "{refused:?}");
     host.ok("service update web --publish-rm 80 --publish-rm 443 --endpoint-mode dnsrr");
     assert_eq!(service(&host, "web")["vips"], serde_json::json!([]));
     until("it is given back", || used(&host, "shop") == "0");
@@ -244,11 +247,11 @@ fn networks_without_endpoints_of_all_nodes_have_no_services() {
     host.ok("network create -d bridge box");
     host.ok("network create -d host plain");
     let refused = host.ctl("service create --network box web");
-    assert!(refused.err.contains("network box is this host's alone"), "{refused:?}");
+    assert!(refused.err.contains("network box is local to this host"), "{refused:?}");
     let refused = host.ctl("service create --network plain web");
-    assert!(refused.err.contains("the host driver has no endpoints"), "{refused:?}");
+    assert!(refused.err.contains("the host driver does not support services"), "{refused:?}");
     let refused = host.ctl("service create --network nothing web");
-    assert!(refused.err.contains("no network has the name or id nothing"), "{refused:?}");
+    assert!(refused.err.contains("no network found with name or ID nothing"), "{refused:?}");
     host.ok("network create shop");
     host.ok("service create --network shop web");
 }
@@ -279,11 +282,11 @@ fn the_younger_of_two_shows_the_conflict_everywhere() {
     until("the other has them", || two.ok("service ls --jsonl").lines().count() == 3);
     for host in [&one, &two] {
         let listed = host.ok("service ls");
-        assert!(listed.contains("conflict: web has port 8080:80/tcp"), "{listed}");
-        assert_eq!(listed.matches("has the name web").count(), 1, "{listed}");
+        assert!(listed.contains("conflict: service web already uses port 8080:80/tcp"), "{listed}");
+        assert_eq!(listed.matches("already uses the name web").count(), 1, "{listed}");
         assert_eq!(service(host, "web")["conflicts"], serde_json::json!([]));
     }
-    assert!(two.ok("service inspect 1111").contains("has the name web"));
+    assert!(two.ok("service inspect 1111").contains("already uses the name web"));
     two.ok("service rm 1111");
     until("one is gone", || one.ok("service ls --jsonl").lines().count() == 2);
 }
@@ -300,7 +303,7 @@ fn backends_are_counted_by_every_node() {
     for host in [&one, &two] {
         assert_eq!(
             service(host, "web")["state"],
-            serde_json::json!({ "state": "pending", "why": "it has no backend" })
+            serde_json::json!({ "state": "pending", "why": "the service has no backends" })
         );
     }
     let put = |host: &Host, name: &str, number: u8, state| {

@@ -16,7 +16,10 @@ fn refused(host: &Host, words: &[&str], code: i32) -> String {
 fn a_host_without_a_cluster_is_told_what_to_do() {
     let host = Host::bare("a");
     let told = refused(&host, &[], 1);
-    assert!(told.contains("belongs to no cluster") && told.contains("netnode init"), "{told}");
+    assert!(
+        told.contains("does not belong to a cluster") && told.contains("netnode init"),
+        "{told}"
+    );
     assert!(!host.socket().exists());
 }
 
@@ -27,7 +30,8 @@ fn a_live_socket_names_the_process_that_has_it() {
     two.init();
     let socket = one.socket();
     let told = refused(&two, &["--socket", socket.to_str().unwrap()], 1);
-    let expected = format!("{} is the control socket of process {}", socket.display(), one.pid());
+    let expected =
+        format!("control socket {} is already in use by process {}", socket.display(), one.pid());
     assert!(told.contains(&expected), "{told}");
     one.ok("status");
 }
@@ -70,13 +74,13 @@ fn wrong_settings_are_told_with_their_place() {
     fs::write(&file, "socket_group = \"no-such-group\"\n").unwrap();
     let told = refused(&host, &["config", "check", "--config", config], 2);
     assert!(
-        told.contains("c.toml:1") && told.contains("there is no group no-such-group"),
+        told.contains("c.toml:1") && told.contains("group no-such-group does not exist"),
         "{told}"
     );
     let shown = host.command(&["config", "show"]).env("NETNODE_WINDOW", "7").output().unwrap();
     let line = text(&shown.stdout).lines().find(|l| l.starts_with("window")).unwrap().to_owned();
     assert!(
-        line.contains("\"7\"") && line.ends_with("# N, environment NETNODE_WINDOW, by default 64"),
+        line.contains("\"7\"") && line.ends_with("# N, environment NETNODE_WINDOW, default: 64"),
         "{line}"
     );
 }

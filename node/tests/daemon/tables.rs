@@ -11,7 +11,7 @@ fn rows_are_created_read_changed_and_deleted() {
     assert_eq!(host.ok("table get blue names web --value"), "10.0.0.1");
     let again = host.ctl("table create blue names web 10.0.0.2");
     assert_eq!(again.code, 5, "{again:?}");
-    assert!(again.err.contains("the row exists already"), "{again:?}");
+    assert!(again.err.contains("the row already exists"), "{again:?}");
     host.ok("table update blue names web 10.0.0.3");
     host.ok("table upsert blue names db 10.0.0.4");
     assert_eq!(host.ok("table get blue names web --value"), "10.0.0.3");
@@ -48,20 +48,20 @@ fn refusals_say_what_and_what_to_do() {
             assert!(done.err.contains(text), "{line}: {done:?}");
         }
     };
-    told("table create red names web x", 3, &["not attached to network red", "hint: netdbctl"]);
-    told("table dump --network red", 3, &["not attached to network red"]);
-    told("table create bl/ue names web x", 2, &["not a name"]);
-    told("table create blue na/mes web x", 2, &["not a name"]);
+    told("table create red names web x", 3, &["not attached to scope red", "hint: run `netdbctl"]);
+    told("table dump --network red", 3, &["not attached to scope red"]);
+    told("table create bl/ue names web x", 2, &["invalid name"]);
+    told("table create blue na/mes web x", 2, &["invalid name"]);
     told("table create blue _names web x", 1, &["_names"]);
-    told("scope attach blue", 5, &["attached to network blue already"]);
-    told("scope detach red", 3, &["not attached to network red"]);
-    told("table dump --owner nobody", 3, &["no member is called nobody"]);
+    told("scope attach blue", 5, &["already attached to network blue"]);
+    told("scope detach red", 3, &["not attached to scope red"]);
+    told("table dump --owner nobody", 3, &["host nobody not found"]);
     let long = "k".repeat(257);
     told(&format!("table create blue names {long} x"), 2, &["1 to 256 bytes"]);
     let value = vec![b'v'; 65_537];
     let done = host.ctl_with("table create blue big k -", &mut value.as_slice(), None);
     assert_eq!(done.code, 1, "{done:?}");
-    assert!(done.err.contains("at most 65536 bytes"), "{done:?}");
+    assert!(done.err.contains("the limit is 65536 bytes"), "{done:?}");
 }
 
 #[test]
@@ -124,7 +124,10 @@ fn the_tables_of_a_network_are_found_by_its_name() {
     let id = host.ok("network create --subnet 10.9.0.0/24 shop");
     let id = id.trim();
     let done = host.ctl("table dump --network shop");
-    assert!(done.code == 3 && done.err.contains("hint: netdbctl scope attach shop"), "{done:?}");
+    assert!(
+        done.code == 3 && done.err.contains("hint: run `netdbctl scope attach shop"),
+        "{done:?}"
+    );
     assert!(host.ok("scope attach shop --wait").contains(id));
     host.ok("table create shop names web 10.9.0.2");
     assert_eq!(host.ok(&format!("table get {id} names web --value")), "10.9.0.2");
@@ -133,7 +136,7 @@ fn the_tables_of_a_network_are_found_by_its_name() {
     host.ok("scope detach shop");
     // Attaching to an unknown name would create an empty scope, so the hint is to list them first.
     let done = host.ctl("table dump --network shpo");
-    assert!(done.err.contains("hint: netdbctl scope ls"), "{done:?}");
+    assert!(done.err.contains("hint: run `netdbctl scope ls"), "{done:?}");
 }
 
 #[test]

@@ -16,11 +16,14 @@ async fn a_copied_state_directory_is_named_on_every_node() {
     cluster.nodes[1].start().await.unwrap();
     cluster.wait_whole().await.unwrap();
     copy.start().await.unwrap();
-    wait_warned(&copy, "this one is cut off", &cluster.nodes[1]).await;
-    wait_warned(&cluster.nodes[0], "kept out of the cluster", &copy).await;
-    wait_warned(&cluster.nodes[1], "kept out of the cluster", &copy).await;
+    wait_warned(&copy, "This machine is excluded", &cluster.nodes[1]).await;
+    wait_warned(&cluster.nodes[0], "The copy is excluded from the cluster", &copy).await;
+    wait_warned(&cluster.nodes[1], "The copy is excluded from the cluster", &copy).await;
     cluster.wait_whole().await.unwrap();
-    assert!(cluster.nodes[1].log().contains("runs twice") && copy.log().contains("runs twice"));
+    assert!(
+        cluster.nodes[1].log().contains("is running twice")
+            && copy.log().contains("is running twice")
+    );
 }
 
 /// Waits until a node warns in these words, and says where the other one is.

@@ -54,7 +54,7 @@ async fn child_on_a_full_disk() {
     let row = [("k".to_owned(), "v".to_owned())].into();
     mine.wait_for(cluster.nodes[0].client(), &row).await.unwrap();
     let status = second.netdbctl(&["status"]).await.unwrap().succeeded().unwrap();
-    assert!(status.stdout.contains("not on disk"), "{}", status.describe());
+    assert!(status.stdout.contains("change(s) to disk"), "{}", status.describe());
     second.wait_alive(2).await.unwrap();
 
     fs::remove_file(&filler).unwrap();

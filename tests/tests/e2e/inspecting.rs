@@ -57,16 +57,19 @@ async fn a_node_that_can_not_be_asked_is_named() {
         assert!(ended.stderr.contains(told), "{ended:?}");
     };
     let both = [second.name(), third.name()];
-    refused(&[both[0], "nobody"], "no member is called nobody").await;
-    refused(&[both[0], both[0]], "name two different members").await;
-    let not_attached = format!("{} is not attached to network web", both[1]);
+    refused(&[both[0], "nobody"], "host nobody not found").await;
+    refused(&[both[0], both[0]], "specify two different hosts").await;
+    let not_attached = format!("{} is not attached to scope web", both[1]);
     refused(&[both[0], both[1], "--network", "web"], &not_attached).await;
     third.signal(Signal::SIGSTOP).unwrap();
     // Alive for a moment longer, then suspected, then failed: in no state does it answer.
     refused(&both, &format!("error: {} ", both[1])).await;
     until("it has failed", async || {
         let ended = first.netdbctl(&["diff", both[0], both[1]]).await?;
-        ensure!(ended.stderr.contains(&format!("{} is failed", both[1])), "{ended:?}");
+        ensure!(
+            ended.stderr.contains(&format!("host {}: its state is failed", both[1])),
+            "{ended:?}"
+        );
         Ok(())
     })
     .await
@@ -113,7 +116,9 @@ async fn the_inside_of_a_node_shows_what_goes_on() {
     assert!(debug.links.iter().filter(|link| link.rtt_us.is_some()).count() == 2, "{debug:?}");
     assert!(debug.timers.iter().any(|timer| timer.network.as_deref() == Some("web")));
     let text = first.netdbctl(&["debug"]).await.unwrap().succeeded().unwrap().stdout;
-    for part in ["calls for the node's task", "where this node's writes go", "links", "timers"] {
+    for part in
+        ["calls for the node's task", "hosts that receive writes directly", "links", "timers"]
+    {
         assert!(text.contains(part), "no {part} in\n{text}");
     }
 }

@@ -45,12 +45,16 @@ async fn nobody_takes_the_place_of_a_node_that_is_up_or_never_was() {
     for old in ["nosuch", "n2"] {
         let refused = node.netnode(&["join", "--replace", old, token, &peer]).await.unwrap();
         let refused = refused.failed_with(1).unwrap();
-        let told = format!("no member that is down is called {old}: there are n1 (up), n2 (up)");
+        let told = format!("no host named {old} is down; the cluster's hosts are n1 (up), n2 (up)");
         assert!(refused.stderr.contains(&told), "{}", refused.describe());
     }
     // The token is a secret: a resolver would learn it.
     let swapped = node.netnode(&["join", &peer, token]).await.unwrap().failed_with(2).unwrap();
-    assert!(swapped.stderr.contains("TOKEN comes first"), "{}", swapped.describe());
+    assert!(
+        swapped.stderr.contains("the order is `netnode join TOKEN ADDRESS`"),
+        "{}",
+        swapped.describe()
+    );
     assert!(!swapped.stderr.contains(token), "{}", swapped.describe());
     assert!(!node.state_dir().exists(), "nothing was written");
 }

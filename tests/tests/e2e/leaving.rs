@@ -47,7 +47,7 @@ async fn a_node_leaves_and_may_join_again() {
 
     // Its state is of no use any more, and says so.
     let run = cluster.nodes[2].netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
-    assert!(run.stderr.contains("belongs to no cluster"), "{}", run.describe());
+    assert!(run.stderr.contains("does not belong to a cluster"), "{}", run.describe());
     let peers = [cluster.nodes[0].address()];
     let token = cluster.nodes[0].client().token().await.unwrap().text;
     cluster.nodes[2].join(&token, &peers).await.unwrap();

@@ -74,7 +74,7 @@ async fn the_live_view_takes_the_terminal_and_gives_it_back() {
     .await
     .unwrap();
     let text = written.text();
-    assert!(plain(&text).contains("members  2 alive"), "{text:?}");
+    assert!(plain(&text).contains("hosts    2 alive"), "{text:?}");
     assert!(text.contains(cluster.nodes[1].name()), "the other is among the peers: {text:?}");
     let mut lines = text.split(HOME).flat_map(str::lines);
     let fits = |line: &str| plain(line).chars().count() <= usize::from(SIZE.ws_col);

@@ -31,7 +31,12 @@ async fn a_start_in_somebody_elses_place_says_whose() {
     // It starts once the port is free; then its place is taken by itself.
     node.start().await.unwrap();
     let second = node.netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
-    assert!(second.stderr.contains("is the control socket of process"), "{}", second.describe());
+    assert!(
+        second.stderr.contains("control socket")
+            && second.stderr.contains("is already in use by process"),
+        "{}",
+        second.describe()
+    );
     let mut third = cluster.prepare_as("third").unwrap();
     third.set_state_dir(node.state_dir().to_owned());
     let third = third.netnode(&["run"]).await.unwrap().failed_with(1).unwrap();

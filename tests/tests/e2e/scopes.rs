@@ -32,7 +32,7 @@ async fn a_network_is_only_where_it_is_attached() {
     assert_eq!(problem.code, Code::NotAttached);
     let dump = left.netdbctl(&["table", "dump", "--network", "green"]).await.unwrap();
     let dump = dump.failed_with(NOT_FOUND).unwrap();
-    assert!(dump.stderr.contains("not attached to network green"), "{}", dump.describe());
+    assert!(dump.stderr.contains("not attached to scope green"), "{}", dump.describe());
 
     // Detached, a node's rows go from the others, and the others' from it.
     let detach = right.netdbctl(&["scope", "detach", "green"]).await.unwrap();

@@ -25,7 +25,7 @@ async fn a_token_that_does_not_admit_is_told_and_leaves_nothing() {
     refused(&token[..token.len() - 1], "").await;
     refused(&mistyped(&token), "mistyped").await;
     let other = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
-    refused(other.token(), "another cluster").await;
+    refused(other.token(), "a different cluster").await;
 
     let client = cluster.nodes[0].client();
     client.rotate_token(&RotateToken::default()).await.unwrap();
@@ -45,14 +45,14 @@ async fn a_token_that_does_not_admit_is_told_and_leaves_nothing() {
     // Nobody listens there.
     let nowhere = cluster.prepare_as("nowhere").unwrap().address();
     let ended = stranger.try_join(&short.text, &[nowhere]).await.unwrap().failed_with(1).unwrap();
-    assert!(ended.stderr.contains("nothing listens at"), "{}", ended.describe());
+    assert!(ended.stderr.contains("nothing is listening at"), "{}", ended.describe());
     left_nothing(&stranger);
 
     // After all of that the right one still admits.
     let good = cluster.nodes[0].client().rotate_token(&RotateToken::default()).await.unwrap();
     stranger.join(&good.text, &[address]).await.unwrap();
     let again = stranger.try_join(&good.text, &[address]).await.unwrap().failed_with(1).unwrap();
-    assert!(again.stderr.contains("belongs to a cluster already"), "{}", again.describe());
+    assert!(again.stderr.contains("already belongs to a cluster"), "{}", again.describe());
 }
 
 fn left_nothing(node: &Node) {

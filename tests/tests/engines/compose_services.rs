@@ -59,7 +59,7 @@ async fn starting_containers_volumes_and_ports_behave_as_documented(engines: Eng
     .await
     .unwrap();
     b.container("other", &["--network=net", "--publish=8100:80"], &[]).await.unwrap_err();
-    let warning = "container other can't publish port 8100, because service shop_web";
+    let warning = "container other cannot publish port 8100, because service shop_web";
     until("doctor names the port", async || {
         let all = findings(n2, Cause::Container).await.concat();
         ensure!(all.contains(warning) && findings(n2, Cause::Port).await.is_empty(), "{all}");

@@ -146,7 +146,9 @@ async fn options_of_a_network_are_those_of_the_cluster() {
     a.container("c4", &["--network", "my net"], &[]).await.unwrap();
     b.container("c5", &["--network", "my net"], &[]).await.unwrap();
     wait_ping(b, "c5", "c4").await;
-    for (option, told) in [("netnode.driver=ipvlan", "overlay"), ("colour=red", "known are")] {
+    for (option, told) in
+        [("netnode.driver=ipvlan", "overlay"), ("colour=red", "valid options are")]
+    {
         let error = create(&["--opt", option, "wrong"]).await.unwrap_err();
         assert!(format!("{error:#}").contains(told), "{error:#}");
     }
@@ -185,7 +187,7 @@ async fn a_network_that_is_not_what_its_user_wrote_is_refused() {
         assert!(format!("{told:#}").contains(part), "{part} in {told:#}");
     }
     let told = told_by_doctor(&engines.cluster.nodes[1]).await;
-    assert!(told.len() == 1 && told[0].contains("containers on it don't start"), "{told:?}");
+    assert!(told.len() == 1 && told[0].contains("that use it cannot start"), "{told:?}");
     assert_eq!(told_by_doctor(&engines.cluster.nodes[0]).await, [""; 0]);
     // Other networks come to this engine all the same.
     create(a, &["db"]).await.unwrap();

@@ -66,9 +66,16 @@ async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
     up(a, "2", &edits).await;
     wait_served(a, "web", &["2"]).await;
     wait_port(b, 8080, "2").await;
-    wait_note(n2, "service", "site: port 25:80/tcp is not open: service mail has it", true).await;
+    wait_note(
+        n2,
+        "service",
+        "site: port 25:80/tcp is not published: service mail already uses it",
+        true,
+    )
+    .await;
     client.remove_service("mail").await.unwrap();
     wait_port(b, 25, "2").await;
+    wait_note(n2, "service", "is not published", false).await;
     wait_note(n2, "service", "is not open", false).await;
     // Another network, on the only host.
     edits.push(("NETWORK", "back"));
@@ -79,7 +86,7 @@ async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
     // A stranger's stack.
     b.docker(&["tag", "bb", "other"]).await.unwrap();
     up(b, "3", &[&edits[..], &[("IMAGE", "other")]].concat()).await;
-    wait_note(n1, "service", "other images on other hosts: bb on n1, other on n2", true).await;
+    wait_note(n1, "service", "run different images: bb on n1, other on n2", true).await;
     assert!(findings(n2, Cause::Container).await.concat().contains("`name:`"));
     // Back to the first network, host by host.
     edits.pop();

@@ -47,7 +47,7 @@ async fn nothing_is_dropped_without_a_word(engines: Engines) {
     for name in ["site0", "site299", "site99", &long] {
         wait_ping(b, "client", name).await;
     }
-    wait_note(n1, "endpoint", "proxy: the alias \"a..b\" is left out", true).await;
+    wait_note(n1, "endpoint", "proxy: the alias \"a..b\" is ignored", true).await;
 
     let project = "com.docker.compose.project=feature-1432-checkout-with-saved-cards-and-vouchers";
     let publish = "netnode.publish=21:21, 30000-39999:30000-39999, 4005:4o05";
@@ -67,8 +67,8 @@ async fn nothing_is_dropped_without_a_word(engines: Engines) {
         wait_port(b, port, "ftp").await;
     }
     wait_ping(b, "client", "tasks.recommendations").await;
-    wait_note(n2, "service", "\"4005:4o05\" of the label netnode.publish is left out", true).await;
-    wait_note(n1, "endpoint", "no service can have the name", true).await;
+    wait_note(n2, "service", "\"4005:4o05\" in the label netnode.publish is ignored", true).await;
+    wait_note(n1, "endpoint", "is not a valid service name", true).await;
 
     for (name, network) in [("lone", "bridge"), ("guest", "container:proxy")] {
         a.container(name, &["--network", network, "-l", "netnode.publish=81:80"], &[])
@@ -78,7 +78,7 @@ async fn nothing_is_dropped_without_a_word(engines: Engines) {
     until("doctor names both", async || {
         let told = findings(n1, Cause::Container).await.join("\n");
         ensure!(told.contains("container lone: the label netnode.publish=81:80"), "{told}");
-        ensure!(told.contains("it uses the network of container proxy"), "{told}");
+        ensure!(told.contains("shares the network of container proxy"), "{told}");
         ensure!(told.contains("4o05") && told.contains("a..b"), "{told}");
         Ok(())
     })

@@ -38,7 +38,7 @@ async fn restarts_are_folded(engines: Engines) {
     let is_noise =
         |it: &HostEvent| it.name.starts_with("docker-") || it.what.starts_with("refused");
     assert!(!all.iter().any(is_noise), "{all:#?}");
-    assert!(all.iter().any(|it| it.what.starts_with("ended") || it.what == "detached"), "{all:#?}");
+    assert!(all.iter().any(|it| it.what.starts_with("detached")), "{all:#?}");
     assert!(all.iter().filter(|it| it.kind == Kind::Endpoint).count() <= 8, "{all:#?}");
 }
 

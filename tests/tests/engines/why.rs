@@ -43,9 +43,9 @@ async fn dockers_ports_gateway_and_states_are_explained() {
         ("why plain web:80", 1, "default bridge"),
         ("why outside web:9090", 0, "Docker container web"),
         ("why outside 9093", 0, "Docker container plain"),
-        ("why outside web:9091", 1, "doesn't listen on port 81"),
-        ("why outside web:9092", 1, "published on 127.0.0.1 only"),
-        ("doctor", 0, "published port 9091/tcp leads to container web"),
+        ("why outside web:9091", 1, "listens on 80 instead of port 81"),
+        ("why outside web:9092", 1, "published only on 127.0.0.1"),
+        ("doctor", 0, "published port 9091/tcp forwards to container web"),
     ] {
         expect(node, line, code, text).await;
     }
@@ -57,5 +57,5 @@ async fn dockers_ports_gateway_and_states_are_explained() {
     let rule = "nft add rule inet f f iifname docker_gwbridge reject";
     machine.shell(&format!("{chain} && {rule}")).await.unwrap();
     expect(node, "why app 192.0.2.200:80", 1, "inet f/f on host").await;
-    expect(node, "doctor", 1, "blocks Docker containers' access to the outside").await;
+    expect(node, "doctor", 1, "blocks outbound traffic from Docker containers").await;
 }

@@ -46,14 +46,17 @@ async fn go_back(Releases { released, current }: Releases) -> Result<()> {
         let conflict = format!("only the first port of {RANGE} is open on host {}", old.name());
         shows(new, "service ls --json", &conflict).await?;
         let refused = say(new, "service update turn --publish-add 80-89:80-89").await.unwrap_err();
-        ensure!(refused.to_string().contains("upgrade netnode there"), "{refused}");
+        ensure!(
+            refused.to_string().contains("does not support port ranges; upgrade it"),
+            "{refused}"
+        );
     }
     say(old, "service update turn --label-add changed=there").await?;
     shows(new, "service inspect turn", "changed=there").await?;
 
     replace(old, current).await?;
     shows(old, "service inspect turn", RANGE).await?;
-    shows(new, "service inspect turn", "it has no backend").await
+    shows(new, "service inspect turn", "the service has no backends").await
 }
 
 async fn replace(node: &mut Node, binaries: Binaries) -> Result<()> {

@@ -259,8 +259,9 @@ impl Site {
         let node = &self.cluster.nodes[place];
         let log = node.log();
         // Released programs examine their host 15 s after the start, and blame a firewall if a peer restarts just then.
+        let wordings = ["can't be reached by TCP port", "cannot be reached on TCP port"];
         let is_known_bug =
-            |line: &str| !self.is_new[place] && line.contains("can't be reached by TCP port");
+            |line: &str| !self.is_new[place] && wordings.iter().any(|it| line.contains(it));
         let lines = log[self.excused[place]..].lines();
         let faults: Vec<_> =
             lines.filter(|line| line.contains("cause=") && !is_known_bug(line)).collect();

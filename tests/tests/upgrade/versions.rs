@@ -92,7 +92,9 @@ pub(crate) async fn finish(site: &mut Site) {
     until_in(HELD, &format!("{name} is said to be left out"), async || {
         let warnings = node.client().status().await?.warnings;
         ensure!(
-            warnings.iter().any(|told| told.starts_with(&format!("{name} is left out"))),
+            warnings
+                .iter()
+                .any(|told| told.starts_with(&format!("host {name} is cut off from the cluster"))),
             "{warnings:?}"
         );
         Ok(())

@@ -87,6 +87,10 @@ pub(crate) async fn try_out(package: &Path) -> Result<()> {
     let copied = fs::copy(package, debian.path("/run/netnode.deb"));
     copied.with_context(|| format!("reading {}", package.display()))?;
     let install = "dpkg --install /run/netnode.deb";
+    // Messages refer to this page. Minimal systems don't unpack documentation, so check the archive.
+    let contents = debian.run("dpkg-deb --contents /run/netnode.deb")?;
+    let guide = "/usr/share/doc/netnode/docs/guides/firewalls.md";
+    ensure!(contents.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");
 
     debian.run(install)?;
     let told = debian.run("systemctl is-enabled netnode && systemctl status netnode")?;
