@@ -158,7 +158,7 @@ fn networks_that_would_never_work_are_refused_at_once() {
     for (wanted, told) in [
         ("-o vni=5000 db", "VNI 5000 is already in use by network web"),
         ("-d macvlan --subnet 10.7.0.0/24 db", "specify it with -o parent=INTERFACE"),
-        ("--subnet 10.7.0.0 db", "\"10.7.0.0\" for subnet: expected ADDRESS/LENGTH"),
+        ("--subnet 10.7.0.0 db", "\"10.7.0.0\" for subnets: expected ADDRESS/LENGTH"),
         (
             "--subnet 10.7.0.0/24 --ip-range 10.7.0.1/32 db",
             "10.7.0.1/32 has no addresses for endpoints",
