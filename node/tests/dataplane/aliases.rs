@@ -32,7 +32,7 @@ fn the_most_and_longest_aliases_are_known_everywhere() {
     let wanted = AttachEndpoint { network, name, netns, ..AttachEndpoint::default() };
     let too_many = AttachEndpoint { aliases: vec!["a".into(); MAX_ALIASES + 1], ..wanted.clone() };
     let told = daemons[0].ask(daemons[0].client.attach_endpoint(&too_many)).unwrap_err();
-    assert!(told.to_string().contains("at most 1024 aliases, not 1025"), "{told}");
+    assert!(told.to_string().contains("aliases for one endpoint: 1025 (maximum 1024)"), "{told}");
     let all = AttachEndpoint { aliases: aliases.clone(), ..wanted.clone() };
     let endpoint = daemons[0].ask(daemons[0].client.attach_endpoint(&all)).unwrap();
     assert!(endpoint.aliases == aliases);

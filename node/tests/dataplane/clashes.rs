@@ -84,7 +84,12 @@ fn the_older_of_two_endpoints_with_one_address_keeps_its_traffic() {
     daemons[0].until_ready(&first);
     until("the younger says so", || conflict(&daemons[1], "young").is_some());
     let why = conflict(&daemons[1], "young").unwrap();
-    assert!(why.starts_with(&format!("{address} belongs to endpoint old on host n0")), "{why}");
+    assert!(
+        why.starts_with(&format!(
+            "{address} is already in use by the older endpoint old on host n0"
+        )),
+        "{why}"
+    );
     assert!(daemons[1].log().contains(&why));
     let status = daemons[1].ask(daemons[1].client.status()).unwrap();
     assert!(status.warnings.iter().any(|warning| warning.contains(&why)), "{status:?}");
@@ -147,12 +152,15 @@ fn a_host_that_loses_an_endpoint_names_the_new_host() {
         let moved = at_once([&daemons[1], &daemons[2]], [&one, &two]);
         for (lost, winner) in [(&moved[0], "host n2"), (&moved[1], "host n1")] {
             let Err(error) = lost else { continue };
-            assert!(error.to_string().contains(&format!("it is on {winner} now")), "{error}");
+            assert!(error.to_string().contains(&format!("was moved to {winner} by")), "{error}");
         }
         until("one has it, or the other says who does", || {
             let here = [1, 2].map(|host| endpoint(&daemons[host], &name).map(|one| one.state));
             let ready = here.iter().flatten().filter(|state| **state == EndpointState::Ready);
-            let told = |state: &EndpointState| matches!(state, EndpointState::Conflict(why) if why.starts_with("host n"));
+            let told = |state: &EndpointState| {
+                let EndpointState::Conflict(why) = state else { return false };
+                why.starts_with("host n") || why.starts_with("this endpoint was moved to host n")
+            };
             ready.count() == 1
                 && here.iter().flatten().all(|state| *state == EndpointState::Ready || told(state))
         });

@@ -418,11 +418,11 @@ fn a_full_subnet_refuses_the_endpoint_that_asked_and_was_warned_of() {
     let sixth = AttachEndpoint { network, name, netns, ..AttachEndpoint::default() };
     let refused = daemons[1].ask(daemons[1].client.attach_endpoint(&sixth)).unwrap_err();
     let told = refused.to_string();
-    let expected = "subnet 10.9.0.0/29 of network small: all of it is given: 5 of 5 in use";
+    let expected = "subnet 10.9.0.0/29 of network small: the pool is exhausted (5 of 5 in use";
     assert!(told.contains(expected), "{told}");
     assert!(refused.hint().unwrap().contains("larger --subnet"), "{refused:?}");
     let log = daemons[0].log();
-    for percent in ["80 % full: 4 of 5", "100 % full: 5 of 5"] {
+    for percent in ["80% full (4 of 5", "100% full (5 of 5"] {
         assert_eq!(log.matches(percent).count(), 1, "{percent}: {log}");
     }
 }
@@ -460,7 +460,8 @@ fn an_address_that_somebody_on_the_wire_has_is_given_to_nobody() {
             ..AttachEndpoint::default()
         };
         let refused = daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap_err().to_string();
-        let expected = format!("address {taken} is in use on the wire of eth0");
+        let expected = format!("address {taken} is already in use by device ");
+        assert!(refused.contains("on the LAN connected to eth0"), "{refused}");
         assert!(refused.contains(&expected), "{refused}");
     }
     // Nothing of the probes is left, and the next endpoint gets its addresses.

@@ -109,12 +109,14 @@ fn a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair() {
     by_hand(host, "nft add chain inet fw input { type filter hook input priority 0 ; }");
     by_hand(host, "nft add rule inet fw input udp dport 7117 drop");
     let status = |daemon: &Daemon| daemon.ask(daemon.client.status()).unwrap();
-    until("it is cut off", || status(&daemons[2]).warnings.iter().any(|w| w.contains("cut off")));
+    until("it is cut off", || {
+        status(&daemons[2]).warnings.iter().any(|w| w.contains("is isolated"))
+    });
     let found = faults(&daemons[2]);
     assert!(matches!(&found[..], [only] if only.cause == Cause::Firewall), "{found:?}");
     let (code, out) = typed(&lab, 2, &daemons[2], &["--fix"]);
     assert_eq!(code, 0, "{out}");
-    assert!(out.ends_with("no faults: 2 other members, 0 paths to them by tunnels\n"), "{out}");
+    assert!(out.ends_with("no faults: 2 other hosts up, 0 tunnels tested\n"), "{out}");
 }
 
 #[test]
@@ -124,9 +126,9 @@ fn a_member_that_is_down_is_not_passed_over() {
     daemons[2].kill();
     let (code, out) = typed(&lab, 0, &daemons[0], &[]);
     assert_eq!(code, 0, "{out}");
-    assert!(out.starts_with("note down: host n2 can't be reached at all"), "{out}");
+    assert!(out.starts_with("note down: host n2 cannot be reached and may be"), "{out}");
     let last = out.lines().last().unwrap();
-    assert!(last.starts_with("no faults on this host; 1 of 2 other members is down"), "{out}");
+    assert!(last.starts_with("no faults on this host; 1 of 2 other hosts is down"), "{out}");
 }
 
 #[test]
@@ -176,8 +178,8 @@ fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
         "nft add chain netdev between in { type filter hook ingress device host1 priority 0 ; }",
     );
     on_switch("nft add rule netdev between in udp dport 4789 drop");
-    assert!(first(&daemons[0], Cause::Blocked).what.contains("nothing gets to host n1"));
-    assert!(first(&daemons[1], Cause::Blocked).what.contains("nothing comes from host n0"));
+    assert!(first(&daemons[0], Cause::Blocked).what.contains("traffic to host n1 over"));
+    assert!(first(&daemons[1], Cause::Blocked).what.contains("traffic from host n0 over"));
     on_switch("nft flush chain netdev between in");
     // Connections of host n0 get through, those of the other hosts to it don't.
     on_switch(
@@ -185,7 +187,7 @@ fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
     );
     on_switch("nft add rule netdev between back tcp dport 7117 drop");
     let what = first(&daemons[0], Cause::Blocked).what;
-    assert!(what.contains("host n1 can't reach this host by TCP port 7117"), "{what}");
+    assert!(what.contains("host n1 cannot connect to this host on TCP port 7117"), "{what}");
     on_switch("nft delete table netdev between");
 
     // A link in the middle takes smaller packets than the hosts believe.
@@ -283,7 +285,8 @@ fn a_network_card_that_writes_wrong_checksums_is_spared() {
     daemons[0].attach("web", "a", &here);
     let b = SocketAddr::new(addresses(&daemons[1].attach("web", "b", &there))[0], 80);
     until("the fault is found and mended", || connects(&here, b, &there));
-    let is_spared = |daemon: &Daemon| daemon.log().contains("network card writes wrong checksums");
+    let is_spared =
+        |daemon: &Daemon| daemon.log().contains("network card produces invalid checksums");
     assert!(is_spared(&daemons[0]) && !is_spared(&daemons[1]));
     assert_eq!(faults(&daemons[0]), []);
     // Networks that come later have it from the start.

@@ -34,14 +34,17 @@ fn a_port_of_tunnels_that_is_taken_or_differs_is_named_on_both_hosts() {
     daemons[0].publish("web", "a", &lab.namespace("a"), &[]).unwrap();
     daemons[1].attach("web", "b", &lab.namespace("b"));
     assert!(
-        first(&daemons[0], Cause::Endpoint).what.starts_with("endpoint a: UDP port 4789 is in use")
+        first(&daemons[0], Cause::Endpoint)
+            .what
+            .starts_with("a is not working: UDP port 4789 is already in use")
     );
-    assert!(texts(&daemons[1], Cause::Endpoint).contains("endpoints on host n0 don't work"));
+    assert!(texts(&daemons[1], Cause::Endpoint).contains("endpoints on host n0 are not working"));
     daemons[0].stop();
     daemons[0].set("NETNODE_VXLAN_PORT", "4799");
     daemons[0].start();
-    for (daemon, what) in
-        daemons.iter().zip(["4789 on host n1, and 4799 here", "4799 on host n0, and 4789 here"])
+    for (daemon, what) in daemons
+        .iter()
+        .zip(["4789 on host n1 but 4799 on this host", "4799 on host n0 but 4789 on this host"])
     {
         until(
             "the setting is named, and nothing else",
@@ -91,7 +94,7 @@ fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
     let mut daemons = members(&lab, 3);
     daemons[2].kill();
     let stranger = inside(&lab.hosts[2].namespace, || std::net::TcpListener::bind("0.0.0.0:7117"));
-    until("it is down", || texts(&daemons[0], Cause::Down).contains("installed anew"));
+    until("it is down", || texts(&daemons[0], Cause::Down).contains("was reinstalled"));
     assert_eq!(faults(&daemons[0]), []);
     drop(stranger.unwrap());
     // With the node itself behind the port, UDP is to blame.
@@ -100,7 +103,8 @@ fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
     by_hand(host, "nft add chain inet fw input { type filter hook input priority 0 ; }");
     by_hand(host, "nft add rule inet fw input udp dport 7117 drop");
     until("its rule is named", || {
-        texts(&daemons[0], Cause::Firewall).contains("n1 by UDP port 7117: inet fw/input")
+        texts(&daemons[0], Cause::Firewall)
+            .contains("inet fw/input on host n1 blocks UDP port 7117")
     });
 }
 
@@ -116,7 +120,7 @@ fn of_two_hosts_with_one_name_the_later_is_to_be_renamed() {
     until("both hosts know", || {
         daemons.iter().all(|daemon| !texts(daemon, Cause::Copy).is_empty())
     });
-    assert!(first(&daemons[1], Cause::Copy).what.contains("Rename this one"));
+    assert!(first(&daemons[1], Cause::Copy).what.contains("Rename this host"));
     assert_eq!(first(&daemons[0], Cause::Copy).place, Some(Place::There));
 }
 
@@ -144,15 +148,18 @@ fn networks_that_hide_a_lan_or_a_vpn_are_named() {
         daemon.attach(name, name, &lab.namespace(name));
     }
     let told = texts(daemon, Cause::Routes);
-    assert!(told.contains("link lan (10.79.0.0/24)") && told.contains("(10.90.0.0/16)"), "{told}");
+    assert!(
+        told.contains("interface lan (10.79.0.0/24)") && told.contains("(10.90.0.0/16)"),
+        "{told}"
+    );
     assert_eq!(told.lines().count(), 2, "{told}");
     by_hand(host, "ip route add 10.91.0.0/24 dev lan");
-    assert!(texts(daemon, Cause::Routes).contains("a route of this host (10.91.0.0/24)"));
+    assert!(texts(daemon, Cause::Routes).contains("a route on this host (10.91.0.0/24)"));
     let netns = lab.namespace("c").display().to_string();
     let (network, name, published) = ("free".into(), "c".into(), vec!["nosuch0:8080:80".into()]);
     let wish = AttachEndpoint { network, name, netns, published, ..AttachEndpoint::default() };
     let refused = daemon.ask(daemon.client.attach_endpoint(&wish)).unwrap_err().to_string();
-    assert!(refused.contains("no interface nosuch0"), "{refused}");
+    assert!(refused.contains("interface nosuch0 does not exist"), "{refused}");
 }
 
 #[test]
@@ -183,6 +190,6 @@ fn a_full_conntrack_table_comes_first() {
     fs::write(&file, entries).unwrap();
     by_hand(&lab.hosts[0].namespace, &format!("conntrack --load-file {}", file.display()));
     assert!(first(&daemons[0], Cause::Conntrack).told().contains("nf_conntrack_max="));
-    assert!(first(&daemons[1], Cause::Conntrack).what.contains("of host n0 is full"));
+    assert!(first(&daemons[1], Cause::Conntrack).what.contains("is full on host n0"));
     by_hand(&lab.hosts[0].namespace, "conntrack --flush");
 }

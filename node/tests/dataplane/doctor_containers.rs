@@ -32,9 +32,9 @@ fn listeners_backends_and_resolvers_are_checked() {
     daemons[0].start();
     let (daemon, sandbox) = (&daemons[0], lab.namespace("w"));
     daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap();
-    assert!(only_fault(daemon).what.contains("container w, which doesn't listen on port 80"));
+    assert!(only_fault(daemon).what.contains("container w, which is not listening on port 80"));
     let hidden = inside(&sandbox, || TcpListener::bind("127.0.0.1:80").unwrap());
-    assert!(only_fault(daemon).what.contains("listens on 127.0.0.1:80 only"));
+    assert!(only_fault(daemon).what.contains("listens only on 127.0.0.1:80"));
     drop(hidden);
     let _listener = inside(&sandbox, || TcpListener::bind("0.0.0.0:80").unwrap());
     assert_eq!(faults(daemon), []);
@@ -57,7 +57,7 @@ fn listeners_backends_and_resolvers_are_checked() {
     set_health("healthy");
 
     assert_eq!(status(&sandbox, "www.example"), "SERVFAIL");
-    assert!(only_fault(daemon).what.contains("no upstream resolver answers (192.0.2.2)"));
+    assert!(only_fault(daemon).what.contains("no upstream resolver is responding (192.0.2.2)"));
 }
 
 #[test]
@@ -85,7 +85,8 @@ fn packet_loss_is_measured_until_it_ends() {
         "nft add table inet f && nft add chain inet f i '{ type filter hook input priority 0; }'",
     );
     by_hand(host, "nft add rule inet f i udp dport 4789 numgen inc mod 7 0 drop");
-    assert!(first(&daemons[0], Cause::Blocked).what.starts_with("packet loss: about 1"));
+    let what = first(&daemons[0], Cause::Blocked).what;
+    assert!(what.starts_with("packet loss on round trips to host n1 is about 1"), "{what}");
     by_hand(host, "nft delete table inet f");
     until("the loss is over", || {
         daemons[0].ask(daemons[0].client.findings()).unwrap().iter().all(|it| !it.is_fault)

@@ -62,7 +62,7 @@ fn every_host_tells_what_is_on_all_and_who_changed_it() {
     let missing = daemons[1].ask(daemons[1].client.detach_endpoint("web", "there"));
     assert!(missing.is_err());
     let events = follow(&daemons[0], |event| event.what.starts_with("refused: "));
-    assert!(events.last().unwrap().what.contains("no endpoint there"), "{events:?}");
+    assert!(events.last().unwrap().what.contains("endpoint there was not found"), "{events:?}");
     until("it is told that a host went down", || {
         let events = follow(&daemons[0], |event| event.what == "detached");
         events.iter().any(|event| event.kind == Kind::Host && event.name == "n2")
@@ -73,7 +73,7 @@ fn every_host_tells_what_is_on_all_and_who_changed_it() {
     let found = || daemons[0].ask(daemons[0].client.find("late")).unwrap().found;
     until(
         "an endpoint is found though its host is down",
-        || matches!(&*found(), [one] if one.state == "error: its host does not answer"),
+        || matches!(&*found(), [one] if one.state == "error: the endpoint's host is not responding"),
     );
     let past = daemons[0].ask(async {
         let mut stream = daemons[0].client.past_events(60).await?;

@@ -234,7 +234,7 @@ fn addresses_are_free_when_the_disk_fills_up_while_sandboxes_end() {
     for sandbox in &boxes {
         lab.remove_namespace(sandbox);
     }
-    until("it is told", || daemons[0].log().contains("stays on disk"));
+    until("it is told", || daemons[0].log().contains("failed to remove a detached endpoint"));
     until("all have gone", || names(&daemons[0]).is_empty());
     until("their addresses are free", || in_use(&daemons[0]).iter().all(|(_, used)| used == "0"));
 }

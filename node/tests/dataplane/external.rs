@@ -81,7 +81,7 @@ fn a_driver_in_python_plugs_containers_in_through_restarts_of_both() {
     let refused = daemon.ask(daemon.client.create_network(&lan)).unwrap_err();
     let ClientError::Refused(problem) = refused else { panic!("{refused}") };
     assert_eq!(problem.code, Code::Invalid);
-    assert!(problem.message.contains("a program that serves as a driver"), "{problem:?}");
+    assert!(problem.message.contains("the name of an external driver"), "{problem:?}");
 
     let driver = start("driver.py", &[], &daemon, host);
     until("the driver is known", || daemon.ask(daemon.client.create_network(&lan)).is_ok());
@@ -98,7 +98,7 @@ fn a_driver_in_python_plugs_containers_in_through_restarts_of_both() {
     assert!(reaches(&boxes[0], &boxes[1], address(&b)));
     let c = daemon.publish("lan", "c", &boxes[2], &[]).unwrap();
     let EndpointState::Pending(why) = &c.state else { panic!("{c:?}") };
-    assert!(why.contains("no program serves the driver wire"), "{why}");
+    assert!(why.contains("external driver wire is not running"), "{why}");
     daemon.ask(daemon.client.detach_endpoint("lan", "a")).unwrap();
     // The cable of a driver that was killed between two steps.
     let cable = &c.id[c.id.len() - 10..];

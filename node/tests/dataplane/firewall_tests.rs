@@ -44,7 +44,7 @@ fn a_chain_that_accepts_only_published_ports_is_found_and_opened_for_later_netwo
     assert!(
         is_blocked(&sandbox, "192.0.2.2:80") && ask(site.outside(), "192.0.2.1:8080").is_some()
     );
-    assert_eq!(only_finding(daemon).what, "inet f/f blocks containers' access to the outside");
+    assert_eq!(only_finding(daemon).what, "inet f/f blocks outbound traffic from containers");
     let (_, status) = netdbctl(&site.lab, 0, daemon, &["status"]);
     assert!(status.contains("1 fault") && status.contains("inet f/f blocks"), "{status}");
 
@@ -68,11 +68,15 @@ fn replies_and_published_ports_are_tested_on_the_uplink_and_no_packet_leaves() {
     in_shell(host, FORWARD);
     by_hand(host, "nft add rule inet f f reject with icmpx admin-prohibited");
     by_hand(host, "nft insert rule inet f f oifname eth0 accept");
-    assert!(only_finding(daemon).what.ends_with("access to the outside and published ports"));
+    assert!(
+        only_finding(daemon).what.ends_with("from containers and connections to published ports")
+    );
     by_hand(host, "nft insert rule inet f f iifname eth0 ct state established accept");
     let note = only_finding(daemon);
     assert!(
-        note.what.contains("blocks published ports") && !note.is_fault && !note.is_safe,
+        note.what.contains("blocks connections to published ports")
+            && !note.is_fault
+            && !note.is_safe,
         "{note:?}"
     );
     by_hand(host, "nft insert rule inet f f iifname eth0 ct status dnat tcp dport 80 accept");

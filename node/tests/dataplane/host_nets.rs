@@ -89,7 +89,8 @@ fn a_subnet_that_the_host_is_on_is_refused_there() {
     let [one, two] = &daemons[..] else { panic!("two hosts") };
     for (driver, subnet) in [("bridge", "192.0.2.0/25"), ("overlay", "192.0.2.0/24")] {
         let told = create(one, driver, "lan", subnet).unwrap_err().to_string();
-        let expected = format!("subnet {subnet} is in use on this host's own link eth0");
+        let expected =
+            format!("subnet {subnet} overlaps 192.0.2.1/24 on this host's interface eth0");
         assert!(told.contains(&expected), "{driver}: {told}");
     }
     // A host without this network can have it.
@@ -97,7 +98,7 @@ fn a_subnet_that_the_host_is_on_is_refused_there() {
     create(one, "overlay", "twin", "10.77.0.0/25").unwrap();
     until_known(&daemons, "web");
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
-    let why = "subnet 10.77.0.0/24 is in use on this host's own link lan0";
+    let why = "subnet 10.77.0.0/24 overlaps 10.77.0.2/24 on this host's interface lan0";
     let told = two.publish("web", "api", &there, &[]).unwrap_err().to_string();
     assert!(told.contains(why), "{told}");
     let obstacle = |daemon: &Daemon| daemon.ask(daemon.client.network("web")).unwrap().obstacle;
@@ -116,5 +117,5 @@ fn a_subnet_that_the_host_is_on_is_refused_there() {
     };
     create(one, "overlay", "own", "192.0.2.128/26").unwrap();
     let told = one.ask(one.client.attach_endpoint(&host)).unwrap_err().to_string();
-    assert!(told.contains("subnet 192.0.2.128/26 is in use"), "{told}");
+    assert!(told.contains("subnet 192.0.2.128/26 overlaps 192.0.2.1/24"), "{told}");
 }

@@ -66,13 +66,17 @@ fn a_service_is_at_a_port_of_the_hosts_that_it_is_on() {
     assert!(is_refused(site.outside(), "192.0.2.2:8080"));
     // Only one backend of a host has the port. Another gets it when that one accepts no new connections.
     let second = plug(&site, 0, "api-2");
-    assert!(conflict(&second).contains("leads to endpoint api-1 of this host"), "{second:?}");
+    assert!(
+        conflict(&second).contains("endpoint api-1 on this host already publishes"),
+        "{second:?}"
+    );
     // The service shows the conflict as well, on the node that knows it.
     let detail = site.daemons[0].ask(site.daemons[0].client.service("api")).unwrap();
     let [hindered] = &detail.service.hindered[..] else { panic!("{detail:?}") };
     assert_eq!((&*hindered.endpoint, &hindered.state), ("api-2", &second.state));
     let ServiceState::Conflict(why) = &detail.service.state else { panic!("{detail:?}") };
-    assert!(why.starts_with("endpoint api-2: 8080:80/tcp of service api leads to"), "{why}");
+    let expected = "endpoint api-2: cannot publish 8080:80/tcp of service api: endpoint api-1";
+    assert!(why.starts_with(expected), "{why}");
     let netns = site.sandbox("other").to_str().unwrap().to_owned();
     let (network, published) = ("web".to_owned(), vec!["192.0.2.1:8080:80".to_owned()]);
     let own = AttachEndpoint {
@@ -83,7 +87,10 @@ fn a_service_is_at_a_port_of_the_hosts_that_it_is_on() {
         ..AttachEndpoint::default()
     };
     let refused = site.daemons[0].ask(site.daemons[0].client.attach_endpoint(&own)).unwrap_err();
-    assert!(refused.to_string().contains("leads to endpoint api-1 already"), "{refused}");
+    assert!(
+        refused.to_string().contains("endpoint api-1 on this host already publishes"),
+        "{refused}"
+    );
     let drain = ChangeBackend { state: Some("draining".into()), ..ChangeBackend::default() };
     site.daemons[0].ask(site.daemons[0].client.change_backend("api-1", &drain)).unwrap();
     until("the other has it", || is_ready(&shown(&site, 0, "api-2")));
@@ -92,7 +99,7 @@ fn a_service_is_at_a_port_of_the_hosts_that_it_is_on() {
     // A program that listens on a host keeps its port there.
     let held = inside(site.host(1), || TcpListener::bind("0.0.0.0:8080").unwrap());
     let third = plug(&site, 1, "api-3");
-    assert!(conflict(&third).contains("8080:80/tcp can't be published on this host"), "{third:?}");
+    assert!(conflict(&third).contains("failed to publish 8080:80/tcp on this host"), "{third:?}");
     drop(held);
     until("it is free", || is_ready(&shown(&site, 1, "api-3")));
     assert!(ask(site.outside(), "192.0.2.2:8080").is_some());

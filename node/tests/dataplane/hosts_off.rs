@@ -82,13 +82,13 @@ fn a_host_that_restarts_alone_starts_containers_with_their_addresses() {
     let new = lab.namespace("new");
     alone.attach("new", "one", &new);
     until("it says that it can't check its ranges", || {
-        warnings(alone).contains("Containers still start")
+        warnings(alone).contains("Containers can still start")
     });
     daemons[0].start();
     until_known(&daemons, "new");
     let other = addresses(&daemons[0].attach("new", "two", &lab.namespace("other")))[0];
     assert!(answers(&new, other, 56));
-    until("the warning ends", || !warnings(&daemons[1]).contains("Containers still start"));
+    until("the warning ends", || !warnings(&daemons[1]).contains("Containers can still start"));
 }
 
 #[test]

@@ -378,7 +378,7 @@ fn a_mesh_that_masquerades_needs_no_way_back() {
     // Other endpoints can't be attached to that network.
     let sandbox = site.lab.namespace("other");
     let refused = site.daemons[0].publish("ingress", "other", &sandbox, &[]).unwrap_err();
-    assert!(refused.to_string().contains("for what nodes hand each other"), "{refused}");
+    assert!(refused.to_string().contains("reserved for the routing mesh"), "{refused}");
 }
 
 /// A host's response to a health check of the service.
@@ -432,7 +432,10 @@ fn a_host_that_can_not_have_the_port_says_so_and_serves_by_the_others() {
     }
     let state = || site.daemons[1].ask(site.daemons[1].client.service("api")).unwrap().service;
     let told = format!("{:?}", state().state);
-    assert!(told.contains("port 8080:80/tcp is not open on this node: it can't be had"), "{told}");
+    assert!(
+        told.contains("port 8080:80/tcp is not open on this host: the port is not available"),
+        "{told}"
+    );
     drop(held);
     until("it is free", || answering(&site, &at(1)).len() == 1);
     assert_eq!((state().state, state().closed), (ServiceState::Ready, vec![]));

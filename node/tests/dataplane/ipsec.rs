@@ -93,7 +93,7 @@ fn encrypted_overlays_send_and_accept_no_clear_text() {
     let [here, there, open] = ["here", "there", "open"].map(|name| lab.namespace(name));
     if !has_ipsec(Family::V4).unwrap() {
         let refused = daemons[0].publish("secret", "here", &here, &[]).unwrap_err();
-        let told = "this host's kernel has no IPsec: nothing is sent in clear";
+        let told = "the network is encrypted, but this host's kernel does not support IPsec";
         assert!(refused.to_string().contains(told), "{refused}");
         return skips::left_to_vm(test, "this kernel has no IPsec");
     }

@@ -358,7 +358,7 @@ fn a_resolver_address_in_use_is_reported() {
     let other = inside(&sandbox, || UdpSocket::bind("127.0.0.11:53").unwrap());
     let endpoint = daemons[0].publish("web", "one", &sandbox, &[]).unwrap();
     let EndpointState::Error(why) = &endpoint.state else { panic!("{endpoint:?}") };
-    assert!(why.contains("another process has 127.0.0.11:53"), "{why}");
+    assert!(why.contains("another process is listening on 127.0.0.11:53"), "{why}");
     drop(other);
     daemons[0].until_ready(&endpoint);
     assert_eq!(short(&sandbox, "one A").len(), 1);

@@ -38,7 +38,7 @@ fn the_younger_network_gives_way_until_the_older_is_removed() {
         let endpoint = there.ask(there.client.endpoint("blue")).unwrap();
         matches!(endpoint.state, EndpointState::Conflict(_))
     });
-    let told = "network blue is in conflict with network red, which has VNI 5000";
+    let told = "network blue conflicts with network red, which already uses VNI 5000";
     let refused = there.publish("blue", "late", &late, &[]).unwrap_err();
     assert!(refused.to_string().contains(told), "{refused}");
     let found = here.ask(here.client.doctor()).unwrap().findings;

@@ -91,9 +91,11 @@ fn a_range_leads_to_an_endpoint_by_one_rule() {
     assert_eq!(table.matches("30000").count(), 4, "{table}");
     let other = site.lab.namespace("other");
     let refused = |port| daemon.publish("web", "other", &other, &[port]).unwrap_err().to_string();
-    assert!(refused("29999-30000:29999-30000").contains("leads to endpoint one already"));
+    assert!(
+        refused("29999-30000:29999-30000").contains("endpoint one on this host already publishes")
+    );
     let _program = inside(site.host(0), || TcpListener::bind("0.0.0.0:20500").unwrap());
-    assert!(refused("20000-20999:20000-20999").ends_with("a program uses port 20500"));
+    assert!(refused("20000-20999:20000-20999").ends_with("another process is using port 20500"));
     site.daemons[0].kill();
     site.daemons[0].start();
     site.daemons[0].until_ready(&one);
@@ -110,7 +112,7 @@ fn a_range_is_open_on_every_host_until_it_is_unpublished() {
         check(&site, host, "api-1");
     }
     let refused = create(&site, "other", &["192.0.2.1:35000:80"]).unwrap_err().to_string();
-    assert!(refused.contains("is taken by service api"), "{refused}");
+    assert!(refused.contains("is already in use by service api"), "{refused}");
     // Connections outlive draining, and UDP moves on when its backend is gone.
     let to = "192.0.2.1:39999".parse().unwrap();
     let (mut call, flow) = (Call::to(site.outside(), to).unwrap(), Flow::to(site.outside(), to));
@@ -188,7 +190,7 @@ fn a_program_keeps_its_port_inside_of_a_range() {
     for _ in 0..2 {
         until("the conflict shows", || {
             let state = daemon.ask(daemon.client.service("api")).unwrap().service.state;
-            matches!(state, ServiceState::Conflict(why) if why.ends_with("a program uses port 30022"))
+            matches!(state, ServiceState::Conflict(why) if why.ends_with("another process is using port 30022"))
         });
         until("the range is closed", || hello(&site, "192.0.2.1:30000").is_empty());
         drop(program);

@@ -54,8 +54,10 @@ fn a_hardware_address_is_one_endpoints_and_so_is_an_address_in_a_subnet() {
     for daemon in &daemons {
         let same = AttachEndpoint { mac: Some(first.mac.clone()), ..wish("same", &two) };
         let told = refused(daemon, &same);
-        let expected =
-            format!("endpoint first of that network has the hardware address {}", first.mac);
+        let expected = format!(
+            "MAC address {} is already in use by endpoint first on that network",
+            first.mac
+        );
         assert!(told.contains(&expected), "{told}");
     }
     let addresses_of = |last: [u8; 2]| last.map(|last| format!("10.0.0.{last}")).into();
@@ -83,7 +85,7 @@ fn a_network_can_be_removed_as_soon_as_its_last_endpoint_went() {
     one.attach("web", "api", &lab.namespace("api"));
     for daemon in &daemons {
         let told = daemon.ask(daemon.client.remove_network("web")).unwrap_err().to_string();
-        assert!(told.contains("network web has endpoints on n0"), "{told}");
+        assert!(told.contains("network web: it still has endpoints on n0"), "{told}");
     }
     one.ask(one.client.detach_endpoint("web", "api")).unwrap();
     two.ask(two.client.remove_network("web")).unwrap();
@@ -100,7 +102,7 @@ fn a_network_that_can_not_be_had_keeps_no_other_from_working() {
     let sandbox = lab.namespace("lost");
     let lost = daemon.publish("on-none0", "lost", &sandbox, &[]).unwrap();
     let EndpointState::Error(told) = lost.state else { panic!("{lost:?}") };
-    assert_eq!(told, "this host has no interface none0, which the network's parent names");
+    assert_eq!(told, "the network's parent interface none0 does not exist on this host");
     daemon.attach("web", "after", &lab.namespace("after"));
     assert_eq!(shown(daemon, "before").state, EndpointState::Ready);
     let detail = daemon.ask(daemon.client.network("on-none0")).unwrap();

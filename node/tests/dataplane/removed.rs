@@ -27,7 +27,7 @@ fn a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force() {
     assert!(refused().message.contains("has endpoints on"));
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
     // By then nothing of the other host is in view any more.
-    until("the other host is down", || refused().message.contains("can't be reached"));
+    until("the other host is down", || refused().message.contains("cannot be reached"));
     let problem = refused();
     assert_eq!(problem.code, Code::Conflict);
     assert!(problem.hint.unwrap().contains("network rm --force web"));
@@ -42,7 +42,10 @@ fn a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force() {
     let found = there.ask(there.client.doctor()).unwrap().findings;
     let found = found.iter().find(|finding| finding.cause == Cause::Network);
     let told = &found.expect("the doctor tells of it").what;
-    assert!(told.contains("network web was removed") && told.contains("one, other"), "{told}");
+    assert!(
+        told.contains("network web, which was removed") && told.contains("one and other"),
+        "{told}"
+    );
     // By the name that the network had, also when another one has it; and by nothing but their own names.
     here.create("overlay", "web", false);
     until("the other host has the new one", || there.ask(there.client.network("web")).is_ok());

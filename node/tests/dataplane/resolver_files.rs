@@ -100,11 +100,11 @@ fn a_file_that_can_not_be_written_is_named_and_nothing_stays_attached() {
     fs::write(at("large"), "#".repeat(65_537)).unwrap();
     let sandbox = lab.namespace("box");
     for (path, told) in [
-        (at("nowhere/resolv.conf"), "its folder is not there"),
+        (at("nowhere/resolv.conf"), "the parent directory does not exist"),
         (at("directory"), "a directory"),
         (at("frozen/resolv.conf"), "read-only"),
         (at("large"), "larger than 65536 bytes"),
-        (Path::new("/dev/null").to_owned(), "no regular file"),
+        (Path::new("/dev/null").to_owned(), "not a regular file"),
         (Path::new("/etc/resolv.conf").to_owned(), "the host's own"),
     ] {
         let refused = attach_with(daemon, "web", "box", &sandbox, &path).unwrap_err().to_string();
@@ -123,7 +123,9 @@ fn an_address_that_no_file_can_name_is_refused() {
     let mut daemons = cluster(&lab, 1);
     let folder = tempfile::tempdir().unwrap();
     let (sandbox, file) = (lab.namespace("box"), folder.path().join("resolv.conf"));
-    for (listen, told) in [("127.0.0.11:5353", "a port other than 53"), ("off", "not answered")] {
+    for (listen, told) in
+        [("127.0.0.11:5353", "supports only port 53"), ("off", "DNS server is disabled")]
+    {
         daemons[0].kill();
         daemons[0].set("NETNODE_DNS_LISTEN", listen);
         daemons[0].start();

@@ -97,9 +97,10 @@ fn a_laptop_joins_the_server_that_has_replaced_the_only_one_that_it_knew() {
     rotate(&new);
     laptop.start();
     until_slowly("both say what to type", || {
-        warnings(&laptop).contains("netnode join TOKEN") && warnings(&new).contains("refused by")
+        warnings(&laptop).contains("netnode join TOKEN") && warnings(&new).contains("rejected by")
     });
-    assert!(!warnings(&new).contains("leave"), "{}", warnings(&new));
+    let advice = warnings(&new);
+    assert!(advice.split(|c: char| !c.is_alphabetic()).all(|word| word != "leave"), "{advice}");
     let own = new.netnode(&["join", &token(&new), &address(&new)]);
     assert!(own.stderr.contains("this host's own address"), "{}", own.describe());
     let told = laptop.once(&["join", &token(&new), &address(&new)]);
@@ -128,7 +129,7 @@ fn a_founder_that_is_restored_from_before_the_others_says_what_to_type() {
     until_slowly("it names the other host", || warnings(&founder).contains(&command));
     founder.once(&["join", &token(&other), &address(&other)]);
     until("it has caught up", || founder.ask(founder.client.network("of-n1")).is_ok());
-    until("it has no warning", || !warnings(&founder).contains("cut off"));
+    until("it has no warning", || !warnings(&founder).contains("is isolated"));
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
     let exact = AttachEndpoint { addresses: vec![address.to_string()], ..exact };
     let refused = attach(&exact).unwrap_err().to_string();
     // The latter if the address was transferred already.
-    assert!(refused.contains("is in use by") || refused.contains("does not answer"), "{refused}");
+    assert!(refused.contains("is in use by") || refused.contains("is not responding"), "{refused}");
 }
 
 #[test]
@@ -87,7 +87,9 @@ fn a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away() {
     daemons[1].start();
     until("it says what it lost", || {
         let warnings = daemons[1].ask(daemons[1].client.status()).unwrap().warnings;
-        warnings.iter().any(|told| told.contains(&format!("{address} went to endpoint new")))
+        warnings
+            .iter()
+            .any(|told| told.contains(&format!("{address} was reassigned to endpoint new")))
     });
     assert_eq!(names(&daemons[1]), ["kept"]);
     let command = "netdbctl endpoint attach --network web --name old --netns";

@@ -52,8 +52,13 @@ fn a_host_takes_part_in_an_overlay_itself() {
     all_answer();
     // The host is on its own bridge networks anyway.
     daemons[0].create("bridge", "own", false);
-    assert!(refused(&daemons[0], "own", "host", &[]).contains("bridge driver as it is"));
-    assert!(refused(&daemons[0], "web", "host", &["8080:80"]).contains("ports of its own"));
+    assert!(
+        refused(&daemons[0], "own", "host", &[])
+            .contains("already connected to every bridge network")
+    );
+    assert!(
+        refused(&daemons[0], "web", "host", &["8080:80"]).contains("cannot have published ports")
+    );
     daemons[0].ask(daemons[0].client.detach_endpoint("web", "host-0")).unwrap();
     assert_eq!(links(host), before);
     assert!(addresses(&there).into_iter().all(|to| answers(&near, to, 56)));
@@ -94,7 +99,10 @@ fn one_namespace_by_two_paths_is_one_sandbox() {
     let file = lab.hosts[0].namespace.with_file_name("file");
     std::fs::write(&file, "").unwrap();
     let told = refused(daemon, "web", file.to_str().unwrap(), &[]);
-    assert!(told.contains("is not a network namespace that can be entered"), "{told}");
+    assert!(
+        told.contains(&format!("cannot open {} as a network namespace", file.display())),
+        "{told}"
+    );
 }
 
 #[test]
@@ -126,7 +134,9 @@ fn a_sandboxs_own_links_and_routes_are_restored() {
         ..AttachEndpoint::default()
     };
     let refused = daemons[0].ask(daemons[0].client.attach_endpoint(&taken)).unwrap_err();
-    assert!(refused.to_string().contains("an interface eth0 that is not netnode's"), "{refused}");
+    for part in ["interface eth0 already exists", "is not managed by netnode"] {
+        assert!(refused.to_string().contains(part), "{refused}");
+    }
     for driver in ["overlay", "bridge"] {
         let name = format!("of-{driver}");
         daemons[0].create(driver, &name, false);

@@ -136,5 +136,5 @@ fn a_virtual_address_is_no_endpoints() {
     let (network, name) = ("small".to_owned(), "e4".to_owned());
     let fifth = AttachEndpoint { network, name, netns, ..AttachEndpoint::default() };
     let refused = daemons[0].ask(daemons[0].client.attach_endpoint(&fifth)).unwrap_err();
-    assert!(refused.to_string().contains("all of it is given: 5 of 5 in use"), "{refused}");
+    assert!(refused.to_string().contains("the pool is exhausted (5 of 5 in use"), "{refused}");
 }

@@ -33,7 +33,10 @@ fn another_spelling_is_refused_or_shown() {
     let [a, b] = &daemons[..] else { panic!("two hosts") };
     for driver in ["overlay", "bridge"] {
         let told = create_network(b, "Web", driver).unwrap_err().to_string();
-        assert!(told.contains("network web exists already, and DNS can't tell Web"), "{told}");
+        assert!(
+            told.contains("network web already exists, and Web would have the same DNS name"),
+            "{told}"
+        );
     }
     for n in 0..4 {
         let create = |by, start: &str| {
@@ -51,14 +54,17 @@ fn another_spelling_is_refused_or_shown() {
     a.ask(a.client.attach_endpoint(&serving("web", "early", &lab.namespace("early")))).unwrap();
     create_service(a, "API", &["www"]).unwrap();
     let told = create_service(a, "api", &[]).unwrap_err().to_string();
-    assert!(told.contains("service API exists already"), "{told}");
+    assert!(told.contains("service API already exists"), "{told}");
     let late = serving("web", "late", &lab.namespace("late"));
     let told = a.ask(a.client.attach_endpoint(&late)).unwrap_err().to_string();
-    assert!(told.contains("service API exists already"), "{told}");
+    assert!(told.contains("service API already exists"), "{told}");
     let early = a.ask(a.client.endpoint("early")).unwrap().state;
-    assert!(matches!(&early, EndpointState::Conflict(why) if why.contains("is called API")));
+    assert!(matches!(&early, EndpointState::Conflict(why) if why.contains("is spelt API")));
     let shop = create_service(a, "shop", &["WWW"]).unwrap();
-    assert_eq!(shop.state, ServiceState::Conflict("service API has the DNS name WWW".into()));
+    assert_eq!(
+        shop.state,
+        ServiceState::Conflict("service API already uses the DNS name WWW".into())
+    );
 
     a.create("bridge", "local", false);
     for network in ["web", "local"] {

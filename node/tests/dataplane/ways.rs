@@ -98,7 +98,7 @@ fn a_bridge_leads_out_and_nobody_gets_in() {
     let plain = CreateNetwork { name: "host".into(), driver: "host".into(), ..Default::default() };
     site.daemons[0].ask(site.daemons[0].client.create_network(&plain)).unwrap();
     let refused = site.daemons[0].publish("host", "one", &one, &[]).unwrap_err().to_string();
-    assert!(refused.contains("run the process there"), "{refused}");
+    assert!(refused.contains("run the process in the host's network namespace"), "{refused}");
 }
 
 #[test]
@@ -128,9 +128,12 @@ fn published_ports_lead_in_and_each_is_one_endpoints() {
         refused.to_string()
     };
     let told = refused(&["192.0.2.1:8080:9"]);
-    assert!(told.contains("192.0.2.1:8080:9/tcp of this host leads to endpoint one"), "{told}");
+    assert!(
+        told.contains("192.0.2.1:8080:9/tcp: endpoint one on this host already publishes"),
+        "{told}"
+    );
     let told = refused(&["7117:80/udp"]);
-    assert!(told.contains("7117:80/udp can't be published on this host"), "netnode's own: {told}");
+    assert!(told.contains("failed to publish 7117:80/udp on this host"), "netnode's own: {told}");
     let told = refused(&["80"]);
     assert!(told.contains("HOSTPORT:PORT"), "{told}");
     site.daemons[0].ask(site.daemons[0].client.detach_endpoint("one", "one")).unwrap();

@@ -110,8 +110,8 @@ fn names_backends_and_listeners_are_explained() {
     daemon.create("overlay", "other", false);
     daemon.attach("other", "stranger", &site.sandbox("stranger"));
     for (to, cause, text) in [
-        ("api:5432", "listen-address", "api-1 listens on 127.0.0.1:5432 only"),
-        ("api:81", "no-listener", "but on 80, 5432"),
+        ("api:5432", "listen-address", "api-1 listens only on 127.0.0.1:5432"),
+        ("api:81", "no-listener", "listens on 80 and 5432 instead"),
         ("api:8080", "no-listener", "Between containers, use port 80"),
         ("apj:80", "unknown-name", "Did you mean api?"),
         ("stranger:80", "no-common-network", "on network other"),
@@ -145,7 +145,7 @@ fn names_backends_and_listeners_are_explained() {
     daemon.ask(daemon.client.change_backend("api-1", &change)).unwrap();
     expect(daemon, ("client", "api:80"), "no-ready-backend", "api-1 is draining");
     fs::write(resolv_conf, "nameserver 192.0.2.2\n").unwrap();
-    expect(daemon, ("client", "api:80"), "resolv-conf", "names 192.0.2.2");
+    expect(daemon, ("client", "api:80"), "resolv-conf", "lists 192.0.2.2");
 }
 
 #[test]
@@ -185,8 +185,8 @@ fn loss_and_a_small_mtu_are_explained() {
         host,
         &format!("{INPUT} && nft add rule inet f i udp dport 4789 numgen inc mod 7 0 drop"),
     );
-    expect(daemon, ("client", "api:80"), "packet-loss", "to host n1 and back are lost");
+    expect(daemon, ("client", "api:80"), "packet-loss", "packet loss on round trips to host n1");
     by_hand(host, "nft flush chain inet f i");
     by_hand(host, "nft add rule inet f i udp dport 4789 meta length gt 1400 drop");
-    expect(daemon, ("client", "api:80"), "mtu", "more than 1400 bytes");
+    expect(daemon, ("client", "api:80"), "mtu", "larger than 1400 bytes");
 }

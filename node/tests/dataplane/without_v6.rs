@@ -56,9 +56,9 @@ fn networks_of_v4_work_and_v6_is_refused_plainly() {
         ..AttachEndpoint::default()
     };
     let refused = daemons[0].ask(daemons[0].client.attach_endpoint(&wanted)).unwrap_err();
-    assert!(refused.to_string().contains("this host's kernel has no IPv6"), "{refused:?}");
+    assert!(refused.to_string().contains("IPv6 is not available on this host"), "{refused:?}");
     assert!(refused.hint().unwrap().contains("ipv6.disable"), "{refused:?}");
     assert_eq!(links(&sandbox), ["lo"]);
     let log = daemons[0].log();
-    assert_eq!(log.matches("this kernel has no IPv6").count(), 1, "{log}");
+    assert_eq!(log.matches("kernel does not support IPv6").count(), 1, "{log}");
 }

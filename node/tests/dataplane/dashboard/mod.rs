@@ -126,7 +126,7 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     for daemon in &daemons {
         daemon.ask(daemon.client.doctor()).unwrap();
     }
-    shows(&browser, &["All is well", "Over: The firewall of host n1"]);
+    shows(&browser, &["All is well", "Resolved: The firewall of host n1"]);
 
     two_stacks(&lab, &daemons[1], &browser);
     daemons[2].kill();
@@ -146,9 +146,9 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     assert_eq!(browser.run("return document.querySelectorAll('.host').length"), 2);
     assert!(!daemons[0].log().contains(&secret));
     drop(opened);
-    shows(&browser, &["This page has lost its host"]);
+    shows(&browser, &["The connection to netnode was lost"]);
     let after = "dispatchEvent(new Event('resize')); return document.title";
-    assert!(browser.run(after).to_string().contains("lost its host"));
+    assert!(browser.run(after).to_string().contains("connection to netnode was lost"));
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn details(browser: &Browser, link: &str) {
             .run("return [...document.querySelectorAll('#hosts .pill')].map((it) => it.innerText)")
     };
     browser.click("n1");
-    shows(browser, &["Host n1", "Ways to other hosts", "n2\tdirect"]);
+    shows(browser, &["Host n1", "Paths to other hosts", "n2\tdirect"]);
     assert_eq!(containers(), json!(["api-1", "web-2"]));
     browser.run("document.querySelector('#hosts .pill').focus()");
     browser.press(ENTER);
@@ -213,7 +213,7 @@ fn details(browser: &Browser, link: &str) {
     assert_eq!(browser.run("return document.activeElement.innerText"), "Container api-1");
     browser.picture("details");
     browser.run("history.back()");
-    shows(browser, &["Ways to other hosts"]);
+    shows(browser, &["Paths to other hosts"]);
     browser.open(&format!("{link}&service=api&network=back"));
     shows(browser, &["Service api"]);
     assert_eq!(containers(), json!(["api-1", "api-2"]));

@@ -105,6 +105,8 @@ fn a_public_host_at_home_serves_its_lan_and_warns_before_it_leaves() {
     let left = nas.ask(nas.client.leave()).unwrap();
     assert!(left.warnings.concat().contains("the only public host"), "{left:?}");
     until("doctor says what is missing", || {
-        findings(&work).iter().any(|finding| finding.what.contains("has no public host"))
+        findings(&work)
+            .iter()
+            .any(|finding| finding.what.contains("has no publicly reachable host"))
     });
 }

@@ -128,15 +128,16 @@ fn sealed(lab: &Lab, home: &Daemon, work: &Daemon) {
 }
 
 fn explained(home: &Daemon, work: &Daemon) {
-    for (daemon, why) in
-        [(home, "both are behind NAT"), (work, "another port for each destination")]
-    {
+    for (daemon, why) in [
+        (home, "both hosts are behind NAT"),
+        (work, "a different source port for each destination"),
+    ] {
         until("doctor says why", || {
             let mut found =
                 findings(daemon).into_iter().filter(|finding| finding.cause == Cause::WireGuard);
             found.any(|finding| {
                 !finding.is_fault
-                    && finding.what.contains("by host cloud")
+                    && finding.what.contains("relayed through host cloud")
                     && finding.what.contains(why)
             })
         });

@@ -76,14 +76,14 @@ fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
 
     let taken = inside(&lab.hosts[1].namespace, || UdpSocket::bind("0.0.0.0:7941").unwrap());
     let refused = switch(&daemons[0], true, true).unwrap_err();
-    assert!(refused.contains("on host n1 UDP port 7941 is taken"), "{refused}");
+    assert!(refused.contains("on host n1, UDP port 7941 is in use"), "{refused}");
     assert!(!lab.hosts.iter().any(|host| has_link(&host.namespace)));
     drop(taken);
 
     for (on, stage, mtu) in [(true, Stage::On, "mtu 1370 "), (false, Stage::Off, "mtu 1450 ")] {
         without_last(&mut daemons);
         let refused = switch(&daemons[0], on, false).unwrap_err();
-        assert!(refused.contains("no answer from host n2"), "{refused}");
+        assert!(refused.contains("no response from host n2"), "{refused}");
         let gap = gap_during(&near, server, || {
             switch(&daemons[0], on, true).unwrap();
             until_stage(&daemons[..2], stage);
@@ -107,8 +107,11 @@ fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
 fn a_host_that_cannot_have_a_link_is_named_before_anything_changes() {
     let test = "a_host_that_cannot_have_a_link_is_named_before_anything_changes";
     let Some(lab) = Lab::new(test, 2) else { return };
-    let why =
-        if has_wireguard(&lab) { "UDP port 7941 is taken" } else { "the kernel has no WireGuard" };
+    let why = if has_wireguard(&lab) {
+        "UDP port 7941 is in use"
+    } else {
+        "the kernel does not support WireGuard"
+    };
     let _taken = inside(&lab.hosts[0].namespace, || UdpSocket::bind("0.0.0.0:7941").unwrap());
     let founder = Daemon::anywhere(&lab.hosts[0].namespace, "founder");
     let done = founder.netnode(&["init", "--wireguard"]);
@@ -118,7 +121,7 @@ fn a_host_that_cannot_have_a_link_is_named_before_anything_changes() {
     let daemons =
         members_with(&lab, &[ANYWHERE, [("NETNODE_LISTEN", "192.0.2.2:7117"), ANYWHERE[1]]]);
     let refused = switch(&daemons[1], true, false).unwrap_err();
-    assert!(refused.contains(&format!("on host n0 {why}")), "{refused}");
-    assert!(refused.contains("on host n1 netnode listens at 192.0.2.2:7117"), "{refused}");
+    assert!(refused.contains(&format!("on host n0, {why}")), "{refused}");
+    assert!(refused.contains("on host n1, netnode listens only on 192.0.2.2:7117"), "{refused}");
     assert!(!daemons[0].ask(daemons[0].client.wireguard()).unwrap().on);
 }
