@@ -7,6 +7,7 @@ use netnode_api::{
 
 use crate::{
     daemon::{cluster, serving, until},
+    doctor::netdbctl,
     lab::Lab,
 };
 
@@ -57,4 +58,23 @@ fn lookups_report_the_state_and_location_of_a_backend() {
         expect_reason("tasks.api", reason);
     }
     assert_eq!(find("api").state, "0/1 ready");
+}
+
+#[test]
+fn detach_selects_only_the_endpoint_that_was_named() {
+    let Some(lab) = Lab::new("detach_selects_only_the_endpoint_that_was_named", 1) else { return };
+    let daemons = cluster(&lab, 1);
+    let (daemon, namespace) = (&daemons[0], lab.namespace("a"));
+    let mut request = serving("web", "app.n0", &namespace);
+    request.aliases = vec!["app".into()];
+    let endpoint = daemon.ask(daemon.client.attach_endpoint(&request)).unwrap();
+    let run = |arguments: &[&str]| netdbctl(&lab, 0, daemon, arguments).0;
+
+    let id_prefix = &endpoint.network[..4];
+    assert_eq!(run(&["network", "create", id_prefix]), 0);
+    assert_eq!(run(&["endpoint", "detach", "app.n0", "--network", id_prefix]), 3);
+    assert_eq!(run(&["endpoint", "detach", "--name", &endpoint.id]), 3);
+    assert_eq!(run(&["endpoint", "detach", ""]), 3);
+    assert_eq!(run(&["endpoint", "detach", "app"]), 0, "Docker's container name is accepted");
+    assert_eq!(run(&["endpoint", "inspect", &endpoint.id]), 3);
 }

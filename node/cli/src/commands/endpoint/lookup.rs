@@ -17,20 +17,30 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// A shorter ID prefix is too easily confused with a name such as `db`.
 const MIN_ID_PREFIX: usize = 4;
 
-/// Finds an endpoint on this host by its name, key, ID or ID prefix.
+/// Finds an endpoint on this host by its name, key, ID, ID prefix or Docker container name.
 pub(crate) async fn find(
     client: &Client,
     name: &str,
     network: Option<&str>,
 ) -> Result<Endpoint, ClientError> {
-    let found = match network {
-        Some(network) => find_on_network(client, name, network).await,
-        None => client.endpoint(name).await,
-    };
-    match found {
+    let by_id =
+        if name.is_empty() { Err(not_found(name, None)) } else { client.endpoint(name).await };
+    let by_id = match by_id {
+        Ok(endpoint) if network.is_none() => return Ok(endpoint),
         Ok(endpoint) => Ok(endpoint),
-        Err(error) => Err(explain(client, name, network, error).await),
+        Err(error @ ClientError::Refused(_)) => Err(error),
+        Err(error) => return Err(error),
+    };
+    let local = on_network(client, client.endpoints().await?, network).await?;
+    if let Some(endpoint) = by_name(&local, name)? {
+        return Ok(endpoint.clone());
     }
+    let error = match by_id {
+        Ok(endpoint) if local.iter().any(|it| it.id == endpoint.id) => return Ok(endpoint),
+        Err(error) if network.is_none() => error,
+        _ => not_found(name, network),
+    };
+    Err(explain(client, name, network, error).await)
 }
 
 /// Runs a command that applies to an endpoint's whole container, and passes it the endpoint's name or ID.
@@ -40,79 +50,83 @@ pub(crate) async fn run_as<F: Future<Output = Result<(), Failure>>>(
     network: Option<&str>,
     command: impl FnOnce(String) -> F,
 ) -> Result<(), Failure> {
-    let endpoint = match (find(client, name, network).await, network) {
-        (Ok(endpoint), _) => endpoint.id,
-        (Err(ClientError::Refused(Problem { code: Code::Conflict, .. })), None)
-            if is_one_container(client, name).await =>
-        {
-            name.to_owned()
+    let endpoint = match find(client, name, network).await {
+        Ok(endpoint) => endpoint.id,
+        Err(error @ ClientError::Refused(Problem { code: Code::Conflict, .. })) => {
+            let local = client.endpoints().await?;
+            match named(&local, name).as_slice() {
+                [first, rest @ ..] if rest.iter().all(|it| it.netns == first.netns) => {
+                    first.name.clone()
+                }
+                _ => return Err(error.into()),
+            }
         }
-        (Err(error), _) => return Err(error.into()),
+        Err(error) => return Err(error.into()),
     };
     command(endpoint).await
 }
 
-/// Whether all endpoints with this name belong to the same container.
-async fn is_one_container(client: &Client, name: &str) -> bool {
-    let local = client.endpoints().await.unwrap_or_default();
-    let matches = local.iter().filter(|endpoint| endpoint.name == name);
-    matches.map(|endpoint| &endpoint.netns).collect::<BTreeSet<_>>().len() == 1
-}
-
-async fn find_on_network(
+/// Keeps the endpoints on a network. A network's name takes precedence over another network's ID prefix.
+async fn on_network(
     client: &Client,
-    name: &str,
-    network: &str,
-) -> Result<Endpoint, ClientError> {
-    let mut local = client.endpoints().await?.into_iter();
-    let endpoint = match local.find(|endpoint| endpoint.name == name && is_on(endpoint, network)) {
-        Some(endpoint) => endpoint,
-        None => client.endpoint(name).await.map_err(|error| match error {
-            // The name is ambiguous only among other networks.
-            ClientError::Refused(Problem { code: Code::Conflict, .. }) => not_on(name, network),
-            error => error,
-        })?,
-    };
-    if is_on(&endpoint, network) { Ok(endpoint) } else { Err(not_on(name, network)) }
+    mut endpoints: Vec<Endpoint>,
+    network: Option<&str>,
+) -> Result<Vec<Endpoint>, ClientError> {
+    let Some(network) = network else { return Ok(endpoints) };
+    let is_id = network.len() >= MIN_ID_PREFIX
+        && client.networks().await?.iter().all(|it| it.name != network);
+    endpoints.retain(|it| network_of(it) == network || (is_id && it.network.starts_with(network)));
+    Ok(endpoints)
 }
 
-fn not_on(name: &str, network: &str) -> ClientError {
-    let message = format!("this host has no endpoint {name} on network {network}");
+/// Whether `name` is the endpoint's name or its container's. Docker endpoints are named `CONTAINER.HOST`.
+pub(super) fn has_name(endpoint: &Endpoint, name: &str) -> bool {
+    endpoint.name.strip_prefix(name).is_some_and(|rest| {
+        rest.is_empty() || (rest.starts_with('.') && endpoint.aliases.iter().any(|it| it == name))
+    })
+}
+
+/// The endpoints with this exact name or, if there are none, with this container name.
+fn named<'a>(endpoints: &'a [Endpoint], name: &str) -> Vec<&'a Endpoint> {
+    let is_exact = endpoints.iter().any(|it| it.name == name);
+    endpoints
+        .iter()
+        .filter(|it| if is_exact { it.name == name } else { has_name(it, name) })
+        .collect()
+}
+
+fn by_name<'a>(endpoints: &'a [Endpoint], name: &str) -> Result<Option<&'a Endpoint>, ClientError> {
+    let matches = named(endpoints, name);
+    let networks: Vec<_> = matches.iter().map(|it| network_of(it)).collect();
+    let [first, _, ..] = networks.as_slice() else { return Ok(matches.first().copied()) };
+    let message = format!("endpoint {name} exists on several networks: {}", networks.join(", "));
+    let hint = format!("select a network, for example with `--network {first}`");
+    Err(ClientError::Refused(Problem::new(Code::Conflict, message).with_hint(hint)))
+}
+
+pub(super) fn not_found(name: &str, network: Option<&str>) -> ClientError {
+    let place = network.map(|network| format!(" on network {network}")).unwrap_or_default();
+    let message = format!("this host has no endpoint named {name:?}{place}");
     let hint = "run `netdbctl ps` to list the endpoints on this host";
     ClientError::Refused(Problem::new(Code::NotFound, message).with_hint(hint))
 }
 
-/// Replaces a lookup error with a more specific error if the name is ambiguous or exists on another host.
+/// Replaces a lookup error with a more specific error if the name exists on another host.
 pub(super) async fn explain(
     client: &Client,
     name: &str,
     network: Option<&str>,
     error: ClientError,
 ) -> ClientError {
-    let ClientError::Refused(problem) = &error else { return error };
-    let specific = match problem.code {
-        Code::NotFound => on_other_hosts(client, name, network).await,
-        Code::Conflict if network.is_none() => ambiguous(client, name).await,
-        _ => None,
-    };
-    specific.map_or(error, ClientError::Refused)
-}
-
-async fn ambiguous(client: &Client, name: &str) -> Option<Problem> {
-    let local = client.endpoints().await.ok()?;
-    let matches = local.iter().filter(|endpoint| endpoint.name == name);
-    let networks: Vec<_> = matches.map(network_of).collect();
-    let [first, _, ..] = networks.as_slice() else { return None };
-    let message = format!("endpoint {name} exists on several networks: {}", networks.join(", "));
-    let hint = format!("select a network, for example with `--network {first}`");
-    Some(Problem::new(Code::Conflict, message).with_hint(hint))
+    let ClientError::Refused(Problem { code: Code::NotFound, .. }) = &error else { return error };
+    on_other_hosts(client, name, network).await.map_or(error, ClientError::Refused)
 }
 
 /// Queries every host, because the daemon only knows the endpoints of networks that this host replicates.
 async fn on_other_hosts(client: &Client, name: &str, network: Option<&str>) -> Option<Problem> {
     let all = tokio::time::timeout(SEARCH_TIMEOUT, client.all_endpoints()).await.ok()?.ok()?;
     let is_match = |endpoint: &Endpoint| {
-        endpoint.name == name && network.is_none_or(|network| is_on(endpoint, network))
+        has_name(endpoint, name) && network.is_none_or(|network| network_of(endpoint) == network)
     };
     let matches = all.endpoints.iter().filter(|found| is_match(&found.endpoint));
     let hosts: BTreeSet<_> = matches.map(|found| called(&found.host)).collect();
@@ -125,11 +139,6 @@ async fn on_other_hosts(client: &Client, name: &str, network: Option<&str>) -> O
         ),
     };
     Some(Problem::new(Code::NotFound, message).with_hint(hint))
-}
-
-fn is_on(endpoint: &Endpoint, network: &str) -> bool {
-    network_of(endpoint) == network
-        || (network.len() >= MIN_ID_PREFIX && endpoint.network.starts_with(network))
 }
 
 /// The name of the endpoint's network, or its ID if the network was removed.
