@@ -53,6 +53,9 @@ pub(super) async fn doctor(
         print_json(io, &diagnosis)?;
     } else {
         print(io, &diagnosis)?;
+        if let Some(advice) = fix_advice(&diagnosis.findings, &done) {
+            writeln!(io.err, "{advice}")?;
+        }
     }
     let is_faulty = diagnosis.findings.iter().any(|finding| finding.is_fault);
     if is_faulty { Err(Failure::Faults) } else { Ok(()) }
@@ -63,30 +66,25 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
         let (label, look) =
             if finding.is_fault { ("fault", Look::Bad) } else { ("note", Look::Aside) };
         let label = look.paint(&format!("{label} {}", finding.cause.name()), io.terminal.color);
-        let message = text::harmless(&finding.told());
-        writeln!(
-            io.out,
-            "{label}: {}",
-            io.terminal.wording(&message, without_cause(finding.cause, &message))
-        )?;
+        writeln!(io.out, "{label}: {}", text::harmless(&finding.told()))?;
     }
     if !diagnosis.findings.iter().any(|finding| finding.is_fault) {
         writeln!(io.out, "{}", without_faults(diagnosis))?;
     }
-    if diagnosis.findings.iter().any(|finding| finding.is_safe) {
-        writeln!(io.err, "Run `{FIX}` to add these firewall rules.")?;
-    }
     Ok(())
 }
 
-/// Removes a prefix that would only repeat the label before the message.
-fn without_cause(cause: Cause, message: &str) -> &str {
-    let prefix = match cause {
-        Cause::Endpoint => "endpoint ",
-        Cause::CutOff => "cut off: ",
-        _ => "",
-    };
-    message.strip_prefix(prefix).unwrap_or(message)
+/// The next step if firewall rules are still missing after the commands in `executed`.
+fn fix_advice(findings: &[Finding], executed: &BTreeSet<String>) -> Option<String> {
+    let command = findings.iter().find(|finding| finding.is_safe)?.command.as_ref()?;
+    Some(if executed.contains(command) {
+        format!(
+            "The firewall still blocks this traffic, probably because a rule denies it explicitly. Remove that \
+             rule (with ufw, see `ufw status numbered`), then run `{FIX}` again."
+        )
+    } else {
+        format!("Run `{FIX}` to add these firewall rules.")
+    })
 }
 
 /// The last line if there are no faults: a member that is down is none of this host.
@@ -212,6 +210,14 @@ mod tests {
         daemon.join().unwrap();
         assert!(out.starts_with(b"no faults"));
         assert!(err.starts_with(b"running `true`\n"));
+    }
+
+    #[test]
+    fn a_fix_that_had_no_effect_is_explained() {
+        let command = "ufw prepend allow 4789/udp".to_owned();
+        let findings = found(Cause::Firewall, Some(&command)).findings;
+        assert!(fix_advice(&findings, &BTreeSet::new()).unwrap().starts_with("Run"));
+        assert!(fix_advice(&findings, &[command].into()).unwrap().contains("denies it"));
     }
 
     #[test]
