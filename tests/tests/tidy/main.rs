@@ -12,6 +12,7 @@ mod circles;
 mod directions;
 mod features;
 mod links;
+mod manual;
 mod named_tests;
 mod rooms;
 mod sizes;
