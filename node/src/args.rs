@@ -52,8 +52,17 @@ pub(crate) enum Action {
 }
 
 /// The settings that `--help` lists. `--help-all` and the man pages list every setting.
-const EVERYDAY_SETTINGS: [&str; 8] =
-    ["profile", "state_dir", "listen", "advertise", "name", "labels", "log_level", "subnet_pool"];
+const EVERYDAY_SETTINGS: [&str; 9] = [
+    "profile",
+    "state_dir",
+    "listen",
+    "advertise",
+    "name",
+    "labels",
+    "log_level",
+    "subnet_pool",
+    "docker_plugin",
+];
 
 const AFTER: &str = "\
 Use --help-all to list all settings. You can specify each setting as a flag
@@ -215,7 +224,8 @@ pub(crate) fn command() -> Command {
     Command::new("netnode")
         .version(env!("CARGO_PKG_VERSION"))
         .about("Run the daemon that connects containers across hosts. Use netdbctl to manage it.")
-        .after_help(AFTER)
+        .after_help(format!("{AFTER}\n\n{}", advanced_flags()))
+        .after_long_help(AFTER)
         .args_override_self(true)
         .max_term_width(100)
         .propagate_version(true)
@@ -352,6 +362,14 @@ fn help_flags() -> [Arg; 2] {
     ]
 }
 
+/// Names the flags that `--help` does not describe, so that a search of the help still finds them.
+fn advanced_flags() -> String {
+    let names = SETTINGS.iter().flat_map(Setting::names);
+    let flags: Vec<_> =
+        names.filter(|name| !EVERYDAY_SETTINGS.contains(name)).map(flag_of).collect();
+    format!("Advanced settings (described by --help-all):\n{}", flags.join(" "))
+}
+
 /// One flag per name. With a clap alias, using both names would silently discard one value.
 fn setting_flags(setting: &'static Setting) -> impl Iterator<Item = Arg> {
     let reloadable = if setting.live { " (reloadable)" } else { "" };
@@ -436,6 +454,7 @@ mod tests {
         assert!(short.contains("--state-dir <") && !short.contains("--probe-period <"));
         for setting in SETTINGS {
             assert!(long.contains(&format!("{} <", setting.flag())), "{}", setting.name);
+            assert!(short.contains(&setting.flag()), "{}", setting.name);
             assert!(long.contains(&setting.variable()), "{}", setting.name);
         }
         for sub in command().get_subcommands() {

@@ -153,7 +153,9 @@ pub(crate) async fn init(
 /// Starts the service if this host has one; otherwise tells the user to start netnode. Whether it runs.
 async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     if !service::has_unit().await {
-        note("Run `netnode` to start the daemon.");
+        note(
+            "Run `netnode` to start the daemon. For Docker, add `--docker-plugin /run/docker/plugins/netnode.sock`.",
+        );
         return Ok(false);
     }
     let others = settings::unknown_to_service(resolved);

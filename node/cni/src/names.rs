@@ -117,7 +117,7 @@ mod tests {
         let wanted = ["web", "api", "api.", "*.shop", ""].map(str::to_owned);
         let (aliases, left_out) = aliases(Some(&"web".to_owned()), wanted);
         assert_eq!(aliases, ["api"]);
-        assert!(matches!(&left_out[..], [why] if why.starts_with(r#""*.shop" can't"#)));
+        assert!(matches!(&left_out[..], [why] if why.starts_with(r#"invalid alias "*.shop""#)));
     }
 
     #[test]

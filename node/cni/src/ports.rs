@@ -66,7 +66,7 @@ pub(crate) fn obstacle(network: &Network, beside: &[&Endpoint]) -> Option<String
     }
     let leading = beside.iter().find(|endpoint| endpoint.default_route)?;
     let other = leading.network_name.as_ref().unwrap_or(&leading.network);
-    Some(format!("the ports are published through the container's other network, {other}"))
+    Some(format!("the ports are published through the container's network {other}"))
 }
 
 #[cfg(test)]

@@ -159,7 +159,7 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
     let publishes = labels.get(PUBLISH).is_some_and(|ports| !ports.is_empty());
     let of_service = match serves(name, labels) {
         Some(Serves { service, wanted, .. }) if service != wanted => Some(Note::warning(format!(
-            "{wanted:?} is not a valid service name, so the service is named {service} instead"
+            "{wanted:?} is not a valid service name, so the service is named {service}"
         ))),
         None if publishes && !is_one_off(labels) => Some(Note::fault(format!(
             "the label {PUBLISH} has no effect, because only services can publish ports and the label \

@@ -492,14 +492,14 @@ fn scope_routes() -> Vec<Route> {
         Route::new(
             PUT,
             paths::SCOPE,
-            ("attach", "Attach this host to a gossip scope"),
+            ("attach", "Start replicating a scope's tables on this host"),
             scopes::attach,
         )
         .json::<node::Scope>(),
         Route::new(
             DELETE,
             paths::SCOPE,
-            ("detach", "Detach this host from a gossip scope and remove the rows it owns"),
+            ("detach", "Stop replicating a scope's tables, and remove this host's rows"),
             scopes::detach,
         ),
         Route::new(

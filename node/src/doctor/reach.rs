@@ -105,9 +105,7 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     let unreached = [of_replaced(&replaced), hanging, of_down(&down)];
     Reach {
         no_tcp: blocked(&no_tcp, |port| {
-            format!(
-                "cannot be reached on TCP port {port}, which is required for joining and for large data transfers"
-            )
+            format!("cannot be reached on TCP port {port}, which is needed to join and sync")
         }),
         no_udp: blocked(&no_udp, |port| {
             format!("can be reached on TCP port {port} but not on UDP port {port}")

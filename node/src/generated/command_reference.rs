@@ -70,7 +70,8 @@ impl Page {
         let args: Vec<_> = command.get_arguments().collect();
         let listed = args.iter().filter(|arg| !is_global(arg) && !is_setting(arg));
         self.add_table("Argument or option", listed.map(|arg| (syntax(arg), description(arg))));
-        let details = command.get_after_help().unwrap().to_string();
+        let details =
+            command.get_after_long_help().or(command.get_after_help()).unwrap().to_string();
         if self.printed_details.insert(details.clone()) {
             self.blocks.extend(details.split("\n\n").map(paragraph));
         }

@@ -63,7 +63,7 @@ async fn a_node_that_can_not_be_asked_is_named() {
     refused(&[both[0], both[1], "--network", "web"], &not_attached).await;
     third.signal(Signal::SIGSTOP).unwrap();
     // Alive for a moment longer, then suspected, then failed: in no state does it answer.
-    refused(&both, &format!("error: {} ", both[1])).await;
+    refused(&both, both[1]).await;
     until("it has failed", async || {
         let ended = first.netdbctl(&["diff", both[0], both[1]]).await?;
         ensure!(

@@ -128,8 +128,9 @@ fn follow(step: &Step, hosts: &mut BTreeMap<&str, Host>, names: &mut Names) -> R
     let host = hosts.get_mut(step.host.as_str()).context("there is no such host")?;
     let mut command = names.typed(&step.command);
     if ON_TERMINAL.iter().any(|ending| command.ends_with(ending)) {
-        command =
-            format!("NO_COLOR=1 script -qec 'stty cols {TERMINAL_COLUMNS}; {command}' /dev/null");
+        command = format!(
+            "NO_COLOR=1 script -qec 'stty rows 50 cols {TERMINAL_COLUMNS}; {command}' /dev/null"
+        );
     }
     let deadline = Instant::now() + PATIENCE;
     loop {

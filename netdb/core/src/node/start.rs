@@ -44,9 +44,7 @@ impl Node {
         let loaded = disk::load(setup.disk, now.wall)?;
         let id = setup.identity.node_id();
         if loaded.cluster.node != id {
-            return Err(StartError::Damaged {
-                what: "cluster identity (which belongs to another host)",
-            });
+            return Err(StartError::Damaged { what: "cluster identity (wrong host ID)" });
         }
         let generation = next_generation(loaded.generation, now, setup.seed);
         let mut disk = Disk::default();

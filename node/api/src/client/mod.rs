@@ -109,8 +109,8 @@ impl ClientError {
                 Some("install the same version of netdbctl and netnode".to_owned())
             }
             Self::Broken(_) | Self::TimedOut(_) => {
-Some("netnode may be hung or restarting; check `systemctl status netnode`".into())
-}
+                Some("netnode may be hung or restarting; check `systemctl status netnode`".into())
+            }
         }
     }
 }

@@ -82,8 +82,20 @@ fn queues(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         let busy = queue.limit.is_some_and(|limit| queue.depth > limit / 2);
         let look = if busy { Look::Bad } else { Look::Plain };
         let depth = Cell::new(queue.depth.to_string()).look(look);
-        vec![Cell::new(&*queue.name), depth, Cell::new(limit)]
+        vec![Cell::new(&*queue.name).on_terminal(queue_title(&queue.name)), depth, Cell::new(limit)]
     })
+}
+
+/// The daemon's queue names can't change, because scripts use them as keys.
+fn queue_title(name: &str) -> &str {
+    match name {
+        "calls for the node's task" => "database calls",
+        "callers for the disk" => "calls waiting for the disk",
+        "records for the disk" => "records to be saved",
+        "writes until it is known to whom" => "writes waiting for the peer list",
+        "questions to members" => "requests to other hosts",
+        name => name,
+    }
 }
 
 fn drops(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {

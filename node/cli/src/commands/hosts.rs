@@ -19,7 +19,7 @@ use crate::{
 
 const ENDPOINTS: [Column; 8] = [
     Column::new("HOST", 6),
-    Column::new("NETWORK", 8),
+    Column::new("NETWORK", 8).essential(),
     Column::new("NAME", 8),
     Column::new("ADDRESSES", 14),
     Column::new("PORTS", 8),

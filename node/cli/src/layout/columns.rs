@@ -16,6 +16,8 @@ const GAP: usize = 2;
 const READABLE_WIDTH: usize = 24;
 /// Free text is truncated to this width before a name or an address is. Every one-word state fits.
 const WORD_WIDTH: usize = 10;
+/// A list of addresses is truncated to this width before a name is. An IPv4 address with its prefix length fits.
+const FIRST_ADDRESS_WIDTH: usize = 19;
 
 /// Columns are hidden in this order, and from right to left within one priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -159,6 +161,10 @@ pub(super) fn widths(columns: &[Column], rows: &[Vec<Cell>], limit: usize) -> Ve
         slots.pop();
     }
     shrink(&mut slots, limit, |slot| slot.width_with_text_limit(WORD_WIDTH));
+    shrink(&mut slots, limit, |slot| match slot.column.name {
+        "ADDRESSES" | "VIP" | "SUBNETS" => FIRST_ADDRESS_WIDTH,
+        _ => slot.width,
+    });
     shrink(&mut slots, limit, |slot| slot.column.min);
     let width_of = |index| slots.iter().find(|slot| slot.index == index).map(|slot| slot.width);
     (0..columns.len()).map(width_of).collect()

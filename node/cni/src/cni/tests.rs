@@ -72,7 +72,7 @@ fn fields_without_an_effect_are_named() {
     for (fields, advice) in [
         (r#""encrypted": true"#, r#""encrypted" has no effect: move it into "options""#),
         (r#""options": {"internal": true}"#, r#"move "internal" out of "options""#),
-        (r#""driver_opts": {"encrypted": ""}"#, r#"is called "options""#),
+        (r#""driver_opts": {"encrypted": ""}"#, r#"rename it to "options""#),
         (r#""encrypt": true"#, r#"{"encrypted": true}"#),
         (r#""egress_rate": 1000"#, r#"is called "egressRate""#),
         (r#""ipam": {"subnet": "10.1.0.0/24"}"#, r#""ipam.subnet""#),

@@ -182,7 +182,10 @@ fn a_host_that_was_installed_anew_takes_the_place_of_its_old_node() {
     assert_eq!(ask(&mut net, "n2"), Ok(old));
     assert!(!net.node(0).is_admitted(&public), "it only asked");
     let nobody = ask(&mut net, "nosuch").unwrap_err().to_string();
-    assert_eq!(nobody, "no host named nosuch is down; the cluster's hosts are n0 (up), n1 (up), n2");
+    assert_eq!(
+        nobody,
+        "no host named nosuch is down; the cluster's hosts are n0 (up), n1 (up), n2"
+    );
     let up = ask(&mut net, "n1").unwrap_err().to_string();
     assert!(up.starts_with("no host named n1 is down;"), "{up}");
     // Members of older releases admit it first. It has the old node's name, but must not be taken for

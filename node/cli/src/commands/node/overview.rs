@@ -12,7 +12,9 @@ use netnode_api::{
 use tokio::time::timeout;
 
 /// The daemon waits for seconds on a host that was just switched off; these commands don't.
-const FIGURE_TIMEOUT: Duration = Duration::from_millis(500);
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Long enough for a busy daemon, and for its own checks to time out on an unresponsive Docker.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// In a larger cluster, querying every host is too expensive for a routine command.
 pub(super) const MAX_QUERIED_HOSTS: usize = 64;
 
@@ -20,7 +22,7 @@ pub(super) const MAX_QUERIED_HOSTS: usize = 64;
 pub(super) async fn optional<T>(
     request: impl Future<Output = Result<T, ClientError>>,
 ) -> Option<T> {
-    timeout(FIGURE_TIMEOUT, request).await.ok()?.ok()
+    timeout(LOCAL_TIMEOUT, request).await.ok()?.ok()
 }
 
 /// Like [`optional`], for a request that the daemon forwards to all live hosts.
@@ -28,7 +30,10 @@ pub(super) async fn from_all_hosts<T>(
     live_hosts: usize,
     request: impl Future<Output = Result<T, ClientError>>,
 ) -> Option<T> {
-    if live_hosts > MAX_QUERIED_HOSTS { None } else { optional(request).await }
+    if live_hosts > MAX_QUERIED_HOSTS {
+        return None;
+    }
+    timeout(REMOTE_TIMEOUT, request).await.ok()?.ok()
 }
 
 /// The measured links from the host `own_id` to the hosts that respond.

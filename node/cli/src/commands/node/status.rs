@@ -1,7 +1,5 @@
 //! `status`: a summary for an operator on a terminal, and stable keys and values for scripts.
 
-use std::time::Duration;
-
 use netnode_api::{
     client::Client,
     doctor::Finding,
@@ -11,7 +9,6 @@ use netnode_api::{
     services::{Service, ServiceState},
     traffic::HostLink,
 };
-use tokio::time::timeout;
 
 use super::overview::{MAX_QUERIED_HOSTS, count_containers, optional, own_links, percent};
 use crate::{
@@ -22,8 +19,6 @@ use crate::{
     text::{self, counted},
 };
 
-/// Long enough for the daemon's own checks to time out on an unresponsive Docker.
-const FINDINGS_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of hosts that are named for one state.
 const MAX_NAMED_HOSTS: usize = 3;
 
@@ -74,14 +69,14 @@ struct Report {
 impl Report {
     async fn collect(client: &Client, status: Status) -> Self {
         let (findings, members, endpoints, services, networks, links) = tokio::join!(
-            timeout(FINDINGS_TIMEOUT, client.findings()),
+            optional(client.findings()),
             optional(client.members()),
             optional(client.endpoints()),
             optional(client.services()),
             optional(client.networks()),
             own_links(client, &status.node, live_hosts(&status)),
         );
-        let (findings, members) = (findings.ok().and_then(Result::ok), members.unwrap_or_default());
+        let members = members.unwrap_or_default();
         let networks = networks.map(|all| all.len());
         Self { status, members, findings, endpoints, services, networks, links }
     }
@@ -152,7 +147,8 @@ impl Report {
         };
         parts.extend((warnings > 0).then(|| counted(warnings, "warning")));
         parts.extend(
-            (self.status.local_health > 0).then(|| "netnode is responding slowly".to_owned()),
+            (self.status.local_health > 0)
+                .then(|| "probes of other hosts are timing out".to_owned()),
         );
         if parts.is_empty() {
             return "no faults found on this host; `netdbctl doctor` runs more tests".to_owned();

@@ -55,7 +55,7 @@ fn heading(now: &Sample, terminal: Terminal) -> String {
     let cluster = text::short(&status.cluster);
     let (name, up) = (text::escaped(&status.name), text::span(status.uptime_ms));
     if terminal.width.is_some() {
-        let slow = if status.local_health > 0 { ", responding slowly" } else { "" };
+        let slow = if status.local_health > 0 { ", probes timing out" } else { "" };
         return format!("host     {name} in cluster {cluster}, up {up}{slow}");
     }
     format!("node     {name} of cluster {cluster}, up {up}, {health}")
