@@ -58,7 +58,11 @@ async fn every_command_explains_an_ambiguous_or_remote_endpoint() {
     let ambiguous = [refusal(409, "conflict"), (200, local.clone()), (200, local)];
     let mut on_b = web_on("shop");
     on_b["host"] = json!({ "id": "0b", "name": "b" });
-    let remote = [refusal(404, "not_found"), (200, json!({ "endpoints": [on_b], "silent": [] }))];
+    let remote = [
+        refusal(404, "not_found"),
+        (200, json!([])),
+        (200, json!({ "endpoints": [on_b], "silent": [] })),
+    ];
     for line in [
         "endpoint inspect web",
         "endpoint detach web",
@@ -76,17 +80,23 @@ async fn every_command_explains_an_ambiguous_or_remote_endpoint() {
 
 #[tokio::test]
 async fn the_network_selects_among_endpoints_with_the_same_name() {
-    let responses = [(200, json!([web_on("back"), web_on("shop")])), refusal(500, "internal")];
+    let (local, networks) = (json!([web_on("back"), web_on("shop")]), json!([]));
+    let responses =
+        [refusal(409, "conflict"), (200, local), (200, networks), refusal(500, "internal")];
     for line in ["endpoint detach web", "dns query --as web db", "lb show --as web"] {
         let (_, _, requests) = run_with(&format!("{line} --network shop"), &responses).await;
-        assert!(requests[1].contains("shop"), "{line}: {requests:?}");
+        assert!(requests[3].contains("shop"), "{line}: {requests:?}");
     }
 }
 
 #[tokio::test]
 async fn an_endpoint_on_another_network_is_not_detached() {
-    let responses =
-        [(200, json!([web_on("back")])), (200, web_on("back")), refusal(500, "internal")];
+    let responses = [
+        (200, web_on("back")),
+        (200, json!([web_on("back")])),
+        (200, json!([])),
+        refusal(500, "internal"),
+    ];
     let (code, output, requests) = run_with("endpoint detach web --network shop", &responses).await;
     assert_eq!(code, exit::NOT_FOUND, "{output}");
     assert!(requests.iter().all(|request| request.starts_with("GET")), "{requests:?}");

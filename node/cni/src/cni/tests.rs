@@ -74,7 +74,7 @@ fn fields_without_an_effect_are_named() {
         (r#""options": {"internal": true}"#, r#"move "internal" out of "options""#),
         (r#""driver_opts": {"encrypted": ""}"#, r#"rename it to "options""#),
         (r#""encrypt": true"#, r#"{"encrypted": true}"#),
-        (r#""egress_rate": 1000"#, r#"is called "egressRate""#),
+        (r#""egress_rate": 1000"#, r#"rename it to "egressRate""#),
         (r#""ipam": {"subnet": "10.1.0.0/24"}"#, r#""ipam.subnet""#),
         (r#""Internal": true, "internal": false"#, "to a different value"),
         (r#""Internal": "yes""#, "wrong type"),
