@@ -64,9 +64,9 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     }
     let refused = generator.subschema_for::<ErrorBody>();
     let good = match route.answer {
-        Answer::Nothing => json!({ "204": { "The request succeeded.": "Done." } }),
+        Answer::Nothing => json!({ "204": { "description": "The request succeeded." } }),
         answer => {
-            json!({ "200": { "The request succeeded.": "Done.", "content": content(answer, generator) } })
+            json!({ "200": { "description": "The request succeeded.", "content": content(answer, generator) } })
         }
     };
     let mut responses = if let Value::Object(good) = good { good } else { Map::new() };
@@ -141,6 +141,17 @@ mod tests {
     fn the_copy_for_readers_is_up_to_date() {
         let there = include_str!("../../../docs/openapi.json");
         assert!(there == text(), "out of date: netnode openapi > docs/openapi.json");
+    }
+
+    #[test]
+    fn every_response_has_the_description_that_openapi_requires() {
+        let document: Value = serde_json::from_str(&text()).unwrap();
+        for (path, methods) in document["paths"].as_object().unwrap() {
+            for operation in methods.as_object().unwrap().values() {
+                let mut responses = operation["responses"].as_object().unwrap().values();
+                assert!(responses.all(|response| response["description"].is_string()), "{path}");
+            }
+        }
     }
 
     #[test]
