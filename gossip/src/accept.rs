@@ -20,7 +20,7 @@ use tokio::{
 use crate::{
     admit,
     bind::{canonical, tune_stream},
-    handshake::{HandshakeError, Secured, respond},
+    handshake::{HandshakeError, SecureSession, respond},
     hello::{BadHello, HELLO_LEN, Hello, Mode, PREFIX_LEN, Refusal, Reply},
     incoming::{Incoming, TokenAnswer},
     limiter::{JoinSlot, Slot},
@@ -29,15 +29,15 @@ use crate::{
 };
 
 /// Pause after a system error (such as too many open files), to avoid a busy loop.
-const ERROR_PAUSE: Duration = Duration::from_millis(50);
+const ERROR_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// How long a refused joiner may take to read the reason before the connection closes.
-const REFUSAL_TIME: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A peer that completed the handshake.
 enum Accepted {
-    Member(Secured),
-    Joiner(Secured, TokenId, JoinSlot),
+    Member(SecureSession),
+    Joiner(SecureSession, TokenId, JoinSlot),
 }
 
 /// The reason for rejecting a connection.
@@ -71,7 +71,7 @@ pub(crate) async fn accept(
             accepted = listener.accept() => accepted,
         };
         let Ok((stream, from)) = accepted else {
-            tokio::time::sleep(ERROR_PAUSE).await;
+            tokio::time::sleep(ERROR_RETRY_DELAY).await;
             continue;
         };
         let slot = match shell.limiter.try_acquire(from.ip(), Instant::now()) {
@@ -120,7 +120,7 @@ async fn serve(
                 shell.counters.joins_refused.add(1);
                 tokio::select! {
                     () = stop.wait() => {}
-                    _ = timeout(REFUSAL_TIME, send_refusal(&mut stream, refusal, version)) => {}
+                    _ = timeout(REFUSAL_TIMEOUT, send_refusal(&mut stream, refusal, version)) => {}
                 }
             }
         }
@@ -141,7 +141,7 @@ async fn handshake(
     let hello = read_hello(stream).await?;
     let Mode::Join(token_id) = hello.mode else {
         if hello.tag != shell.tag {
-            return Err(HandshakeError::NotOurs.into());
+            return Err(HandshakeError::WrongProtocol.into());
         }
         let secured = respond(stream, &shell.keys, hello, None).await?;
         return if is_member(owner, secured.peer).await {
@@ -156,9 +156,9 @@ async fn handshake(
     }
     let join = slot.try_join().ok_or_else(|| refuse(Refusal::Busy))?;
     let answer = ask(owner, |reply| Incoming::Token { token_id, reply }).await;
-    let oldest = shell.oldest.load(Ordering::Relaxed);
-    if hello.version < oldest {
-        return Err(Rejected::Joiner(Refusal::Version, oldest));
+    let min_join_version = shell.min_join_version.load(Ordering::Relaxed);
+    if hello.version < min_join_version {
+        return Err(Rejected::Joiner(Refusal::Version, min_join_version));
     }
     match answer {
         Some(TokenAnswer::Good(psk)) => {
@@ -178,7 +178,9 @@ async fn read_hello(stream: &mut TcpStream) -> Result<Hello, Rejected> {
     let prefix = prefix.first_chunk().copied().unwrap_or_default();
     let rejected = |bad| match bad {
         BadHello::Version { join: true } => Rejected::Joiner(Refusal::Version, LAST_VERSION),
-        BadHello::Version { join: false } | BadHello::NotOurs => HandshakeError::NotOurs.into(),
+        BadHello::Version { join: false } | BadHello::WrongProtocol => {
+            HandshakeError::WrongProtocol.into()
+        }
     };
     Hello::check_prefix(prefix).map_err(rejected)?;
     stream.read_exact(rest).await?;
@@ -208,8 +210,8 @@ async fn send_refusal(
 ) -> std::io::Result<()> {
     stream.write_all(&Reply::Refused(refusal).to_bytes(version)).await?;
     stream.shutdown().await?;
-    let mut scrap = [0; 512];
-    while stream.read(&mut scrap).await? > 0 {}
+    let mut discard = [0; 512];
+    while stream.read(&mut discard).await? > 0 {}
     Ok(())
 }
 
@@ -217,7 +219,7 @@ async fn run_member(
     shell: Arc<Shell>,
     stream: TcpStream,
     from: SocketAddr,
-    secured: &Secured,
+    secured: &SecureSession,
     owner: mpsc::Sender<Incoming>,
 ) {
     let peer = secured.peer.node_id();

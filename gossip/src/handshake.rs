@@ -48,7 +48,7 @@ const MAX_HANDSHAKE_MESSAGE: usize = 512;
 
 /// Ed25519 public key and signature.
 const PROOF_LEN: usize = 32 + 64;
-const SIGNED: &[u8] = b"netdb stream identity 1";
+const SIGNATURE_DOMAIN: &[u8] = b"netdb stream identity 1";
 const INITIATOR: u8 = b'i';
 const RESPONDER: u8 = b'r';
 
@@ -62,7 +62,7 @@ pub(crate) struct Keys {
 }
 
 /// The result of a handshake: the ciphers of both directions and the proven peer.
-pub(crate) struct Secured {
+pub(crate) struct SecureSession {
     pub(crate) session: Arc<StatelessTransportState>,
     pub(crate) peer: PublicIdentity,
 }
@@ -75,7 +75,7 @@ pub(crate) enum HandshakeError {
     Io(#[from] std::io::Error),
     /// The other side does not speak our protocol.
     #[error("the peer does not use the netdb protocol")]
-    NotOurs,
+    WrongProtocol,
     /// The other side speaks another version of it.
     #[error("unsupported protocol version {0}")]
     Version(u8),
@@ -110,7 +110,7 @@ pub(crate) async fn initiate<S>(
     hello: Hello,
     psk: Option<&Psk>,
     expected: Option<NodeId>,
-) -> Result<Secured, HandshakeError>
+) -> Result<SecureSession, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -122,9 +122,9 @@ where
     let mut reply = [0; REPLY_LEN];
     stream.read_exact(&mut reply).await?;
     match Reply::from_bytes(reply, hello.version) {
-        Ok(Reply::GoOn) => {}
+        Ok(Reply::Proceed) => {}
         Ok(Reply::Refused(refusal)) => return Err(HandshakeError::Refused(refusal)),
-        Err(BadReply::NotOurs) => return Err(HandshakeError::NotOurs),
+        Err(BadReply::WrongProtocol) => return Err(HandshakeError::WrongProtocol),
         Err(BadReply::Version(version)) => return Err(HandshakeError::Version(version)),
     }
     let peer = read_proof(stream, &mut noise, RESPONDER, keys).await?;
@@ -137,7 +137,7 @@ where
     let proof = prove(keys, &noise, INITIATOR);
     push_message(&mut noise, &proof, &mut last)?;
     stream.write_all(&last).await?;
-    Ok(Secured { session: Arc::new(noise.into_stateless_transport_mode()?), peer })
+    Ok(SecureSession { session: Arc::new(noise.into_stateless_transport_mode()?), peer })
 }
 
 /// Runs the accepting side, after the hello has been read and accepted.
@@ -146,7 +146,7 @@ pub(crate) async fn respond<S>(
     keys: &Keys,
     hello: Hello,
     psk: Option<&Psk>,
-) -> Result<Secured, HandshakeError>
+) -> Result<SecureSession, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -155,12 +155,12 @@ where
     if !empty.is_empty() {
         return Err(HandshakeError::NotOpened);
     }
-    let mut answer = Reply::GoOn.to_bytes(hello.version).to_vec();
+    let mut answer = Reply::Proceed.to_bytes(hello.version).to_vec();
     let proof = prove(keys, &noise, RESPONDER);
     push_message(&mut noise, &proof, &mut answer)?;
     stream.write_all(&answer).await?;
     let peer = read_proof(stream, &mut noise, INITIATOR, keys).await?;
-    Ok(Secured { session: Arc::new(noise.into_stateless_transport_mode()?), peer })
+    Ok(SecureSession { session: Arc::new(noise.into_stateless_transport_mode()?), peer })
 }
 
 fn build(
@@ -205,7 +205,7 @@ async fn read_message<S: AsyncRead + Unpin>(
 ) -> Result<Vec<u8>, HandshakeError> {
     let len = usize::from(stream.read_u16().await?);
     let mut message = [0; MAX_HANDSHAKE_MESSAGE];
-    let message = message.get_mut(..len).ok_or(HandshakeError::NotOurs)?;
+    let message = message.get_mut(..len).ok_or(HandshakeError::WrongProtocol)?;
     stream.read_exact(message).await?;
     let mut payload = vec![0; MAX_HANDSHAKE_MESSAGE];
     let read = noise.read_message(message, &mut payload)?;
@@ -214,7 +214,7 @@ async fn read_message<S: AsyncRead + Unpin>(
 }
 
 fn signed_bytes(noise: &HandshakeState, role: u8, exchange: &[u8; 32]) -> Vec<u8> {
-    [SIGNED, &[role], noise.get_handshake_hash(), exchange].concat()
+    [SIGNATURE_DOMAIN, &[role], noise.get_handshake_hash(), exchange].concat()
 }
 
 /// This node's proof for its next message.
@@ -241,7 +241,7 @@ async fn read_proof<S: AsyncRead + Unpin>(
         .and_then(|key| key.try_into().ok())
         .ok_or(HandshakeError::Identity)?;
     let peer = PublicIdentity { sign: *sign, exchange };
-    let signed = [SIGNED, &[role], &hash_before, &exchange].concat();
+    let signed = [SIGNATURE_DOMAIN, &[role], &hash_before, &exchange].concat();
     // Without a shared secret the peer's key is one of small order.
     let is_proven = keys.identity.agree(&peer).is_some() && is_signed(sign, &signed, signature);
     // This node's own identity at the other end means a loop, or a copy of the state directory.

@@ -30,7 +30,7 @@ const HELLO_MAGIC: [u8; 4] = *b"NDBs";
 const REPLY_MAGIC: [u8; 4] = *b"NDBr";
 const MODE_MEMBER: u8 = 0;
 const MODE_JOIN: u8 = 1;
-const GO_ON: u8 = 0;
+const STATUS_PROCEED: u8 = 0;
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(crate) struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadHello {
     /// Not our protocol at all.
-    NotOurs,
+    WrongProtocol,
     /// This protocol, in a version that this node does not speak. Only a joiner is told.
     Version { join: bool },
 }
@@ -130,21 +130,21 @@ impl Hello {
     pub(crate) fn check_prefix(prefix: [u8; PREFIX_LEN]) -> Result<(), BadHello> {
         let [a, b, c, d, version, mode] = prefix;
         if [a, b, c, d] != HELLO_MAGIC {
-            return Err(BadHello::NotOurs);
+            return Err(BadHello::WrongProtocol);
         }
         match (mode, version) {
             (MODE_JOIN, FIRST_VERSION..=LAST_VERSION) | (MODE_MEMBER, STREAM_VERSION) => Ok(()),
             (MODE_JOIN | MODE_MEMBER, _) => Err(BadHello::Version { join: mode == MODE_JOIN }),
-            _ => Err(BadHello::NotOurs),
+            _ => Err(BadHello::WrongProtocol),
         }
     }
 
     /// Decodes a whole hello.
     pub(crate) fn from_bytes(bytes: [u8; HELLO_LEN]) -> Result<Self, BadHello> {
-        let (prefix, rest) = bytes.split_first_chunk().ok_or(BadHello::NotOurs)?;
+        let (prefix, rest) = bytes.split_first_chunk().ok_or(BadHello::WrongProtocol)?;
         Self::check_prefix(*prefix)?;
-        let (tag, token) = rest.split_first_chunk().ok_or(BadHello::NotOurs)?;
-        let token = token.first_chunk::<8>().ok_or(BadHello::NotOurs)?;
+        let (tag, token) = rest.split_first_chunk().ok_or(BadHello::WrongProtocol)?;
+        let token = token.first_chunk::<8>().ok_or(BadHello::WrongProtocol)?;
         let [.., version, mode] = *prefix;
         let mode = if mode == MODE_JOIN { Mode::Join(TokenId(*token)) } else { Mode::Member };
         Ok(Self { version, tag: ClusterTag(*tag), mode })
@@ -155,7 +155,7 @@ impl Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     /// The handshake continues.
-    GoOn,
+    Proceed,
     /// The join is refused for this reason.
     Refused(Refusal),
 }
@@ -164,7 +164,7 @@ pub(crate) enum Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadReply {
     /// Not our protocol at all.
-    NotOurs,
+    WrongProtocol,
     /// This protocol, in this version, which is not the one that was sent.
     Version(u8),
 }
@@ -174,26 +174,26 @@ impl Reply {
     /// of the version names the required one instead.
     pub(crate) fn to_bytes(self, version: u8) -> [u8; REPLY_LEN] {
         let status = match self {
-            Self::GoOn => GO_ON,
+            Self::Proceed => STATUS_PROCEED,
             Self::Refused(refusal) => refusal.code(),
         };
         let [a, b, c, d] = REPLY_MAGIC;
         [a, b, c, d, version, status]
     }
 
-    /// Decodes the reply to a hello of version `said`.
-    pub(crate) fn from_bytes(bytes: [u8; REPLY_LEN], said: u8) -> Result<Self, BadReply> {
+    /// Decodes the reply to a hello of version `sent_version`.
+    pub(crate) fn from_bytes(bytes: [u8; REPLY_LEN], sent_version: u8) -> Result<Self, BadReply> {
         let [a, b, c, d, version, status] = bytes;
         if [a, b, c, d] != REPLY_MAGIC {
-            return Err(BadReply::NotOurs);
+            return Err(BadReply::WrongProtocol);
         }
-        if version != said {
+        if version != sent_version {
             return Err(BadReply::Version(version));
         }
         match (status, Refusal::from_code(status)) {
-            (GO_ON, _) => Ok(Self::GoOn),
+            (STATUS_PROCEED, _) => Ok(Self::Proceed),
             (_, Some(Refusal::Version)) => Err(BadReply::Version(version)),
-            (_, refusal) => refusal.map(Self::Refused).ok_or(BadReply::NotOurs),
+            (_, refusal) => refusal.map(Self::Refused).ok_or(BadReply::WrongProtocol),
         }
     }
 }
@@ -220,7 +220,7 @@ mod tests {
         bytes[4] += 1;
         assert_eq!(Hello::from_bytes(bytes), Err(BadHello::Version { join: true }));
         bytes[0] = b'G';
-        assert_eq!(Hello::from_bytes(bytes), Err(BadHello::NotOurs));
+        assert_eq!(Hello::from_bytes(bytes), Err(BadHello::WrongProtocol));
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
         }
         assert_eq!(Refusal::from_code(0), None);
         assert_eq!(Refusal::from_code(7), None);
-        let mut future = Reply::GoOn.to_bytes(1);
+        let mut future = Reply::Proceed.to_bytes(1);
         future[4] = 9;
         assert_eq!(Reply::from_bytes(future, 1), Err(BadReply::Version(9)));
     }

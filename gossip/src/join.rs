@@ -182,7 +182,7 @@ async fn exchange(
     let psk = token.psk();
     let secured = match initiate(&mut stream, &keys, hello, Some(&psk), None).await {
         Ok(secured) => secured,
-        Err(error) => return Err(explain(&error, addr)),
+        Err(error) => return Err(join_error(&error, addr)),
     };
     let (mut reader, mut writer) = seal(stream, &secured);
     let broken = |error| match error {
@@ -207,10 +207,10 @@ async fn exchange(
     }
 }
 
-fn explain(error: &HandshakeError, addr: SocketAddr) -> JoinError {
+fn join_error(error: &HandshakeError, addr: SocketAddr) -> JoinError {
     match error {
         HandshakeError::Io(_) => JoinError::Closed(addr),
-        HandshakeError::NotOurs => JoinError::NotNetnode(addr),
+        HandshakeError::WrongProtocol => JoinError::NotNetnode(addr),
         HandshakeError::Version(theirs) => JoinError::Version { addr, theirs: *theirs },
         HandshakeError::Refused(refusal) => refused(*refusal, addr),
         HandshakeError::NotOpened
@@ -238,34 +238,36 @@ pub(crate) enum Answer {
     Refused(JoinRefusal),
 }
 
-const ADMITTED: u8 = 0;
-const KNOWN: u8 = 1;
-const TEXT: u8 = 2;
+const STATUS_ADMITTED: u8 = 0;
+const STATUS_REFUSAL_CODE: u8 = 1;
+const STATUS_REFUSAL_TEXT: u8 = 2;
 
 impl Answer {
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         match self {
             Self::Admitted(mut bytes) => {
-                bytes.insert(0, ADMITTED);
+                bytes.insert(0, STATUS_ADMITTED);
                 bytes
             }
-            Self::Refused(JoinRefusal::Known(refusal)) => vec![KNOWN, refusal.code()],
+            Self::Refused(JoinRefusal::Known(refusal)) => vec![STATUS_REFUSAL_CODE, refusal.code()],
             Self::Refused(JoinRefusal::Text(text)) => {
                 let end = text.floor_char_boundary(MAX_REFUSAL_TEXT);
                 let text = text.get(..end).unwrap_or_default();
-                [&[TEXT], text.as_bytes()].concat()
+                [&[STATUS_REFUSAL_TEXT], text.as_bytes()].concat()
             }
         }
     }
 
     fn from_bytes(mut bytes: Vec<u8>) -> Option<Self> {
         match bytes.split_first()? {
-            (&ADMITTED, _) => {
+            (&STATUS_ADMITTED, _) => {
                 bytes.remove(0);
                 Some(Self::Admitted(bytes))
             }
-            (&KNOWN, [code]) => Some(Self::Refused(Refusal::from_code(*code)?.into())),
-            (&TEXT, text) if text.len() <= MAX_REFUSAL_TEXT => {
+            (&STATUS_REFUSAL_CODE, [code]) => {
+                Some(Self::Refused(Refusal::from_code(*code)?.into()))
+            }
+            (&STATUS_REFUSAL_TEXT, text) if text.len() <= MAX_REFUSAL_TEXT => {
                 let text = String::from_utf8_lossy(text);
                 // The text may be printed on a terminal.
                 let plain = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
@@ -293,7 +295,7 @@ mod tests {
             assert_eq!(format!("{back:?}"), text);
         }
         assert_eq!(Answer::from_bytes(vec![]), None);
-        assert_eq!(Answer::from_bytes(vec![KNOWN]), None);
+        assert_eq!(Answer::from_bytes(vec![STATUS_REFUSAL_CODE]), None);
         assert_eq!(Answer::from_bytes(vec![9]), None);
     }
 
@@ -307,7 +309,7 @@ mod tests {
         assert_eq!(text, "ä".repeat(MAX_REFUSAL_TEXT / 2));
         let nasty = Answer::from_bytes(b"\x02a\x1b[2Jb".to_vec());
         assert_eq!(nasty, Some(Answer::Refused(JoinRefusal::Text("a [2Jb".into()))));
-        let over = [&[TEXT], "x".repeat(MAX_REFUSAL_TEXT + 1).as_bytes()].concat();
+        let over = [&[STATUS_REFUSAL_TEXT], "x".repeat(MAX_REFUSAL_TEXT + 1).as_bytes()].concat();
         assert_eq!(Answer::from_bytes(over), None);
     }
 }

@@ -242,7 +242,7 @@ impl Peers {
 
     /// Ends a failed attempt to open a stream. Returns whether messages are lost; otherwise another
     /// stream takes them over.
-    pub(crate) fn not_dialled(&self, to: NodeId) -> bool {
+    pub(crate) fn dial_failed(&self, to: NodeId) -> bool {
         let mut table = lock(&self.table);
         table.outbound = table.outbound.saturating_sub(1);
         let Some(peer) = table.peers.get_mut(&to) else { return false };

@@ -98,15 +98,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Self { io, session, nonce: 0, sealed: Vec::new(), plain: Vec::new() }
     }
 
-    /// Reads the next record. Waits for its first byte until `quiet` (without limit if `None`), then at
-    /// most `whole` for the rest.
+    /// Reads the next record. Waits for its first byte until `start_deadline` (without limit if `None`), then at
+    /// most `read_timeout` for the rest.
     pub(crate) async fn next(
         &mut self,
-        quiet: Option<Instant>,
-        whole: std::time::Duration,
+        start_deadline: Option<Instant>,
+        read_timeout: std::time::Duration,
     ) -> Result<Record<'_>, RecordError> {
-        let first = self.first_byte(quiet).await?;
-        let rest = tokio::time::timeout(whole, self.read_rest(first));
+        let first = self.first_byte(start_deadline).await?;
+        let rest = tokio::time::timeout(read_timeout, self.read_rest(first));
         rest.await.map_err(|_| RecordError::Slow)??;
         let plain = self.sealed.len().checked_sub(TAG_LEN).ok_or(RecordError::Malformed)?;
         self.plain.resize(plain, 0);
@@ -117,9 +117,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Record::parse(&self.plain)
     }
 
-    async fn first_byte(&mut self, quiet: Option<Instant>) -> Result<u8, RecordError> {
+    async fn first_byte(&mut self, start_deadline: Option<Instant>) -> Result<u8, RecordError> {
         let byte = self.io.read_u8();
-        let read = match quiet {
+        let read = match start_deadline {
             Some(until) => {
                 tokio::time::timeout_at(until, byte).await.map_err(|_| RecordError::Slow)?
             }
@@ -151,7 +151,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             match self.next(Some(deadline), left).await? {
                 Record::Ack(_) => {}
                 record => {
-                    if let Some(message) = Partial::take(&mut partial, &record, max)? {
+                    if let Some(message) = PartialMessage::take(&mut partial, &record, max)? {
                         return Ok(message);
                     }
                 }
@@ -162,18 +162,20 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Reads and discards until the peer closes the connection, which proves that it has received
     /// everything.
     pub(crate) async fn until_closed(&mut self, deadline: Instant) {
-        let mut scrap = [0; 512];
-        while let Ok(Ok(1..)) = tokio::time::timeout_at(deadline, self.io.read(&mut scrap)).await {}
+        let mut discard = [0; 512];
+        while let Ok(Ok(1..)) = tokio::time::timeout_at(deadline, self.io.read(&mut discard)).await
+        {
+        }
     }
 }
 
 /// A message that has arrived in part.
-pub(crate) struct Partial {
+pub(crate) struct PartialMessage {
     bytes: Vec<u8>,
     total: usize,
 }
 
-impl Partial {
+impl PartialMessage {
     /// Adds a Start or Continue record; returns the message once it is complete.
     pub(crate) fn take(
         partial: &mut Option<Self>,

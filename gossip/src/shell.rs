@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     bind::{dial, tune_stream},
-    handshake::{HandshakeError, Keys, Secured, initiate},
+    handshake::{HandshakeError, Keys, SecureSession, initiate},
     hello::Hello,
     incoming::Incoming,
     limiter::HandshakeLimiter,
@@ -41,13 +41,13 @@ pub(crate) struct Shell {
     pub(crate) peers: Peers,
     pub(crate) limiter: Arc<HandshakeLimiter>,
     /// The lowest protocol version that a joiner may speak.
-    pub(crate) oldest: AtomicU8,
+    pub(crate) min_join_version: AtomicU8,
     pub(crate) tasks: Tasks,
     pub(crate) owner: mpsc::WeakSender<Incoming>,
 }
 
 /// Splits a connection into its sealed halves.
-pub(crate) fn seal(stream: TcpStream, secured: &Secured) -> (StreamReader, StreamWriter) {
+pub(crate) fn seal(stream: TcpStream, secured: &SecureSession) -> (StreamReader, StreamWriter) {
     let (read, write) = stream.into_split();
     let reader = Reader::new(BufReader::new(read), Arc::clone(&secured.session));
     (reader, Writer::new(write, Arc::clone(&secured.session)))
@@ -62,7 +62,7 @@ impl Shell {
     /// Starts a task that opens a stream to a peer and runs it.
     pub(crate) fn dial(self: &Arc<Self>, to: NodeId, addr: SocketAddr) {
         let Some(owner) = self.owner.upgrade() else {
-            self.peers.not_dialled(to);
+            self.peers.dial_failed(to);
             return;
         };
         let shell = Arc::clone(self);
@@ -71,7 +71,7 @@ impl Shell {
             shell.open_and_run(to, addr, owner).await;
         });
         if !self.tasks.spawn(task) {
-            self.peers.not_dialled(to);
+            self.peers.dial_failed(to);
         }
     }
 
@@ -97,7 +97,7 @@ impl Shell {
         };
         tracing::debug!(peer = %to, %addr, error, "failed to open a stream");
         self.counters.streams_not_opened.add(1);
-        if self.peers.not_dialled(to) {
+        if self.peers.dial_failed(to) {
             let _ = owner.send(Incoming::StreamFailed { to }).await;
         }
     }
@@ -118,7 +118,7 @@ impl Shell {
             Ok(Record::Ack(0)) => Ok((reader, writer)),
             Err(RecordError::Ended) => Err(HandshakeError::NotAdmitted),
             Err(error) => Err(std::io::Error::other(error).into()),
-            Ok(_) => Err(HandshakeError::NotOurs),
+            Ok(_) => Err(HandshakeError::WrongProtocol),
         }
     }
 }

@@ -37,9 +37,9 @@ pub(crate) struct Tasks {
 }
 
 /// Counts a task as alive until its future is dropped.
-struct Alive(Arc<watch::Sender<usize>>);
+struct TaskGuard(Arc<watch::Sender<usize>>);
 
-impl Drop for Alive {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.0.send_modify(|alive| *alive = alive.saturating_sub(1));
     }
@@ -65,7 +65,7 @@ impl Tasks {
         let Some(set) = set.as_mut() else { return false };
         while set.try_join_next().is_some() {}
         self.alive.send_modify(|alive| *alive += 1);
-        let alive = Alive(Arc::clone(&self.alive));
+        let alive = TaskGuard(Arc::clone(&self.alive));
         set.spawn(async move {
             let _alive = alive;
             task.await;
@@ -73,11 +73,11 @@ impl Tasks {
         true
     }
 
-    /// Raises the stop signal, waits up to `patience` for the tasks, then aborts and awaits the rest.
-    pub(crate) async fn finish(&self, patience: Duration) {
+    /// Raises the stop signal, waits up to `grace_period` for the tasks, then aborts and awaits the rest.
+    pub(crate) async fn finish(&self, grace_period: Duration) {
         self.stop.send_replace(true);
         let mut alive = self.alive.subscribe();
-        let _ = tokio::time::timeout(patience, alive.wait_for(|alive| *alive == 0)).await;
+        let _ = tokio::time::timeout(grace_period, alive.wait_for(|alive| *alive == 0)).await;
         let set = lock(&self.set).take();
         if let Some(mut set) = set {
             set.shutdown().await;

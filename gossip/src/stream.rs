@@ -26,7 +26,7 @@ use crate::{
     incoming::Incoming,
     limits::{Limits, MAX_STREAM_MESSAGE},
     peers::StreamId,
-    record::{Partial, Reader, Record, RecordError, Writer},
+    record::{PartialMessage, Reader, Record, RecordError, Writer},
     shell::Shell,
     stop::lock,
 };
@@ -62,7 +62,7 @@ struct Flow {
 }
 
 /// The next action of the writing half.
-enum Step {
+enum WriteAction {
     Ack(u64),
     Message(Vec<u8>),
     Close,
@@ -193,20 +193,20 @@ impl StreamTask {
         reader: &mut StreamReader,
         owner: &mpsc::Sender<Incoming>,
     ) -> Result<(), RecordError> {
-        let whole = self.shell.limits.message;
+        let message_timeout = self.shell.limits.message;
         let mut partial = None;
         let mut deadline = None;
         loop {
-            let record = match reader.next(deadline, whole).await {
+            let record = match reader.next(deadline, message_timeout).await {
                 Err(RecordError::Ended) if lock(&self.control.flow).is_done() => return Ok(()),
                 other => other?,
             };
-            self.note(&record)?;
+            self.track_record(&record)?;
             if !matches!(record, Record::Start { .. } | Record::Continue(_)) {
                 continue;
             }
-            match Partial::take(&mut partial, &record, MAX_STREAM_MESSAGE)? {
-                None => deadline = deadline.or_else(|| Some(Instant::now() + whole)),
+            match PartialMessage::take(&mut partial, &record, MAX_STREAM_MESSAGE)? {
+                None => deadline = deadline.or_else(|| Some(Instant::now() + message_timeout)),
                 Some(message) => {
                     deadline = None;
                     self.deliver(message, owner).await?;
@@ -216,7 +216,7 @@ impl StreamTask {
     }
 
     /// Updates the progress by a record; an error if the record is not allowed now.
-    fn note(&self, record: &Record<'_>) -> Result<(), RecordError> {
+    fn track_record(&self, record: &Record<'_>) -> Result<(), RecordError> {
         let mut flow = lock(&self.control.flow);
         flow.active = Instant::now();
         match record {
@@ -254,10 +254,14 @@ impl StreamTask {
     async fn write(&self, writer: &mut StreamWriter) -> Result<(), RecordError> {
         let limits = &self.shell.limits;
         loop {
-            match self.step(limits) {
-                Step::Ack(count) => writer.ack(count, Instant::now() + limits.message).await?,
-                Step::Message(message) => self.send(writer, &message, limits.message).await?,
-                Step::Close => {
+            match self.next_action(limits) {
+                WriteAction::Ack(count) => {
+                    writer.ack(count, Instant::now() + limits.message).await?
+                }
+                WriteAction::Message(message) => {
+                    self.send(writer, &message, limits.message).await?
+                }
+                WriteAction::Close => {
                     // Out of the table first, so that no message is given to a closing stream.
                     let redial = self.shell.peers.retire(self.peer, self.id);
                     if let Some(addr) = redial {
@@ -266,19 +270,19 @@ impl StreamTask {
                     writer.close(Instant::now() + limits.message).await?;
                     lock(&self.control.flow).close_sent = Some(Instant::now());
                 }
-                Step::Wait(until) => {
+                WriteAction::Wait(until) => {
                     let _ = tokio::time::timeout_at(until, self.control.wake.notified()).await;
                 }
-                Step::Done => return Ok(()),
-                Step::GiveUp => return Err(RecordError::Slow),
+                WriteAction::Done => return Ok(()),
+                WriteAction::GiveUp => return Err(RecordError::Slow),
             }
         }
     }
 
-    fn step(&self, limits: &Limits) -> Step {
+    fn next_action(&self, limits: &Limits) -> WriteAction {
         let now = Instant::now();
         if let Some(count) = self.take_ack() {
-            return Step::Ack(count);
+            return WriteAction::Ack(count);
         }
         let (closed, peer_closed) = {
             let flow = lock(&self.control.flow);
@@ -286,35 +290,37 @@ impl StreamTask {
         };
         if !closed && !peer_closed {
             if let Some(message) = self.shell.peers.take(self.peer, self.id) {
-                return Step::Message(message);
+                return WriteAction::Message(message);
             }
             if self.shell.peers.is_stopping() {
-                return Step::Close;
+                return WriteAction::Close;
             }
         }
-        let patience = self.shell.peers.idle_limit();
+        let idle_timeout = self.shell.peers.idle_limit();
         let flow = lock(&self.control.flow);
         if flow.is_done() {
-            return Step::Done;
+            return WriteAction::Done;
         }
         if peer_closed && !closed {
-            return Step::Close;
+            return WriteAction::Close;
         }
         let silent = flow.waiting.map(|since| since + limits.idle);
         let unanswered = flow.close_sent.map(|since| since + limits.message);
         let give_up = silent.into_iter().chain(unanswered).min();
         if give_up.is_some_and(|at| at <= now) {
-            return Step::GiveUp;
+            return WriteAction::GiveUp;
         }
         // The accepting side waits a little longer, so that usually the side that opened the stream
         // closes it.
-        let idle = flow.active + if self.control.inbound { patience * 9 / 8 } else { patience };
+        let idle =
+            flow.active + if self.control.inbound { idle_timeout * 9 / 8 } else { idle_timeout };
         if flow.close_sent.is_none() && !flow.unconfirmed() && idle <= now {
-            return Step::Close;
+            return WriteAction::Close;
         }
         // Without another limit, check again when the stream becomes idle.
-        let look = if flow.close_sent.is_none() && !flow.unconfirmed() { Some(idle) } else { None };
-        Step::Wait(give_up.into_iter().chain(look).min().unwrap_or(now + limits.idle))
+        let idle_check =
+            if flow.close_sent.is_none() && !flow.unconfirmed() { Some(idle) } else { None };
+        WriteAction::Wait(give_up.into_iter().chain(idle_check).min().unwrap_or(now + limits.idle))
     }
 
     /// The acknowledgement that is due, if any.

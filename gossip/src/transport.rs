@@ -82,7 +82,7 @@ impl Transport {
             counters: Arc::new(Counters::default()),
             peers: Peers::new(limits.clone()),
             limiter: HandshakeLimiter::new(limits.clone()),
-            oldest: AtomicU8::new(FIRST_VERSION),
+            min_join_version: AtomicU8::new(FIRST_VERSION),
             tasks: Tasks::new(),
             owner: channels.streams.downgrade(),
             limits,
@@ -140,7 +140,7 @@ impl Transport {
 
     /// From now on, refuses joiners that do not speak this protocol version, and tells them why.
     pub fn require_version(&self, version: u8) {
-        self.running.0.oldest.store(version, Ordering::Relaxed);
+        self.running.0.min_join_version.store(version, Ordering::Relaxed);
     }
 
     /// Cuts every stream of a peer that is no longer admitted.

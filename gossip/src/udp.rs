@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// Packets received before other tasks get their turn.
-const BATCH: usize = 64;
+const RECEIVE_BATCH: usize = 64;
 
 /// Pause after a system error that may last (such as out of memory), to avoid a busy loop.
-const ERROR_PAUSE: Duration = Duration::from_millis(10);
+const ERROR_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A packet and its source address.
 pub(crate) type Packet = (SocketAddr, Vec<u8>);
@@ -48,7 +48,7 @@ pub(crate) async fn receive(
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(_) => {
                 counters.packet_errors.add(1);
-                tokio::time::sleep(ERROR_PAUSE).await;
+                tokio::time::sleep(ERROR_RETRY_DELAY).await;
             }
         }
     }
@@ -61,7 +61,7 @@ fn drain(
     channel: &mpsc::Sender<Packet>,
     counters: &Counters,
 ) -> io::Result<()> {
-    for _ in 0..BATCH {
+    for _ in 0..RECEIVE_BATCH {
         let (len, from) = socket.try_recv_from(buffer)?;
         if len > MAX_DATAGRAM {
             counters.packets_oversized.add(1);

@@ -19,14 +19,14 @@ const DOCUMENTATION_ADDRESSES: [IpAddr; 2] = [
 ];
 
 /// How often a node checks that its host still has the advertised address.
-pub(crate) const CHECK_PERIOD: Duration = Duration::from_millis(500);
+pub(crate) const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive checks that have to agree: an address that is removed and restored did not change.
 const CONFIRMATIONS: u32 = 2;
 /// Checks without an answer from any other node before another address of this host is tried.
 const ISOLATED_CHECKS: u32 = 20;
 /// After this many such checks, the node searches for the others by broadcast, and again each time
 /// [`ISOLATED_CHECKS`] further checks have passed.
-const SEARCH_AFTER: u32 = 4;
+const CHECKS_BEFORE_SEARCH: u32 = 4;
 
 /// The address to advertise for a node that listens at `local`. If routes differ, the one to most of
 /// `peers` counts.
@@ -40,7 +40,11 @@ pub(crate) fn advertised(
 
 /// The address to start with. A host that is offline starts with the loopback address, so that its containers can start too.
 /// The [`AddressMonitor`] replaces that as soon as there is another.
-pub(crate) fn at_start(config: &Config, local: SocketAddr, peers: &[SocketAddr]) -> SocketAddr {
+pub(crate) fn initial_address(
+    config: &Config,
+    local: SocketAddr,
+    peers: &[SocketAddr],
+) -> SocketAddr {
     let loopback = |_| SocketAddr::new(Ipv4Addr::LOCALHOST.into(), local.port());
     advertised(config, local, peers).unwrap_or_else(loopback)
 }
@@ -50,12 +54,12 @@ pub(crate) fn detected(local: SocketAddr, peers: &[SocketAddr]) -> Result<Socket
     if !local.ip().is_unspecified() {
         return Ok(local);
     }
-    let found = routed(local, peers).or_else(|| only_address(local));
+    let found = route_source(local, peers).or_else(|| only_address(local));
     found.map(|ip| SocketAddr::new(ip, local.port())).ok_or(ConfigError::NoAddress)
 }
 
 /// The source address of packets to `peers`, or else of the default route.
-fn routed(local: SocketAddr, peers: &[SocketAddr]) -> Option<IpAddr> {
+fn route_source(local: SocketAddr, peers: &[SocketAddr]) -> Option<IpAddr> {
     let source = |peer: SocketAddr| source(peer).filter(|ip| is_received_by(local, *ip));
     let found = most_frequent(&peers.iter().filter_map(|peer| source(*peer)).collect::<Vec<_>>());
     found.or_else(|| DOCUMENTATION_ADDRESSES.iter().find_map(|ip| source(SocketAddr::new(*ip, 9))))
@@ -92,7 +96,7 @@ impl Host for System {
     }
 
     fn find(&self, peers: &[SocketAddr], only: bool) -> Option<IpAddr> {
-        routed(self.0, peers).or_else(|| only_address(self.0).filter(|_| only))
+        route_source(self.0, peers).or_else(|| only_address(self.0).filter(|_| only))
     }
 }
 
@@ -119,10 +123,10 @@ impl AddressMonitor {
 
     /// The same without a configured address; `None` if the node listens at one address only.
     pub(crate) fn of(local: SocketAddr) -> Option<Self> {
-        local.ip().is_unspecified().then(|| Self::after(local, None))
+        local.ip().is_unspecified().then(|| Self::with_former(local, None))
     }
 
-    fn after(local: SocketAddr, former: Option<IpAddr>) -> Self {
+    fn with_former(local: SocketAddr, former: Option<IpAddr>) -> Self {
         Self { local, found: None, isolated_checks: 0, former }
     }
 
@@ -130,40 +134,42 @@ impl AddressMonitor {
     /// only if it may have.
     pub(crate) fn check(
         &mut self,
-        told: IpAddr,
+        current: IpAddr,
         is_isolated: bool,
         peers: impl FnOnce() -> Vec<SocketAddr>,
     ) -> Option<IpAddr> {
-        self.check_on(&System(self.local), told, is_isolated, peers)
+        self.check_on(&System(self.local), current, is_isolated, peers)
     }
 
-    /// The broadcast address of the subnet of `told`, if it is time to search for the others there.
-    pub(crate) fn search(&self, told: IpAddr) -> Option<IpAddr> {
-        (self.isolated_checks % ISOLATED_CHECKS == SEARCH_AFTER).then(|| broadcast(told)).flatten()
+    /// The broadcast address of the subnet of `current`, if it is time to search for the others there.
+    pub(crate) fn search(&self, current: IpAddr) -> Option<IpAddr> {
+        (self.isolated_checks % ISOLATED_CHECKS == CHECKS_BEFORE_SEARCH)
+            .then(|| broadcast(current))
+            .flatten()
     }
 
     fn check_on(
         &mut self,
         host: &impl Host,
-        told: IpAddr,
+        current: IpAddr,
         is_isolated: bool,
         peers: impl FnOnce() -> Vec<SocketAddr>,
     ) -> Option<IpAddr> {
         self.isolated_checks = if is_isolated { self.isolated_checks + 1 } else { 0 };
         // The loopback address stays only while the route to the peers has it as its source.
-        let has_it = !told.is_loopback() && host.has(told);
-        if has_it && self.isolated_checks < ISOLATED_CHECKS {
+        let is_assigned = !current.is_loopback() && host.has(current);
+        if is_assigned && self.isolated_checks < ISOLATED_CHECKS {
             self.found = None;
             return None;
         }
         let peers = peers();
         // While an uplink is briefly down, the only address may be that of another network.
         let only =
-            peers.is_empty() || told.is_loopback() || self.isolated_checks >= ISOLATED_CHECKS;
-        let mut next = host.find(&peers, only).filter(|ip| *ip != told);
-        if has_it {
+            peers.is_empty() || current.is_loopback() || self.isolated_checks >= ISOLATED_CHECKS;
+        let mut next = host.find(&peers, only).filter(|ip| *ip != current);
+        if is_assigned {
             // The default route may not lead to the other nodes: try the previous address again.
-            next = next.or_else(|| self.former.filter(|ip| *ip != told && host.has(*ip)));
+            next = next.or_else(|| self.former.filter(|ip| *ip != current && host.has(*ip)));
         }
         let Some(next) = next else {
             self.found = None;
@@ -175,7 +181,7 @@ impl AddressMonitor {
         if times < CONFIRMATIONS {
             return None;
         }
-        *self = Self::after(self.local, has_it.then_some(told));
+        *self = Self::with_former(self.local, is_assigned.then_some(current));
         Some(next)
     }
 }
@@ -264,9 +270,9 @@ mod tests {
     }
 
     /// A host with these addresses; its packets leave from the first.
-    struct Has(Vec<IpAddr>);
+    struct FakeHost(Vec<IpAddr>);
 
-    impl Host for Has {
+    impl Host for FakeHost {
         fn has(&self, ip: IpAddr) -> bool {
             self.0.contains(&ip)
         }
@@ -284,21 +290,21 @@ mod tests {
     fn after_checks(
         monitor: &mut AddressMonitor,
         host: &[u8],
-        told: IpAddr,
+        current: IpAddr,
         isolated_checks: bool,
         count: u32,
     ) -> IpAddr {
-        let host = Has(host.iter().map(|last| ip(*last)).collect());
-        (0..count).fold(told, |told, _| {
-            monitor.check_on(&host, told, isolated_checks, Vec::new).unwrap_or(told)
+        let host = FakeHost(host.iter().map(|last| ip(*last)).collect());
+        (0..count).fold(current, |current, _| {
+            monitor.check_on(&host, current, isolated_checks, Vec::new).unwrap_or(current)
         })
     }
 
     #[test]
     fn only_an_address_that_is_gone_is_replaced() {
-        let mut monitor = AddressMonitor::after(([0, 0, 0, 0], 1).into(), None);
+        let mut monitor = AddressMonitor::with_former(([0, 0, 0, 0], 1).into(), None);
         let mut look =
-            |host: &[u8], told, count| after_checks(&mut monitor, host, told, false, count);
+            |host: &[u8], current, count| after_checks(&mut monitor, host, current, false, count);
         assert_eq!(look(&[9, 1], ip(1), 100), ip(1), "it got another one beside it");
         assert_eq!(look(&[9], ip(1), CONFIRMATIONS - 1), ip(1), "it may be back in a moment");
         assert_eq!(look(&[1], ip(1), 100), ip(1), "and is");
@@ -309,11 +315,11 @@ mod tests {
 
     #[test]
     fn a_host_that_started_offline_takes_its_first_address() {
-        let mut monitor = AddressMonitor::after(([0, 0, 0, 0], 1).into(), None);
+        let mut monitor = AddressMonitor::with_former(([0, 0, 0, 0], 1).into(), None);
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let mut check = |host: Has| monitor.check_on(&host, loopback, false, Vec::new);
-        assert!((0..100).all(|_| check(Has(vec![loopback])).is_none()));
-        let found = (0..CONFIRMATIONS).find_map(|_| check(Has(vec![ip(1), loopback])));
+        let mut check = |host: FakeHost| monitor.check_on(&host, loopback, false, Vec::new);
+        assert!((0..100).all(|_| check(FakeHost(vec![loopback])).is_none()));
+        let found = (0..CONFIRMATIONS).find_map(|_| check(FakeHost(vec![ip(1), loopback])));
         assert_eq!(found, Some(ip(1)));
     }
 
@@ -325,8 +331,8 @@ mod tests {
 
     #[test]
     fn an_isolated_node_tries_its_addresses_in_turn() {
-        let mut monitor = AddressMonitor::after(([0, 0, 0, 0], 1).into(), None);
-        let mut look = |told, count| after_checks(&mut monitor, &[9, 1], told, true, count);
+        let mut monitor = AddressMonitor::with_former(([0, 0, 0, 0], 1).into(), None);
+        let mut look = |current, count| after_checks(&mut monitor, &[9, 1], current, true, count);
         assert_eq!(look(ip(1), ISOLATED_CHECKS), ip(1), "the others may only be starting again");
         assert_eq!(look(ip(1), 1), ip(9));
         assert_eq!(look(ip(9), ISOLATED_CHECKS + 1), ip(1));

@@ -40,9 +40,9 @@ use crate::{
 
 const HEADER: &str = "netdb authority 1";
 const PREFIX: &str = "nda1-";
-const SALT: usize = 16;
+const SALT_LEN: usize = 16;
 /// Memory in KiB and passes: half a second on a small host.
-const COST: (u32, u32) = (64 * 1024, 3);
+const ARGON2_COST: (u32, u32) = (64 * 1024, 3);
 /// Longer than any such file or text; longer ones are refused.
 const MAX_LEN: usize = 4096;
 
@@ -125,9 +125,9 @@ impl NetDb {
     /// Who may evict nodes.
     pub async fn authority(&self) -> Result<AuthorityInfo, AuthorityError> {
         let held = self.authority_key().await?.map(|key| key.id());
-        let obeyed = self.evictions().await?.authority;
-        let is_missing = !self.cluster().names_authority() && obeyed.is_none();
-        let id = obeyed.or(held);
+        let trusted = self.evictions().await?.authority;
+        let is_missing = !self.cluster().names_authority() && trusted.is_none();
+        let id = trusted.or(held);
         Ok(AuthorityInfo { id, is_here: held.is_some() && held == id, is_missing })
     }
 
@@ -138,17 +138,17 @@ impl NetDb {
             return Err(known.id.map_or(AuthorityError::NotHere, AuthorityError::Exists));
         }
         let authority = Authority::generate(&mut entropy::system());
-        self.name_authority(authority.id(), Node::obey).await?;
+        self.set_authority(authority.id(), Node::obey).await?;
         self.store_authority(authority).await
     }
 
     /// Has this node obey an authority that was made elsewhere, in a cluster that was founded without one. It replaces
     /// another one that has evicted nobody.
     pub async fn trust_authority(&self, id: AuthorityId) -> Result<(), AuthorityError> {
-        self.name_authority(id, Node::obey_instead).await
+        self.set_authority(id, Node::obey_instead).await
     }
 
-    async fn name_authority(
+    async fn set_authority(
         &self,
         id: AuthorityId,
         obey: fn(&mut Node, Now, AuthorityId) -> Result<AuthorityId, EvictError>,
@@ -160,8 +160,8 @@ impl NetDb {
                 Err(AuthorityError::OtherCluster)
             };
         }
-        let obeyed = self.change(move |node, now| obey(node, now, id)).await?;
-        if obeyed == id { Ok(()) } else { Err(AuthorityError::Exists(obeyed)) }
+        let trusted = self.change(move |node, now| obey(node, now, id)).await?;
+        if trusted == id { Ok(()) } else { Err(AuthorityError::Exists(trusted)) }
     }
 
     /// Members that would ignore an eviction, since they don't [trust](Self::trust_authority) this node's authority.
@@ -193,7 +193,8 @@ impl NetDb {
         let authority = self.authority_key().await?.ok_or(AuthorityError::NotHere)?;
         let passphrase = Zeroizing::new(passphrase.to_owned());
         // Sealing can't fail with these parameters; if it did, the text would never open.
-        blocking(move || lock(&authority, &passphrase).ok_or(AuthorityError::NotOpened)).await
+        blocking(move || encrypt_key(&authority, &passphrase).ok_or(AuthorityError::NotOpened))
+            .await
     }
 
     /// Stores a key that was exported elsewhere, so that this node can evict others.
@@ -204,8 +205,8 @@ impl NetDb {
     ) -> Result<AuthorityId, AuthorityError> {
         let text = Zeroizing::new(text.trim().to_owned());
         let passphrase = Zeroizing::new(passphrase.to_owned());
-        let authority = blocking(move || unlock(&text, &passphrase)).await?;
-        self.name_authority(authority.id(), Node::obey).await?;
+        let authority = blocking(move || decrypt_key(&text, &passphrase)).await?;
+        self.set_authority(authority.id(), Node::obey).await?;
         self.store_authority(authority).await
     }
 
@@ -315,15 +316,15 @@ fn parse(text: &str) -> Option<Authority> {
 
 /// The cipher for a passphrase.
 fn cipher(passphrase: &str, salt: &[u8]) -> Option<ChaCha20Poly1305> {
-    let params = Params::new(COST.0, COST.1, 1, Some(32)).ok()?;
+    let params = Params::new(ARGON2_COST.0, ARGON2_COST.1, 1, Some(32)).ok()?;
     let mut key = Zeroizing::new([0; 32]);
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
     argon2.hash_password_into(passphrase.as_bytes(), salt, &mut *key).ok()?;
     Some(ChaCha20Poly1305::new((&*key).into()))
 }
 
-fn lock(authority: &Authority, passphrase: &str) -> Option<String> {
-    let mut salt = [0; SALT];
+fn encrypt_key(authority: &Authority, passphrase: &str) -> Option<String> {
+    let mut salt = [0; SALT_LEN];
     rand::Rng::fill_bytes(&mut entropy::system(), &mut salt);
     let seed = authority.to_bytes();
     let sealed = cipher(passphrase, &salt)?.encrypt(&Nonce::default(), seed.as_slice()).ok()?;
@@ -331,7 +332,7 @@ fn lock(authority: &Authority, passphrase: &str) -> Option<String> {
     Some(format!("{PREFIX}{}", encoded.to_lowercase()))
 }
 
-fn unlock(text: &str, passphrase: &str) -> Result<Authority, AuthorityError> {
+fn decrypt_key(text: &str, passphrase: &str) -> Result<Authority, AuthorityError> {
     if text.len() > MAX_LEN {
         return Err(AuthorityError::Malformed);
     }
@@ -342,7 +343,7 @@ fn unlock(text: &str, passphrase: &str) -> Result<Authority, AuthorityError> {
     let digits = text.strip_prefix(PREFIX).ok_or(AuthorityError::Malformed)?;
     let bytes =
         BASE32_NOPAD_NOCASE.decode(digits.as_bytes()).map_err(|_| AuthorityError::NotOpened)?;
-    let (salt, sealed) = bytes.split_at_checked(SALT).ok_or(AuthorityError::NotOpened)?;
+    let (salt, sealed) = bytes.split_at_checked(SALT_LEN).ok_or(AuthorityError::NotOpened)?;
     let seed = cipher(passphrase, salt).and_then(|cipher| {
         let seed = cipher.decrypt(&Nonce::default(), sealed).ok().map(Zeroizing::new)?;
         seed.as_slice().try_into().ok().map(|seed: &[u8; 32]| Authority::from_bytes(seed))
@@ -366,20 +367,22 @@ mod tests {
         let other = Authority::generate(&mut entropy::system());
         assert!(save(&dir, cluster, &other).is_err(), "never overwritten");
 
-        let text = lock(&authority, "correct horse").unwrap();
-        assert_eq!(unlock(&text, "correct horse").unwrap().id(), authority.id());
+        let text = encrypt_key(&authority, "correct horse").unwrap();
+        assert_eq!(decrypt_key(&text, "correct horse").unwrap().id(), authority.id());
         assert_eq!(
-            unlock(&text.to_uppercase().replace("NDA1", "nda1"), "correct horse").unwrap().id(),
+            decrypt_key(&text.to_uppercase().replace("NDA1", "nda1"), "correct horse")
+                .unwrap()
+                .id(),
             authority.id()
         );
         for (text, passphrase) in
             [(text.as_str(), "wrong"), (&text[..text.len() - 1], "correct horse")]
         {
-            assert!(matches!(unlock(text, passphrase), Err(AuthorityError::NotOpened)));
+            assert!(matches!(decrypt_key(text, passphrase), Err(AuthorityError::NotOpened)));
         }
-        assert!(matches!(unlock("SWMTKN-1", ""), Err(AuthorityError::Malformed)));
+        assert!(matches!(decrypt_key("SWMTKN-1", ""), Err(AuthorityError::Malformed)));
         let file = fs::read_to_string(dir.authority(cluster)).unwrap();
-        assert_eq!(unlock(file.trim(), "").unwrap().id(), authority.id());
+        assert_eq!(decrypt_key(file.trim(), "").unwrap().id(), authority.id());
         fs::write(dir.authority(cluster), "netdb authority 1\nkey 00").unwrap();
         assert!(load(&dir, cluster).is_err());
     }

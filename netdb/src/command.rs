@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use crate::{driver::Driver, storage::StorageError};
 
 /// The most commands queued for the task; further callers wait.
-pub(crate) const COMMANDS: usize = 1024;
+pub(crate) const COMMAND_QUEUE_CAPACITY: usize = 1024;
 
 /// Receives the result of a command. Sending fails if the caller has gone away, which is ignored.
 pub(crate) type Reply<T> = oneshot::Sender<T>;

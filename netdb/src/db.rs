@@ -47,7 +47,7 @@ use crate::{
 pub const MAX_PAGE: usize = 1024;
 
 /// How long [`NetDb::token`] waits for the token that follows a leave.
-const TOKEN_WAIT: Duration = Duration::from_secs(5);
+const TOKEN_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node was stopped, through this handle or another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -355,12 +355,12 @@ impl NetDb {
     /// The token with which nodes join, or `None` if it has not reached this node yet, and while evictions are
     /// [split](Self::are_evictions_split). Anyone who has it can join. After a leave this waits five seconds for the new one.
     pub async fn token(&self) -> Result<Option<TokenInfo>, Stopped> {
-        let end = Instant::now() + TOKEN_WAIT;
+        let end = Instant::now() + TOKEN_ROTATION_TIMEOUT;
         while self.call(|driver| driver.node.is_token_exposed()).await? {
             if Instant::now() >= end {
                 return Ok(None);
             }
-            sleep(TOKEN_WAIT / 100).await;
+            sleep(TOKEN_ROTATION_TIMEOUT / 100).await;
         }
         self.call(|driver| driver.node.token()).await
     }
@@ -393,11 +393,11 @@ impl NetDb {
     /// was answered before the call. Not cancel-safe: events are lost if the future is dropped.
     pub async fn catch_up(&self, watches: &mut [Watch]) -> Result<Vec<crate::Event>, Stopped> {
         let ids: Vec<_> = watches.iter().map(|watch| watch.id).collect();
-        let rests =
-            move |driver: &mut Driver| ids.into_iter().map(|id| driver.rest_of_watch(id)).collect();
-        let rests: Vec<_> = self.call(rests).await?;
+        let pending =
+            move |driver: &mut Driver| ids.into_iter().map(|id| driver.drain_watch(id)).collect();
+        let pending: Vec<_> = self.call(pending).await?;
         let mut all = Vec::new();
-        for (watch, (sent, mut rest)) in watches.iter_mut().zip(rests) {
+        for (watch, (sent, mut rest)) in watches.iter_mut().zip(pending) {
             // Later events may be in the channel by now.
             all.extend(watch.take_until(sent));
             all.append(&mut rest);
@@ -499,7 +499,7 @@ impl NetDb {
     {
         self.call_later(move |driver, reply| {
             let refused = |node: &mut _, now| change(node, now).map_err(ChangeError::Refused);
-            driver.durably(reply, refused, ChangeError::NotDurable);
+            driver.change_durably(reply, refused, ChangeError::NotDurable);
         })
         .await?
     }

@@ -24,7 +24,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Pause before a busy member is asked again.
-const BUSY_PAUSE: Duration = Duration::from_millis(200);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why two members could not be compared.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,8 +102,8 @@ impl Ask for Members<'_> {
             let answer = self.db.call_later(move |driver, reply| driver.ask(to, asked, reply));
             let answer = timeout_at(deadline, answer).await;
             match answer.map_err(|_| DiffError::Silent(to))?? {
-                Ok(Answer::Busy) if Instant::now() + BUSY_PAUSE < deadline => {
-                    sleep(BUSY_PAUSE).await;
+                Ok(Answer::Busy) if Instant::now() + BUSY_RETRY_DELAY < deadline => {
+                    sleep(BUSY_RETRY_DELAY).await;
                 }
                 Ok(Answer::Busy) => return Err(DiffError::Silent(to)),
                 Ok(answer) => return Ok(answer),
@@ -126,7 +126,7 @@ impl NetDb {
         if left == right {
             return Err(DiffError::Same(left));
         }
-        self.check_up(&[left, right]).await?;
+        self.ensure_running(&[left, right]).await?;
         let settled_before = self.call(|driver| driver.node.settled_before(driver.now())).await?;
         let asked = Members { db: self, left, right };
         let scope = Scope { only: network.cloned(), settled_before };
@@ -141,13 +141,13 @@ impl NetDb {
         };
         if let DiffError::Unreachable(node) | DiffError::Silent(node) = error {
             // The member may have failed in the meantime, which is the better explanation.
-            self.check_up(&[node]).await?;
+            self.ensure_running(&[node]).await?;
         }
         Err(error)
     }
 
     /// Checks that these are members, and running.
-    async fn check_up(&self, nodes: &[NodeId]) -> Result<(), DiffError> {
+    async fn ensure_running(&self, nodes: &[NodeId]) -> Result<(), DiffError> {
         let members = self.members().await?;
         for node in nodes.iter().copied().filter(|node| *node != self.id()) {
             let info = members.iter().find(|info| info.member.id == node);

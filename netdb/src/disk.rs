@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// The pause after a first failure; it doubles with each further one.
-const RETRY_MIN: Duration = Duration::from_millis(100);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest pause, and so the longest time to notice that the disk has recovered.
-const RETRY_MAX: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Whether durable changes reach the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,31 +58,31 @@ pub struct StorageStats {
 
 /// A range of commit ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ids {
+pub(crate) struct CommitIds {
     pub(crate) first: u64,
     pub(crate) last: u64,
 }
 
 /// The result of a transaction.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Settled {
-    Durable(Ids),
+pub(crate) enum TransactionOutcome {
+    Durable(CommitIds),
     /// Nothing was written; the transaction will be repeated.
     Failed(StorageError),
 }
 
 /// Changes for one transaction, and the commits that they belong to.
 #[derive(Debug)]
-struct Group {
+struct CommitGroup {
     batch: Batch,
-    ids: Ids,
+    ids: CommitIds,
 }
 
 /// A finished transaction.
 #[derive(Debug)]
-struct Work {
+struct FinishedTransaction {
     storage: Storage,
-    group: Group,
+    group: CommitGroup,
     result: Result<(), StorageError>,
     took: Duration,
 }
@@ -93,16 +93,16 @@ pub(crate) struct Disk {
     path: PathBuf,
     /// `None` while a transaction uses it.
     storage: Option<Storage>,
-    running: Option<JoinHandle<Work>>,
-    waiting: Option<Group>,
+    running: Option<JoinHandle<FinishedTransaction>>,
+    waiting: Option<CommitGroup>,
     failure: Option<(StorageError, Wall)>,
-    retry_pause: Duration,
+    retry_delay: Duration,
     retry_at: Option<Instant>,
     last_id: u64,
     stats: StorageStats,
 }
 
-impl Group {
+impl CommitGroup {
     /// Adds later changes.
     fn add(&mut self, later: Self) {
         self.batch.extend(later.batch);
@@ -110,7 +110,7 @@ impl Group {
     }
 }
 
-fn merge(earlier: Option<Group>, later: Option<Group>) -> Option<Group> {
+fn merge(earlier: Option<CommitGroup>, later: Option<CommitGroup>) -> Option<CommitGroup> {
     match (earlier, later) {
         (Some(mut group), Some(later)) => {
             group.add(later);
@@ -121,11 +121,11 @@ fn merge(earlier: Option<Group>, later: Option<Group>) -> Option<Group> {
 }
 
 /// Runs on a thread of its own. A panic of redb means unexpected damage, and must not end the node.
-fn work(mut storage: Storage, group: Group) -> Work {
+fn run_transaction(mut storage: Storage, group: CommitGroup) -> FinishedTransaction {
     let began = Instant::now();
     let applied = catch_unwind(AssertUnwindSafe(|| storage.apply(&group.batch)));
-    let result = applied.unwrap_or_else(|_| Err(storage.beyond_repair()));
-    Work { storage, group, result, took: began.elapsed() }
+    let result = applied.unwrap_or_else(|_| Err(storage.panic_error()));
+    FinishedTransaction { storage, group, result, took: began.elapsed() }
 }
 
 impl Disk {
@@ -136,17 +136,17 @@ impl Disk {
             running: None,
             waiting: None,
             failure: None,
-            retry_pause: RETRY_MIN,
+            retry_delay: MIN_RETRY_DELAY,
             retry_at: None,
             last_id: 0,
             stats: StorageStats::default(),
         }
     }
 
-    /// Queues a commit; [`Disk::settled`] reports when it is durable.
+    /// Queues a commit; [`Disk::next_outcome`] reports when it is durable.
     pub(crate) fn push(&mut self, id: u64, ops: Vec<DiskOp>) {
         let batch = ops.into_iter().map(|op| (op.key, op.value)).collect();
-        let group = Group { batch, ids: Ids { first: id, last: id } };
+        let group = CommitGroup { batch, ids: CommitIds { first: id, last: id } };
         self.waiting = merge(self.waiting.take(), Some(group));
         self.last_id = id;
         self.stats.commits += 1;
@@ -195,14 +195,14 @@ impl Disk {
 
     /// Waits for the running transaction, starting one if there are changes; never returns while there
     /// are none. Cancel-safe.
-    pub(crate) async fn settled(&mut self) -> Settled {
+    pub(crate) async fn next_outcome(&mut self) -> TransactionOutcome {
         self.begin().await;
         let Some(running) = &mut self.running else { return std::future::pending().await };
         // The thread does not panic; an error means that the runtime is shutting down, and this task
         // with it.
         let Ok(work) = running.await else { return std::future::pending().await };
         self.running = None;
-        self.account(work)
+        self.record_outcome(work)
     }
 
     /// Starts a transaction if none runs and changes are waiting, after the pause that follows a
@@ -217,11 +217,11 @@ impl Disk {
         if let Some(storage) = self.storage.take()
             && let Some(group) = self.waiting.take()
         {
-            self.running = Some(spawn_blocking(move || work(storage, group)));
+            self.running = Some(spawn_blocking(move || run_transaction(storage, group)));
         }
     }
 
-    fn account(&mut self, work: Work) -> Settled {
+    fn record_outcome(&mut self, work: FinishedTransaction) -> TransactionOutcome {
         self.storage = Some(work.storage);
         match work.result {
             Ok(()) => {
@@ -230,9 +230,9 @@ impl Disk {
                 if self.failure.take().is_some() {
                     tracing::info!(path = %self.path.display(), "the disk is writable again");
                 }
-                self.retry_pause = RETRY_MIN;
+                self.retry_delay = MIN_RETRY_DELAY;
                 self.retry_at = None;
-                Settled::Durable(work.group.ids)
+                TransactionOutcome::Durable(work.group.ids)
             }
             Err(error) => {
                 self.waiting = merge(Some(work.group), self.waiting.take());
@@ -241,29 +241,29 @@ impl Disk {
         }
     }
 
-    fn failed(&mut self, error: StorageError) -> Settled {
+    fn failed(&mut self, error: StorageError) -> TransactionOutcome {
         self.stats.failures += 1;
         if self.failure() != Some(&error) {
             tracing::error!(%error, "failed to write to disk; retrying");
             let since = self.failure.as_ref().map_or_else(wall, |(_, since)| *since);
             self.failure = Some((error.clone(), since));
         }
-        self.retry_at = Some(Instant::now() + self.retry_pause);
-        self.retry_pause = (self.retry_pause * 2).min(RETRY_MAX);
-        Settled::Failed(error)
+        self.retry_at = Some(Instant::now() + self.retry_delay);
+        self.retry_delay = (self.retry_delay * 2).min(MAX_RETRY_DELAY);
+        TransactionOutcome::Failed(error)
     }
 
-    /// Makes all changes durable within `patience`, and closes the file.
+    /// Makes all changes durable within `timeout`, and closes the file.
     pub(crate) async fn close(
         mut self,
-        patience: Duration,
-    ) -> (Vec<Settled>, Result<(), StorageError>) {
-        let deadline = Instant::now() + patience;
+        timeout: Duration,
+    ) -> (Vec<TransactionOutcome>, Result<(), StorageError>) {
+        let deadline = Instant::now() + timeout;
         let mut all = Vec::new();
         while !self.is_idle() {
-            match tokio::time::timeout_at(deadline, self.settled()).await {
-                Ok(settled @ Settled::Durable(_)) => all.push(settled),
-                Ok(Settled::Failed(_)) => {}
+            match tokio::time::timeout_at(deadline, self.next_outcome()).await {
+                Ok(outcome @ TransactionOutcome::Durable(_)) => all.push(outcome),
+                Ok(TransactionOutcome::Failed(_)) => {}
                 Err(_) => break,
             }
         }

@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-pub(crate) use self::acks::MAX_UNSETTLED;
+pub(crate) use self::acks::MAX_COMMIT_WAITERS;
 pub(crate) use self::backlog::WriterId;
 pub(crate) use self::questions::{MAX_QUESTIONS, NoAnswer};
 pub use self::watches::MAX_WATCHES;
@@ -41,12 +41,12 @@ use self::{
     watches::Watches,
 };
 use crate::{
-    address::{AddressMonitor, CHECK_PERIOD},
+    address::{ADDRESS_CHECK_INTERVAL, AddressMonitor},
     clock::Clock,
     command::{Command, Stop},
-    disk::{Disk, Settled},
+    disk::{Disk, TransactionOutcome},
     joiners::JoinerQuestion,
-    requests::Asked,
+    requests::IncomingRequest,
     state_dir::StateLock,
 };
 
@@ -56,7 +56,7 @@ const INPUT_BATCH: usize = 256;
 const STREAM_BATCH: usize = 64 * 1024;
 
 /// The parts of a running node.
-pub(crate) struct Parts {
+pub(crate) struct DriverParts {
     pub(crate) node: Node,
     pub(crate) transport: Transport,
     pub(crate) inbox: Inbox,
@@ -100,17 +100,26 @@ pub(crate) struct Driver {
 enum Input {
     Command(Option<Command>),
     Incoming(Option<Incoming>),
-    Settled(Settled),
-    WatchRoom(WatchId),
+    TransactionOutcome(TransactionOutcome),
+    WatchCapacity(WatchId),
     /// It is time to check this host's addresses.
     CheckAddress,
     Due,
 }
 
 impl Driver {
-    pub(crate) fn new(parts: Parts) -> Self {
-        let Parts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor } =
-            parts;
+    pub(crate) fn new(parts: DriverParts) -> Self {
+        let DriverParts {
+            node,
+            transport,
+            inbox,
+            disk,
+            clock,
+            commands,
+            events,
+            lock,
+            address_monitor,
+        } = parts;
         Self {
             node,
             transport,
@@ -169,9 +178,9 @@ impl Driver {
         tokio::select! {
             command = self.commands.recv() => Input::Command(command),
             incoming = self.inbox.recv() => Input::Incoming(incoming),
-            settled = self.disk.settled() => Input::Settled(settled),
-            watch = self.watches.room() => Input::WatchRoom(watch),
-            () = sleep_until(self.address_checked + CHECK_PERIOD), if self.address_monitor.is_some() => Input::CheckAddress,
+            outcome = self.disk.next_outcome() => Input::TransactionOutcome(outcome),
+            watch = self.watches.room() => Input::WatchCapacity(watch),
+            () = sleep_until(self.address_checked + ADDRESS_CHECK_INTERVAL), if self.address_monitor.is_some() => Input::CheckAddress,
             () = sleep(due) => Input::Due,
             () = release => Input::Due,
         }
@@ -185,8 +194,8 @@ impl Driver {
             // The last handle was dropped; or the transport ended, which happens only with this task.
             Input::Command(None) | Input::Incoming(None) => return Some(Stop::quiet()),
             Input::Incoming(Some(incoming)) => self.handle_incoming(incoming),
-            Input::Settled(settled) => self.handle_settled(settled),
-            Input::WatchRoom(watch) => self.watches.resume(&mut self.node, watch),
+            Input::TransactionOutcome(outcome) => self.handle_transaction_outcome(outcome),
+            Input::WatchCapacity(watch) => self.watches.resume(&mut self.node, watch),
             Input::CheckAddress => self.check_address(),
             Input::Due => {}
         }
@@ -231,16 +240,16 @@ impl Driver {
         }
     }
 
-    fn handle_settled(&mut self, settled: Settled) {
-        match settled {
-            Settled::Durable(ids) => {
+    fn handle_transaction_outcome(&mut self, outcome: TransactionOutcome) {
+        match outcome {
+            TransactionOutcome::Durable(ids) => {
                 let now = self.now();
                 for id in ids.first..=ids.last {
                     self.node.handle_committed(now, id);
                 }
                 self.acks.durable(ids.last);
             }
-            Settled::Failed(error) => self.acks.failed(&error),
+            TransactionOutcome::Failed(error) => self.acks.failed(&error),
         }
         self.write_deferred();
     }
@@ -261,7 +270,7 @@ impl Driver {
                 Output::Event(event) => self.handle_event(event),
                 Output::Answer { from, id, answer } => self.handle_answer(from, id, answer),
                 Output::Request { from, id, topic, body, private } => {
-                    self.handle_request(&topic, Asked { from, id, body, private });
+                    self.handle_request(&topic, IncomingRequest { from, id, body, private });
                 }
                 Output::Response { id, answer, .. } => self.handle_response(id, answer),
             }

@@ -6,7 +6,7 @@ use tokio::sync::broadcast;
 use crate::db::Stopped;
 
 /// Events kept for a slow listener; older ones are dropped, and it is told how many.
-pub(crate) const EVENTS: usize = 256;
+pub(crate) const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// Why there is no next event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,14 +48,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_listener_is_told_what_it_missed() {
-        let (sender, receiver) = broadcast::channel(EVENTS);
+        let (sender, receiver) = broadcast::channel(EVENT_QUEUE_CAPACITY);
         let mut events = Events::new(receiver);
-        for n in 0..EVENTS as u64 + 3 {
+        for n in 0..EVENT_QUEUE_CAPACITY as u64 + 3 {
             sender.send(NodeEvent::Reborn(Generation(n))).unwrap();
         }
         drop(sender);
         assert_eq!(events.next().await, Err(EventsError::Missed(3)));
-        for n in 3..EVENTS as u64 + 3 {
+        for n in 3..EVENT_QUEUE_CAPACITY as u64 + 3 {
             assert_eq!(events.next().await, Ok(NodeEvent::Reborn(Generation(n))));
         }
         assert_eq!(events.next().await, Err(EventsError::Stopped(Stopped)));

@@ -114,7 +114,7 @@ fn refuse_member(dir: &StateDir, name: &Name) -> Result<(), InitError> {
 
 /// Whether the directory holds the state of a node that has not left its cluster. An unreadable state
 /// is an error, since it must not be overwritten.
-pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, Unfit> {
+pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, StateError> {
     if !dir.holds_store()? {
         return Ok(false);
     }
@@ -122,7 +122,10 @@ pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, Unfit> {
         .ok_or_else(|| StateDirError::IdentityMissing { path: dir.identity() })?;
     let path = dir.store();
     let (_, contents) = Storage::open(&path)?;
-    match Node::start(trial(identity, name.clone(), contents.pairs), Clock::start().now()) {
+    match Node::start(
+        inspection_setup(identity, name.clone(), contents.pairs),
+        Clock::start().now(),
+    ) {
         Ok(_) => Ok(true),
         Err(StartError::NotAMember) => Ok(false),
         Err(error) => Err(StorageError::Damaged { path, detail: error.to_string() }.into()),
@@ -130,7 +133,7 @@ pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, Unfit> {
 }
 
 /// A node that is only inspected and never runs.
-fn trial(identity: Identity, name: Name, disk: Vec<(Vec<u8>, Vec<u8>)>) -> Setup {
+fn inspection_setup(identity: Identity, name: Name, disk: Vec<(Vec<u8>, Vec<u8>)>) -> Setup {
     Setup {
         config: Settings::lan(),
         identity,
@@ -144,28 +147,32 @@ fn trial(identity: Identity, name: Name, disk: Vec<(Vec<u8>, Vec<u8>)>) -> Setup
 
 /// Why the content of a directory can't be determined.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unfit {
+pub(crate) enum StateError {
     #[error(transparent)]
     StateDir(#[from] StateDirError),
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-impl From<Unfit> for InitError {
-    fn from(unfit: Unfit) -> Self {
-        match unfit {
-            Unfit::StateDir(error) => error.into(),
+impl From<StateError> for InitError {
+    fn from(state_error: StateError) -> Self {
+        match state_error {
+            StateError::StateDir(error) => error.into(),
             // Another process runs on it, so it belongs to a cluster.
-            Unfit::Storage(StorageError::InUse(path)) => {
+            StateError::Storage(StorageError::InUse(path)) => {
                 Self::AlreadyMember(path.display().to_string())
             }
-            Unfit::Storage(error) => error.into(),
+            StateError::Storage(error) => error.into(),
         }
     }
 }
 
 /// Stores the first state of a node durably. The caller holds the lock.
-pub(crate) fn store(dir: &StateDir, cluster: ClusterId, ops: Vec<DiskOp>) -> Result<(), Unfit> {
+pub(crate) fn store(
+    dir: &StateDir,
+    cluster: ClusterId,
+    ops: Vec<DiskOp>,
+) -> Result<(), StateError> {
     Storage::create(&dir.store(), &dir.new_store(), cluster, ops)?;
     Ok(dir.sync()?)
 }
@@ -173,8 +180,10 @@ pub(crate) fn store(dir: &StateDir, cluster: ClusterId, ops: Vec<DiskOp>) -> Res
 /// The token of a cluster that was just founded.
 fn read_token(identity: &Identity, name: &Name, ops: &[DiskOp]) -> Result<TokenInfo, InitError> {
     let pairs = ops.iter().filter_map(|op| Some((op.key.clone(), op.value.clone()?)));
-    let node =
-        Node::start(trial(identity.clone(), name.clone(), pairs.collect()), Clock::start().now());
+    let node = Node::start(
+        inspection_setup(identity.clone(), name.clone(), pairs.collect()),
+        Clock::start().now(),
+    );
     let node = node.map_err(|error| InitError::Internal(error.to_string()))?;
     node.token().ok_or_else(|| InitError::Internal("the join token is missing".to_owned()))
 }

@@ -4,9 +4,9 @@ use netdb_core::node::Insides as NodeInsides;
 use netdb_gossip_core::packet::Drops;
 
 use crate::{
-    command::COMMANDS,
+    command::COMMAND_QUEUE_CAPACITY,
     db::{NetDb, Stopped},
-    driver::{Driver, MAX_QUESTIONS, MAX_UNSETTLED, MAX_WATCHES},
+    driver::{Driver, MAX_COMMIT_WAITERS, MAX_QUESTIONS, MAX_WATCHES},
 };
 
 /// The internal state of a node.
@@ -51,8 +51,8 @@ fn queues(driver: &Driver, node: &NodeInsides) -> Vec<Queue> {
     let queue = |name, depth, limit| Queue { name, depth, limit };
     let fullest = node.links.iter().map(|(_, link)| link.bytes).max().unwrap_or(0);
     vec![
-        queue("calls for the node's task", waiting.calls, Some(COMMANDS)),
-        queue("callers for the disk", waiting.callers, Some(MAX_UNSETTLED)),
+        queue("calls for the node's task", waiting.calls, Some(COMMAND_QUEUE_CAPACITY)),
+        queue("callers for the disk", waiting.callers, Some(MAX_COMMIT_WAITERS)),
         queue("records for the disk", waiting.records, None),
         queue("writes to be sent", node.outgoing.waiting, None),
         queue("writes until it is known to whom", node.outgoing.early, Some(node.outgoing.limit)),

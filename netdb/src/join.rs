@@ -17,7 +17,7 @@ use crate::{
     config::{Config, ConfigError},
     db::NetDb,
     entropy, identity_file,
-    init::{Unfit, is_member, store},
+    init::{StateError, is_member, store},
     joiners,
     state_dir::{StateDir, StateDirError},
     storage::StorageError,
@@ -111,15 +111,15 @@ fn is_answer(error: &netdb_gossip::JoinError) -> bool {
     )
 }
 
-impl From<Unfit> for JoinError {
-    fn from(unfit: Unfit) -> Self {
-        match unfit {
-            Unfit::StateDir(error) => error.into(),
+impl From<StateError> for JoinError {
+    fn from(state_error: StateError) -> Self {
+        match state_error {
+            StateError::StateDir(error) => error.into(),
             // Another process runs on it, so it belongs to a cluster.
-            Unfit::Storage(StorageError::InUse(path)) => {
+            StateError::Storage(StorageError::InUse(path)) => {
                 Self::AlreadyMember(path.display().to_string())
             }
-            Unfit::Storage(error) => error.into(),
+            StateError::Storage(error) => error.into(),
         }
     }
 }
@@ -199,7 +199,7 @@ impl Joiner {
     /// Asks the program on the member at `peer`, which [serves joiners](NetDb::serve_joiners). `None` if there is no such
     /// program, as in older releases. The node is not admitted by that.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
-        ask_program(&self.token, &self.identity, peer, body).await
+        ask_application(&self.token, &self.identity, peer, body).await
     }
 
     /// Joins, as [`NetDb::join_prepared`] does.
@@ -237,7 +237,7 @@ impl Joiner {
 }
 
 /// Asks the program on a member; `None` if it has none that serves joiners.
-pub(crate) async fn ask_program(
+pub(crate) async fn ask_application(
     token: &Token,
     identity: &Identity,
     peer: SocketAddr,

@@ -75,7 +75,7 @@ pub(crate) fn body(request: &[u8]) -> Option<&[u8]> {
 }
 
 /// Queues a question for the program, or refuses it.
-pub(crate) fn hand(
+pub(crate) fn dispatch(
     queue: Option<&mpsc::Sender<JoinerQuestion>>,
     from: NodeId,
     body: &[u8],

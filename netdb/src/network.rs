@@ -123,7 +123,7 @@ impl Network {
             let change = |node: &mut netdb_core::node::Node, now| {
                 node.detach(now, &name).map_err(AttachError::Refused)
             };
-            driver.durably(reply, change, AttachError::NotDurable);
+            driver.change_durably(reply, change, AttachError::NotDurable);
             if !driver.is_attached(&name) {
                 driver.was_detached(&name);
             }

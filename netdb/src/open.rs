@@ -12,15 +12,15 @@ use tokio::{
 };
 
 use crate::{
-    address::{AddressMonitor, at_start},
+    address::{AddressMonitor, initial_address},
     clock::Clock,
-    command::COMMANDS,
+    command::COMMAND_QUEUE_CAPACITY,
     config::{Config, ConfigError},
     db::{NetDb, Shared},
-    disk::{Disk, Settled},
-    driver::{Driver, Parts},
+    disk::{Disk, TransactionOutcome},
+    driver::{Driver, DriverParts},
     entropy,
-    events::EVENTS,
+    events::EVENT_QUEUE_CAPACITY,
     identity_file,
     state_dir::{StateDir, StateDirError, StateLock, check_file},
     storage::{Contents, Storage, StorageError},
@@ -95,7 +95,7 @@ impl NetDb {
             limits: Limits::default(),
         };
         let (transport, mut inbox) = Transport::bind(transport)?;
-        let addr = at_start(&config, transport.local_addr(), &stored_peers(&contents.pairs));
+        let addr = initial_address(&config, transport.local_addr(), &stored_peers(&contents.pairs));
         let address_monitor = AddressMonitor::new(&config, transport.local_addr());
         let id = identity.node_id();
         let setup = Setup {
@@ -116,7 +116,7 @@ impl NetDb {
         let mut disk = Disk::new(storage);
         commit_generation(&mut node, &mut disk, clock).await?;
         look_for_duplicate(&mut node, &mut disk, (&transport, &mut inbox), clock).await;
-        let (commands, receiver) = mpsc::channel(COMMANDS);
+        let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (ended_sender, ended) = watch::channel(());
         let shared = Shared {
             commands,
@@ -129,10 +129,19 @@ impl NetDb {
             state_dir,
             writers: 0.into(),
         };
-        let events = broadcast::Sender::new(EVENTS);
+        let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
         let commands = receiver;
-        let parts =
-            Parts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor };
+        let parts = DriverParts {
+            node,
+            transport,
+            inbox,
+            disk,
+            clock,
+            commands,
+            events,
+            lock,
+            address_monitor,
+        };
         tokio::spawn(async move {
             Box::pin(Driver::new(parts).run()).await;
             drop(ended_sender);
@@ -173,9 +182,9 @@ async fn commit_generation(
         }
     }
     while !disk.is_idle() {
-        match disk.settled().await {
-            Settled::Failed(error) => return Err(error.into()),
-            Settled::Durable(ids) => {
+        match disk.next_outcome().await {
+            TransactionOutcome::Failed(error) => return Err(error.into()),
+            TransactionOutcome::Durable(ids) => {
                 (ids.first..=ids.last).for_each(|id| node.handle_committed(clock.now(), id));
             }
         }

@@ -10,7 +10,7 @@ use netdb_gossip_core::{identity::NodeId, token::Token};
 use crate::{
     clock::wall,
     db::{NetDb, Stopped},
-    join::{JoinError, ask, ask_program},
+    join::{JoinError, ask, ask_application},
 };
 
 /// Why a member did not join its cluster again.
@@ -63,7 +63,7 @@ impl NetDb {
 impl Rejoiner {
     /// Asks the program on the member at `peer`, as [`Joiner::ask`](crate::Joiner::ask) does.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
-        ask_program(&self.token, self.db.identity(), peer, body).await
+        ask_application(&self.token, self.db.identity(), peer, body).await
     }
 
     /// Fetches the cluster's keys, members and addresses from the first of `peers` that answers, and returns that member.

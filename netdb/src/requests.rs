@@ -49,12 +49,12 @@ pub enum ServeError {
 #[derive(Debug)]
 pub struct Requests {
     db: NetDb,
-    queue: mpsc::Receiver<Asked>,
+    queue: mpsc::Receiver<IncomingRequest>,
 }
 
 /// A request as received from the driver.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct IncomingRequest {
     pub(crate) from: NodeId,
     pub(crate) id: u64,
     pub(crate) body: Vec<u8>,
@@ -65,7 +65,7 @@ pub(crate) struct Asked {
 #[derive(Debug)]
 pub struct Request {
     db: NetDb,
-    asked: Asked,
+    asked: IncomingRequest,
 }
 
 impl Requests {
@@ -96,7 +96,7 @@ impl Request {
     /// Answers with at most [`MAX_REQUEST`](crate::MAX_REQUEST) bytes; a longer answer counts as a
     /// refusal.
     pub async fn answer(self, body: impl Into<Vec<u8>>) -> Result<(), Stopped> {
-        let (body, Asked { from, id, .. }) = (body.into(), self.asked);
+        let (body, IncomingRequest { from, id, .. }) = (body.into(), self.asked);
         self.db.call(move |driver| driver.respond(from, id, Some(body))).await
     }
 }
@@ -111,7 +111,7 @@ impl NetDb {
         topic: &str,
         body: impl Into<Vec<u8>>,
     ) -> Result<Vec<u8>, AskError> {
-        self.ask_by(node, topic, body.into(), false).await
+        self.send_request(node, topic, body.into(), false).await
     }
 
     /// The same, but no other member can read or forge request or answer: both are encrypted with keys
@@ -123,10 +123,10 @@ impl NetDb {
         topic: &str,
         body: impl Into<Vec<u8>>,
     ) -> Result<Vec<u8>, AskError> {
-        self.ask_by(node, topic, body.into(), true).await
+        self.send_request(node, topic, body.into(), true).await
     }
 
-    async fn ask_by(
+    async fn send_request(
         &self,
         node: NodeId,
         topic: &str,

@@ -24,7 +24,7 @@ const LOCK: &str = "lock";
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 /// The permission bits of group and others.
-const OTHERS: u32 = 0o077;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
 /// An error in the state directory or one of its files. Nothing in it was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -286,7 +286,7 @@ fn check_private(path: &Path, found: &Metadata, wanted: u32) -> Result<(), State
         return Err(StateDirError::NotOwner { path: path.to_owned(), owner, us });
     }
     let mode = found.mode() & 0o7777;
-    if mode & OTHERS != 0 {
+    if mode & GROUP_AND_OTHER_BITS != 0 {
         return Err(StateDirError::Permissions { path: path.to_owned(), mode, wanted });
     }
     Ok(())

@@ -172,7 +172,7 @@ impl Storage {
     }
 
     /// The error after a panic of redb.
-    pub(crate) fn beyond_repair(&self) -> StorageError {
+    pub(crate) fn panic_error(&self) -> StorageError {
         let detail = "the storage engine could not read the file".to_owned();
         StorageError::Damaged { path: self.path.clone(), detail }
     }

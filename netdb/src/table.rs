@@ -175,6 +175,6 @@ impl Table {
             value: Arc::from(value),
         };
         let writer = self.writer;
-        self.db.call_later(move |driver, reply| driver.write_in_turn(writer, write, reply)).await?
+        self.db.call_later(move |driver, reply| driver.enqueue_write(writer, write, reply)).await?
     }
 }

@@ -6,7 +6,7 @@
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Metadata services: of most clouds, of Alibaba's, and of Amazon's by IPv6.
-const METADATA: [IpAddr; 3] = [
+const METADATA_ADDRESSES: [IpAddr; 3] = [
     IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
@@ -19,7 +19,7 @@ pub fn may_name(own: IpAddr, named: IpAddr) -> bool {
     !named.is_unspecified()
         && !named.is_multicast()
         && named != Ipv4Addr::BROADCAST
-        && !METADATA.contains(&named)
+        && !METADATA_ADDRESSES.contains(&named)
         && (!named.is_loopback() || own.is_loopback())
         && (!is_link_local(named) || is_link_local(own))
 }

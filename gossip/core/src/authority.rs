@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use crate::identity::ClusterId;
 
 /// The first bytes of the id of a cluster that was founded with an authority.
-const MARK: [u8; 4] = *b"nda1";
+const CLUSTER_ID_PREFIX: [u8; 4] = *b"nda1";
 
 /// The secret key of a cluster's authority. Never printed, and never sent.
 #[derive(Clone)]
@@ -71,7 +71,7 @@ impl AuthorityId {
         let hash = Sha256::new().chain_update(b"netdb cluster authority").chain_update(self.0);
         let mut id = [0; 16];
         id.iter_mut()
-            .zip(MARK.into_iter().chain(hash.finalize()))
+            .zip(CLUSTER_ID_PREFIX.into_iter().chain(hash.finalize()))
             .for_each(|(to, from)| *to = from);
         ClusterId(id)
     }
@@ -110,7 +110,7 @@ impl fmt::Debug for AuthorityId {
 impl ClusterId {
     /// Whether the cluster was founded with an authority, which no other can replace.
     pub fn names_authority(&self) -> bool {
-        self.0.starts_with(&MARK)
+        self.0.starts_with(&CLUSTER_ID_PREFIX)
     }
 }
 

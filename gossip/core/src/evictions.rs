@@ -20,7 +20,7 @@ use crate::{
 /// The most nodes that an eviction may name: it has to fit a stream message.
 pub const MAX_NAMED: usize = 60_000;
 /// The most evictions that may stand beside each other, made by copies of the authority.
-const MAX_BESIDE: usize = 16;
+const MAX_CONCURRENT: usize = 16;
 
 /// The secret with which members vouch for new ones.
 pub type AdmissionSecret = [u8; 32];
@@ -52,20 +52,20 @@ pub struct Evictions {
 }
 
 impl Eviction {
-    fn signed(&self, cluster: ClusterId) -> Vec<u8> {
-        let said = codec::encode(&(cluster, self.number, &self.out, &self.stay, self.secret));
-        [b"netdb eviction v1", said.as_slice()].concat()
+    fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
+        let fields = codec::encode(&(cluster, self.number, &self.out, &self.stay, self.secret));
+        [b"netdb eviction v1", fields.as_slice()].concat()
     }
 
-    fn is_whole(&self, cluster: ClusterId) -> bool {
+    fn is_valid(&self, cluster: ClusterId) -> bool {
         self.out.is_sorted()
             && self.stay.is_sorted()
             && self.out.len() + self.stay.len() <= MAX_NAMED
-            && self.authority.has_signed(&self.signed(cluster), &self.signature)
+            && self.authority.has_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
     /// Whether this one repeats `earlier`.
-    fn repeats(&self, earlier: &Self) -> bool {
+    fn supersedes(&self, earlier: &Self) -> bool {
         self.number > earlier.number
             && earlier.out.iter().all(|node| self.out.binary_search(node).is_ok())
     }
@@ -85,8 +85,8 @@ impl Evictions {
     /// Grows with each eviction that becomes known. A key of the cluster that was made at a lower depth may
     /// be in the hands of a node that is out.
     pub fn depth(&self) -> u64 {
-        let beside = self.known.len().saturating_sub(1) as u64;
-        self.known.last().map_or(0, |latest| latest.number.saturating_add(beside))
+        let concurrent = self.known.len().saturating_sub(1) as u64;
+        self.known.last().map_or(0, |latest| latest.number.saturating_add(concurrent))
     }
 
     /// All evicted nodes.
@@ -101,8 +101,11 @@ impl Evictions {
 
     /// Whether a node is out that the maker of the latest eviction took for a member, and may have given its secret.
     pub fn are_split(&self) -> bool {
-        let Some((latest, beside)) = self.known.split_last() else { return false };
-        beside.iter().flat_map(|one| &one.out).any(|node| latest.out.binary_search(node).is_err())
+        let Some((latest, concurrent)) = self.known.split_last() else { return false };
+        concurrent
+            .iter()
+            .flat_map(|one| &one.out)
+            .any(|node| latest.out.binary_search(node).is_err())
     }
 
     /// The nodes that stay by every eviction.
@@ -158,7 +161,7 @@ impl Evictions {
             secret: Sha256::digest(secret).into(),
             signature: Vec::new(),
         };
-        eviction.signature = authority.sign(&eviction.signed(cluster)).to_vec();
+        eviction.signature = authority.sign(&eviction.signed_bytes(cluster)).to_vec();
         eviction
     }
 
@@ -180,9 +183,9 @@ impl Evictions {
         }
         let mut all = self.known.clone();
         for one in told {
-            let is_news = !all.contains(&one) && !all.iter().any(|known| known.repeats(&one));
-            if is_news && self.obeys(cluster, one.authority) && one.is_whole(cluster) {
-                all.retain(|known| !one.repeats(known));
+            let is_new = !all.contains(&one) && !all.iter().any(|known| known.supersedes(&one));
+            if is_new && self.obeys(cluster, one.authority) && one.is_valid(cluster) {
+                all.retain(|known| !one.supersedes(known));
                 all.push(one);
             }
         }
@@ -191,7 +194,7 @@ impl Evictions {
             all.last().is_some_and(|latest| latest.secret == *Sha256::digest(secret))
         };
         let secret = [self.secret, secret].into_iter().flatten().find(belongs);
-        if all == self.known || all.len() > MAX_BESIDE || secret.is_none() {
+        if all == self.known || all.len() > MAX_CONCURRENT || secret.is_none() {
             return false;
         }
         (self.known, self.secret) = (all, secret);

@@ -14,7 +14,7 @@ use crate::{
     config::Config,
     identity::{ClusterId, Generation, Identity, NodeId},
     keyring::{KeyId, Keyring},
-    link::{Fate, Kind, Links, Packed, Unconfirmed},
+    link::{DeliveryStatus, Kind, Links, Packed, Unconfirmed},
     membership::Membership,
     nodes::Seed,
     packet::{self, ClusterTag, PROVEN_SINCE},
@@ -207,7 +207,7 @@ pub struct Gossip {
     /// Works out the secrets shared with others; by default from this node's own keys.
     agreement: Option<Agreement>,
     /// Packets of nodes whose keys are not known yet.
-    early: VecDeque<proof::Early>,
+    early: VecDeque<proof::EarlyPacket>,
     /// Nodes that this one was introduced to lately.
     introduced: Pauses,
 }
@@ -242,14 +242,14 @@ impl Gossip {
     /// Handles a datagram. Never fails: a bad packet is counted in [`Gossip::stats`].
     pub fn handle_packet(&mut self, now: Now, from: SocketAddr, packet: &mut [u8]) {
         self.receive(now, from, packet);
-        self.gather();
+        self.route_outputs();
     }
 
     /// Handles the deadline of [`Gossip::poll_timeout`]; calls at other times do no harm.
     pub fn handle_timeout(&mut self, now: Now) {
         self.membership.handle_timeout(now.mono);
         self.links.handle_timeout(now);
-        self.gather();
+        self.route_outputs();
     }
 
     /// When to call [`Gossip::handle_timeout`] at the latest.
@@ -274,7 +274,7 @@ impl Gossip {
                 // Lost, as on the way: the peer is found to be down.
                 Packed::Draft(_, to, _) if !may_name_socket(me.addr.ip(), to) => {}
                 Packed::Draft(id, to, draft) => break (id, to, draft.of_version(version)),
-                Packed::Unmet(of, addr) => return Some(Output::KeysWanted { of, addr }),
+                Packed::NeedsKeys(of, addr) => return Some(Output::KeysWanted { of, addr }),
             }
         };
         let (key, entropy) = (self.keyring.primary(), &mut *self.entropy);
@@ -298,9 +298,9 @@ impl Gossip {
     /// ([`Gossip::members`] and [`Gossip::me`] of the other side). A node that was alone announces
     /// itself to a few of them. `Suspect` counts as `Alive` here: suspicions spread by themselves.
     pub fn contact(&mut self, now: Now, members: &[(Member, MemberState)]) {
-        self.note_time(now);
+        self.update_generation_limit(now);
         self.membership.contact(now.mono, members);
-        self.gather();
+        self.route_outputs();
     }
 
     /// Adopts the members that `other` knows, as if met long ago; both share that state until either
@@ -314,20 +314,20 @@ impl Gossip {
     /// periods). From then on membership messages are ignored until [`Gossip::renew`].
     pub fn leave(&mut self, now: Now) {
         self.membership.leave(now.mono);
-        self.gather();
+        self.route_outputs();
     }
 
     /// Takes a new generation, which must be on disk already. Ignored unless higher than the present
     /// one.
     pub fn renew(&mut self, now: Now, generation: Generation) {
         self.membership.renew(now.mono, generation);
-        self.gather();
+        self.route_outputs();
     }
 
     /// Changes the address at which this node is reached.
     pub fn change_address(&mut self, now: Now, addr: SocketAddr) {
         self.membership.change_address(now.mono, addr);
-        self.gather();
+        self.route_outputs();
     }
 
     /// Sends packets of this protocol version from now on, and refuses older ones after
@@ -338,7 +338,7 @@ impl Gossip {
         if version > self.version {
             (self.version, self.grace_ends) = (version, now.mono + VERSION_GRACE);
             if version >= packet::SIGNED_SINCE {
-                self.membership.doubt_leaves();
+                self.membership.require_leave_confirmation();
             }
         }
     }
@@ -431,13 +431,13 @@ impl Gossip {
     pub fn set_further(&mut self, id: NodeId, further: Vec<SocketAddr>) {
         let is_member = self.membership.view().get(id).is_some();
         self.links.set_further(id, further, is_member);
-        self.gather();
+        self.route_outputs();
     }
 
     /// Tries the addresses of nodes again where a preferred one did not answer. Call it every few seconds.
     pub fn review_routes(&mut self, now: Now) {
         self.links.review_routes(now.mono);
-        self.gather();
+        self.route_outputs();
     }
 
     /// The address that packets to a member take.
@@ -498,13 +498,13 @@ impl Gossip {
     }
 
     /// Lets the membership believe the generations that are possible by now.
-    fn note_time(&mut self, now: Now) {
+    fn update_generation_limit(&mut self, now: Now) {
         let time = now.wall.offset_by(self.cluster_offset());
         self.membership.highest_generation = Generation::highest_at(time);
     }
 
     /// Passes results between membership and links, and events out.
-    fn gather(&mut self) {
+    fn route_outputs(&mut self) {
         for (id, rtt) in self.membership.take_rtts() {
             self.links.sample(id, rtt);
         }
@@ -538,10 +538,10 @@ impl Gossip {
         while let Some((to, is_lost)) = self.links.poll_rerouted() {
             self.outputs.push_back(Output::Rerouted { to, is_lost });
         }
-        while let Some(Unconfirmed { to, token, frame, fate }) = self.links.poll_unconfirmed() {
-            self.outputs.push_back(match fate {
-                Fate::Late => Output::Late { to, token, frame },
-                Fate::Lost { was_late } => Output::Lost { to, token, frame, was_late },
+        while let Some(Unconfirmed { to, token, frame, status }) = self.links.poll_unconfirmed() {
+            self.outputs.push_back(match status {
+                DeliveryStatus::Late => Output::Late { to, token, frame },
+                DeliveryStatus::Lost { was_late } => Output::Lost { to, token, frame, was_late },
             });
         }
     }

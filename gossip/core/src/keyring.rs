@@ -68,14 +68,14 @@ pub struct Keyring {
     primary: Key,
     /// The primary was removed elsewhere by a node that did not know it was in use: it goes when
     /// superseded.
-    struck: bool,
+    primary_removed: bool,
     others: BTreeMap<Rank, Record>,
 }
 
 impl Keyring {
     /// A keyring with `first` as its primary.
     pub fn new(first: Key) -> Self {
-        Self { primary: first, struck: false, others: BTreeMap::new() }
+        Self { primary: first, primary_removed: false, others: BTreeMap::new() }
     }
 
     /// A keyring of one new key, epoch 1.
@@ -130,7 +130,7 @@ impl Keyring {
         }
         let mut records = self.records();
         records.insert(rank, Record::Live(key));
-        let next = Self::settle(self.primary.clone(), records);
+        let next = Self::normalise(self.primary.clone(), records);
         if !next.others.contains_key(&rank) {
             return Err(KeyringError::TooOld(id));
         }
@@ -150,7 +150,7 @@ impl Keyring {
         if id == self.primary.id() {
             return Ok(false);
         }
-        *self = Self::settle(key, self.records());
+        *self = Self::normalise(key, self.records());
         Ok(true)
     }
 
@@ -173,7 +173,7 @@ impl Keyring {
     /// Forgets all removals above the primary, and the keys there that are not `kept`.
     pub fn forget_newer_unless(&mut self, kept: impl Fn(&Key) -> bool) {
         let primary = self.primary.rank();
-        self.struck = false;
+        self.primary_removed = false;
         self.others.retain(|rank, record| {
             *rank < primary || matches!(record, Record::Live(key) if kept(key))
         });
@@ -188,7 +188,7 @@ impl Keyring {
             }
         }
         let higher = if other.primary.rank() > self.primary.rank() { other } else { &*self };
-        let merged = Self::settle(higher.primary.clone(), records);
+        let merged = Self::normalise(higher.primary.clone(), records);
         let changed = merged != *self;
         *self = merged;
         changed
@@ -198,7 +198,7 @@ impl Keyring {
     fn records(&self) -> BTreeMap<Rank, Record> {
         let mut records = self.others.clone();
         let primary =
-            if self.struck { Record::Removed } else { Record::Live(self.primary.clone()) };
+            if self.primary_removed { Record::Removed } else { Record::Live(self.primary.clone()) };
         records.insert(self.primary.rank(), primary);
         records
     }
@@ -206,12 +206,12 @@ impl Keyring {
     /// The canonical keyring: the [`MAX_KEYS`] highest records, and the primary. A primary that ranks
     /// below those is never marked struck: in whatever order keyrings merge, its record is gone by
     /// then.
-    fn settle(primary: Key, mut records: BTreeMap<Rank, Record>) -> Self {
+    fn normalise(primary: Key, mut records: BTreeMap<Rank, Record>) -> Self {
         while records.len() > MAX_KEYS {
             records.pop_first();
         }
-        let struck = records.remove(&primary.rank()) == Some(Record::Removed);
-        Self { primary, struck, others: records }
+        let primary_removed = records.remove(&primary.rank()) == Some(Record::Removed);
+        Self { primary, primary_removed, others: records }
     }
 }
 
@@ -225,7 +225,7 @@ impl core::fmt::Debug for Keyring {
 #[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     primary: Key,
-    struck: bool,
+    primary_removed: bool,
     live: Vec<Key>,
     removed: Vec<Rank>,
 }
@@ -244,7 +244,7 @@ impl From<Keyring> for Stored {
                 Record::Removed => removed.push(rank),
             }
         }
-        Self { primary: keyring.primary, struck: keyring.struck, live, removed }
+        Self { primary: keyring.primary, primary_removed: keyring.primary_removed, live, removed }
     }
 }
 
@@ -255,8 +255,9 @@ impl TryFrom<Stored> for Keyring {
         let live = stored.live.into_iter().map(|key| (key.rank(), Record::Live(key)));
         let removed = stored.removed.into_iter().map(|rank| (rank, Record::Removed));
         let others: BTreeMap<_, _> = live.chain(removed).collect();
-        let keyring = Self { primary: stored.primary, struck: stored.struck, others };
-        let canonical = Self::settle(keyring.primary.clone(), keyring.records());
+        let keyring =
+            Self { primary: stored.primary, primary_removed: stored.primary_removed, others };
+        let canonical = Self::normalise(keyring.primary.clone(), keyring.records());
         // Equal counts: no record came twice. Equal keyrings: within bounds, and the primary is not
         // repeated.
         if keyring.others.len() == count && canonical == keyring {

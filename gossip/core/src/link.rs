@@ -108,7 +108,7 @@ pub(crate) enum Packed {
     /// Send this packet.
     Draft(NodeId, SocketAddr, Draft),
     /// Agree on a key with this node first.
-    Unmet(NodeId, Option<SocketAddr>),
+    NeedsKeys(NodeId, Option<SocketAddr>),
 }
 
 /// A frame that a peer did not confirm in time.
@@ -117,12 +117,12 @@ pub(crate) struct Unconfirmed {
     pub(crate) to: NodeId,
     pub(crate) token: u64,
     pub(crate) frame: Arc<[u8]>,
-    pub(crate) fate: Fate,
+    pub(crate) status: DeliveryStatus,
 }
 
 /// The fate of a frame that was not confirmed in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum DeliveryStatus {
     /// It is still being retransmitted.
     Late,
     /// It was given up.
@@ -155,7 +155,7 @@ pub(crate) struct Links {
     config: Config,
     peers: NodeMap<Box<Peer>>,
     /// How many of the peers are not members.
-    strangers: usize,
+    non_members: usize,
     /// The next deadline of each peer that has one.
     deadlines: BTreeSet<(Time, NodeId)>,
     /// Peers with something to send now.
@@ -180,7 +180,7 @@ impl Links {
         Self {
             config: config.clone(),
             peers: NodeMap::with_hasher(seed),
-            strangers: 0,
+            non_members: 0,
             deadlines: BTreeSet::new(),
             ready: BTreeSet::new(),
             routes: Routes::default(),
@@ -316,7 +316,9 @@ impl Links {
                 }
             }
             Kind::TimeProbe => peer.clock.handle_probe(now, body)?,
-            Kind::TimeReply if self.routes.answered(id, clock::time_in(body)?).is_some() => {
+            Kind::TimeReply
+                if self.routes.answered(id, clock::probe_timestamp(body)?).is_some() =>
+            {
                 self.settle_route(now.mono, id);
             }
             Kind::TimeReply => {
@@ -357,13 +359,13 @@ impl Links {
         let queued = peer.push(item.clone(), &self.config);
         self.reindex(id);
         if late && queued {
-            self.report(id, item, Fate::Late);
+            self.report(id, item, DeliveryStatus::Late);
         }
         queued
     }
 
     /// A packet number unused towards every peer, for a packet that any of them may receive.
-    pub(crate) fn number_for_all(&mut self) -> u64 {
+    pub(crate) fn next_broadcast_number(&mut self) -> u64 {
         let highest = self.peers.values().map(|peer| peer.next_number).max();
         let number = self.first_number.max(highest.unwrap_or_default());
         self.first_number = number + 1;
@@ -424,7 +426,7 @@ impl Links {
     pub(crate) fn member_up(&mut self, id: NodeId) {
         if let Some(peer) = self.peers.get_mut(&id) {
             let was_member = core::mem::replace(&mut peer.member, true);
-            self.strangers -= usize::from(!was_member);
+            self.non_members -= usize::from(!was_member);
             self.recount_offset(id);
         }
     }
@@ -448,7 +450,7 @@ impl Links {
         self.fail(id);
         self.routes.forget(id);
         if let Some(mut peer) = self.peers.remove(&id) {
-            self.strangers -= usize::from(!peer.member);
+            self.non_members -= usize::from(!peer.member);
             peer.forget_messages();
             self.first_number = self.first_number.max(peer.next_number);
             self.ready.remove(&id);
@@ -465,7 +467,10 @@ impl Links {
             }
             if let Some(peer) = self.peers.get_mut(&id) {
                 let overdue = peer.expire(now.mono, &self.config);
-                overdue.late.into_iter().for_each(|item| self.report(id, item, Fate::Late));
+                overdue
+                    .late
+                    .into_iter()
+                    .for_each(|item| self.report(id, item, DeliveryStatus::Late));
                 self.report_lost(id, overdue.lost);
             }
             self.reindex(id);
@@ -489,25 +494,25 @@ impl Links {
                 continue;
             };
             let member = member(id);
-            let told = member.map(|(addr, _)| addr);
+            let advertised = member.map(|(addr, _)| addr);
             if proves && peer.pair.is_none() {
-                let addr = peer.source.or(told);
+                let addr = peer.source.or(advertised);
                 self.ready.remove(&id);
-                return Some(Packed::Unmet(id, addr));
+                return Some(Packed::NeedsKeys(id, addr));
             }
-            if let Some((told, state)) = member
+            if let Some((advertised, state)) = member
                 && let Some((to, draft)) = self
-                    .answer_probe(now, me, id, told)
-                    .or_else(|| self.probe_route(now, me, id, (told, state)))
+                    .answer_probe(now, me, id, advertised)
+                    .or_else(|| self.probe_route(now, me, id, (advertised, state)))
             {
                 return Some(Packed::Draft(id, to, draft));
             }
             let Some(peer) = self.peers.get_mut(&id) else { continue };
-            peer.tries_routes = false;
-            let packed = peer.pack(now, me, told, (&self.config, &self.rtt), &mut self.stats);
+            peer.route_probe_due = false;
+            let packed = peer.pack(now, me, advertised, (&self.config, &self.rtt), &mut self.stats);
             if let Some((to, draft)) = packed {
                 self.reindex(id);
-                let route = self.routes.of(id).filter(|_| Some(to) == told);
+                let route = self.routes.of(id).filter(|_| Some(to) == advertised);
                 return Some(Packed::Draft(id, route.unwrap_or(to), draft));
             }
             // No address known, or nothing to send after all.
@@ -524,18 +529,19 @@ impl Links {
     fn peer(&mut self, id: NodeId, is_member: bool) -> &mut Peer {
         if !is_member && !self.peers.contains_key(&id) {
             self.make_room();
-            self.strangers += 1;
+            self.non_members += 1;
         }
         let new = || Box::new(Peer::new(&self.config, self.first_number, is_member));
         self.peers.entry(id).or_insert_with(new)
     }
 
     fn make_room(&mut self) {
-        if self.strangers < MAX_STRANGERS {
+        if self.non_members < MAX_STRANGERS {
             return;
         }
-        let strangers = self.peers.iter().filter(|(_, peer)| !peer.member);
-        let silent = strangers.min_by_key(|(id, peer)| (peer.last_heard, **id)).map(|(id, _)| *id);
+        let non_members = self.peers.iter().filter(|(_, peer)| !peer.member);
+        let silent =
+            non_members.min_by_key(|(id, peer)| (peer.last_heard, **id)).map(|(id, _)| *id);
         if let Some(id) = silent {
             self.forget(id);
         }
@@ -565,15 +571,20 @@ impl Links {
         for item in items {
             self.stats.frames_lost += 1;
             let was_late = item.reported_late;
-            self.report(to, item, Fate::Lost { was_late });
+            self.report(to, item, DeliveryStatus::Lost { was_late });
         }
     }
 
     /// Reports the fate of an upper-layer frame. Membership news is not reported: it spreads along
     /// several paths.
-    fn report(&mut self, to: NodeId, Item { kind, frame, token, .. }: Item, fate: Fate) {
+    fn report(
+        &mut self,
+        to: NodeId,
+        Item { kind, frame, token, .. }: Item,
+        status: DeliveryStatus,
+    ) {
         if kind == Kind::Acked {
-            self.unconfirmed.push_back(Unconfirmed { to, token, frame, fate });
+            self.unconfirmed.push_back(Unconfirmed { to, token, frame, status });
         }
     }
 

@@ -50,7 +50,7 @@ use rand_chacha::ChaCha8Rng;
 pub(crate) use self::codec::is_announce;
 use self::{
     codec::{Message, Update},
-    collect::{Collected, NoCodec},
+    collect::{FocaEffects, NoCodec},
     health::LocalHealth,
     probing::Probes,
     reconnect::Reconnects,
@@ -74,7 +74,7 @@ use crate::{
 /// Address conflicts are checked this long after a change, so that many changes cost one check.
 const CONFLICT_DELAY: Duration = Duration::from_millis(100);
 /// How often members that were down for long enough are removed.
-const FORGET_PERIOD: Duration = Duration::from_mins(1);
+const FORGET_INTERVAL: Duration = Duration::from_mins(1);
 /// How many members handed to `contact` get an announcement.
 const CONTACT_ANNOUNCES: usize = 5;
 
@@ -86,7 +86,7 @@ pub(crate) struct Outgoing {
     /// The body of the frame.
     pub(crate) frame: Vec<u8>,
     /// The peer will answer, so a time probe may go along.
-    pub(crate) asks: bool,
+    pub(crate) expects_reply: bool,
     /// Retransmitted until acknowledged; for members only.
     pub(crate) acked: bool,
 }
@@ -196,10 +196,10 @@ impl Membership {
             (Timer::ProbeTick, self.config.probe_period),
             (Timer::Announce, self.config.announce_period),
         ] {
-            let delay = self.random_part(period);
+            let delay = self.random_delay(period);
             self.timers.set(now + delay, timer);
         }
-        self.timers.set(now + FORGET_PERIOD, Timer::Forget);
+        self.timers.set(now + FORGET_INTERVAL, Timer::Forget);
     }
 
     pub(crate) fn me(&self) -> &Member {
@@ -242,7 +242,7 @@ impl Membership {
     }
 
     /// Handles a packet in this node's own name, sent at `generation`.
-    pub(crate) fn handle_own_name(&mut self, generation: Generation) {
+    pub(crate) fn handle_own_id(&mut self, generation: Generation) {
         if generation > self.me().generation {
             self.renewal.report_generation(generation, &mut self.view);
         }
@@ -264,7 +264,7 @@ impl Membership {
             }
             self.handle_timer(now, timer, late);
         }
-        self.settle(now, None);
+        self.after_input(now, None);
     }
 
     fn handle_timer(&mut self, now: Time, timer: Timer, late: bool) {
@@ -279,14 +279,14 @@ impl Membership {
             Timer::Renew => self.renew_now(now, None),
             Timer::Conflicts => {
                 if self.view.check_conflicts(now) {
-                    self.timers.set(now + view::CONFLICT_PERIOD, Timer::Conflicts);
+                    self.timers.set(now + view::CONFLICT_REPORT_INTERVAL, Timer::Conflicts);
                 }
             }
             Timer::Forget => self.forget(now),
         }
     }
 
-    fn random_part(&mut self, of: Duration) -> Duration {
+    fn random_delay(&mut self, of: Duration) -> Duration {
         Duration::from_micros(self.rng.random_range(0..=crate::time::micros(of)))
     }
 
@@ -304,7 +304,7 @@ impl Membership {
         if core::mem::take(&mut self.foca_outdated) {
             let known: Vec<Update> = self.view.iter().map(view::MemberEntry::update).collect();
             // foca refuses none of them, and its messages were sent long ago.
-            let _all = self.foca.apply_many(known.into_iter(), false, Collected::default());
+            let _all = self.foca.apply_many(known.into_iter(), false, FocaEffects::default());
         }
     }
 
@@ -333,11 +333,11 @@ impl Membership {
         mut touched: BTreeSet<NodeId>,
         call: impl FnOnce(
             &mut Foca<Member, NoCodec, ChaCha8Rng, NoCustomBroadcast>,
-            &mut Collected,
+            &mut FocaEffects,
         ) -> Result<(), foca::Error>,
     ) -> BTreeSet<NodeId> {
         self.sync_foca();
-        let mut collected = Collected::default();
+        let mut collected = FocaEffects::default();
         if call(&mut self.foca, &mut collected).is_err() {
             self.stats.malformed += 1;
         }
@@ -390,10 +390,10 @@ impl Membership {
 
     /// Runs after every input: takes a new identity if this one was declared down, and schedules
     /// reconnects.
-    fn settle(&mut self, now: Time, teller: Option<Member>) {
+    fn after_input(&mut self, now: Time, reporter: Option<Member>) {
         if self.renewal.declared_down {
             self.renewal.declared_down = false;
-            self.renew_soon(now, teller);
+            self.renew_soon(now, reporter);
         }
         if let Some(next) = self.reconnects.next_at() {
             self.timers.set_by(next.max(now), Timer::Reconnect);
@@ -402,7 +402,7 @@ impl Membership {
 
     fn announce_random(&mut self, now: Time) {
         let period = self.config.announce_period;
-        let next = now + period - self.random_part(period / 8);
+        let next = now + period - self.random_delay(period / 8);
         self.timers.set(next, Timer::Announce);
         if let Some(member) = self.random_active(&BTreeSet::new()) {
             self.announce(member);
@@ -430,14 +430,15 @@ impl Membership {
         }
     }
 
-    /// A random member that is not down and not in `but`.
-    fn random_active(&mut self, but: &BTreeSet<NodeId>) -> Option<Member> {
-        let taken: Vec<usize> = but.iter().filter_map(|id| self.view.active_place(*id)).collect();
+    /// A random member that is not down and not in `except`.
+    fn random_active(&mut self, except: &BTreeSet<NodeId>) -> Option<Member> {
+        let taken: Vec<usize> =
+            except.iter().filter_map(|id| self.view.active_index(*id)).collect();
         match self.view.active() - taken.len() {
             0 => None,
             count => {
                 let chosen = self.rng.random_range(0..count);
-                // `taken` is in id order, as `but` is: each one at or before the chosen place moves it
+                // `taken` is in id order, as `except` is: each one at or before the chosen place moves it
                 // by one.
                 let place =
                     taken.iter().fold(chosen, |place, taken| place + usize::from(*taken <= place));
@@ -447,7 +448,7 @@ impl Membership {
     }
 
     fn forget(&mut self, now: Time) {
-        self.timers.set(now + FORGET_PERIOD, Timer::Forget);
+        self.timers.set(now + FORGET_INTERVAL, Timer::Forget);
         let limit = self.config.forget_down_after;
         let old: Vec<Member> = self
             .view
@@ -476,6 +477,6 @@ fn foca_config() -> foca::Config {
 }
 
 /// Whether the peer answers this message at once.
-fn asks(message: &Message) -> bool {
+fn expects_reply(message: &Message) -> bool {
     matches!(message, Message::Ping(_) | Message::PingReq { .. })
 }

@@ -6,8 +6,8 @@ use core::time::Duration;
 use crate::{identity::NodeId, time::Time};
 
 /// The pause before the same peer is told again. It doubles each time.
-const FIRST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_secs(16);
+const INITIAL_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(16);
 /// The most peers remembered. While all of them have to wait, no other peer is told anything.
 pub const MAX_PAUSES: usize = 64;
 
@@ -21,8 +21,8 @@ impl Pauses {
         self.0.retain(|_, (pause, until)| now < *until + *pause);
         let pause = match self.0.get(&id) {
             Some((_, until)) if now < *until => return false,
-            Some((pause, _)) => (*pause * 2).min(LONGEST),
-            None => FIRST,
+            Some((pause, _)) => (*pause * 2).min(MAX_PAUSE),
+            None => INITIAL_PAUSE,
         };
         if self.0.len() >= MAX_PAUSES && !self.0.contains_key(&id) {
             let ready = self.0.iter().find(|(_, (_, until))| *until <= now);

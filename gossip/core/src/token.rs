@@ -26,7 +26,7 @@ pub const PREFIX: &str = "ndb1-";
 /// Characters of a token after the prefix.
 pub const TEXT_LEN: usize = 55;
 
-const BYTES: usize = 16 + 16 + 2;
+const DECODED_LEN: usize = 16 + 16 + 2;
 
 /// Names a token without revealing it: a hash of its secret.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -118,7 +118,7 @@ impl Token {
 
     /// The token as given to a joining node: a secret.
     pub fn to_text(&self) -> Zeroizing<String> {
-        let mut bytes: Zeroizing<Vec<u8>> = Zeroizing::new(Vec::with_capacity(BYTES));
+        let mut bytes: Zeroizing<Vec<u8>> = Zeroizing::new(Vec::with_capacity(DECODED_LEN));
         bytes.extend_from_slice(&self.cluster.0);
         bytes.extend_from_slice(&*self.secret);
         bytes.extend_from_slice(&self.checksum());

@@ -29,7 +29,7 @@ async fn read_hello(stream: &mut DuplexStream) {
     stream.read_exact(&mut bytes).await.unwrap();
 }
 
-type Ends = (Result<Secured, HandshakeError>, Result<Secured, HandshakeError>);
+type Ends = (Result<SecureSession, HandshakeError>, Result<SecureSession, HandshakeError>);
 
 /// Runs both sides; each end is dropped when its side gives up.
 async fn run(
@@ -88,7 +88,7 @@ async fn a_join_needs_the_same_pre_shared_key_on_both_sides() {
 }
 
 /// An initiator that uses `noise_keys` in Noise and sends the proof of `proof_keys`.
-async fn lie(noise_keys: &Keys, proof_keys: &Keys) -> Result<Secured, HandshakeError> {
+async fn lie(noise_keys: &Keys, proof_keys: &Keys) -> Result<SecureSession, HandshakeError> {
     let two = keys(2);
     let (mut left, mut right) = tokio::io::duplex(4096);
     let liar = async move {

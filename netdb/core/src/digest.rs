@@ -72,7 +72,7 @@ impl Progress {
         }
         if sequence == self.contiguous + 1 {
             self.contiguous = sequence;
-            self.absorb();
+            self.merge_adjacent_ranges();
             return true;
         }
         let joins_next = self.ahead.remove(&(sequence + 1));
@@ -96,11 +96,11 @@ impl Progress {
             return false;
         }
         self.contiguous = sequence;
-        self.absorb();
+        self.merge_adjacent_ranges();
         true
     }
 
-    fn absorb(&mut self) {
+    fn merge_adjacent_ranges(&mut self) {
         while let Some(first) = self.ahead.first_entry() {
             if *first.key() > self.contiguous + 1 {
                 break;
@@ -221,15 +221,15 @@ impl Digest {
 
     /// Stops exchanging a writer that holds no rows any more, but keeps its progress.
     pub fn retire(&mut self, writer: &Writer) {
-        self.move_out(writer, false);
+        self.deactivate(writer, false);
     }
 
     /// The same for a writer whose rows were dropped here: if it is exchanged again, they count as new.
     pub fn abandon(&mut self, writer: &Writer) {
-        self.move_out(writer, true);
+        self.deactivate(writer, true);
     }
 
-    fn move_out(&mut self, writer: &Writer, dropped: bool) {
+    fn deactivate(&mut self, writer: &Writer, dropped: bool) {
         let Some(progress) = self.active.remove(writer) else { return };
         self.hash = self.hash.wrapping_sub(progress_mark(writer, progress.contiguous));
         self.retired.insert(*writer, Progress { dropped, ..progress });

@@ -11,7 +11,7 @@ use siphasher::sip::SipHasher13;
 use spin::Once;
 
 use self::manifest::Manifest;
-use crate::hash::{self, Hash, Leaf, Of};
+use crate::hash::{self, Domain, Hash, Leaf};
 pub use crate::key_bytes::KeyBytes;
 
 /// The most bytes of a key.
@@ -57,18 +57,18 @@ pub struct Writer {
 }
 
 /// The bit of an attachment number that marks a `Cluster` writer as signing. Attachments are counted below it.
-const SIGNING: u32 = 1 << 31;
+const SIGNING_BIT: u32 = 1 << 31;
 
 impl Writer {
     /// The writer that continues this one with signatures, in a cluster that has unsigned rows as well. Since it is another
     /// writer, no unsigned row can take one of its dots.
     pub(crate) fn signing(self) -> Self {
-        Self { attachment: self.attachment | SIGNING, ..self }
+        Self { attachment: self.attachment | SIGNING_BIT, ..self }
     }
 
     /// Whether it is such a writer.
     pub(crate) fn is_signing(&self) -> bool {
-        self.attachment & SIGNING != 0
+        self.attachment & SIGNING_BIT != 0
     }
 
     /// Whether the node has left the network since, and returned as the writer `current`.
@@ -227,7 +227,7 @@ impl Entry {
     /// Builds a write.
     pub fn new(row: RowKey, dot: Dot, at: u64, value: Option<Arc<[u8]>>) -> Self {
         let place = row.place();
-        let mut hasher = hash::Hasher::new(Of::Write);
+        let mut hasher = hash::Hasher::new(Domain::Write);
         // The node makes second preimages no easier to find among many writes.
         hasher.add(&dot.writer.node.0).add(&dot.sequence.to_be_bytes()).add(&at.to_be_bytes());
         for part in [row.table.as_bytes(), &row.key] {

@@ -12,7 +12,7 @@ pub(crate) type Leaf = (u64, Hash);
 
 /// The domain separator. It is the first byte hashed, so no hash can stand in for one of another kind.
 #[derive(Clone, Copy)]
-pub(crate) enum Of {
+pub(crate) enum Domain {
     Write = 0,
     News = 1,
     Branch = 2,
@@ -21,7 +21,7 @@ pub(crate) enum Of {
 pub(crate) struct Hasher(Blake2b<U16>);
 
 impl Hasher {
-    pub(crate) fn new(of: Of) -> Self {
+    pub(crate) fn new(of: Domain) -> Self {
         Self(Blake2b::new_with_prefix([of as u8]))
     }
 

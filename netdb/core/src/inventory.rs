@@ -8,19 +8,19 @@ use alloc::{
     vec::Vec,
 };
 
-use crate::hash::{Hash, Hasher, Leaf, Of};
+use crate::hash::{Domain, Hash, Hasher, Leaf};
 
 /// The bits of a sequence that one level of the tree takes.
-const BITS: u32 = 4;
-const LAST_SLOT: u64 = (1 << BITS) - 1;
+const BITS_PER_LEVEL: u32 = 4;
+const LAST_SLOT: u64 = (1 << BITS_PER_LEVEL) - 1;
 
 /// The number of levels of branches that sequences up to `through` need.
 fn height(through: u64) -> u32 {
-    through.max(1).ilog2() / BITS + 1
+    through.max(1).ilog2() / BITS_PER_LEVEL + 1
 }
 
 fn branch(level: u32, children: impl Iterator<Item = Leaf>) -> Hash {
-    let mut hasher = Hasher::new(Of::Branch);
+    let mut hasher = Hasher::new(Domain::Branch);
     hasher.add(&level.to_le_bytes()[..1]);
     for (index, hash) in children {
         hasher.add(&(index & LAST_SLOT).to_le_bytes()[..1]).add(&hash);
@@ -32,9 +32,11 @@ fn branch(level: u32, children: impl Iterator<Item = Leaf>) -> Hash {
 pub(crate) fn root(leaves: impl Iterator<Item = Leaf>, through: u64) -> Hash {
     let mut nodes: Vec<Leaf> = leaves.collect();
     for level in 0..height(through) {
-        let siblings = nodes.chunk_by(|one, other| one.0 >> BITS == other.0 >> BITS);
-        let parent =
-            |all: &[Leaf]| Some((all.first()?.0 >> BITS, branch(level, all.iter().copied())));
+        let siblings =
+            nodes.chunk_by(|one, other| one.0 >> BITS_PER_LEVEL == other.0 >> BITS_PER_LEVEL);
+        let parent = |all: &[Leaf]| {
+            Some((all.first()?.0 >> BITS_PER_LEVEL, branch(level, all.iter().copied())))
+        };
         nodes = siblings.filter_map(parent).collect();
     }
     nodes.first().map_or_else(Hash::default, |(_, root)| *root)
@@ -55,7 +57,7 @@ impl Tree {
     /// Adds a live row, or removes it.
     pub(crate) fn set(&mut self, sequence: u64, hash: Option<Hash>) {
         self.put((0, sequence), hash);
-        self.stale.insert(sequence >> BITS);
+        self.stale.insert(sequence >> BITS_PER_LEVEL);
     }
 
     fn put(&mut self, at: (u32, u64), hash: Option<Hash>) {
@@ -74,13 +76,13 @@ impl Tree {
                 stale.insert(0);
             }
             for index in &stale {
-                let first = index << BITS;
+                let first = index << BITS_PER_LEVEL;
                 let children = self.nodes.range((level, first)..=(level, first | LAST_SLOT));
                 let mut children = children.map(|((_, index), hash)| (*index, *hash)).peekable();
                 let hash = children.peek().is_some().then(|| branch(level, children));
                 self.put((level + 1, *index), hash);
             }
-            stale = stale.into_iter().map(|index| index >> BITS).collect();
+            stale = stale.into_iter().map(|index| index >> BITS_PER_LEVEL).collect();
         }
         self.height = height(through);
         self.nodes.get(&(self.height, 0)).copied().unwrap_or_default()

@@ -9,18 +9,18 @@ use core::{
 };
 
 /// The longest key stored inline: what fits into a pointer, a length and a discriminant.
-const SHORT: usize = 22;
+const MAX_INLINE_LEN: usize = 22;
 
 /// The key of a row, ordered bytewise. Short keys, which most are, are stored inline.
 #[derive(Clone)]
-pub struct KeyBytes(Kept);
+pub struct KeyBytes(Repr);
 
 #[derive(Clone)]
-enum Kept {
+enum Repr {
     /// Padded with zeroes.
     Short {
         length: u8,
-        bytes: [u8; SHORT],
+        bytes: [u8; MAX_INLINE_LEN],
     },
     Long(Box<[u8]>),
 }
@@ -30,8 +30,8 @@ impl Deref for KeyBytes {
 
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Kept::Short { length, bytes } => bytes.get(..usize::from(*length)).unwrap_or_default(),
-            Kept::Long(bytes) => bytes,
+            Repr::Short { length, bytes } => bytes.get(..usize::from(*length)).unwrap_or_default(),
+            Repr::Long(bytes) => bytes,
         }
     }
 }
@@ -39,20 +39,20 @@ impl Deref for KeyBytes {
 impl<T: AsRef<[u8]>> From<T> for KeyBytes {
     fn from(from: T) -> Self {
         let from = from.as_ref();
-        let mut bytes = [0; SHORT];
+        let mut bytes = [0; MAX_INLINE_LEN];
         match (bytes.get_mut(..from.len()), u8::try_from(from.len())) {
             (Some(room), Ok(length)) => {
                 room.copy_from_slice(from);
-                Self(Kept::Short { length, bytes })
+                Self(Repr::Short { length, bytes })
             }
-            _ => Self(Kept::Long(from.into())),
+            _ => Self(Repr::Long(from.into())),
         }
     }
 }
 
 impl Default for KeyBytes {
     fn default() -> Self {
-        Self(Kept::Short { length: 0, bytes: [0; SHORT] })
+        Self(Repr::Short { length: 0, bytes: [0; MAX_INLINE_LEN] })
     }
 }
 
@@ -60,12 +60,12 @@ impl Ord for KeyBytes {
     fn cmp(&self, other: &Self) -> Ordering {
         match (&self.0, &other.0) {
             (
-                Kept::Short { length, bytes },
-                Kept::Short { length: other_length, bytes: other_bytes },
+                Repr::Short { length, bytes },
+                Repr::Short { length: other_length, bytes: other_bytes },
             ) => {
                 // If one key is a prefix of the other, the padding compares as zeroes, and on a tie the
                 // longer key is greater.
-                let numbers = |bytes: &[u8; SHORT]| {
+                let numbers = |bytes: &[u8; MAX_INLINE_LEN]| {
                     let [begin, end] = [bytes.first_chunk(), bytes.last_chunk()];
                     [begin, end]
                         .map(|bytes| u128::from_be_bytes(bytes.copied().unwrap_or_default()))
@@ -114,12 +114,12 @@ mod tests {
     /// Few distinct bytes, zero included, and lengths around the limit, so that many keys share a
     /// prefix.
     fn keys() -> impl Strategy<Value = Vec<u8>> {
-        vec(prop_oneof![Just(0), Just(1), Just(255)], 0..SHORT + 4)
+        vec(prop_oneof![Just(0), Just(1), Just(255)], 0..MAX_INLINE_LEN + 4)
     }
 
     proptest! {
         #[test]
-        fn the_order_is_that_of_bytes(one in keys(), other in keys(), cut in 0..SHORT + 4) {
+        fn the_order_is_that_of_bytes(one in keys(), other in keys(), cut in 0..MAX_INLINE_LEN + 4) {
             let begin = one.get(..cut).unwrap_or(&one).to_vec();
             for other in [other, begin] {
                 let kept = [&one, &other].map(KeyBytes::from);

@@ -216,7 +216,7 @@ impl Presences {
         self.moved |= before.is_none() || presence.member != member;
         presence.member = member;
         presence.seen = seen;
-        self.settle(now, member.id, before)
+        self.update_state(now, member.id, before)
     }
 
     /// Updates what a node published about itself. `hold` is how long a restart is waited for.
@@ -247,21 +247,21 @@ impl Presences {
             self.names.remove(&(old.name, id));
         }
         self.names.insert((name, id));
-        self.settle(now, id, before)
+        self.update_state(now, id, before)
     }
 
     /// Counts a node as one that left, whatever it and others say.
     pub fn expel(&mut self, now: Time, node: NodeId) -> Option<Transition> {
         self.expelled.insert(node);
         let before = self.get(node)?.state();
-        self.settle(now, node, Some(before))
+        self.update_state(now, node, Some(before))
     }
 
     /// Evaluates nodes whose hold time may be over.
     pub fn expire_holds(&mut self, now: Time) -> Vec<Transition> {
         let held = self.nodes.iter().filter(|(_, p)| p.state == MemberState::Restarting);
         let held: Vec<NodeId> = held.map(|(id, _)| *id).collect();
-        let settle = |id| self.settle(now, id, Some(MemberState::Restarting));
+        let settle = |id| self.update_state(now, id, Some(MemberState::Restarting));
         held.into_iter().filter_map(settle).collect()
     }
 
@@ -305,7 +305,7 @@ impl Presences {
         }
     }
 
-    fn settle(
+    fn update_state(
         &mut self,
         now: Time,
         node: NodeId,

@@ -23,7 +23,7 @@ pub type Seen = Option<(Arc<Entry>, OwnerState)>;
 #[derive(Debug)]
 struct Pending {
     order: u64,
-    told: Seen,
+    reported: Seen,
     now: Seen,
     reason: DeleteReason,
 }
@@ -142,12 +142,12 @@ impl Watcher {
         let pending = self.rows.entry(key.clone()).or_insert_with(|| {
             self.next += 1;
             self.queue.insert(self.next, key.clone());
-            Pending { order: self.next, told: before, now: None, reason: change.reason }
+            Pending { order: self.next, reported: before, now: None, reason: change.reason }
         });
         pending.now = after;
         pending.reason = change.reason;
         let marks_failed = self.filter.include_failed;
-        if same(&pending.told, &pending.now, marks_failed) {
+        if same(&pending.reported, &pending.now, marks_failed) {
             let order = pending.order;
             self.rows.remove(&key);
             self.queue.remove(&order);
@@ -166,7 +166,7 @@ impl Watcher {
         }
         let (_, key) = self.queue.pop_first()?;
         let pending = self.rows.remove(&key)?;
-        let (kind, owner_state) = match (pending.told, pending.now) {
+        let (kind, owner_state) = match (pending.reported, pending.now) {
             (None, Some((new, state))) => (EventKind::Created { new }, state),
             (Some((old, _)), Some((new, state))) => (EventKind::Updated { old, new }, state),
             (Some((old, state)), None) => {
@@ -230,7 +230,7 @@ mod tests {
             let id = watchers.add(filter, core::iter::empty());
             prop_assert!(matches!(watchers.poll(id).unwrap().kind, EventKind::SnapshotEnd));
             let mut truth: BTreeMap<u8, Seen> = BTreeMap::new();
-            let mut told: BTreeMap<Vec<u8>, (u8, OwnerState)> = BTreeMap::new();
+            let mut reported: BTreeMap<Vec<u8>, (u8, OwnerState)> = BTreeMap::new();
             for (n, (key, target, fetch)) in steps.into_iter().enumerate() {
                 let after = target.map(|(v, failed)| {
                     let state = if failed == 1 { OwnerState::Failed } else { OwnerState::Alive };
@@ -241,13 +241,13 @@ mod tests {
                 watchers.offer(&network(), &ViewChange { before, after, reason }, |_| {});
                 prop_assert!(watchers.waiting(id) <= 4);
                 if fetch {
-                    replay(&mut watchers, id, &mut told);
+                    replay(&mut watchers, id, &mut reported);
                 }
             }
-            replay(&mut watchers, id, &mut told);
+            replay(&mut watchers, id, &mut reported);
             for (key, seen) in truth {
                 let shown = value(&seen).filter(|(_, state)| include_failed || state.is_visible());
-                let got = told.get([key].as_slice()).copied();
+                let got = reported.get([key].as_slice()).copied();
                 prop_assert_eq!(got.map(|(v, _)| v), shown.map(|(v, _)| v));
                 if include_failed {
                     prop_assert_eq!(got, shown);
@@ -259,23 +259,23 @@ mod tests {
     fn replay(
         watchers: &mut Watchers,
         id: WatchId,
-        told: &mut BTreeMap<Vec<u8>, (u8, OwnerState)>,
+        reported: &mut BTreeMap<Vec<u8>, (u8, OwnerState)>,
     ) {
         while let Some(event) = watchers.poll(id) {
             let byte = |e: &Arc<Entry>| e.value.as_ref().unwrap()[0];
             match event.kind {
                 EventKind::Created { new } => {
                     let now = (byte(&new), event.owner_state);
-                    assert!(told.insert(new.row.key.to_vec(), now).is_none(), "created twice");
+                    assert!(reported.insert(new.row.key.to_vec(), now).is_none(), "created twice");
                 }
                 EventKind::Updated { old, new } => {
                     let now = (byte(&new), event.owner_state);
-                    let before = told.insert(new.row.key.to_vec(), now).unwrap();
+                    let before = reported.insert(new.row.key.to_vec(), now).unwrap();
                     assert_eq!(before.0, byte(&old));
                     assert_ne!(before, now);
                 }
                 EventKind::Deleted { old, .. } => {
-                    let before = told.remove(&old.row.key.to_vec()).unwrap();
+                    let before = reported.remove(&old.row.key.to_vec()).unwrap();
                     assert_eq!(before.0, byte(&old));
                 }
                 EventKind::SnapshotEnd => panic!("told once"),

@@ -28,7 +28,10 @@ async fn commits_that_wait_together_are_one_transaction() {
     disk.push(1, set(1, 1));
     disk.push(2, set(2, 2));
     disk.push(3, set(1, 3));
-    assert_eq!(disk.settled().await, Settled::Durable(Ids { first: 1, last: 3 }));
+    assert_eq!(
+        disk.next_outcome().await,
+        TransactionOutcome::Durable(CommitIds { first: 1, last: 3 })
+    );
     assert!(disk.is_idle());
     let counted = disk.stats();
     assert_eq!((counted.commits, counted.transactions, counted.failures), (3, 1, 0));
@@ -46,9 +49,15 @@ async fn commits_during_a_transaction_go_with_the_next() {
     assert!(disk.running.is_some());
     disk.push(2, set(2, 2));
     disk.push(3, set(3, 3));
-    assert_eq!(disk.settled().await, Settled::Durable(Ids { first: 1, last: 1 }));
+    assert_eq!(
+        disk.next_outcome().await,
+        TransactionOutcome::Durable(CommitIds { first: 1, last: 1 })
+    );
     assert!(!disk.is_idle());
-    assert_eq!(disk.settled().await, Settled::Durable(Ids { first: 2, last: 3 }));
+    assert_eq!(
+        disk.next_outcome().await,
+        TransactionOutcome::Durable(CommitIds { first: 2, last: 3 })
+    );
 }
 
 /// Removes the file, so that the failed handle can't be reopened, and restores it later.
@@ -61,13 +70,15 @@ async fn a_failure_is_tried_again_until_it_is_over_and_nothing_is_lost() {
     fs::rename(&path, &away).unwrap();
     disk.storage = Some(Storage::closed(&path));
     disk.push(1, set(1, 1));
-    let Settled::Failed(error) = disk.settled().await else { panic!("it can't be written") };
+    let TransactionOutcome::Failed(error) = disk.next_outcome().await else {
+        panic!("it can't be written")
+    };
     disk.push(2, set(1, 2));
     disk.push(3, set(2, 3));
     for _ in 0..8 {
-        assert_eq!(disk.settled().await, Settled::Failed(error.clone()));
+        assert_eq!(disk.next_outcome().await, TransactionOutcome::Failed(error.clone()));
     }
-    assert_eq!(disk.retry_pause, RETRY_MAX);
+    assert_eq!(disk.retry_delay, MAX_RETRY_DELAY);
     match disk.state() {
         StorageState::Failing { error: shown, unsaved, .. } => {
             assert_eq!((shown, unsaved), (error, 2), "the latest change to each record");
@@ -75,8 +86,11 @@ async fn a_failure_is_tried_again_until_it_is_over_and_nothing_is_lost() {
         StorageState::Healthy => panic!("it fails"),
     }
     fs::rename(&away, &path).unwrap();
-    assert_eq!(disk.settled().await, Settled::Durable(Ids { first: 1, last: 3 }));
-    assert_eq!((disk.state(), disk.retry_pause), (StorageState::Healthy, RETRY_MIN));
+    assert_eq!(
+        disk.next_outcome().await,
+        TransactionOutcome::Durable(CommitIds { first: 1, last: 3 })
+    );
+    assert_eq!((disk.state(), disk.retry_delay), (StorageState::Healthy, MIN_RETRY_DELAY));
     disk.close(Duration::from_mins(1)).await.1.unwrap();
     assert_eq!(pairs(&dir), vec![(vec![1], vec![2]), (vec![2], vec![3])]);
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::storage::StorageError;
 
 /// The most callers waiting for the disk. More are refused, since the disk must be hanging.
-pub(crate) const MAX_UNSETTLED: usize = 65_536;
+pub(crate) const MAX_COMMIT_WAITERS: usize = 65_536;
 
 /// Called once with the result of the commit.
 type Ack = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
@@ -21,7 +21,7 @@ pub(crate) struct Acks {
 
 impl Acks {
     pub(crate) fn has_room(&self) -> bool {
-        self.waiting < MAX_UNSETTLED
+        self.waiting < MAX_COMMIT_WAITERS
     }
 
     /// The number of waiting callers.
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn there_is_room_up_to_the_limit() {
         let mut acks = Acks::default();
-        for _ in 0..MAX_UNSETTLED {
+        for _ in 0..MAX_COMMIT_WAITERS {
             assert!(acks.has_room());
             acks.add(1, |_| {});
         }

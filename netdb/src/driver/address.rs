@@ -13,16 +13,16 @@ impl Driver {
     /// Checks whether this host still has the advertised address, and advertises a new one if not.
     pub(super) fn check_address(&mut self) {
         self.address_checked = Instant::now();
-        let (told, is_isolated) = (self.node.gossip().me().addr, self.node.is_isolated());
+        let (current, is_isolated) = (self.node.gossip().me().addr, self.node.is_isolated());
         let (node, address_monitor) = (&self.node, self.address_monitor.as_mut());
-        let found =
-            address_monitor.and_then(|f| f.check(told.ip(), is_isolated, || node.peer_addresses()));
+        let found = address_monitor
+            .and_then(|f| f.check(current.ip(), is_isolated, || node.peer_addresses()));
         if let Some(ip) = found {
-            self.change_address(SocketAddr::new(ip, told.port()));
+            self.change_address(SocketAddr::new(ip, current.port()));
         }
-        if let Some(all) = self.address_monitor.as_ref().and_then(|f| f.search(told.ip())) {
+        if let Some(all) = self.address_monitor.as_ref().and_then(|f| f.search(current.ip())) {
             let now = self.now();
-            self.node.search(now, SocketAddr::new(all, told.port()));
+            self.node.search(now, SocketAddr::new(all, current.port()));
         }
     }
 

@@ -7,7 +7,7 @@
 //! Each network has its own backlog, so a slow peer holds back only the networks that it is attached to. A long backlog may be
 //! sent [in bulk](super::bulk).
 //!
-//! Must never stop writers for good: a peer that confirms slowly on purpose only slows them to [`LEAST_RATE`].
+//! Must never stop writers for good: a peer that confirms slowly on purpose only slows them to [`MIN_BYTES_PER_SECOND`].
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,18 +28,18 @@ use super::{
 };
 
 /// Bytes that are written between two looks at the links.
-const BURST: i64 = 4 * 1024;
+const BURST_BYTES: i64 = 4 * 1024;
 /// Bytes a second that are written however busy the links are.
-const LEAST_RATE: i64 = 64 * 1024;
+const MIN_BYTES_PER_SECOND: i64 = 64 * 1024;
 /// The time between two releases at that rate.
-const PERIOD: Duration = Duration::from_millis(5);
+const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes that a row takes in a packet beside key and value, roughly.
-const OVERHEAD: usize = 8;
+const ROW_OVERHEAD: usize = 8;
 /// How much longer than the shortest a round trip may be, and how many packets are in flight all the same.
-const QUEUEING: Duration = Duration::from_millis(2);
-const LEAST_IN_FLIGHT: usize = 4;
+const MAX_QUEUEING_DELAY: Duration = Duration::from_millis(2);
+const MIN_IN_FLIGHT: usize = 4;
 /// How long the shortest round trip counts: a route may have changed.
-const REMEMBERED: Duration = Duration::from_secs(10);
+const MIN_RTT_WINDOW: Duration = Duration::from_secs(10);
 /// The most writes that wait in a network. With a further one, the next in turn is written at once.
 const MAX_WAITING: usize = 65_536;
 
@@ -66,11 +66,11 @@ impl Backlogs {
 struct Backlog<T> {
     waiting: BTreeMap<WriterId, VecDeque<(usize, T)>>,
     /// The writers that have some, the next one first.
-    turns: VecDeque<WriterId>,
+    round_robin: VecDeque<WriterId>,
     count: usize,
     /// Bytes that may be written, and when they were last added to.
     credit: i64,
-    credited: Instant,
+    refilled_at: Instant,
     mode: Mode,
     /// The transport's count of delivered messages once the latest stream probes have arrived.
     delivered_with_probes: u64,
@@ -80,10 +80,10 @@ impl<T> Backlog<T> {
     fn new(now: Instant) -> Self {
         Self {
             waiting: BTreeMap::new(),
-            turns: VecDeque::new(),
+            round_robin: VecDeque::new(),
             count: 0,
-            credit: BURST,
-            credited: now,
+            credit: BURST_BYTES,
+            refilled_at: now,
             mode: Mode::Packets { until: now },
             delivered_with_probes: 0,
         }
@@ -101,7 +101,7 @@ impl<T> Backlog<T> {
         }
         let queue = self.waiting.entry(writer).or_default();
         if queue.is_empty() {
-            self.turns.push_back(writer);
+            self.round_robin.push_back(writer);
         }
         queue.push_back((bytes, write));
         self.count += 1;
@@ -110,11 +110,15 @@ impl<T> Backlog<T> {
 
     /// Adds credit: all if the links have room, else what the least rate gives.
     fn refill(&mut self, now: Instant, has_room: bool) {
-        let micros = i64::try_from((now - self.credited).as_micros()).unwrap_or(i64::MAX);
-        let earned =
-            if has_room { i64::MAX } else { micros.saturating_mul(LEAST_RATE) / 1_000_000 };
+        let micros = i64::try_from((now - self.refilled_at).as_micros()).unwrap_or(i64::MAX);
+        let earned = if has_room {
+            i64::MAX
+        } else {
+            micros.saturating_mul(MIN_BYTES_PER_SECOND) / 1_000_000
+        };
         if earned > 0 {
-            (self.credit, self.credited) = (self.credit.saturating_add(earned).min(BURST), now);
+            (self.credit, self.refilled_at) =
+                (self.credit.saturating_add(earned).min(BURST_BYTES), now);
         }
     }
 
@@ -143,13 +147,13 @@ impl<T> Backlog<T> {
     }
 
     fn next_in_turn(&mut self) -> Option<(usize, T)> {
-        let writer = self.turns.pop_front()?;
+        let writer = self.round_robin.pop_front()?;
         let queue = self.waiting.get_mut(&writer)?;
         let next = queue.pop_front()?;
         if queue.is_empty() {
             self.waiting.remove(&writer);
         } else {
-            self.turns.push_back(writer);
+            self.round_robin.push_back(writer);
         }
         self.count -= 1;
         Some(next)
@@ -157,19 +161,20 @@ impl<T> Backlog<T> {
 
     /// The debt is bounded: one large row must not hold up all that follow.
     fn spend(&mut self, bytes: usize) {
-        self.credit = self.credit.saturating_sub_unsigned(bytes as u64).max(-BURST);
+        self.credit = self.credit.saturating_sub_unsigned(bytes as u64).max(-BURST_BYTES);
     }
 }
 
 impl Driver {
     /// Makes a write, now or when it is its writer's turn.
-    pub(crate) fn write_in_turn(&mut self, writer: WriterId, write: Write, reply: WriteReply) {
-        let bytes = OVERHEAD + write.key.len() + write.value.len();
+    pub(crate) fn enqueue_write(&mut self, writer: WriterId, write: Write, reply: WriteReply) {
+        let bytes = ROW_OVERHEAD + write.key.len() + write.value.len();
         let backlogs = &mut self.backlogs.0;
         if !backlogs.contains_key(&write.network) {
             // Only to bound their number: a new one begins with all credit.
-            backlogs
-                .retain(|_, backlog| backlog.len() > 0 || backlog.credited.elapsed() < REMEMBERED);
+            backlogs.retain(|_, backlog| {
+                backlog.len() > 0 || backlog.refilled_at.elapsed() < MIN_RTT_WINDOW
+            });
         }
         let backlog =
             backlogs.entry(write.network.clone()).or_insert_with(|| Backlog::new(Instant::now()));
@@ -205,7 +210,7 @@ impl Driver {
         match backlog.mode.decide(now, waiting, links_are_good, streams_are_ready) {
             Action::SendPackets => {
                 backlog.refill(now, self.links_have_room(name));
-                self.round_trips.0.retain(|_, (_, at)| now - *at <= REMEMBERED);
+                self.round_trips.0.retain(|_, (_, at)| now - *at <= MIN_RTT_WINDOW);
                 while let Some(write) = backlog.pop() {
                     self.write_due(write);
                 }
@@ -216,7 +221,7 @@ impl Driver {
                 self.flush();
             }
             Action::SendBatch => {
-                backlog.credited = now;
+                backlog.refilled_at = now;
                 for write in backlog.pop_batch() {
                     self.write_due(write);
                 }
@@ -233,7 +238,7 @@ impl Driver {
         async move {
             match has_room {
                 Some(true) => tokio::task::yield_now().await,
-                Some(false) => tokio::time::sleep(PERIOD).await,
+                Some(false) => tokio::time::sleep(RELEASE_INTERVAL).await,
                 None => std::future::pending().await,
             }
         }
@@ -309,12 +314,16 @@ pub(super) struct RoundTrips(BTreeMap<NodeId, (Duration, Instant)>);
 impl RoundTrips {
     fn is_full(&mut self, now: Instant, peer: NodeId, link: &LinkInfo) -> bool {
         let rtt = link.rtt.unwrap_or_default();
-        if self.0.get(&peer).is_none_or(|(least, at)| rtt <= *least || now - *at > REMEMBERED) {
+        if self
+            .0
+            .get(&peer)
+            .is_none_or(|(min_rtt, at)| rtt <= *min_rtt || now - *at > MIN_RTT_WINDOW)
+        {
             self.0.insert(peer, (rtt, now));
         }
-        let least = self.0.get(&peer).map_or(rtt, |(least, _)| *least);
-        let is_delayed = rtt > least + QUEUEING.max(least / 2);
-        link.queued > 0 || is_delayed && link.in_flight >= LEAST_IN_FLIGHT
+        let min_rtt = self.0.get(&peer).map_or(rtt, |(min_rtt, _)| *min_rtt);
+        let is_delayed = rtt > min_rtt + MAX_QUEUEING_DELAY.max(min_rtt / 2);
+        link.queued > 0 || is_delayed && link.in_flight >= MIN_IN_FLIGHT
     }
 }
 
@@ -344,7 +353,7 @@ mod tests {
         let _passed = (0..1_000).filter_map(|_| backlog.push(1, 1_024, "bulk")).count();
         let mut count = 0;
         for step in 1..=200 {
-            backlog.refill(began + PERIOD * step, false);
+            backlog.refill(began + RELEASE_INTERVAL * step, false);
             count += released(&mut backlog).len();
         }
         assert_eq!(count, 64, "in one second");

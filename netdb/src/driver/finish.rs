@@ -8,7 +8,7 @@ use netdb_core::node::Farewell;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Driver, Input};
-use crate::{command::Stop, disk::Settled};
+use crate::{command::Stop, disk::TransactionOutcome};
 
 /// Time in which the peers have to confirm the farewell.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,9 +28,9 @@ impl Driver {
         self.flush();
         let Self { disk, mut acks, lock, transport, inbox, node, watches, .. } = self;
         drop((transport, inbox, watches, node));
-        let (settled, result) = disk.close(DISK_TIMEOUT).await;
-        for settled in settled {
-            if let Settled::Durable(ids) = settled {
+        let (outcome, result) = disk.close(DISK_TIMEOUT).await;
+        for outcome in outcome {
+            if let TransactionOutcome::Durable(ids) = outcome {
                 acks.durable(ids.last);
             }
         }
@@ -71,7 +71,7 @@ impl Driver {
         let due = self.node.poll_timeout();
         tokio::select! {
             incoming = self.inbox.recv() => Input::Incoming(incoming),
-            settled = self.disk.settled() => Input::Settled(settled),
+            outcome = self.disk.next_outcome() => Input::TransactionOutcome(outcome),
             () = super::sleep(due.map(|due| self.clock.instant(due))) => Input::Due,
         }
     }

@@ -52,9 +52,9 @@ impl Driver {
             }
         }
         if let Some(body) = joiners::body(&request) {
-            return joiners::hand(self.joiners.as_ref(), identity.node_id(), body, reply);
+            return joiners::dispatch(self.joiners.as_ref(), identity.node_id(), body, reply);
         }
-        self.durably(
+        self.change_durably(
             reply,
             move |node, now| {
                 node.admit(now, &identity, &request).map_err(|refused| match refused {

@@ -22,18 +22,18 @@ pub(crate) enum NoAnswer {
     Unreachable,
 }
 
-type Waiting = Reply<Result<Answer, NoAnswer>>;
+type AnswerReply = Reply<Result<Answer, NoAnswer>>;
 
 /// Waiting callers, by question number.
 #[derive(Default)]
 pub(super) struct Questions {
     last: u64,
-    open: BTreeMap<u64, (NodeId, Waiting)>,
+    open: BTreeMap<u64, (NodeId, AnswerReply)>,
 }
 
 impl Questions {
     /// Registers a caller and returns the number of its question, unless there are too many.
-    fn add(&mut self, to: NodeId, reply: Waiting) -> Option<u64> {
+    fn add(&mut self, to: NodeId, reply: AnswerReply) -> Option<u64> {
         // Forget callers that have gone away.
         self.open.retain(|_, (_, reply)| !reply.is_closed());
         if self.open.len() >= MAX_QUESTIONS {
@@ -53,7 +53,7 @@ impl Questions {
         }
     }
 
-    fn broken(&mut self, peer: NodeId) {
+    fn fail_peer(&mut self, peer: NodeId) {
         for (_, (_, reply)) in self.open.extract_if(.., |_, (asked, _)| *asked == peer) {
             let _ = reply.send(Err(NoAnswer::Unreachable));
         }
@@ -62,7 +62,7 @@ impl Questions {
 
 impl Driver {
     /// Asks a member, or this node itself.
-    pub(crate) fn ask(&mut self, to: NodeId, question: Question, reply: Waiting) {
+    pub(crate) fn ask(&mut self, to: NodeId, question: Question, reply: AnswerReply) {
         if to == self.node.info().member.id {
             let _ = reply.send(Ok(self.node.answer(&question)));
             return;
@@ -70,7 +70,7 @@ impl Driver {
         if let Some(id) = self.questions.add(to, reply)
             && !self.node.ask(to, id, question)
         {
-            self.questions.broken(to);
+            self.questions.fail_peer(to);
         }
     }
 
@@ -86,7 +86,7 @@ impl Driver {
     pub(super) fn stream_failed(&mut self, peer: NodeId) {
         let now = self.now();
         self.node.handle_stream_failed(now, peer);
-        self.questions.broken(peer);
+        self.questions.fail_peer(peer);
         self.end_bulk_mode(peer);
     }
 }
@@ -113,9 +113,9 @@ mod tests {
         let (reply, mut answer) = oneshot::channel();
         let later = questions.add(A, reply).unwrap();
         assert!(later > id);
-        questions.broken(B);
+        questions.fail_peer(B);
         assert!(answer.try_recv().is_err());
-        questions.broken(A);
+        questions.fail_peer(A);
         assert_eq!(answer.try_recv(), Ok(Err(NoAnswer::Unreachable)));
     }
 

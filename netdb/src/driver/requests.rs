@@ -26,7 +26,7 @@ impl Driver {
     /// Makes a write, and answers once it is as durable as its lifetime promises.
     pub(super) fn write(&mut self, write: Write, reply: WriteReply) {
         if write.lifetime == Lifetime::Cluster
-            && let Some(error) = self.disk_trouble()
+            && let Some(error) = self.storage_error()
         {
             let _ = reply.send(Err(WriteError::Storage(error)));
             return;
@@ -62,7 +62,7 @@ impl Driver {
     }
 
     /// Makes a change, and answers once its commit is durable.
-    pub(crate) fn durably<T, E>(
+    pub(crate) fn change_durably<T, E>(
         &mut self,
         reply: Reply<Result<T, E>>,
         change: impl FnOnce(&mut Node, Now) -> Result<T, E>,
@@ -81,18 +81,18 @@ impl Driver {
             Ok(value) if commit > before => self.acks.add(commit, move |durable| {
                 let _ = reply.send(durable.map(|()| value).map_err(not_durable));
             }),
-            settled => {
-                let _ = reply.send(settled);
+            outcome => {
+                let _ = reply.send(outcome);
             }
         }
     }
 
     /// The error for a caller that must not wait for the disk, if it is failing or too slow.
-    fn disk_trouble(&self) -> Option<StorageError> {
+    fn storage_error(&self) -> Option<StorageError> {
         if let Some(error) = self.disk.failure() {
             return Some(error.clone());
         }
-        (!self.acks.has_room()).then(|| self.disk.behind(super::MAX_UNSETTLED))
+        (!self.acks.has_room()).then(|| self.disk.behind(super::MAX_COMMIT_WAITERS))
     }
 
     /// Opens a watch; `None` if there are too many.
@@ -102,8 +102,8 @@ impl Driver {
     }
 
     /// The number of events that were ever put into a watch's channel, and all that follow these.
-    pub(crate) fn rest_of_watch(&mut self, id: WatchId) -> (u64, Vec<Event>) {
-        self.watches.take_rest(&mut self.node, id)
+    pub(crate) fn drain_watch(&mut self, id: WatchId) -> (u64, Vec<Event>) {
+        self.watches.drain_pending(&mut self.node, id)
     }
 
     pub(crate) fn open_watches(&self) -> usize {
@@ -111,7 +111,7 @@ impl Driver {
     }
 
     pub(crate) fn watch_events(&self) -> u64 {
-        self.watches.handed()
+        self.watches.delivered()
     }
 
     pub(crate) fn queues(&self) -> Queues {

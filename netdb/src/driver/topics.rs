@@ -11,20 +11,24 @@ use tokio::sync::mpsc;
 use super::Driver;
 use crate::{
     command::Reply,
-    requests::{AskError, Asked, MAX_TOPICS, ServeError},
+    requests::{AskError, IncomingRequest, MAX_TOPICS, ServeError},
 };
 
-type Waiting = Reply<Result<Vec<u8>, AskError>>;
+type ResponseReply = Reply<Result<Vec<u8>, AskError>>;
 
 /// Waiting callers, which the node limits, and served topics.
 #[derive(Default)]
 pub(super) struct Topics {
-    waiting: BTreeMap<u64, Waiting>,
-    served: BTreeMap<Name, mpsc::Sender<Asked>>,
+    waiting: BTreeMap<u64, ResponseReply>,
+    served: BTreeMap<Name, mpsc::Sender<IncomingRequest>>,
 }
 
 impl Topics {
-    fn serve(&mut self, topic: Name, queue: mpsc::Sender<Asked>) -> Result<(), ServeError> {
+    fn serve(
+        &mut self,
+        topic: Name,
+        queue: mpsc::Sender<IncomingRequest>,
+    ) -> Result<(), ServeError> {
         self.served.retain(|_, queue| !queue.is_closed());
         if self.served.contains_key(&topic) {
             return Err(ServeError::Served(topic));
@@ -37,7 +41,7 @@ impl Topics {
     }
 
     /// Queues a request for its handler; false if there is none, or if its queue is full.
-    fn hand(&self, topic: &Name, asked: Asked) -> bool {
+    fn dispatch(&self, topic: &Name, asked: IncomingRequest) -> bool {
         self.served.get(topic).is_some_and(|queue| queue.try_send(asked).is_ok())
     }
 }
@@ -49,7 +53,7 @@ impl Driver {
         topic: &Name,
         body: Vec<u8>,
         private: bool,
-        reply: Waiting,
+        reply: ResponseReply,
     ) {
         let now = self.now();
         let sent = if private {
@@ -70,7 +74,7 @@ impl Driver {
     pub(crate) fn serve(
         &mut self,
         topic: Name,
-        queue: mpsc::Sender<Asked>,
+        queue: mpsc::Sender<IncomingRequest>,
     ) -> Result<(), ServeError> {
         self.topics.serve(topic, queue)
     }
@@ -80,9 +84,9 @@ impl Driver {
         self.node.respond(now, to, id, body);
     }
 
-    pub(super) fn handle_request(&mut self, topic: &Name, asked: Asked) {
+    pub(super) fn handle_request(&mut self, topic: &Name, asked: IncomingRequest) {
         let (from, id) = (asked.from, asked.id);
-        if !self.topics.hand(topic, asked) {
+        if !self.topics.dispatch(topic, asked) {
             self.respond(from, id, None);
         }
     }
@@ -114,10 +118,11 @@ mod tests {
         let (sender, _queue) = mpsc::channel(1);
         assert_eq!(topics.serve(topic(0), sender.clone()), Err(ServeError::Served(topic(0))));
         assert_eq!(topics.serve(topic(99), sender.clone()), Err(ServeError::TooMany));
-        let asked = || Asked { from: NodeId([1; 16]), id: 1, body: Vec::new(), private: false };
-        assert!(topics.hand(&topic(5), asked()));
-        assert!(!topics.hand(&topic(5), asked()), "its queue is full");
-        assert!(!topics.hand(&topic(99), asked()));
+        let asked =
+            || IncomingRequest { from: NodeId([1; 16]), id: 1, body: Vec::new(), private: false };
+        assert!(topics.dispatch(&topic(5), asked()));
+        assert!(!topics.dispatch(&topic(5), asked()), "its queue is full");
+        assert!(!topics.dispatch(&topic(99), asked()));
         // A dropped handler makes room.
         queues.pop();
         topics.serve(topic(99), sender).unwrap();

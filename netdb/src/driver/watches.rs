@@ -22,14 +22,14 @@ pub(crate) const WATCH_BUFFER: usize = 64;
 
 /// Free places that a full channel needs before more events follow, so that a watcher reading one by
 /// one does not wake the task for each.
-const RESUME_AT: usize = WATCH_BUFFER / 2;
+const RESUME_CAPACITY: usize = WATCH_BUFFER / 2;
 
 /// The most open watches; each costs work for every change that it selects.
 pub const MAX_WATCHES: usize = 4096;
 
-type Room = Pin<Box<dyn Future<Output = WatchId> + Send>>;
+type CapacityFuture = Pin<Box<dyn Future<Output = WatchId> + Send>>;
 
-struct Open {
+struct OpenWatch {
     events: mpsc::Sender<Event>,
     /// Events put into the channel so far.
     sent: u64,
@@ -40,10 +40,10 @@ struct Open {
 /// All open watches.
 #[derive(Default)]
 pub(crate) struct Watches {
-    open: BTreeMap<WatchId, Open>,
-    full: FuturesUnordered<Room>,
+    open: BTreeMap<WatchId, OpenWatch>,
+    full: FuturesUnordered<CapacityFuture>,
     /// Events handed over so far.
-    handed: u64,
+    delivered: u64,
 }
 
 impl Watches {
@@ -60,16 +60,16 @@ impl Watches {
         }
         let (events, receiver) = mpsc::channel(WATCH_BUFFER);
         let id = node.watch(now, filter);
-        self.open.insert(id, Open { events, sent: 0, full: None });
+        self.open.insert(id, OpenWatch { events, sent: 0, full: None });
         self.pump(node, id);
         Some((id, receiver))
     }
 
     /// The number of events that were ever put into a watch's channel, and all that follow these.
-    pub(crate) fn take_rest(&mut self, node: &mut Node, id: WatchId) -> (u64, Vec<Event>) {
-        let Some(Open { sent, .. }) = self.open.get(&id) else { return (0, Vec::new()) };
+    pub(crate) fn drain_pending(&mut self, node: &mut Node, id: WatchId) -> (u64, Vec<Event>) {
+        let Some(OpenWatch { sent, .. }) = self.open.get(&id) else { return (0, Vec::new()) };
         let rest: Vec<Event> = std::iter::from_fn(|| node.poll_watch(id)).collect();
-        self.handed += rest.len() as u64;
+        self.delivered += rest.len() as u64;
         (*sent, rest)
     }
 
@@ -83,7 +83,7 @@ impl Watches {
                     Some(event) => {
                         room.send(event);
                         open.sent += 1;
-                        self.handed += 1;
+                        self.delivered += 1;
                     }
                     None => return,
                 },
@@ -122,8 +122,8 @@ impl Watches {
     }
 
     /// The number of events handed over so far.
-    pub(crate) fn handed(&self) -> u64 {
-        self.handed
+    pub(crate) fn delivered(&self) -> u64 {
+        self.delivered
     }
 
     /// The number of watches whose channel is full.
@@ -149,11 +149,11 @@ impl Watches {
     }
 }
 
-fn wait_for_room(id: WatchId, events: mpsc::Sender<Event>) -> Room {
+fn wait_for_room(id: WatchId, events: mpsc::Sender<Event>) -> CapacityFuture {
     Box::pin(async move {
         // The reserved places are released at once; no other sender can fill them. An error means that
         // the watcher is gone, which the next attempt detects.
-        let _ = events.reserve_many(RESUME_AT).await;
+        let _ = events.reserve_many(RESUME_CAPACITY).await;
         id
     })
 }

@@ -12,7 +12,7 @@ use std::{
 use netdb::{Config, Event, EventKind, Farewell, Lifetime, MemberState, Name, NetDb, Watch};
 
 /// Longer than any working operation takes.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) fn name(text: &str) -> Name {
     Name::new(text).unwrap()
@@ -95,7 +95,7 @@ pub(crate) fn address(text: &str) -> SocketAddr {
 
 /// Polls until `holds` is true, because not every state has an event.
 pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let waited = tokio::time::timeout(PATIENCE, async {
+    let waited = tokio::time::timeout(WAIT_TIMEOUT, async {
         while !holds().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -105,7 +105,7 @@ pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 
 /// Waits with a deadline, so that a missing event fails the test instead of hanging it.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    let waited = tokio::time::timeout(PATIENCE, future).await;
+    let waited = tokio::time::timeout(WAIT_TIMEOUT, future).await;
     waited.unwrap_or_else(|_| panic!("waited in vain for: {what}"))
 }
 

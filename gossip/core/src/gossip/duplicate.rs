@@ -125,12 +125,12 @@ impl Gossip {
     }
 
     /// Handles a packet in this node's own name.
-    pub(super) fn handle_own_name(&mut self, from: SocketAddr, opened: &Opened) {
+    pub(super) fn handle_own_id(&mut self, from: SocketAddr, opened: &Opened) {
         let mut frames = opened.frames.clone().filter(|frame| frame.kind == Kind::Duplicate as u8);
         let Some(frame) = frames.next() else {
             // Where packets prove their sender, this one can be anybody's.
             if opened.version < PROVEN_SINCE {
-                self.membership.handle_own_name(opened.generation);
+                self.membership.handle_own_id(opened.generation);
             }
             return;
         };
@@ -141,16 +141,16 @@ impl Gossip {
             // The address that was asked is one of this node's own.
             return;
         }
-        let is_sure = frame.repeated == own;
+        let is_confirmed = frame.repeated == own;
         if frame.number != 0 {
             // This side is sure already: answer without a question.
-            self.send_duplicate_frame(from, if is_sure { 0 } else { own }, frame.number);
+            self.send_duplicate_frame(from, if is_confirmed { 0 } else { own }, frame.number);
         }
-        if is_sure {
+        if is_confirmed {
             self.duplicate_number = 0;
             let Frame { takes_part, began, .. } = frame;
             if takes_part {
-                self.membership.handle_own_name(opened.generation);
+                self.membership.handle_own_id(opened.generation);
             }
             self.outputs.push_back(Output::Duplicate(Duplicate { addr: from, began, takes_part }));
         }

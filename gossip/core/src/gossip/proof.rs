@@ -26,10 +26,10 @@ mod tests;
 pub type Agreement = Box<dyn Fn(&PublicIdentity) -> Option<Agreed> + Send + Sync>;
 
 /// The most packets kept until the keys of their senders are known; the oldest is dropped for another.
-const MAX_EARLY: usize = 64;
+const MAX_EARLY_PACKETS: usize = 64;
 
 /// A packet whose sender's keys are not known yet.
-pub(super) struct Early {
+pub(super) struct EarlyPacket {
     sender: NodeId,
     from: SocketAddr,
     bytes: Vec<u8>,
@@ -58,12 +58,12 @@ impl Gossip {
         let is_member = self.membership.view().get(id).is_some();
         self.links.meet((me, id), agreed, self.keyring.primary(), is_member);
         let waiting = core::mem::take(&mut self.early).into_iter();
-        let (waited, others): (Vec<Early>, _) = waiting.partition(|early| early.sender == id);
+        let (waited, others): (Vec<EarlyPacket>, _) = waiting.partition(|early| early.sender == id);
         self.early = others.into();
-        for Early { from, mut bytes, .. } in waited {
+        for EarlyPacket { from, mut bytes, .. } in waited {
             self.receive(now, from, &mut bytes);
         }
-        self.gather();
+        self.route_outputs();
     }
 
     /// Whether something was sent to or received from a node whose keys are still wanted.
@@ -87,7 +87,7 @@ impl Gossip {
         self.links.part(id);
         self.early.retain(|early| early.sender != id);
         self.membership.exclude(now.mono, id);
-        self.gather();
+        self.route_outputs();
     }
 
     /// Says at `addr` who this node is, in words of its owner, and may ask the same. `to` is whoever
@@ -124,7 +124,7 @@ impl Gossip {
         let known = self.membership.view().get(id).map(|known| known.member);
         let unknown = Member { id, generation: Generation(0), revision: 0, addr };
         self.membership.announce(Member { addr, ..known.unwrap_or(unknown) });
-        self.gather();
+        self.route_outputs();
     }
 
     /// Opens a packet that this node sealed for `to`, for simulators that look into what is sent.
@@ -171,16 +171,16 @@ impl Gossip {
             self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });
             return Some(Err(DropReason::NotOpened));
         }
-        if self.early.len() >= MAX_EARLY {
+        if self.early.len() >= MAX_EARLY_PACKETS {
             self.early.pop_front();
         }
-        self.early.push_back(Early { sender, from, bytes: bytes.to_vec() });
+        self.early.push_back(EarlyPacket { sender, from, bytes: bytes.to_vec() });
         self.outputs.push_back(Output::KeysWanted { of: sender, addr: Some(from) });
         None
     }
 
     /// Handles a packet that proves no sender where all others do: only introductions count.
-    pub(super) fn hear_introduction(&mut self, addr: SocketAddr, opened: &Opened) {
+    pub(super) fn handle_introduction(&mut self, addr: SocketAddr, opened: &Opened) {
         let counts = self.newcomer_keys.as_ref().is_none_or(|keys| keys.contains(&opened.key));
         for frame in opened.frames.clone() {
             match frame.body.split_first() {

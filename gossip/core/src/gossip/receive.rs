@@ -14,9 +14,9 @@ use crate::{
 impl Gossip {
     pub(super) fn receive(&mut self, now: Now, from: SocketAddr, bytes: &mut [u8]) {
         let len = bytes.len() as u64;
-        self.note_time(now);
+        self.update_generation_limit(now);
         let Some(opened) = self.open(from, bytes) else { return };
-        match opened.and_then(|opened| self.judge(now, from, opened)) {
+        match opened.and_then(|opened| self.validate_packet(now, from, opened)) {
             Ok(None) => {}
             Ok(Some(opened)) => {
                 self.stats.packets_received += 1;
@@ -24,7 +24,7 @@ impl Gossip {
                 if opened.proven || opened.version < PROVEN_SINCE {
                     self.handle_opened(now, from, &opened);
                 } else {
-                    self.hear_introduction(from, &opened);
+                    self.handle_introduction(from, &opened);
                 }
             }
             Err(reason) => {
@@ -38,7 +38,7 @@ impl Gossip {
 
     /// Decides about an opened packet as a whole; `None` if nothing in it may be used, without a fault of
     /// the packet itself.
-    fn judge<'a>(
+    fn validate_packet<'a>(
         &mut self,
         now: Now,
         from: SocketAddr,
@@ -48,7 +48,7 @@ impl Gossip {
             return Err(DropReason::FutureGeneration);
         }
         if opened.sender == self.membership.me().id {
-            self.handle_own_name(from, &opened);
+            self.handle_own_id(from, &opened);
             return Err(DropReason::OwnName);
         }
         if self.membership.is_excluded(opened.sender) {

@@ -13,7 +13,7 @@ impl Gossip {
         if self.silent {
             return;
         }
-        let (me, number) = (*self.membership.me(), self.links.number_for_all());
+        let (me, number) = (*self.membership.me(), self.links.next_broadcast_number());
         let mut draft = Draft::new(self.config.mtu, me.id, me.generation, number);
         if draft.push(Kind::Membership as u8, &self.membership.announcement()) {
             let draft = draft.of_version(self.version);

@@ -127,8 +127,8 @@ fn a_secret_is_not_printed() {
 
 #[test]
 fn only_canonical_bytes_are_a_keyring() {
-    let stored = |live: Vec<Key>, removed: Vec<Rank>, struck| {
-        let stored = Stored { primary: key(0), struck, live, removed };
+    let stored = |live: Vec<Key>, removed: Vec<Rank>, primary_removed| {
+        let stored = Stored { primary: key(0), primary_removed, live, removed };
         codec::decode::<Keyring>(&codec::encode(&stored)).is_ok()
     };
     let keys = |range: core::ops::Range<u8>| range.map(key).collect::<Vec<_>>();

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use crate::{identity::Generation, packet::varint};
 
 /// How many numbers below the largest an ack covers.
-pub(crate) const COVERED: u64 = 128;
+pub(crate) const ACK_RANGE: u64 = 128;
 
 /// The packet numbers received from one peer and generation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,7 +26,7 @@ pub(crate) struct Received {
 
 impl Received {
     pub(crate) fn insert(&mut self, number: u64) {
-        let below = whole(self.below);
+        let below = from_halves(self.below);
         if !self.any {
             *self = Self { largest: number, below: [0; 2], any: true };
         } else if number > self.largest {
@@ -36,7 +36,7 @@ impl Received {
             };
             self.below = halves(shift(below, ahead) | shift(1, ahead - 1));
             self.largest = number;
-        } else if number < self.largest && self.largest - number <= COVERED {
+        } else if number < self.largest && self.largest - number <= ACK_RANGE {
             self.below = halves(below | 1 << (self.largest - number - 1));
         }
     }
@@ -44,7 +44,7 @@ impl Received {
     pub(crate) fn put_ack(&self, sender: Generation, to: &mut Vec<u8>) {
         to.push(generation_byte(sender));
         varint::put(self.largest, to);
-        let [low, high] = halves(!whole(self.below) & numbers_below(self.largest));
+        let [low, high] = halves(!from_halves(self.below) & numbers_below(self.largest));
         varint::put(low, to);
         varint::put(high, to);
     }
@@ -53,7 +53,7 @@ impl Received {
 /// Numbers start at 1: anything below is not missing.
 fn numbers_below(largest: u64) -> u128 {
     let count = largest.saturating_sub(1);
-    if count >= COVERED { u128::MAX } else { (1 << count) - 1 }
+    if count >= ACK_RANGE { u128::MAX } else { (1 << count) - 1 }
 }
 
 fn generation_byte(generation: Generation) -> u8 {
@@ -66,7 +66,7 @@ fn halves(bits: u128) -> [u64; 2] {
     [bits as u64, (bits >> 64) as u64]
 }
 
-fn whole([low, high]: [u64; 2]) -> u128 {
+fn from_halves([low, high]: [u64; 2]) -> u128 {
     u128::from(low) | (u128::from(high) << 64)
 }
 
@@ -86,7 +86,7 @@ impl Ack {
         let largest = varint::take(&mut body)?;
         let low = varint::take(&mut body)?;
         let high = varint::take(&mut body)?;
-        let missing = whole([low, high]);
+        let missing = from_halves([low, high]);
         body.is_empty().then_some(Self { generation_byte, largest, missing })
     }
 
@@ -99,7 +99,7 @@ impl Ack {
         match self.largest.checked_sub(number) {
             None => false,
             Some(0) => true,
-            Some(behind) => behind <= COVERED && (self.missing >> (behind - 1)) & 1 == 0,
+            Some(behind) => behind <= ACK_RANGE && (self.missing >> (behind - 1)) & 1 == 0,
         }
     }
 }
@@ -129,9 +129,9 @@ mod tests {
         let (ack, len) = ack_of(1..=100);
         assert_eq!(len, 4);
         assert!((1..=100).all(|number| ack.covers(number)) && !ack.covers(101));
-        let (ack, _) = ack_of([1, 1 + COVERED]);
+        let (ack, _) = ack_of([1, 1 + ACK_RANGE]);
         assert!(ack.covers(1) && !ack.covers(2));
-        let (ack, _) = ack_of([1, 2 + COVERED]);
+        let (ack, _) = ack_of([1, 2 + ACK_RANGE]);
         assert!(!ack.covers(1));
         let (ack, _) = ack_of([u64::MAX, 1]);
         assert!(ack.covers(u64::MAX) && !ack.covers(1));
@@ -144,7 +144,7 @@ mod tests {
             let came: BTreeSet<u64> = numbers.into_iter().collect();
             let largest = *came.last().unwrap();
             for number in 1..450 {
-                let near = number <= largest && largest - number <= COVERED;
+                let near = number <= largest && largest - number <= ACK_RANGE;
                 prop_assert_eq!(ack.covers(number), near && came.contains(&number));
             }
         }

@@ -18,7 +18,7 @@ use crate::{
 /// Older measurements no longer count.
 pub(crate) const MAX_AGE: Duration = Duration::from_mins(15);
 /// Factor on the pause between two probes once a peer has been measured.
-const CALM: u32 = 8;
+const MEASURED_INTERVAL_FACTOR: u32 = 8;
 
 /// Wall clock less monotonic clock of one reading.
 pub(crate) fn skew(now: Now) -> i64 {
@@ -28,7 +28,7 @@ pub(crate) fn skew(now: Now) -> i64 {
 
 /// A measured clock offset of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ahead {
+pub(crate) struct ClockOffset {
     /// The peer's wall clock less this node's monotonic clock.
     pub(crate) micros: i64,
     /// When it was measured.
@@ -36,7 +36,7 @@ pub(crate) struct Ahead {
 }
 
 /// The time in a probe, which its reply repeats. `None` if it is malformed.
-pub(crate) fn time_in(body: &[u8]) -> Option<u64> {
+pub(crate) fn probe_timestamp(body: &[u8]) -> Option<u64> {
     body.first_chunk().map(|time| u64::from_le_bytes(*time))
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Clock {
     /// The outstanding probe: its t1, and when it was sent.
     outstanding: Option<(u64, Time)>,
     last_probe: Option<Time>,
-    ahead: Option<Ahead>,
+    ahead: Option<ClockOffset>,
     /// The reply that is due: the peer's t1, and when it arrived.
     reply: Option<(u64, Wall)>,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Clock {
 impl Clock {
     /// Whether to probe again; `pause` is the least time between two probes.
     pub(crate) fn probe_due(&self, now: Time, pause: Duration) -> bool {
-        let pause = if self.ahead.is_some() { pause * CALM } else { pause };
+        let pause = if self.ahead.is_some() { pause * MEASURED_INTERVAL_FACTOR } else { pause };
         self.last_probe.is_none_or(|last| now >= last + pause)
     }
 
@@ -87,20 +87,20 @@ impl Clock {
     /// Handles a reply; returns the round trip. `None` if it is malformed or was not asked for.
     pub(crate) fn handle_reply(&mut self, now: Now, body: &[u8]) -> Option<Duration> {
         let (t1, mut rest) = body.split_first_chunk::<8>()?;
-        let forth = unzigzag(varint::take(&mut rest)?);
+        let outbound = unzigzag(varint::take(&mut rest)?);
         let held = Duration::from_micros(varint::take(&mut rest)?);
         let (asked, at) = self.outstanding.filter(|(asked, _)| asked.to_le_bytes() == *t1)?;
         let rtt = now.mono.since(at).checked_sub(held).filter(|_| rest.is_empty())?;
         self.outstanding = None;
         let half = i64::try_from(micros(rtt / 2)).unwrap_or(i64::MAX);
-        let offset = forth.saturating_sub(half);
+        let offset = outbound.saturating_sub(half);
         let sent = Now { mono: at, wall: Wall(asked) };
-        self.ahead = Some(Ahead { micros: offset.saturating_add(skew(sent)), at: now.mono });
+        self.ahead = Some(ClockOffset { micros: offset.saturating_add(skew(sent)), at: now.mono });
         Some(rtt)
     }
 
     /// The latest measurement.
-    pub(crate) fn ahead(&self) -> Option<Ahead> {
+    pub(crate) fn ahead(&self) -> Option<ClockOffset> {
         self.ahead
     }
 

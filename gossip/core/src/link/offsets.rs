@@ -5,7 +5,7 @@
 
 use alloc::{collections::VecDeque, vec::Vec};
 
-use super::clock::{Ahead, MAX_AGE};
+use super::clock::{ClockOffset, MAX_AGE};
 use crate::time::Time;
 
 /// The most outdated measurements kept in `by_age` beside the current ones.
@@ -22,28 +22,28 @@ pub(crate) struct Offsets {
 
 impl Offsets {
     /// Replaces a peer's measurement; either may be absent.
-    pub(crate) fn replace(&mut self, old: Option<Ahead>, new: Option<Ahead>) {
-        let from = old.and_then(|old| self.by_value.binary_search(&place(old)).ok());
+    pub(crate) fn replace(&mut self, old: Option<ClockOffset>, new: Option<ClockOffset>) {
+        let from = old.and_then(|old| self.by_value.binary_search(&sort_key(old)).ok());
         let Some(new) = new else {
             if let Some(from) = from {
                 self.by_value.remove(from);
             }
             return;
         };
-        let to = self.by_value.partition_point(|known| *known < place(new));
+        let to = self.by_value.partition_point(|known| *known < sort_key(new));
         match from {
-            None => self.by_value.insert(to, place(new)),
+            None => self.by_value.insert(to, sort_key(new)),
             // Only the elements between the two places move.
             Some(from) if from < to => {
                 if let Some(part) = self.by_value.get_mut(from..to) {
                     part.rotate_left(1);
-                    part.last_mut().into_iter().for_each(|last| *last = place(new));
+                    part.last_mut().into_iter().for_each(|last| *last = sort_key(new));
                 }
             }
             Some(from) => {
                 if let Some(part) = self.by_value.get_mut(to..=from) {
                     part.rotate_right(1);
-                    part.first_mut().into_iter().for_each(|first| *first = place(new));
+                    part.first_mut().into_iter().for_each(|first| *first = sort_key(new));
                 }
             }
         }
@@ -54,7 +54,7 @@ impl Offsets {
         self.by_value.is_empty()
     }
 
-    fn note_age(&mut self, ahead: Ahead) {
+    fn note_age(&mut self, ahead: ClockOffset) {
         self.by_age.push_back((ahead.at, ahead.micros));
         if self.by_age.len() > 2 * self.by_value.len() + MAX_STALE {
             self.by_age = self.by_value.iter().map(|(micros, at)| (*at, *micros)).collect();
@@ -67,7 +67,7 @@ impl Offsets {
     pub(crate) fn median(&mut self, now: Time, skew: i64) -> i64 {
         while let Some((at, micros)) = self.by_age.pop_front_if(|(at, _)| now.since(*at) > MAX_AGE)
         {
-            self.replace(Some(Ahead { micros, at }), None);
+            self.replace(Some(ClockOffset { micros, at }), None);
         }
         let offset = |(ahead, _): &(i64, Time)| ahead.saturating_sub(skew);
         let below = self.by_value.partition_point(|known| offset(known) < 0);
@@ -86,7 +86,7 @@ impl Offsets {
     }
 }
 
-fn place(ahead: Ahead) -> (i64, Time) {
+fn sort_key(ahead: ClockOffset) -> (i64, Time) {
     (ahead.micros, ahead.at)
 }
 
@@ -102,7 +102,7 @@ mod tests {
     fn of(values: &[i64]) -> Offsets {
         let mut offsets = Offsets::default();
         for micros in values {
-            offsets.replace(None, Some(Ahead { micros: *micros, at: Time(0) }));
+            offsets.replace(None, Some(ClockOffset { micros: *micros, at: Time(0) }));
         }
         offsets
     }
@@ -121,8 +121,8 @@ mod tests {
     fn old_and_removed_offsets_do_not_count() {
         let mut offsets = of(&[10, 20]);
         assert_eq!(offsets.median(Time(0), 5), 5);
-        let [first, second] = [10, 20].map(|micros| Some(Ahead { micros, at: Time(0) }));
-        offsets.replace(first, Some(Ahead { micros: 11, at: Time(7) }));
+        let [first, second] = [10, 20].map(|micros| Some(ClockOffset { micros, at: Time(0) }));
+        offsets.replace(first, Some(ClockOffset { micros: 11, at: Time(7) }));
         offsets.replace(second, None);
         assert_eq!(offsets.median(Time(7), 1), 5);
         assert_eq!(offsets.median(Time(8) + MAX_AGE, 1), 0);
@@ -142,7 +142,7 @@ mod tests {
     fn outdated_ages_are_bounded() {
         let (mut offsets, mut last) = (of(&[3]), None);
         for at in 0..10_000 {
-            let new = Some(Ahead { micros: 5, at: Time(at) });
+            let new = Some(ClockOffset { micros: 5, at: Time(at) });
             offsets.replace(last, new);
             last = new;
             assert!(offsets.by_age.len() <= 2 * offsets.by_value.len() + MAX_STALE);
@@ -159,11 +159,11 @@ mod tests {
             steps in prop::collection::vec((0..6u8, prop::option::of(-9..9i64), -9..9i64, 0..600u64), 1..60),
         ) {
             let (mut offsets, mut now) = (Offsets::default(), Time(0));
-            let mut model: BTreeMap<u8, Ahead> = BTreeMap::new();
+            let mut model: BTreeMap<u8, ClockOffset> = BTreeMap::new();
             for (who, micros, skew, pause) in steps {
                 now += Duration::from_secs(pause);
                 let old = model.remove(&who);
-                let new = micros.map(|micros| Ahead { micros, at: now });
+                let new = micros.map(|micros| ClockOffset { micros, at: now });
                 model.extend(new.map(|new| (who, new)));
                 offsets.replace(old, new);
                 let young = model.values().filter(|ahead| now.since(ahead.at) <= MAX_AGE);

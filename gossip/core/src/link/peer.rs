@@ -7,7 +7,7 @@ pub(crate) use super::traffic::Item;
 use super::{
     Kind, LinkInfo,
     ack::{Ack, Received},
-    clock::{Ahead, Clock},
+    clock::{Clock, ClockOffset},
     late_acks::LateAcks,
     rtt::{MAX_BACKOFF, Rtt},
     traffic::{InFlight, Traffic},
@@ -23,29 +23,29 @@ use crate::{
 
 /// The first congestion window, and the least that losses leave of it. A larger first window fills the
 /// host's port at the start of a burst, and packets queued there count as lost.
-const LEAST_WINDOW: u32 = 8;
+const MIN_WINDOW: u32 = 8;
 /// The most membership messages queued for one peer; a further one drops the oldest.
 pub(crate) const MAX_MESSAGES: usize = 64;
 
 /// Timeouts in a row before a frame is reported late, so that its sender may take another path while
 /// retransmission goes on. If the peer was unresponsive before, the first timeout is enough.
-const LATE_AFTER: u32 = 4;
+const TIMEOUTS_UNTIL_LATE: u32 = 4;
 
 /// How long a question may stay without an answer, and any other packet, until the peer counts as silent.
-const SILENCE: Duration = Duration::from_secs(1);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeouts in a row after which it does.
-const SILENT_AFTER: u32 = 2;
+const TIMEOUTS_UNTIL_SILENT: u32 = 2;
 
 /// All packets, in units of [`Peer::loss`].
-const WHOLE: u32 = 1 << 16;
+const LOSS_SCALE: u32 = 1 << 16;
 /// One packet counts as much as a 32nd of all before it.
 const LOSS_SHIFT: u32 = 5;
 
 /// The largest round trip taken from one late ack, in timeouts.
-const OVERDUE_STRETCH: u32 = 4;
+const MAX_LATE_SAMPLE_RTOS: u32 = 4;
 
 /// The least time between two packets with nothing but an ack; later acks share one.
-const ACK_GAP: Duration = Duration::from_millis(1);
+const MIN_ACK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The ack that the peer waits for.
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,7 +53,7 @@ struct AckDue {
     now: bool,
     /// With the next packet, or alone at this time.
     later: Option<Time>,
-    alone_from: Time,
+    standalone_from: Time,
 }
 
 /// Frames of packets whose retransmission timeout expired.
@@ -80,9 +80,9 @@ pub(crate) struct Peer {
     pub(crate) source: Option<SocketAddr>,
     pub(crate) last_heard: Time,
     /// When it was first asked something after that.
-    asked: Option<Time>,
+    unanswered_since: Option<Time>,
     /// Whether its addresses are to be tried, even if there is nothing to send.
-    pub(crate) tries_routes: bool,
+    pub(crate) route_probe_due: bool,
     /// Whether it is a member; links to others are dropped to make room.
     pub(crate) member: bool,
     pub(crate) next_number: u64,
@@ -96,7 +96,7 @@ pub(crate) struct Peer {
     late_acks: LateAcks,
     pub(crate) clock: Clock,
     /// The offset that the cluster's median counts.
-    pub(crate) counted_offset: Option<Ahead>,
+    pub(crate) counted_offset: Option<ClockOffset>,
     /// The deadline under which the links index this peer.
     pub(crate) indexed_at: Option<Time>,
 }
@@ -112,12 +112,12 @@ impl Peer {
             ack: AckDue::default(),
             source: None,
             last_heard: Time::default(),
-            asked: None,
-            tries_routes: false,
+            unanswered_since: None,
+            route_probe_due: false,
             member,
             next_number,
             traffic: None,
-            window: LEAST_WINDOW.min(config.window),
+            window: MIN_WINDOW.min(config.window),
             rtt: Rtt::default(),
             backoff: 0,
             loss: 0,
@@ -131,7 +131,7 @@ impl Peer {
     /// Records the time and source of a packet that passed the replay window.
     pub(crate) fn note(&mut self, now: Time, from: SocketAddr) {
         self.last_heard = now;
-        self.asked = None;
+        self.unanswered_since = None;
         self.source = Some(from);
     }
 
@@ -227,7 +227,7 @@ impl Peer {
                 || (!traffic.acked.is_empty() && traffic.window_open(self.window))
         };
         self.ack.now
-            || self.tries_routes
+            || self.route_probe_due
             || self.clock.reply_due()
             || self.traffic.as_ref().is_some_and(|t| waits(t))
     }
@@ -237,12 +237,12 @@ impl Peer {
         flights.map(|flight| flight.deadline).chain(self.ack.later).min()
     }
 
-    /// Queues an ack for the last packet: at once, or shared with others within [`ACK_GAP`].
+    /// Queues an ack for the last packet: at once, or shared with others within [`MIN_ACK_INTERVAL`].
     pub(crate) fn acknowledge(&mut self, now: Time) {
-        if now >= self.ack.alone_from {
+        if now >= self.ack.standalone_from {
             self.ack.now = true;
         } else {
-            self.ack.later = Some(self.ack.alone_from);
+            self.ack.later = Some(self.ack.standalone_from);
         }
     }
 
@@ -263,12 +263,12 @@ impl Peer {
         if addr == Some(to) {
             self.pack_replies(now, &mut draft);
         }
-        let asks = self.pack_messages(to, &mut draft);
-        if asks {
-            self.asked.get_or_insert(now.mono);
+        let expects_reply = self.pack_messages(to, &mut draft);
+        if expects_reply {
+            self.unanswered_since.get_or_insert(now.mono);
         }
         if addr == Some(to) {
-            if asks && self.clock.probe_due(now.mono, config.probe_period) {
+            if expects_reply && self.clock.probe_due(now.mono, config.probe_period) {
                 self.pack_time_probe(now, &mut draft);
             }
             self.pack_frames(now, &mut draft, (config, others), stats);
@@ -286,7 +286,8 @@ impl Peer {
             let mut body = Vec::new();
             self.received.put_ack(self.generation.unwrap_or_default(), &mut body);
             if draft.push(Kind::Ack as u8, &body) {
-                self.ack = AckDue { alone_from: now.mono + ACK_GAP, ..AckDue::default() };
+                self.ack =
+                    AckDue { standalone_from: now.mono + MIN_ACK_INTERVAL, ..AckDue::default() };
             }
         }
         if let Some(body) = self.clock.take_reply(now) {
@@ -296,31 +297,37 @@ impl Peer {
     }
 
     fn pack_messages(&mut self, to: SocketAddr, draft: &mut Draft) -> bool {
-        let mut asks = false;
-        let Some(traffic) = &mut self.traffic else { return asks };
+        let mut expects_reply = false;
+        let Some(traffic) = &mut self.traffic else { return expects_reply };
         while let Some(message) = traffic.messages.front() {
             if message.to.addr != to || !draft.push(Kind::Membership as u8, &message.frame) {
                 break;
             }
-            asks |= message.asks;
+            expects_reply |= message.expects_reply;
             traffic.messages.pop_front();
         }
-        asks
+        expects_reply
     }
 
     /// A packet with nothing but the answer to a probe, if one is due.
     pub(crate) fn time_reply(&mut self, now: Now, me: &Member, config: &Config) -> Option<Draft> {
         let body = self.clock.take_reply(now)?;
-        Some(self.alone(me, config, Kind::TimeReply, &body))
+        Some(self.single_frame_packet(me, config, Kind::TimeReply, &body))
     }
 
     /// A packet that only asks for an answer with this time in it.
     pub(crate) fn probe(&mut self, me: &Member, config: &Config, time: u64) -> Draft {
-        self.alone(me, config, Kind::TimeProbe, &time.to_le_bytes())
+        self.single_frame_packet(me, config, Kind::TimeProbe, &time.to_le_bytes())
     }
 
     /// A packet with one short frame.
-    fn alone(&mut self, me: &Member, config: &Config, kind: Kind, body: &[u8]) -> Draft {
+    fn single_frame_packet(
+        &mut self,
+        me: &Member,
+        config: &Config,
+        kind: Kind,
+        body: &[u8],
+    ) -> Draft {
         let mut draft = Draft::new(config.mtu, me.id, me.generation, self.next_number);
         self.next_number += 1;
         // An empty packet has room for it.
@@ -393,11 +400,11 @@ impl Peer {
         if let Some(sent) = self.late_acks.confirmed(ack.largest) {
             // A slow peer needs a longer timeout, not more retransmissions. But one late ack may come
             // from a pause, so the sample is bounded.
-            let most = self.rtt.timeout(0, &Rtt::default(), config) * OVERDUE_STRETCH;
+            let most = self.rtt.timeout(0, &Rtt::default(), config) * MAX_LATE_SAMPLE_RTOS;
             self.sample(now.since(sent).min(most), stats);
             not_lost += 1;
         }
-        self.loss = self.loss.saturating_sub(not_lost * (WHOLE >> LOSS_SHIFT));
+        self.loss = self.loss.saturating_sub(not_lost * (LOSS_SCALE >> LOSS_SHIFT));
         self.free_if_empty();
         true
     }
@@ -409,12 +416,15 @@ impl Peer {
 
     /// Whether the latest packets were confirmed, or still have time to be.
     pub(crate) fn is_responsive(&self) -> bool {
-        self.backoff < LATE_AFTER
+        self.backoff < TIMEOUTS_UNTIL_LATE
     }
 
     /// Whether packets to it, or its answers, seem to get lost.
     pub(crate) fn is_silent(&self, now: Time) -> bool {
-        self.backoff >= SILENT_AFTER || self.asked.is_some_and(|asked| now >= asked + SILENCE)
+        self.backoff >= TIMEOUTS_UNTIL_SILENT
+            || self
+                .unanswered_since
+                .is_some_and(|unanswered_since| now >= unanswered_since + SILENCE_TIMEOUT)
     }
 
     /// Expires overdue packets: their frames are queued again or lost.
@@ -428,19 +438,19 @@ impl Peer {
         let over: Vec<u64> = late.map(|(number, _)| *number).collect();
         if !over.is_empty() {
             self.backoff = (self.backoff + 1).min(MAX_BACKOFF);
-            self.window = (self.window / 2).max(LEAST_WINDOW).min(config.window);
+            self.window = (self.window / 2).max(MIN_WINDOW).min(config.window);
         }
         // Newest first, so that the oldest ends up at the front of the queue.
         for number in over.into_iter().rev() {
             let Some(flight) = traffic.remove_in_flight(number) else { continue };
-            self.loss += (WHOLE - self.loss) >> LOSS_SHIFT;
+            self.loss += (LOSS_SCALE - self.loss) >> LOSS_SHIFT;
             self.late_acks.add(number, flight.sent);
             for mut item in flight.items.into_iter().rev() {
                 item.tries += 1;
                 if item.tries > config.max_retries {
                     overdue.lost.push(item);
                 } else {
-                    if !item.reported_late && item.tries.max(self.backoff) >= LATE_AFTER {
+                    if !item.reported_late && item.tries.max(self.backoff) >= TIMEOUTS_UNTIL_LATE {
                         item.reported_late = true;
                         overdue.late.push(item.clone());
                     }

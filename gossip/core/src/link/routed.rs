@@ -38,7 +38,7 @@ impl Links {
     }
 
     fn try_routes(&mut self, id: NodeId, is_member: bool) {
-        self.peer(id, is_member).tries_routes = true;
+        self.peer(id, is_member).route_probe_due = true;
         self.reindex(id);
     }
 
@@ -58,9 +58,9 @@ impl Links {
         now: Now,
         me: &Member,
         id: NodeId,
-        told: SocketAddr,
+        advertised: SocketAddr,
     ) -> Option<(SocketAddr, Draft)> {
-        let used = self.routes.of(id).unwrap_or(told);
+        let used = self.routes.of(id).unwrap_or(advertised);
         let peer = self.peers.get_mut(&id)?;
         let source = peer.source.filter(|source| *source != used)?;
         Some((source, peer.time_reply(now, me, &self.config)?))
@@ -72,19 +72,19 @@ impl Links {
         }
     }
 
-    /// A probe of another address of a peer, if it is time for that. `told`: the one that the membership tells.
+    /// A probe of another address of a peer, if it is time for that. `advertised`: the one that the membership tells.
     pub(super) fn probe_route(
         &mut self,
         now: Now,
         me: &Member,
         id: NodeId,
-        (told, state): (SocketAddr, MemberState),
+        (advertised, state): (SocketAddr, MemberState),
     ) -> Option<(SocketAddr, Draft)> {
         self.settle_route(now.mono, id);
         let peer = self.peers.get_mut(&id)?;
         // Its packets may arrive while ours don't: only the membership notices that without confirmed frames.
         let is_silent = state != MemberState::Alive || peer.is_silent(now.mono);
-        let known = routes::Peer { id, told, source: peer.source, is_silent };
+        let known = routes::Peer { id, advertised, source: peer.source, is_silent };
         let (to, time) = self.routes.probe(now, known)?;
         Some((to, peer.probe(me, &self.config, time)))
     }

@@ -17,11 +17,11 @@ use crate::{
 pub const MAX_FURTHER: usize = 3;
 
 /// The least time between two trials.
-const RETRY: Duration = Duration::from_secs(1);
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// While another address than the first answers, that time doubles up to this.
-const CALM: Duration = Duration::from_mins(1);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_mins(1);
 /// How long the address in use may take to answer before a later one takes its place.
-const GRACE: Duration = Duration::from_millis(250);
+const FAILOVER_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 pub(crate) struct Routes(BTreeMap<NodeId, Route>);
@@ -30,18 +30,18 @@ pub(crate) struct Routes(BTreeMap<NodeId, Route>);
 struct Route {
     further: Vec<SocketAddr>,
     /// The address that the membership told at the latest trial.
-    told: Option<SocketAddr>,
+    advertised: Option<SocketAddr>,
     /// The address in use, if it is not the one that the membership tells.
-    taken: Option<SocketAddr>,
+    selected: Option<SocketAddr>,
     /// The addresses of the latest trial, each with the time that its probe carries.
     tried: Vec<(SocketAddr, u64)>,
     /// How many of them have no probe yet.
-    left: usize,
+    unprobed: usize,
     /// The first of them that answered.
     answered: Option<usize>,
     began: Option<Time>,
     /// Trials in a row in which the first did not answer.
-    in_vain: u32,
+    failed_rounds: u32,
 }
 
 /// The usual address of a peer, and whether it answers.
@@ -49,7 +49,7 @@ struct Route {
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
     /// The address that the membership tells.
-    pub(crate) told: SocketAddr,
+    pub(crate) advertised: SocketAddr,
     /// Source address of its last packet.
     pub(crate) source: Option<SocketAddr>,
     /// Packets to it are not confirmed, or it is suspected or down.
@@ -59,7 +59,7 @@ pub(crate) struct Peer {
 impl Routes {
     /// The address that packets to a node take instead of the one that the membership tells.
     pub(crate) fn of(&self, id: NodeId) -> Option<SocketAddr> {
-        self.0.get(&id)?.taken
+        self.0.get(&id)?.selected
     }
 
     /// Replaces the further addresses of a node.
@@ -84,7 +84,8 @@ impl Routes {
     /// Stops using a further address of a node that is down: that address may be the cause. Returns whether one was in
     /// use.
     pub(crate) fn fail(&mut self, id: NodeId) -> bool {
-        let is_further = |route: &Route| route.taken.is_some_and(|at| route.further.contains(&at));
+        let is_further =
+            |route: &Route| route.selected.is_some_and(|at| route.further.contains(&at));
         let was_used = self.0.get(&id).is_some_and(is_further);
         if was_used {
             self.moved(id);
@@ -98,32 +99,34 @@ impl Routes {
 
     /// The next address to probe, and the time that the probe carries. `None` if there is nothing to try.
     pub(crate) fn probe(&mut self, now: Now, peer: Peer) -> Option<(SocketAddr, u64)> {
-        let Peer { id, told, source, is_silent } = peer;
-        let elsewhere = source.filter(|source| is_silent && *source != told);
+        let Peer { id, advertised, source, is_silent } = peer;
+        let elsewhere = source.filter(|source| is_silent && *source != advertised);
         if !self.0.contains_key(&id) && elsewhere.is_none() {
             return None;
         }
         let route = self.0.entry(id).or_default();
-        if route.left == 0 {
+        if route.unprobed == 0 {
             if !route.is_due(now.mono, is_silent) {
                 return None;
             }
             let mut all = route.further.clone();
-            for address in [Some(told), elsewhere, route.taken].into_iter().flatten() {
+            for address in [Some(advertised), elsewhere, route.selected].into_iter().flatten() {
                 if !all.contains(&address) {
                     all.push(address);
                 }
             }
             let is_first = route.answered == Some(0);
-            route.in_vain = if is_first || is_silent { 0 } else { route.in_vain.saturating_add(1) };
+            route.failed_rounds =
+                if is_first || is_silent { 0 } else { route.failed_rounds.saturating_add(1) };
             let times = (now.wall.0..).skip(1);
             route.tried = all.into_iter().zip(times).collect();
-            route.told = Some(told);
-            (route.left, route.answered, route.began) = (route.tried.len(), None, Some(now.mono));
+            route.advertised = Some(advertised);
+            (route.unprobed, route.answered, route.began) =
+                (route.tried.len(), None, Some(now.mono));
         }
         // The first one last: of probes that arrive together, the peer answers the last.
-        route.left -= 1;
-        route.tried.get(route.left).copied()
+        route.unprobed -= 1;
+        route.tried.get(route.unprobed).copied()
     }
 
     /// Handles the answer to a probe. `None` if it answers none of these.
@@ -136,8 +139,9 @@ impl Routes {
 
     /// Nodes whose addresses are to be tried, or whose latest trial has ended.
     pub(crate) fn due(&self, now: Time) -> Vec<NodeId> {
-        let is_due = |route: &Route| route.left == 0 && route.is_due(now, false);
-        let due = self.0.iter().filter(|(_, route)| is_due(route) || route.better(now).is_some());
+        let is_due = |route: &Route| route.unprobed == 0 && route.is_due(now, false);
+        let due =
+            self.0.iter().filter(|(_, route)| is_due(route) || route.better_address(now).is_some());
         due.map(|(id, _)| *id).collect()
     }
 
@@ -145,30 +149,32 @@ impl Routes {
     /// answers.
     pub(crate) fn settle(&mut self, now: Time, id: NodeId) -> Option<bool> {
         let route = self.0.get_mut(&id)?;
-        let (better, is_lost) = route.better(now)?;
-        route.taken = Some(better).filter(|better| Some(*better) != route.told);
+        let (better, is_lost) = route.better_address(now)?;
+        route.selected = Some(better).filter(|better| Some(*better) != route.advertised);
         Some(is_lost)
     }
 }
 
 impl Route {
     /// The first address that answered, if another one is in use and had time to answer as well; and whether that is lost.
-    fn better(&self, now: Time) -> Option<(SocketAddr, bool)> {
+    fn better_address(&self, now: Time) -> Option<(SocketAddr, bool)> {
         let place = self.answered?;
         let (first, _) = *self.tried.get(place)?;
-        let used = self.taken.or(self.told)?;
+        let used = self.selected.or(self.advertised)?;
         let used_place = self.tried.iter().position(|(address, _)| *address == used);
         let is_lost = used_place.is_none_or(|used| used < place);
-        let may_answer = is_lost && self.began.is_some_and(|began| now < began + GRACE);
+        let may_answer = is_lost && self.began.is_some_and(|began| now < began + FAILOVER_DELAY);
         (first != used && !may_answer).then_some((first, is_lost))
     }
 
     fn is_due(&self, now: Time, is_silent: bool) -> bool {
         let Some(began) = self.began else { return true };
         let pause = match self.answered {
-            _ if is_silent => RETRY,
+            _ if is_silent => MIN_PROBE_INTERVAL,
             Some(0) => return false,
-            _ => RETRY.saturating_mul(1 << self.in_vain.min(6)).min(CALM),
+            _ => MIN_PROBE_INTERVAL
+                .saturating_mul(1 << self.failed_rounds.min(6))
+                .min(MAX_PROBE_INTERVAL),
         };
         now >= began + pause
     }
@@ -191,7 +197,7 @@ mod tests {
 
     /// Runs a trial in which these addresses answer; returns the address in use afterwards.
     fn tried(routes: &mut Routes, ms: u64, silent: bool, answers: &[u8]) -> (usize, SocketAddr) {
-        let peer = Peer { id: ID, told: at(9), source: Some(at(7)), is_silent: silent };
+        let peer = Peer { id: ID, advertised: at(9), source: Some(at(7)), is_silent: silent };
         let mut probes = Vec::new();
         while let Some(probe) = routes.probe(now(ms), peer) {
             probes.push(probe);
@@ -231,9 +237,9 @@ mod tests {
         let mut routes = Routes::default();
         routes.set_further(ID, alloc::vec![at(1)]);
         assert_eq!(tried(&mut routes, 0, false, &[1]).1, at(1));
-        let peer = Peer { id: ID, told: at(9), source: None, is_silent: true };
-        let [(_, told), (_, near)] = [0; 2].map(|_| routes.probe(now(5_000), peer).unwrap());
-        routes.answered(ID, told).unwrap();
+        let peer = Peer { id: ID, advertised: at(9), source: None, is_silent: true };
+        let [(_, advertised), (_, near)] = [0; 2].map(|_| routes.probe(now(5_000), peer).unwrap());
+        routes.answered(ID, advertised).unwrap();
         assert_eq!(routes.settle(now(5_001).mono, ID), None);
         routes.answered(ID, near).unwrap();
         assert_eq!(routes.settle(now(5_002).mono, ID), None);

@@ -129,11 +129,11 @@ fn frames_from_a_down_peer_are_not_acknowledged() {
         }
         net.run(5_000 * MS);
         for (at, token) in (0..last).flat_map(|at| (0..40).map(move |token| (at, token))) {
-            let told =
+            let advertised =
                 net.nodes[last].lost.iter().any(|(to, lost, _)| (*to, *lost) == (id(at), token));
             let taken = net.nodes[at].received.iter().any(|(_, got)| **got == *frame(token));
             assert!(
-                told || taken,
+                advertised || taken,
                 "seed {seed}, node {at}: frame {token} was dropped, and acknowledged"
             );
         }

@@ -18,15 +18,15 @@ pub(crate) struct Addresses {
 impl Addresses {
     pub(crate) fn insert(&mut self, addr: SocketAddr, id: NodeId) {
         if self.all.insert((addr, id)) {
-            let (beside, between) = self.around((addr, id));
-            self.shared = self.shared + beside - between;
+            let (adjacent, between) = self.matching_neighbours((addr, id));
+            self.shared = self.shared + adjacent - between;
         }
     }
 
     pub(crate) fn remove(&mut self, addr: SocketAddr, id: NodeId) {
         if self.all.remove(&(addr, id)) {
-            let (beside, between) = self.around((addr, id));
-            self.shared = self.shared + between - beside;
+            let (adjacent, between) = self.matching_neighbours((addr, id));
+            self.shared = self.shared + between - adjacent;
         }
     }
 
@@ -42,15 +42,15 @@ impl Addresses {
 
     /// How many neighbours of an entry have its address, and whether they have the same one as each
     /// other.
-    fn around(&self, entry: AddrAndId) -> (usize, usize) {
+    fn matching_neighbours(&self, entry: AddrAndId) -> (usize, usize) {
         let addr = |entry: &AddrAndId| entry.0;
         let before = self.all.range(..entry).next_back().map(addr);
         let after =
             self.all.range((core::ops::Bound::Excluded(entry), core::ops::Bound::Unbounded));
         let after = after.map(addr).next();
         let here = Some(entry.0);
-        let beside = usize::from(before == here) + usize::from(after == here);
-        (beside, usize::from(before.is_some() && before == after))
+        let adjacent = usize::from(before == here) + usize::from(after == here);
+        (adjacent, usize::from(before.is_some() && before == after))
     }
 }
 

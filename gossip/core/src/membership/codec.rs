@@ -27,9 +27,9 @@ use crate::{
 };
 
 /// The most bytes before the updates in a frame whose message has no fields, the update count included.
-const FRAME_HEAD: usize = 1 + 3 + 3 + 19 + 4 + 2;
+const MAX_FRAME_HEADER_LEN: usize = 1 + 3 + 3 + 19 + 4 + 2;
 /// Bytes that a span adds to them.
-pub(crate) const SPAN: usize = 32;
+pub(crate) const SPAN_LEN: usize = 32;
 
 pub(crate) type Update = foca::Member<Member>;
 
@@ -75,7 +75,7 @@ pub(crate) struct Incoming {
     pub(crate) header: Header,
     pub(crate) updates: Vec<Update>,
     /// Whether it is for this node's current identity.
-    pub(crate) meant: bool,
+    pub(crate) is_for_me: bool,
     /// In pings and acks: the [digest](super::view::View::digest) of the sender's member list.
     pub(crate) view: Option<u32>,
 }
@@ -90,7 +90,7 @@ pub(crate) fn encode(header: &Header, view: u32, updates: &[Update]) -> Vec<u8> 
     put_address(header.src.addr, to);
     to.extend_from_slice(&tag(&header.dst).to_le_bytes());
     put_message(&header.message, to);
-    if tells_view(&header.message) {
+    if carries_digest(&header.message) {
         to.extend_from_slice(&view.to_le_bytes());
     }
     put_updates(updates, to);
@@ -109,14 +109,14 @@ pub(crate) fn decode(
     let revision = take_u16(from)?;
     let src_incarnation = take_u16(from)?;
     let addr = take_address(from)?;
-    let meant = u32::from_le_bytes(take_array(from)?) == tag(me);
+    let is_for_me = u32::from_le_bytes(take_array(from)?) == tag(me);
     let message = take_message(kind, from)?;
     let view =
-        if tells_view(&message) { Some(u32::from_le_bytes(take_array(from)?)) } else { None };
+        if carries_digest(&message) { Some(u32::from_le_bytes(take_array(from)?)) } else { None };
     let src = Member { id: sender, generation, revision, addr };
     let header = Header { src, src_incarnation, dst: *me, message };
     let updates = take_updates(from)?;
-    Some(Incoming { header, updates, meant, view })
+    Some(Incoming { header, updates, is_for_me, view })
 }
 
 /// Whether a frame is an announcement.
@@ -134,11 +134,11 @@ fn put_updates(updates: &[Update], to: &mut Vec<u8>) {
 }
 
 /// How many of these updates, from the first, fit a frame of `size` bytes whose message has no fields.
-pub(crate) fn fitting(updates: &[Update], size: usize) -> usize {
+pub(crate) fn count_fitting(updates: &[Update], size: usize) -> usize {
     let mut bytes = Vec::new();
     let fits = |update: &&Update| {
         put_update(update, &mut bytes);
-        FRAME_HEAD + bytes.len() <= size
+        MAX_FRAME_HEADER_LEN + bytes.len() <= size
     };
     updates.iter().take_while(fits).count()
 }
@@ -146,7 +146,7 @@ pub(crate) fn fitting(updates: &[Update], size: usize) -> usize {
 /// Four bytes that identify the receiver's identity (FNV-1a; neither secret nor proof).
 fn tag(member: &Member) -> u32 {
     let mut bytes = Vec::with_capacity(32);
-    put_life(member, &mut bytes);
+    put_member_version(member, &mut bytes);
     fnv(&bytes)
 }
 
@@ -161,7 +161,7 @@ fn fnv(bytes: &[u8]) -> u32 {
     bytes.iter().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }
 
-fn tells_view(message: &Message) -> bool {
+fn carries_digest(message: &Message) -> bool {
     matches!(message, Message::Ping(_) | Message::Ack(_))
 }
 
@@ -204,7 +204,7 @@ fn take_address(from: &mut &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_be_bytes(take_array(from)?)))
 }
 
-fn put_life(member: &Member, to: &mut Vec<u8>) {
+fn put_member_version(member: &Member, to: &mut Vec<u8>) {
     varint::put(member.generation.0, to);
     varint::put(member.revision.into(), to);
     put_address(member.addr, to);
@@ -212,7 +212,7 @@ fn put_life(member: &Member, to: &mut Vec<u8>) {
 
 fn put_member(member: &Member, to: &mut Vec<u8>) {
     to.extend_from_slice(&member.id.0);
-    put_life(member, to);
+    put_member_version(member, to);
 }
 
 fn take_member(from: &mut &[u8]) -> Option<Member> {
@@ -386,8 +386,8 @@ mod tests {
         ) {
             let frame = encode(&header, view, &updates);
             let read = decode(&frame, header.src.id, header.src.generation, &header.dst).unwrap();
-            let view = tells_view(&header.message).then_some(view);
-            prop_assert_eq!(read, Incoming { header, updates, meant: true, view });
+            let view = carries_digest(&header.message).then_some(view);
+            prop_assert_eq!(read, Incoming { header, updates, is_for_me: true, view });
         }
 
         #[test]
@@ -395,7 +395,7 @@ mod tests {
             let frame = encode(&header, 0, &[]);
             let me = Member { id: header.dst.id, ..me };
             let read = decode(&frame, header.src.id, header.src.generation, &me).unwrap();
-            prop_assert_eq!(read.meant, me == header.dst);
+            prop_assert_eq!(read.is_for_me, me == header.dst);
             prop_assert_eq!(read.header.dst, me);
         }
 

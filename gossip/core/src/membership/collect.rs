@@ -14,7 +14,7 @@ use crate::identity::NodeId;
 
 /// The effects of one call into foca.
 #[derive(Debug, Default)]
-pub(crate) struct Collected {
+pub(crate) struct FocaEffects {
     /// Nodes whose state may have changed.
     pub(crate) touched: BTreeSet<NodeId>,
     /// This node's incarnation, if foca wanted to send a message.
@@ -23,7 +23,7 @@ pub(crate) struct Collected {
     pub(crate) defunct: bool,
 }
 
-impl foca::Runtime<Member> for Collected {
+impl foca::Runtime<Member> for FocaEffects {
     fn notify(&mut self, notification: Notification<'_, Member>) {
         match notification {
             Notification::MemberUp(member)

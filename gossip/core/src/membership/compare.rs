@@ -73,7 +73,7 @@ mod tests {
         let told: Vec<_> = node.view.get(other.id).map(MemberEntry::update).into_iter().collect();
         let sent = [(Message::Gossip, &told[..]), (Message::Announce, &[])].map(|(what, news)| {
             let frame = codec::encode(&header(what), node.digest(), news);
-            Outgoing { to: peer, frame, asks: false, acked: false }
+            Outgoing { to: peer, frame, expects_reply: false, acked: false }
         });
         assert_eq!(core::iter::from_fn(|| node.poll_outgoing()).collect::<Vec<_>>(), sent);
     }

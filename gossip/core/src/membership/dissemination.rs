@@ -30,7 +30,7 @@ use crate::{
 /// From this many pending updates on, new ones go by gossip instead of a tree each.
 const TREE_LIMIT: usize = 8;
 /// Copies that each node gossips of an update that came down a tree.
-const AFTER_TREE: u8 = 2;
+const GOSSIP_COPIES_AFTER_TREE: u8 = 2;
 /// Spans into which each node of a tree cuts its part: two levels reach 300 members, three 5,000.
 const TREE_FANOUT: usize = 16;
 
@@ -108,8 +108,8 @@ impl Membership {
         let trusted = |id| view.is_alive(id);
         let hops = relay::split(span, view.active_ids(), self.me().id, TREE_FANOUT, trusted);
         while !updates.is_empty() {
-            let room = self.room - codec::SPAN;
-            let (now, later) = updates.split_at(codec::fitting(updates, room).max(1));
+            let room = self.room - codec::SPAN_LEN;
+            let (now, later) = updates.split_at(codec::count_fitting(updates, room).max(1));
             for hop in &hops {
                 if let Some(to) = self.view.get(hop.to).map(|known| known.member) {
                     self.send(to, Message::Relay(hop.rest), now);
@@ -121,7 +121,7 @@ impl Membership {
 
     /// Gossips a few copies of updates that also go down a tree.
     pub(super) fn gossip_a_few(&mut self, now: Time, ids: impl IntoIterator<Item = NodeId>) {
-        ids.into_iter().for_each(|id| self.dissemination.add(id, AFTER_TREE));
+        ids.into_iter().for_each(|id| self.dissemination.add(id, GOSSIP_COPIES_AFTER_TREE));
         if !self.dissemination.pending.is_empty() {
             self.timers.set_by(now + self.config.gossip_period, Timer::Gossip);
         }
@@ -144,13 +144,13 @@ impl Membership {
         // Updates from a time without any member are outdated once a member is back.
         let alone = self.view.active() == 0;
         self.dissemination.pending.retain(|_, one| one.left > 0 && !alone);
-        let mut told = BTreeSet::new();
-        while told.len() < self.config.gossip_fanout {
+        let mut targets = BTreeSet::new();
+        while targets.len() < self.config.gossip_fanout {
             let left = self.dissemination.left();
-            let Some(to) = self.random_active(&told).filter(|_| !left.is_empty()) else { break };
-            told.insert(to.id);
+            let Some(to) = self.random_active(&targets).filter(|_| !left.is_empty()) else { break };
+            targets.insert(to.id);
             let mut updates: Vec<Update> = left.iter().filter_map(|id| self.newest(*id)).collect();
-            updates.truncate(codec::fitting(&updates, self.room));
+            updates.truncate(codec::count_fitting(&updates, self.room));
             self.send(to, Message::Gossip, &updates);
             for update in &updates {
                 self.dissemination.sent(update.id().id);

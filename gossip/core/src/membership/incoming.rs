@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The most members in the answer to an announcement; a packet of the usual size holds fewer.
-const MAX_NAMED: usize = 64;
+const MAX_FEED_MEMBERS: usize = 64;
 
 impl Membership {
     /// Handles a membership frame in a packet of `sender`.
@@ -37,10 +37,10 @@ impl Membership {
             self.stats.malformed += 1;
             return;
         };
-        let Incoming { header, mut updates, meant, view } = incoming;
+        let Incoming { header, mut updates, is_for_me, view } = incoming;
         self.drop_forged(&mut updates);
         for update in &mut updates {
-            self.doubt_leave(sender, update);
+            self.downgrade_unconfirmed_leave(sender, update);
         }
         let src = header.src;
         if self.is_stale(&src) {
@@ -51,11 +51,11 @@ impl Membership {
             self.stats.members_refused += 1;
             return;
         }
-        if !meant && header.message != Message::Announce {
+        if !is_for_me && header.message != Message::Announce {
             self.stats.misdirected += 1;
             if self.renewal.may_correct(now, src.id) {
                 self.announce(src);
-                self.settle(now, None);
+                self.after_input(now, None);
             }
             return;
         }
@@ -64,7 +64,7 @@ impl Membership {
         if let Some(theirs) = view {
             self.compare(now, src, theirs);
         }
-        self.settle(now, Some(src));
+        self.after_input(now, Some(src));
     }
 
     /// Applies the message's updates and answers it.
@@ -152,13 +152,13 @@ impl Membership {
     fn send_active(&mut self, to: Member) {
         let mut named = BTreeSet::from([to.id]);
         let mut updates = Vec::new();
-        while updates.len() < MAX_NAMED
+        while updates.len() < MAX_FEED_MEMBERS
             && let Some(member) = self.random_active(&named)
         {
             named.insert(member.id);
             updates.extend(self.view.get(member.id).map(super::view::MemberEntry::update));
         }
-        updates.truncate(codec::fitting(&updates, self.room));
+        updates.truncate(codec::count_fitting(&updates, self.room));
         self.send(to, Message::Feed, &updates);
     }
 
@@ -172,11 +172,11 @@ impl Membership {
         let gone = self.view.iter().filter(|known| !known.is_active() && known.member.id != to.id);
         let mut gone: Vec<Update> = gone.map(super::view::MemberEntry::update).collect();
         let room = self.room;
-        if codec::fitting(&gone, room) < gone.len() {
+        if codec::count_fitting(&gone, room) < gone.len() {
             // Not all fit: a random part now, others after the next announcement.
             let first = self.rng.random_range(0..gone.len());
             gone.rotate_left(first);
-            gone.truncate(codec::fitting(&gone, room));
+            gone.truncate(codec::count_fitting(&gone, room));
         }
         if !gone.is_empty() {
             self.send(to, Message::Gossip, &gone);
@@ -234,7 +234,7 @@ impl Membership {
             announced.insert(member.id);
             self.announce(member);
         }
-        self.settle(now, None);
+        self.after_input(now, None);
     }
 
     /// Drops news of excluded nodes, and of generations that no node can have reached: the member's own
@@ -247,7 +247,7 @@ impl Membership {
     }
 
     /// From now on only a member itself is believed that it has left.
-    pub(crate) fn doubt_leaves(&mut self) {
+    pub(crate) fn require_leave_confirmation(&mut self) {
         self.leavers.get_or_insert_default();
     }
 
@@ -259,7 +259,7 @@ impl Membership {
     }
 
     /// Turns hearsay that a member has left into the claim that it is down, which it has time to refute.
-    fn doubt_leave(&self, sender: NodeId, update: &mut Update) {
+    fn downgrade_unconfirmed_leave(&self, sender: NodeId, update: &mut Update) {
         let member = *update.id();
         let is_leave = update.state() == State::Down && update.incarnation() == LEAVE_INCARNATION;
         let leavers = self.leavers.as_ref().filter(|_| is_leave && member.id != sender);
@@ -282,7 +282,7 @@ impl Membership {
             self.apply_updates(now, Vec::from([down]));
         }
         self.reconnects.stop(id);
-        self.settle(now, None);
+        self.after_input(now, None);
     }
 
     /// Whether a node is out for good.
@@ -489,7 +489,7 @@ mod tests {
         let frame = codec::encode(&header, node.digest(), &[]);
         assert_eq!(
             tell(&mut node, 1, peer, ping),
-            [Outgoing { to: peer, frame, asks: false, acked: false }]
+            [Outgoing { to: peer, frame, expects_reply: false, acked: false }]
         );
         assert_eq!(tell(&mut node, 2, peer, ack), []);
         assert_eq!(tell(&mut node, 3, peer, gossip), []);

@@ -11,15 +11,16 @@ use core::time::Duration;
 use foca::ProbeNumber;
 
 use super::{
-    Member, MemberState, Membership, Outgoing, Timer, asks,
+    Member, MemberState, Membership, Outgoing, Timer,
     codec::{self, Header, Message, Update},
+    expects_reply,
 };
 use crate::{identity::NodeId, time::Time};
 
 /// The most probes running at once.
 const MAX_PROBES: usize = 8;
 /// Timeouts until a verdict.
-const STEPS: u8 = 3;
+const PROBE_ATTEMPTS: u8 = 3;
 
 #[derive(Debug)]
 struct Probe {
@@ -36,7 +37,7 @@ pub(crate) struct Probes {
     number: ProbeNumber,
     ticks: u32,
     /// Targets whose last probe failed while no other node was heard: suspected if it fails again.
-    doubted: BTreeSet<NodeId>,
+    failed_once: BTreeSet<NodeId>,
 }
 
 impl Probes {
@@ -51,12 +52,12 @@ impl Probes {
 
     pub(crate) fn remove(&mut self, id: NodeId) {
         self.running.remove(&id);
-        self.doubted.remove(&id);
+        self.failed_once.remove(&id);
     }
 
     pub(crate) fn clear(&mut self) {
         self.running.clear();
-        self.doubted.clear();
+        self.failed_once.clear();
     }
 
     pub(super) fn next_number(&mut self) -> ProbeNumber {
@@ -68,7 +69,7 @@ impl Probes {
 impl Membership {
     pub(super) fn probe_tick(&mut self, now: Time) {
         let period = self.health.stretch(self.config.probe_period);
-        let jitter = self.random_part(period / 16);
+        let jitter = self.random_delay(period / 16);
         self.timers.set(now + period + jitter, Timer::ProbeTick);
         let neighbour = self
             .view
@@ -117,9 +118,9 @@ impl Membership {
         }
         probe.steps += 1;
         let (steps, heard_others) = (probe.steps, probe.heard_others);
-        if steps >= STEPS {
+        if steps >= PROBE_ATTEMPTS {
             self.probes.running.remove(&id);
-            return self.judge(now, target, heard_others);
+            return self.handle_probe_failure(now, target, heard_others);
         }
         self.ping(target, number);
         self.ask_relays(target, number, steps == 1);
@@ -128,16 +129,16 @@ impl Membership {
     }
 
     /// The verdict after three timeouts without a packet of the target.
-    fn judge(&mut self, now: Time, target: Member, heard_others: bool) {
+    fn handle_probe_failure(&mut self, now: Time, target: Member, heard_others: bool) {
         self.stats.probes_failed += 1;
         if !heard_others {
             self.health.worsen();
             let others = self.view.active() > 1;
-            if others && self.probes.doubted.insert(target.id) {
+            if others && self.probes.failed_once.insert(target.id) {
                 return self.start_probe(now, target);
             }
         }
-        self.probes.doubted.remove(&target.id);
+        self.probes.failed_once.remove(&target.id);
         self.accuse(now, target.id);
         // Neighbours often fail together: probe the next one now.
         self.timers.set_by(now, Timer::ProbeTick);
@@ -186,11 +187,11 @@ impl Membership {
         if to.id == self.me().id {
             return;
         }
-        let asks = asks(&message);
+        let expects_reply = expects_reply(&message);
         let acked = matches!(message, Message::Relay(_)) && self.view.is_alive(to.id);
         let (src, src_incarnation) = (*self.me(), self.incarnation);
         let header = Header { src, src_incarnation, dst: to, message };
         let frame = codec::encode(&header, self.digest(), updates);
-        self.outgoing.push_back(Outgoing { to, frame, asks, acked });
+        self.outgoing.push_back(Outgoing { to, frame, expects_reply, acked });
     }
 }

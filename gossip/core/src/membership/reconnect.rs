@@ -15,12 +15,12 @@ use crate::{
     time::{Time, micros},
 };
 
-/// The most members announced to at once; others that are due wait for [`BURST_GAP`].
-pub(crate) const BURST: usize = 3;
+/// The most members announced to at once; others that are due wait for [`BURST_INTERVAL`].
+pub(crate) const MAX_BURST: usize = 3;
 /// About how many nodes contact a down member in the first of the shortest intervals.
 const FIRST_ATTEMPTS: usize = 8;
 /// The pause between two bursts.
-pub(crate) const BURST_GAP: Duration = Duration::from_millis(100);
+pub(crate) const BURST_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct Schedule {
@@ -85,7 +85,7 @@ impl Reconnects {
             .map(|(id, attempt)| (attempt.next, *id))
             .collect();
         chosen.sort_unstable();
-        chosen.truncate(BURST);
+        chosen.truncate(MAX_BURST);
         let longest = self.longest(live);
         for (_, id) in &chosen {
             if let Some(attempt) = self.due.get_mut(id) {
@@ -95,7 +95,7 @@ impl Reconnects {
             }
         }
         if !chosen.is_empty() {
-            self.not_before = now + BURST_GAP;
+            self.not_before = now + BURST_INTERVAL;
         }
         chosen.into_iter().map(|(_, id)| id).collect()
     }
@@ -118,10 +118,10 @@ mod tests {
             reconnects.start(NodeId([n; 16]), Time(u64::from(n)), 1, rng);
         }
         let mut now = Time(10);
-        assert_eq!(reconnects.take_due(now, 1, rng).len(), BURST);
+        assert_eq!(reconnects.take_due(now, 1, rng).len(), MAX_BURST);
         assert!(reconnects.take_due(now, 1, rng).is_empty());
         now = reconnects.next_at().unwrap();
-        assert_eq!(now, Time(10) + BURST_GAP);
+        assert_eq!(now, Time(10) + BURST_INTERVAL);
         assert_eq!(reconnects.take_due(now, 1, rng), [NodeId([3; 16])]);
         for _ in 0..100 {
             now = reconnects.next_at().unwrap();
@@ -130,7 +130,7 @@ mod tests {
         assert!(reconnects.due.values().all(|attempt| attempt.interval == 4 * second));
         reconnects.retry_now(now);
         reconnects.stop(NodeId([3; 16]));
-        now += BURST_GAP;
+        now += BURST_INTERVAL;
         assert_eq!(reconnects.take_due(now, 1, rng).len(), 3);
         assert!(reconnects.next_at().unwrap() <= now + 3 * second / 2);
     }

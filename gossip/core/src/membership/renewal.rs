@@ -18,7 +18,7 @@ use crate::{
 pub const MAX_RENEW_GAP: Duration = Duration::from_secs(30);
 const MIN_RENEW_GAP: Duration = Duration::from_millis(250);
 /// After this long without a renewal, the next one needs no pause.
-const RENEWALS_FORGOTTEN: Duration = Duration::from_mins(1);
+const RENEWAL_BACKOFF_RESET: Duration = Duration::from_mins(1);
 /// The incarnation with which a leaving node declares itself down; nobody has to suspect it first.
 pub(crate) const LEAVE_INCARNATION: Incarnation = Incarnation::MAX;
 /// The most peers remembered that were corrected lately.
@@ -70,7 +70,7 @@ impl Renewal {
     }
 
     fn renewed(&mut self, now: Time) {
-        let quiet = self.renewed_at.is_none_or(|last| now.since(last) > RENEWALS_FORGOTTEN);
+        let quiet = self.renewed_at.is_none_or(|last| now.since(last) > RENEWAL_BACKOFF_RESET);
         self.renewals = if quiet { 0 } else { self.renewals.saturating_add(1) };
         self.renewed_at = Some(now);
     }
@@ -83,16 +83,16 @@ impl Renewal {
 
 impl Membership {
     /// Takes the next revision now, or as soon as the pause since the last one is over.
-    pub(super) fn renew_soon(&mut self, now: Time, teller: Option<Member>) {
+    pub(super) fn renew_soon(&mut self, now: Time, reporter: Option<Member>) {
         let due = self.renewal.next_renewal();
         if due <= now {
-            self.renew_now(now, teller);
+            self.renew_now(now, reporter);
         } else {
             self.timers.set_by(due, Timer::Renew);
         }
     }
 
-    pub(super) fn renew_now(&mut self, now: Time, teller: Option<Member>) {
+    pub(super) fn renew_now(&mut self, now: Time, reporter: Option<Member>) {
         let me = *self.me();
         let base = Member { revision: me.revision.max(self.renewal.highest_claimed), ..me };
         let Some(next) = base.next_revision() else {
@@ -105,19 +105,19 @@ impl Membership {
         };
         self.renewal.renewed(now);
         self.stats.renewals += 1;
-        self.become_member(now, next);
-        if let Some(known) = teller.and_then(|teller| self.view.get(teller.id)) {
+        self.set_identity(now, next);
+        if let Some(known) = reporter.and_then(|reporter| self.view.get(reporter.id)) {
             let member = known.member;
             self.announce(member);
         }
     }
 
-    fn become_member(&mut self, now: Time, next: Member) {
+    fn set_identity(&mut self, now: Time, next: Member) {
         self.leaving = false;
         self.renewal.declared_down = false;
         self.incarnation = 0;
         self.defunct = false;
-        self.view.become_member(&next);
+        self.view.set_identity(&next);
         self.with_foca(now, BTreeSet::new(), |foca, out| {
             foca.change_identity(next, &mut *out)?;
             // Makes foca notice that it has members.
@@ -135,13 +135,13 @@ impl Membership {
         }
         let left = self.leaving;
         self.renewal.highest_claimed = 0;
-        self.become_member(now, Member { generation, revision: 0, ..me });
+        self.set_identity(now, Member { generation, revision: 0, ..me });
         if left {
             self.start_timers(now);
         }
         // Members that seem down may have refused the previous identity.
         self.reconnects.retry_now(now);
-        self.settle(now, None);
+        self.after_input(now, None);
     }
 
     /// Takes a new address on command.
@@ -152,12 +152,12 @@ impl Membership {
         }
         let base = Member { revision: me.revision.max(self.renewal.highest_claimed), addr, ..me };
         match base.next_revision() {
-            Some(next) => self.become_member(now, next),
+            Some(next) => self.set_identity(now, next),
             None => self.renew_now(now, None),
         }
         // Members that seem down may have answered to the old address.
         self.reconnects.retry_now(now);
-        self.settle(now, None);
+        self.after_input(now, None);
     }
 
     /// Leaves the cluster. Afterwards nothing is answered and nothing is probed until a new generation.

@@ -16,7 +16,7 @@ use super::{
 use crate::{identity::NodeId, time::Time};
 
 /// The most that local health stretches a suspicion: beyond that a dead node would stay too long.
-const MAX_STRETCH: u8 = 3;
+const MAX_HEALTH_PENALTY: u8 = 3;
 /// With more suspicions than this, as in a partition, reminders go directly only: they would flood a relay.
 const MAX_RELAYED: usize = 8;
 
@@ -104,7 +104,7 @@ impl Membership {
     }
 
     fn suspicion_limit(&self, accuser: bool) -> Duration {
-        let stretch = u32::from(self.health.score().min(MAX_STRETCH)) + 1;
+        let stretch = u32::from(self.health.score().min(MAX_HEALTH_PENALTY)) + 1;
         let limit = self.config.suspicion * stretch;
         if accuser { limit } else { limit * 3 / 2 }
     }

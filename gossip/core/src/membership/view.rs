@@ -25,7 +25,7 @@ use crate::{
 /// The most address conflicts remembered, so that each is reported once a minute.
 pub(crate) const MAX_CONFLICTS: usize = 64;
 /// How often a lasting conflict is reported.
-pub(crate) const CONFLICT_PERIOD: Duration = Duration::from_mins(1);
+pub(crate) const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The state of one member.
 #[derive(Clone, Copy, Debug)]
@@ -91,12 +91,12 @@ impl View {
             conflicts: BTreeMap::new(),
             events: VecDeque::new(),
         };
-        this.become_member(me);
+        this.set_identity(me);
         this
     }
 
     /// Takes a new identity for this node.
-    pub(crate) fn become_member(&mut self, me: &Member) {
+    pub(crate) fn set_identity(&mut self, me: &Member) {
         let (state, since) = (MemberState::Alive, Time::default());
         self.roster.put(me.id, Some(MemberEntry { member: *me, incarnation: 0, state, since }));
     }
@@ -149,14 +149,14 @@ impl View {
 
     /// The member at this place among the other nodes that are not down, by id.
     pub(crate) fn nth_active(&self, count: usize) -> Option<&MemberEntry> {
-        let behind_me = count >= self.roster.place(self.me);
+        let behind_me = count >= self.roster.position(self.me);
         self.get(*self.roster.active.get(count + usize::from(behind_me))?)
     }
 
     /// The place of `id` among them, if it is one of them.
-    pub(crate) fn active_place(&self, id: NodeId) -> Option<usize> {
-        let place = self.roster.active.binary_search(&id).ok().filter(|_| id != self.me)?;
-        Some(place - usize::from(self.me < id))
+    pub(crate) fn active_index(&self, id: NodeId) -> Option<usize> {
+        let position = self.roster.active.binary_search(&id).ok().filter(|_| id != self.me)?;
+        Some(position - usize::from(self.me < id))
     }
 
     /// A hash over the live members and this node, equal at all nodes that know the same.
@@ -177,7 +177,7 @@ impl View {
 
     /// Live members in ring order, starting behind this node.
     pub(crate) fn ring(&self) -> impl Iterator<Item = &MemberEntry> {
-        let (before, behind) = self.roster.active.split_at(self.roster.place(self.me));
+        let (before, behind) = self.roster.active.split_at(self.roster.position(self.me));
         behind.iter().chain(before).filter_map(|one| self.get(*one))
     }
 
@@ -258,7 +258,7 @@ impl View {
     }
 
     /// Reports live nodes that share an address, this one included, each pair once in
-    /// [`CONFLICT_PERIOD`]. Returns whether there are any.
+    /// [`CONFLICT_REPORT_INTERVAL`]. Returns whether there are any.
     pub(crate) fn check_conflicts(&mut self, now: Time) -> bool {
         let pairs = self.roster.addresses.shared();
         for (address, one, other) in &pairs {
@@ -271,11 +271,11 @@ impl View {
     }
 
     fn report_conflict(&mut self, now: Time, address: SocketAddr, one: NodeId, other: NodeId) {
-        let due = |told: &Time| now >= *told + CONFLICT_PERIOD;
-        self.conflicts.retain(|pair, told| *pair == (one, other) || !due(told));
-        let told = self.conflicts.get(&(one, other));
-        let room = told.is_some() || self.conflicts.len() < MAX_CONFLICTS;
-        if room && told.is_none_or(due) {
+        let due = |reported_at: &Time| now >= *reported_at + CONFLICT_REPORT_INTERVAL;
+        self.conflicts.retain(|pair, reported_at| *pair == (one, other) || !due(reported_at));
+        let reported_at = self.conflicts.get(&(one, other));
+        let room = reported_at.is_some() || self.conflicts.len() < MAX_CONFLICTS;
+        if room && reported_at.is_none_or(due) {
             self.conflicts.insert((one, other), now);
             self.push_event(MemberEvent::AddressConflict { address, one, other });
         }
@@ -284,7 +284,7 @@ impl View {
 
 impl Roster {
     /// The place of `id` among the live members, or where it would be inserted.
-    fn place(&self, id: NodeId) -> usize {
+    fn position(&self, id: NodeId) -> usize {
         self.active.partition_point(|one| *one < id)
     }
 
@@ -299,7 +299,7 @@ impl Roster {
         let (old, new) = (live(old), live(new));
         let addr = |known: &Option<Arc<MemberEntry>>| known.as_ref().map(|known| known.member.addr);
         if addr(&old) != addr(&new) {
-            self.file(id, addr(&old), addr(&new));
+            self.reindex(id, addr(&old), addr(&new));
         }
         let digest =
             |known: Option<Arc<MemberEntry>>| known.map(|known| codec::digest(&known.member));
@@ -309,7 +309,7 @@ impl Roster {
     }
 
     /// Updates the indexes after a change of `id`.
-    fn file(&mut self, id: NodeId, was: Option<SocketAddr>, is: Option<SocketAddr>) {
+    fn reindex(&mut self, id: NodeId, was: Option<SocketAddr>, is: Option<SocketAddr>) {
         if let Some(addr) = was {
             self.addresses.remove(addr, id);
         }
@@ -317,9 +317,9 @@ impl Roster {
             self.addresses.insert(addr, id);
         }
         match (self.active.binary_search(&id), is.is_some()) {
-            (Err(place), true) => self.active.insert(place, id),
-            (Ok(place), false) => {
-                self.active.remove(place);
+            (Err(position), true) => self.active.insert(position, id),
+            (Ok(position), false) => {
+                self.active.remove(position);
             }
             _ => {}
         }

@@ -114,7 +114,7 @@ impl Draft {
         to: Option<NodeId>,
         entropy: &mut dyn CryptoRng,
     ) -> Vec<u8> {
-        self.close((key.id(), key.secret()), cluster, (None, to), nonce(entropy))
+        self.encrypt((key.id(), key.secret()), cluster, (None, to), nonce(entropy))
     }
 
     /// Seals the packet for `to` with the key that only the two nodes have, which proves the sender.
@@ -130,11 +130,11 @@ impl Draft {
         if let Some(end) = nonce.last_chunk_mut().filter(|_| self.version >= SIGNED_SINCE) {
             *end = key.pass;
         }
-        self.close((key.epoch(), key.secret()), cluster, (Some(sender), Some(to)), nonce)
+        self.encrypt((key.epoch(), key.secret()), cluster, (Some(sender), Some(to)), nonce)
     }
 
     /// Seals the packet in place; a `sender` that is given stays in clear.
-    fn close(
+    fn encrypt(
         mut self,
         (key, secret): (KeyId, &[u8; 32]),
         cluster: ClusterTag,

@@ -23,7 +23,7 @@ pub(super) const ADDRESSED: u8 = 1;
 /// clear, since the receiver needs it to find the key.
 pub(super) const PROVEN: u8 = 2;
 /// The flags of a packet between two nodes.
-const BETWEEN_TWO: u8 = ADDRESSED | PROVEN;
+const PAIRWISE: u8 = ADDRESSED | PROVEN;
 /// Bytes of the header.
 pub(super) const LEN: usize = 1 + 1 + 4 + 8 + NONCE_LEN;
 /// Bytes of a nonce.
@@ -98,7 +98,7 @@ impl Header {
         let (addressed, proven) = match flags {
             [0] => (false, false),
             [ADDRESSED] => (true, false),
-            [BETWEEN_TWO] if version >= PROVEN_SINCE => (true, true),
+            [PAIRWISE] if version >= PROVEN_SINCE => (true, true),
             _ => return Err(DropReason::Malformed),
         };
         let sender = rest.first_chunk().filter(|_| proven).map(|id| NodeId(*id));

@@ -51,11 +51,11 @@ impl ReplayWindow {
             self.highest = Some(number);
             return true;
         }
-        self.accept_apart(highest, number)
+        self.accept_out_of_order(highest, number)
     }
 
     /// Accepts a number out of order, with a bit for each number.
-    fn accept_apart(&mut self, highest: u64, number: u64) -> bool {
+    fn accept_out_of_order(&mut self, highest: u64, number: u64) -> bool {
         let lowest = self.lowest.max(highest.saturating_sub(WINDOW - 1));
         let seen = self.seen.get_or_insert_with(|| {
             let mut seen = Box::new([0; WORDS]);
@@ -69,8 +69,8 @@ impl ReplayWindow {
         mark(seen, number, true);
         let highest = number.max(highest);
         let lowest = lowest.min(number).max(highest.saturating_sub(WINDOW - 1));
-        let came: u32 = seen.iter().map(|word| word.count_ones()).sum();
-        if u64::from(came) == highest - lowest + 1 {
+        let received: u32 = seen.iter().map(|word| word.count_ones()).sum();
+        if u64::from(received) == highest - lowest + 1 {
             self.seen = None;
         }
         (self.highest, self.lowest) = (Some(highest), lowest);
@@ -88,18 +88,18 @@ fn forget_between(seen: &mut [u64; WORDS], highest: u64, number: u64) {
 }
 
 fn is_marked(seen: &[u64; WORDS], number: u64) -> bool {
-    let (word, bit) = place(number);
+    let (word, bit) = bit_position(number);
     seen.get(word).is_some_and(|word| word & bit != 0)
 }
 
-fn mark(seen: &mut [u64; WORDS], number: u64, came: bool) {
-    let (word, bit) = place(number);
+fn mark(seen: &mut [u64; WORDS], number: u64, received: bool) {
+    let (word, bit) = bit_position(number);
     if let Some(word) = seen.get_mut(word) {
-        *word = if came { *word | bit } else { *word & !bit };
+        *word = if received { *word | bit } else { *word & !bit };
     }
 }
 
-fn place(number: u64) -> (usize, u64) {
+fn bit_position(number: u64) -> (usize, u64) {
     let index = number % WINDOW;
     // Below WORDS, so the cast is exact on every target.
     #[allow(clippy::cast_possible_truncation)]

@@ -13,7 +13,7 @@ use netdb_gossip_core::{
 use serde::{Deserialize, Serialize};
 
 use super::Writer;
-use crate::hash::{Hash, Hasher, Leaf, Of};
+use crate::hash::{Domain, Hash, Hasher, Leaf};
 
 /// The most writes in the news of one manifest. Whoever sends one of them alone sends the hashes of all others.
 pub(crate) const MAX_NEWS: usize = 128;
@@ -79,7 +79,7 @@ impl Manifest {
 
 /// The hash over the writes of one packet.
 pub(crate) fn news(leaves: &[Leaf]) -> Hash {
-    let mut hasher = Hasher::new(Of::News);
+    let mut hasher = Hasher::new(Domain::News);
     for (sequence, hash) in leaves {
         hasher.add(&sequence.to_be_bytes()).add(hash);
     }

@@ -234,21 +234,21 @@ impl Replica {
         self.merge(now, cluster_time, entry.into(), age, false)
     }
 
-    /// Merges a write; with `doubts`, one stamped too far ahead is set aside.
+    /// Merges a write; with `check_stamp`, one stamped too far ahead is set aside.
     fn merge(
         &mut self,
         now: Time,
         cluster_time: Wall,
         entry: Arc<Entry>,
         age: Duration,
-        doubts: bool,
+        check_stamp: bool,
     ) -> Applied {
         if self.digest.covers(&entry.dot) {
             return Applied::default();
         }
         // An overwrite may be as far ahead as the accepted write that it replaces.
         let standing = || self.rows.get(&entry.row).map_or(0, |standing| standing.0.at);
-        let ahead = doubts
+        let ahead = check_stamp
             && entry.row.lifetime == Lifetime::Cluster
             && Clock::is_ahead(cluster_time, entry.at)
             && Clock::is_ahead(Wall(standing()), entry.at);
@@ -270,7 +270,7 @@ impl Replica {
         }
         let writer_recent = (entry.at, entry.dot);
         let before = self.hash;
-        let change = self.settle(now, entry, age);
+        let change = self.merge_row(now, entry, age);
         self.recent.note(cluster_time, writer_recent, self.hash.wrapping_sub(before));
         Applied { fresh, change, ..Applied::default() }
     }
@@ -284,7 +284,7 @@ impl Replica {
             }
             self.aside.pop_first();
             self.unindex(&first);
-            changes.extend(self.settle(now, first, Duration::ZERO));
+            changes.extend(self.merge_row(now, first, Duration::ZERO));
         }
         changes
     }
@@ -298,7 +298,7 @@ impl Replica {
         }
         self.rows.remove(&entry.row);
         self.unindex(&entry);
-        self.uncount(&entry);
+        self.subtract_usage(&entry);
         (!entry.is_tombstone()).then_some(Change { old: Some(entry), new: None })
     }
 
@@ -391,7 +391,7 @@ impl Replica {
     }
 
     /// Merges a write into its row and the indexes.
-    fn settle(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Option<Change> {
+    fn merge_row(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Option<Change> {
         // Replaced first and put back if it loses: most writes win, which saves a lookup.
         let old = self.rows.replace(ByRow(entry.clone())).map(|old| old.0);
         if let Some(old) = old.as_ref().filter(|old| !entry.beats(old)) {
@@ -400,7 +400,7 @@ impl Replica {
         }
         if let Some(old) = &old {
             self.unindex(old);
-            self.uncount(old);
+            self.subtract_usage(old);
         }
         if entry.is_tombstone() {
             if !self.expiry.add(now, &entry, age) {
@@ -438,7 +438,7 @@ impl Replica {
         }
     }
 
-    fn uncount(&mut self, entry: &Entry) {
+    fn subtract_usage(&mut self, entry: &Entry) {
         if !entry.is_tombstone() {
             self.live -= 1;
             self.bytes -= entry.size();

@@ -15,7 +15,7 @@ use crate::{
 
 /// How long a write is remembered here, in microseconds of cluster time. A stamp further from cluster
 /// time in either direction is not recent: its writer's clock is wrong.
-const WINDOW: u64 = 5_000_000;
+const RECENT_WINDOW_US: u64 = 5_000_000;
 
 /// The most writes remembered; beyond that the oldest count as settled early, which costs a comparison.
 const MAX_RECENT: usize = 65_536;
@@ -46,8 +46,8 @@ impl AsOf {
 
 impl Recent {
     pub(super) fn note(&mut self, cluster_time: Wall, (at, dot): (u64, Dot), delta: u64) {
-        let oldest = cluster_time.0.saturating_sub(WINDOW);
-        if at >= oldest && at <= cluster_time.0.saturating_add(WINDOW) {
+        let oldest = cluster_time.0.saturating_sub(RECENT_WINDOW_US);
+        if at >= oldest && at <= cluster_time.0.saturating_add(RECENT_WINDOW_US) {
             self.writes.insert((at, dot), delta);
         }
         while self.writes.len() > MAX_RECENT
@@ -67,7 +67,7 @@ impl Recent {
     pub fn as_of(&self, cutoff: u64, digest: &Digest, held: u64) -> AsOf {
         let mut result = AsOf { held, received: digest.hash(), before: BTreeMap::new() };
         // A stamp further ahead comes from a clock that was corrected since.
-        let end = cutoff.saturating_add(2 * WINDOW);
+        let end = cutoff.saturating_add(2 * RECENT_WINDOW_US);
         for ((_, dot), delta) in self.writes.range((cutoff, LAST_DOT)..=(end, LAST_DOT)) {
             result.held = result.held.wrapping_sub(*delta);
             let before = result.before.entry(dot.writer).or_insert(u64::MAX);

@@ -78,7 +78,7 @@ impl Replica {
 
     /// Takes a write whose dot counts as received, in the place of its [rival](Self::rival) if it has one.
     pub(crate) fn swap(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Vec<Change> {
-        match (self.remove(&entry.dot), self.settle(now, entry, age)) {
+        match (self.remove(&entry.dot), self.merge_row(now, entry, age)) {
             (Some(Change { old: Some(old), .. }), Some(Change { old: None, new: Some(new) }))
                 if old.row == new.row =>
             {

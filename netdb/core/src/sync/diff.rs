@@ -29,7 +29,7 @@ const MAX_ROUNDS: usize = 500;
 /// The most pages of one list.
 const MAX_PAGES: usize = 64;
 /// The number of ranges into which a differing one is cut.
-const CUT_INTO: u64 = 16;
+const SPLIT_FACTOR: u64 = 16;
 
 /// One of the two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -279,7 +279,7 @@ async fn writers_of<A: Ask + Sync>(
     let all: BTreeSet<Writer> = left.keys().chain(right.keys()).copied().collect();
     let differing = |writer: Writer| {
         let (left, right) = (left.get(&writer).copied(), right.get(&writer).copied());
-        let verdict = judge(left.as_ref(), right.as_ref());
+        let verdict = writer_verdict(left.as_ref(), right.as_ref());
         let held = |sum: Option<WriterSum>| sum.map_or((0, 0), |sum| (sum.rows, sum.hash));
         let differs = verdict > Verdict::Equal || held(left) != held(right);
         differs.then_some(WriterDiff { left, right, verdict })
@@ -288,7 +288,7 @@ async fn writers_of<A: Ask + Sync>(
 }
 
 /// The verdict on the received writes of one writer.
-fn judge(left: Option<&WriterSum>, right: Option<&WriterSum>) -> Verdict {
+fn writer_verdict(left: Option<&WriterSum>, right: Option<&WriterSum>) -> Verdict {
     match (left, right) {
         // Only a side that received the later writes as they came knows how far it was at the cutoff.
         (Some(left), Some(right)) if left.contiguous == right.contiguous => Verdict::Equal,
@@ -357,7 +357,7 @@ async fn narrow<A: Ask + Sync>(
                     places.extend(only(right, left));
                 }
                 (Rows::Sum(..), Rows::Sum(..)) if left == right => {}
-                _ => open.extend(cut(range)),
+                _ => open.extend(split_range(range)),
             }
         }
     }
@@ -366,10 +366,10 @@ async fn narrow<A: Ask + Sync>(
 }
 
 /// Cuts a range into smaller ones; none if it has only one sequence.
-fn cut(Want { writer, after, through }: Want) -> impl Iterator<Item = (Writer, u64, u64)> {
+fn split_range(Want { writer, after, through }: Want) -> impl Iterator<Item = (Writer, u64, u64)> {
     let width = through.saturating_sub(after);
-    let step = width.div_ceil(CUT_INTO).max(1);
-    let parts = if width > 1 { CUT_INTO } else { 0 };
+    let step = width.div_ceil(SPLIT_FACTOR).max(1);
+    let parts = if width > 1 { SPLIT_FACTOR } else { 0 };
     (0..parts).filter_map(move |part| {
         let from = after.checked_add(part.checked_mul(step)?)?;
         (from < through).then(|| (writer, from, from.saturating_add(step).min(through)))
@@ -399,8 +399,8 @@ async fn rows_at<A: Ask + Sync>(
 ) -> Result<Vec<RowDiff>, DiffError<A::Error>> {
     let mut rows = Vec::new();
     for places in places.chunks(MAX_PLACES) {
-        let left = standing(asked, Side::Left, name, places).await?;
-        let right = standing(asked, Side::Right, name, places).await?;
+        let left = fetch_rows(asked, Side::Left, name, places).await?;
+        let right = fetch_rows(asked, Side::Right, name, places).await?;
         let both = left.into_iter().zip(right);
         rows.extend(
             both.filter_map(|(left, right)| row(scope, writers, left.as_ref(), right.as_ref())),
@@ -415,7 +415,7 @@ fn order(diff: &RowDiff) -> Option<(&Name, &[u8])> {
     diff.row().map(|row| (&row.table, &*row.key))
 }
 
-async fn standing<A: Ask + Sync>(
+async fn fetch_rows<A: Ask + Sync>(
     asked: &A,
     side: Side,
     name: &Name,

@@ -11,7 +11,7 @@ use crate::wire::{Part, PartContent};
 /// Ranges with at most this many items on the answering side are listed, not cut.
 const LIST_AT_MOST: usize = 24;
 /// The number of subranges into which a range is cut.
-const CUT_INTO: usize = 12;
+const SPLIT_FACTOR: usize = 12;
 /// The most items and hashes in one answer; the next comparison finds the rest.
 pub const MAX_PARTS: usize = 4096;
 
@@ -42,35 +42,35 @@ pub fn whole<T: Item>(items: &[T]) -> Part<T> {
 /// Compares the other side's parts with `items`, sorted by place.
 pub fn answer<T: Item>(items: &[T], parts: Vec<Part<T>>) -> Findings<T> {
     let mut findings = Findings { theirs: Vec::new(), ours: Vec::new(), answer: Vec::new() };
-    let items = &Summed::new(items);
-    let mut said = 0;
+    let items = &PrefixSums::new(items);
+    let mut parts_used = 0;
     for part in parts {
-        said += 1;
-        if said >= MAX_PARTS || part.from > part.through {
+        parts_used += 1;
+        if parts_used >= MAX_PARTS || part.from > part.through {
             break;
         }
         let mine = items.within(part.from, part.through);
         match part.content {
             PartContent::Hash(hash) if hash == mine.sum() => {}
             PartContent::Hash(_) if mine.items().len() <= LIST_AT_MOST => {
-                said += mine.items().len();
+                parts_used += mine.items().len();
                 let content = PartContent::Items(mine.items().to_vec());
                 findings.answer.push(Part { content, ..part });
             }
             PartContent::Hash(_) => {
-                said += CUT_INTO;
-                cut(&mut findings.answer, mine, part.from, part.through);
+                parts_used += SPLIT_FACTOR;
+                split_range(&mut findings.answer, mine, part.from, part.through);
             }
             // A short list from the other side, but many items here: listing all the missing ones might
             // send the whole table.
             PartContent::Items(_) if mine.items().len() > LIST_AT_MOST * 4 => {
-                said += CUT_INTO;
-                cut(&mut findings.answer, mine, part.from, part.through);
+                parts_used += SPLIT_FACTOR;
+                split_range(&mut findings.answer, mine, part.from, part.through);
             }
             PartContent::Items(theirs) => {
                 let (ours_only, theirs_only) = difference(mine.items(), &theirs);
                 if !ours_only.is_empty() {
-                    said += ours_only.len();
+                    parts_used += ours_only.len();
                     let content = PartContent::Differing(ours_only.clone());
                     findings.answer.push(Part { content, ..part });
                 }
@@ -90,7 +90,7 @@ fn sum<T: Item>(items: &[T]) -> u64 {
 }
 
 /// Items with prefix sums of their marks, so that the hash of any range is one subtraction.
-struct Summed<'a, T> {
+struct PrefixSums<'a, T> {
     items: &'a [T],
     /// The sum of the marks before each item, then the total.
     sums: Vec<u64>,
@@ -99,12 +99,12 @@ struct Summed<'a, T> {
 /// A range of summed items.
 #[derive(Clone, Copy)]
 struct Slice<'a, T> {
-    all: &'a Summed<'a, T>,
+    all: &'a PrefixSums<'a, T>,
     start: usize,
     end: usize,
 }
 
-impl<'a, T: Item> Summed<'a, T> {
+impl<'a, T: Item> PrefixSums<'a, T> {
     fn new(items: &'a [T]) -> Self {
         let mut sum = 0u64;
         let mut sums = Vec::with_capacity(items.len() + 1);
@@ -140,10 +140,10 @@ impl<'a, T: Item> Slice<'a, T> {
 }
 
 /// Cuts a range into subranges that cover all of it and hold about equally many items.
-fn cut<T: Item>(parts: &mut Vec<Part<T>>, range: Slice<T>, from: u64, through: u64) {
+fn split_range<T: Item>(parts: &mut Vec<Part<T>>, range: Slice<T>, from: u64, through: u64) {
     let mut start = from;
     let mut left = range;
-    for cuts_left in (1..=CUT_INTO).rev() {
+    for cuts_left in (1..=SPLIT_FACTOR).rev() {
         let items = left.items();
         let mut middle = items.len().div_ceil(cuts_left);
         let (group, others) = items.split_at(middle);
@@ -256,7 +256,7 @@ mod tests {
         let items: Vec<Number> = (0..10_000).map(Number).collect();
         let part = |from, through| Part { from, through, content: PartContent::Hash(1) };
         let parts = (0..10_000).map(|_| part(0, u64::MAX)).collect();
-        assert!(answer(&items, parts).answer.len() <= MAX_PARTS + CUT_INTO);
+        assert!(answer(&items, parts).answer.len() <= MAX_PARTS + SPLIT_FACTOR);
         assert!(answer(&items, alloc::vec![part(9, 3)]).answer.is_empty());
     }
 }

@@ -47,9 +47,9 @@ pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) 
     let mut rows = BatchBuilder::new(CHUNK_BUDGET);
     let mut add = |entry: &Entry| rows.add(entry, replica.age(now, entry));
     match pull.what {
-        PullWhat::All(resume) => all(replica, resume, &mut chunk, &mut add),
-        PullWhat::Ranges(wants) => ranges(replica, now, wants, &mut chunk, &mut rows),
-        PullWhat::Dots(dots) => singles(replica, dots, &mut chunk, &mut add),
+        PullWhat::All(resume) => serve_all(replica, resume, &mut chunk, &mut add),
+        PullWhat::Ranges(wants) => serve_ranges(replica, now, wants, &mut chunk, &mut rows),
+        PullWhat::Dots(dots) => serve_dots(replica, dots, &mut chunk, &mut add),
     }
     chunk.batch = rows.finish();
     chunk
@@ -57,7 +57,7 @@ pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) 
 
 /// All rows in order. The first chunk contains the progress that all chunks together complete: the
 /// current digest. Later writes reach an attached peer by pushes.
-fn all(
+fn serve_all(
     replica: &Replica,
     resume: Option<Resume>,
     chunk: &mut Chunk,
@@ -84,19 +84,19 @@ fn all(
     let bound = start.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
     for entry in replica.rows_from(bound) {
         if !add(entry) {
-            chunk.more = last.and_then(resume_behind).map(|r| PullWhat::All(Some(r)));
+            chunk.more = last.and_then(resume_after).map(|r| PullWhat::All(Some(r)));
             return;
         }
         last = Some(&entry.row);
     }
 }
 
-fn resume_behind(row: &RowKey) -> Option<Resume> {
+fn resume_after(row: &RowKey) -> Option<Resume> {
     let table = Name::new(&row.table).ok()?;
     Some(Resume { table, lifetime: row.lifetime, key: row.key.to_vec(), owner: row.owner })
 }
 
-fn ranges(
+fn serve_ranges(
     replica: &Replica,
     now: Time,
     wants: Vec<Want>,
@@ -172,7 +172,7 @@ fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Opt
     Some(through)
 }
 
-fn singles(
+fn serve_dots(
     replica: &Replica,
     dots: Vec<Dot>,
     chunk: &mut Chunk,

@@ -40,8 +40,8 @@ struct Run {
 impl Run {
     /// Extended by `next`, if that continues this run.
     fn with(self, next: Self) -> Option<Self> {
-        let goes_on = (next.writer, next.table, next.step) == (self.writer, self.table, 1);
-        goes_on.then_some(Self { writes: self.writes + next.writes, ..self })
+        let continues_run = (next.writer, next.table, next.step) == (self.writer, self.table, 1);
+        continues_run.then_some(Self { writes: self.writes + next.writes, ..self })
     }
 
     /// Size in bytes.
@@ -117,7 +117,8 @@ impl Batch {
             Name::new(table).map_err(|_| Malformed)?;
             tables.push(intern(table));
         }
-        let (mut last, mut unpacked) = (Last::default(), Vec::with_capacity(self.writes.len()));
+        let (mut last, mut unpacked) =
+            (DeltaState::default(), Vec::with_capacity(self.writes.len()));
         let mut packed = (0..).zip(self.writes);
         let mut tombstones = self.tombstones.into_iter().peekable();
         for run in self.runs {
@@ -148,13 +149,13 @@ impl Batch {
 
 /// The previous write, to which the next one is relative.
 #[derive(Debug, Default)]
-struct Last {
+struct DeltaState {
     sequences: BTreeMap<u32, u64>,
     at: u64,
     key: Vec<u8>,
 }
 
-impl Last {
+impl DeltaState {
     fn differences(&self, writer: u32, entry: &Entry) -> (i64, i64) {
         let sequence = self.sequences.get(&writer).copied().unwrap_or(0);
         let step = entry.dot.sequence.wrapping_sub(sequence).cast_signed();
@@ -195,7 +196,7 @@ pub struct BatchBuilder {
     batch: Batch,
     writers: BTreeMap<Writer, u32>,
     tables: BTreeMap<Arc<str>, u32>,
-    last: Last,
+    last: DeltaState,
     manifests: Packer,
     size: usize,
     budget: usize,
@@ -209,7 +210,7 @@ const BATCH_COST: usize = 3 + 3 + 5 + 5 + 5 + 1;
 const TOMBSTONE_COST: usize = 1 + 5 + 9;
 
 /// Length of the common prefix of two keys.
-fn in_common(one: &[u8], other: &[u8]) -> usize {
+fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
@@ -244,7 +245,7 @@ impl BatchBuilder {
             batch: Batch::default(),
             writers: BTreeMap::new(),
             tables: BTreeMap::new(),
-            last: Last::default(),
+            last: DeltaState::default(),
             manifests: Packer::default(),
             size: BATCH_COST,
             budget,
@@ -278,13 +279,14 @@ impl BatchBuilder {
         let sequence = before
             .filter(|before| before.dot.writer == entry.dot.writer)
             .map_or(0, |before| before.dot.sequence);
-        let goes_on = sequence > 0 && sequence + 1 == entry.dot.sequence;
-        let (at, shared) =
-            before.map_or((0, 0), |before| (before.at, in_common(&before.row.key, &entry.row.key)));
+        let continues_run = sequence > 0 && sequence + 1 == entry.dot.sequence;
+        let (at, shared) = before.map_or((0, 0), |before| {
+            (before.at, common_prefix_len(&before.row.key, &entry.row.key))
+        });
         let step = entry.dot.sequence.wrapping_sub(sequence).cast_signed();
         let run = Run { writer: 0, table: 0, step, writes: 1 };
         Self::write_cost(entry, entry.at.wrapping_sub(at).cast_signed(), shared)
-            + if goes_on { 0 } else { run.cost() }
+            + if continues_run { 0 } else { run.cost() }
     }
 
     /// Upper bound for the size of a batch with only this write.
@@ -337,7 +339,7 @@ impl BatchBuilder {
         let known_table = self.tables.get(&entry.row.table).copied();
         let table = known_table.unwrap_or_else(|| index(self.batch.tables.len()));
         let (step, later) = self.last.differences(writer, entry);
-        let shared = in_common(&self.last.key, &entry.row.key);
+        let shared = common_prefix_len(&self.last.key, &entry.row.key);
         let next = Run { writer, table, step, writes: 1 };
         let before = self.batch.runs.last().copied();
         let longer = before.and_then(|before| before.with(next));

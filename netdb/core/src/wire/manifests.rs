@@ -25,12 +25,12 @@ use crate::{
     inventory,
 };
 
-/// Bytes of a manifest beside all its writes: their number, the signature, the inventory, and no [`Rest`].
+/// Bytes of a manifest beside all its writes: their number, the signature, the inventory, and no [`OptionalFields`].
 pub(crate) const MANIFEST_COST: usize = 1 + 64 + 17 + 1;
-/// Upper bound for a [`Rest`] with the writer's keys, beside all writes.
+/// Upper bound for a [`OptionalFields`] with the writer's keys, beside all writes.
 pub(crate) const KEYS_COST: usize = 1 + 1 + 1 + 1 + 65;
-/// Upper bounds for any other [`Rest`] without keys and leaves, and for a leaf.
-const REST_COST: usize = 5 + 9 + (1 + 31 + 16) + 3;
+/// Upper bounds for any other [`OptionalFields`] without keys and leaves, and for a leaf.
+const OPTIONAL_FIELDS_COST: usize = 5 + 9 + (1 + 31 + 16) + 3;
 const LEAF_COST: usize = 9 + 16;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,12 +39,12 @@ pub(super) struct Packed {
     writes: u32,
     signature: Signature,
     inventory: Option<Hash>,
-    rest: Option<Box<Rest>>,
+    rest: Option<Box<OptionalFields>>,
 }
 
 /// Fields that a packet of new writes leaves out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Rest {
+struct OptionalFields {
     /// Unsigned writes before its own.
     skipped: u32,
     /// Its last sequence, unless that is the one of the last leaf.
@@ -95,7 +95,8 @@ pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<Unchecke
 
 impl Packed {
     fn unpack(self, after: usize, rows: &[Unpacked]) -> Option<Unchecked> {
-        let Rest { skipped, through, news, mut others, keys } = *self.rest.unwrap_or_default();
+        let OptionalFields { skipped, through, news, mut others, keys } =
+            *self.rest.unwrap_or_default();
         let start = after.checked_add(usize::try_from(skipped).ok()?)?;
         let signed = start..start.checked_add(usize::try_from(self.writes).ok()?)?;
         let rows = rows.get(signed.clone())?;
@@ -161,7 +162,7 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    fn goes_on(&self, at: u32, entry: &Entry, manifest: &Manifest) -> bool {
+    fn continues_run(&self, at: u32, entry: &Entry, manifest: &Manifest) -> bool {
         self.runs.last().is_some_and(|run| {
             (run.manifest.signature, run.manifest.lists) == (manifest.signature, manifest.lists)
                 && run.end() == at
@@ -177,7 +178,7 @@ impl Packer {
 
     /// Upper bound for the bytes that the write with this index adds. A further write of a manifest saves its leaf.
     pub(super) fn cost(&self, at: u32, entry: &Entry, manifest: &Manifest) -> isize {
-        if self.goes_on(at, entry, manifest) {
+        if self.continues_run(at, entry, manifest) {
             return -LEAF_COST.cast_signed();
         }
         self.cost_of(manifest, manifest.leaves.len().saturating_sub(1)).cast_signed()
@@ -186,13 +187,13 @@ impl Packer {
     pub(super) fn cost_of(&self, manifest: &Manifest, leaves: usize) -> usize {
         let is_bare = leaves == 0 && manifest.lists == Lists::News;
         MANIFEST_COST
-            + if is_bare { 5 + 9 + 4 } else { REST_COST + leaves * LEAF_COST }
+            + if is_bare { 5 + 9 + 4 } else { OPTIONAL_FIELDS_COST + leaves * LEAF_COST }
             + if self.needs_keys(manifest) { KEYS_COST } else { 0 }
     }
 
     /// Adds the manifest of the write with this index.
     pub(super) fn add(&mut self, at: u32, entry: &Entry, manifest: &Arc<Manifest>) {
-        if !self.goes_on(at, entry, manifest) {
+        if !self.continues_run(at, entry, manifest) {
             self.begin(at, Arc::clone(manifest));
         }
         self.runs.last_mut().into_iter().for_each(|run| run.sequences.push(entry.dot.sequence));
@@ -226,14 +227,14 @@ impl Run {
             Lists::News | Lists::Nothing => (None, inventory, &**leaves),
         };
         let others = leaves.iter().filter(|leaf| self.sequences.binary_search(&leaf.0).is_err());
-        let rest = Rest {
+        let rest = OptionalFields {
             skipped: self.start - after,
             through: Some(through).filter(|_| leaves.last().is_none_or(|leaf| leaf.0 != through)),
             news,
             others: others.copied().collect(),
             keys: self.has_keys.then_some(keys),
         };
-        let rest = (rest != Rest::default()).then(|| Box::new(rest));
+        let rest = (rest != OptionalFields::default()).then(|| Box::new(rest));
         Packed { writes: self.end() - self.start, signature, inventory, rest }
     }
 }
