@@ -1,7 +1,7 @@
-//! Incoming connections: rate limit, hello and handshake, then a stream or a join.
+//! Accepts TCP connections: applies rate limits, runs the handshake, and then serves a stream or a join.
 //!
-//! Must never answer anyone but a joiner: strangers learn nothing about a member. Must never let a
-//! silent stranger hold more than one slot, nor for longer than a handshake may take.
+//! Only joiners receive a reason for a rejection, so that other clients learn nothing about the node. An
+//! unauthenticated connection holds one slot, for no longer than the handshake timeout.
 
 use std::{
     net::SocketAddr,
@@ -131,7 +131,7 @@ async fn serve(
     }
 }
 
-/// Reads the hello, asks the owner, and runs the handshake.
+/// Reads the hello and runs the handshake. The transport's owner validates the token or the membership.
 async fn handshake(
     shell: &Shell,
     stream: &mut TcpStream,
@@ -187,7 +187,7 @@ async fn read_hello(stream: &mut TcpStream) -> Result<Hello, Rejected> {
     Hello::from_bytes(bytes).map_err(rejected)
 }
 
-/// Sends the owner a question; `None` if it does not answer.
+/// Sends a request to the transport's owner. Returns `None` if the owner drops it.
 pub(crate) async fn ask<T>(
     owner: &mpsc::Sender<Incoming>,
     question: impl FnOnce(oneshot::Sender<T>) -> Incoming,
@@ -230,7 +230,7 @@ async fn run_member(
         return;
     };
     shell.counters.streams_accepted.add(1);
-    // Ack 0 says "admitted". If the write fails, the stream notices by itself.
+    // Ack 0 signals admission. If the write fails, the stream task detects the error.
     let _ = writer.ack(0, Instant::now() + shell.limits.message).await;
     StreamTask { shell, peer, id, control }.run(reader, writer, owner).await;
 }

@@ -1,6 +1,6 @@
-//! The member's side of a join after the joiner has proven identity and token: one request, one answer.
+//! The member's side of a join after the joiner has proven identity and token: one request, one response.
 //!
-//! Must never interpret either: their content is the owner's.
+//! Both messages are opaque here. The transport's owner interprets the request and builds the response.
 
 use netdb_gossip_core::{identity::PublicIdentity, token::TokenId};
 use tokio::{
@@ -45,7 +45,7 @@ pub(crate) async fn serve(
     }
     let deadline = Instant::now() + shell.limits.message;
     writer.finish(deadline).await;
-    // Closing first could reset the connection before the joiner has read the answer.
+    // Closing first could reset the connection before the joiner has read the response.
     reader.until_closed(deadline).await;
 }
 

@@ -1,7 +1,7 @@
 //! Opens the two sockets of a node, UDP and TCP on one port number, with buffers large enough for
 //! bursts.
 //!
-//! Must never leave one of the pair open when the other can't be opened.
+//! This module must never leave one of the pair open when the other can't be opened.
 
 use std::{
     io::{self, ErrorKind},
@@ -16,7 +16,7 @@ use crate::limits::Limits;
 /// Attempts to find a port that is free for both protocols when port 0 is configured.
 const PORT_TRIES: usize = 32;
 
-/// Connections that the kernel accepts ahead of the program.
+/// Length of the TCP accept queue.
 const BACKLOG: i32 = 256;
 
 /// Why the sockets could not be opened. Nothing stays open.
@@ -107,8 +107,7 @@ fn bind_tcp(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 fn bind_udp(address: SocketAddr, limits: &Limits) -> io::Result<UdpSocket> {
     let socket = open(address, Type::DGRAM, Protocol::UDP)?;
     size_buffers(&socket, limits);
-    // A node that is cut off searches its own network by broadcast; without permission it can't, and
-    // goes on.
+    // An isolated node searches its subnet by broadcast. The node still runs if broadcast is not permitted.
     let _ = socket.set_broadcast(true);
     socket.bind(&address.into())?;
     UdpSocket::from_std(socket.into())

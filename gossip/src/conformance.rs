@@ -1,7 +1,7 @@
-//! The guarantees of every transport, as checks that run against the real and the simulated one.
+//! A conformance suite that checks the transport contract, for both the real and the simulated transport.
 //!
-//! A harness implements [`Net`] (waiting in real or in virtual time) and calls [`check`]. Must never
-//! depend on how a transport works, only on what its owner can observe.
+//! A harness implements [`Net`] (waiting in real or in virtual time) and calls [`check`]. This module must
+//! never depend on how a transport works, only on what its owner can observe.
 
 use std::collections::VecDeque;
 
@@ -11,11 +11,11 @@ use crate::limits::MAX_STREAM_MESSAGE;
 pub trait Net {
     /// Sends a packet.
     fn send_packet(&mut self, from: usize, to: usize, bytes: &[u8]);
-    /// Sends a stream message; false if it was refused at once.
+    /// Sends a stream message; false if it was refused immediately.
     fn send_stream(&mut self, from: usize, to: usize, message: Vec<u8>) -> bool;
-    /// Kills a node without a goodbye.
+    /// Kills a node without a graceful shutdown.
     fn stop(&mut self, node: usize);
-    /// Restarts it with the same identity at the same address.
+    /// Restarts a node with the same identity at the same address.
     fn start(&mut self, node: usize);
     /// The next event at one of these running nodes, with its number; `None` if nothing comes within
     /// the longest legal delay.

@@ -1,7 +1,7 @@
-//! The handshake: Noise XX between two members, `XXpsk3` between a joiner and a member, including the
-//! proof that each side is the [`NodeId`] it claims. Handles bytes and keys, no limits and no clock.
+//! The handshake: Noise XX between two members, `XXpsk3` between a joiner and a member, including the proof
+//! that each side is the [`NodeId`] it claims. The callers enforce limits and timeouts.
 //!
-//! Must never return a peer unless both of its keys were proven in this very handshake.
+//! This module must never return a peer unless both of its keys were proven in this very handshake.
 //!
 //! # Proof of identity
 //!
@@ -11,13 +11,13 @@
 //! whose exchange key differs from the one in use.
 //!
 //! The signature covers a domain string, the role, the Noise handshake hash so far and the signer's own
-//! X25519 key. A certificate made once (over the X25519 key and the cluster id) would be cheaper, but a
-//! thief of the X25519 key alone could replay it for ever, and it would prove nothing about the
-//! present. The handshake hash before the responder's message covers the prologue and the initiator's
-//! fresh ephemeral key; the one before the initiator's message covers everything that the responder
-//! sent too. So each signature answers a challenge of the other side, belongs to one connection, one
-//! cluster and one direction, and needs both secret keys now. The signer's own X25519 key is covered so
-//! that no node can pass off another's Ed25519 key as part of its own identity.
+//! X25519 key. A certificate made once (over the X25519 key and the cluster ID) would be cheaper, but a thief
+//! of the X25519 key alone could replay it forever, and it would prove nothing about the present. The
+//! handshake hash before the responder's message covers the prologue and the initiator's fresh ephemeral key;
+//! the one before the initiator's message covers everything that the responder sent too. So each signature
+//! answers a challenge of the other side, belongs to one connection, one cluster and one direction, and needs
+//! both secret keys now. The signer's own X25519 key is covered so that no node can pass off another's
+//! Ed25519 key as part of its own identity.
 //!
 //! The prologue is the hello and the whole [`ClusterId`], of which the hello shows four bytes: neither
 //! an equal tag of another cluster nor a copied one completes a handshake. An eavesdropper learns no
@@ -43,7 +43,7 @@ const MEMBER_PATTERN: &str = "Noise_XX_25519_ChaChaPoly_BLAKE2s";
 const JOIN_PATTERN: &str = "Noise_XXpsk3_25519_ChaChaPoly_BLAKE2s";
 const PSK_POSITION: u8 = 3;
 
-/// The most bytes in one handshake message; the largest one used has 192.
+/// Maximum size of one handshake message; the largest one used has 192.
 const MAX_HANDSHAKE_MESSAGE: usize = 512;
 
 /// Ed25519 public key and signature.
@@ -61,7 +61,7 @@ pub(crate) struct Keys {
     pub(crate) cluster: ClusterId,
 }
 
-/// The result of a handshake: the ciphers of both directions and the proven peer.
+/// The result of a handshake: the ciphers of both directions and the authenticated peer.
 pub(crate) struct SecureSession {
     pub(crate) session: Arc<StatelessTransportState>,
     pub(crate) peer: PublicIdentity,
@@ -73,25 +73,25 @@ pub(crate) enum HandshakeError {
     /// The connection broke or was closed.
     #[error("connection lost: {0}")]
     Io(#[from] std::io::Error),
-    /// The other side does not speak our protocol.
+    /// The other side does not support our protocol.
     #[error("the peer does not use the netdb protocol")]
     WrongProtocol,
-    /// The other side speaks another version of it.
+    /// The peer uses an incompatible protocol version.
     #[error("unsupported protocol version {0}")]
     Version(u8),
-    /// The other side refused in clear text.
+    /// The other side refused in plaintext.
     #[error("refused: {0}")]
     Refused(Refusal),
     /// Keys, cluster or pre-shared key don't match, or the bytes were changed on the way.
     #[error("the handshake could not be decrypted")]
     NotOpened,
-    /// The identity is not proven.
+    /// The peer's proof of identity is invalid.
     #[error("the peer failed to prove its identity")]
     Identity,
-    /// Both sides are proven, and then the peer closed.
+    /// The peer closed the connection after both sides were authenticated.
     #[error("the peer rejected this host")]
     NotAdmitted,
-    /// The peer is proven, but it is not the expected node.
+    /// The peer is authenticated, but it is not the expected node.
     #[error("the address belongs to a different host, {0}")]
     WrongPeer(NodeId),
 }
@@ -242,7 +242,7 @@ async fn read_proof<S: AsyncRead + Unpin>(
         .ok_or(HandshakeError::Identity)?;
     let peer = PublicIdentity { sign: *sign, exchange };
     let signed = [SIGNATURE_DOMAIN, &[role], &hash_before, &exchange].concat();
-    // Without a shared secret the peer's key is one of small order.
+    // Key agreement fails if the peer's key has small order.
     let is_proven = keys.identity.agree(&peer).is_some() && is_signed(sign, &signed, signature);
     // This node's own identity at the other end means a loop, or a copy of the state directory.
     let is_other = peer != keys.identity.public();

@@ -1,15 +1,15 @@
 //! The clear-text preamble of a handshake: the connecting side's hello, and the reply head or refusal.
 //!
-//! Must never carry anything that is secret: strangers read it, and anybody can forge a refusal.
+//! The preamble must not contain secrets. It is neither encrypted nor authenticated, so anyone can forge a
+//! refusal.
 //!
-//! Hello, 18 bytes: magic `NDBs` | version | mode (0 member, 1 join) | cluster tag 4 | token id 8 (zero
-//! for members). Reply head, 6 bytes: magic `NDBr` | version | status (0 go on, else a [`Refusal`]).
-//! Magic, version and mode or status keep their places in every future version, so that two versions
-//! can report the mismatch.
+//! Hello, 18 bytes: magic `NDBs` | version | mode (0 member, 1 join) | cluster tag 4 | token ID 8 (zero for
+//! members). Reply head, 6 bytes: magic `NDBr` | version | status (0 proceed, else a [`Refusal`]). Magic,
+//! version and mode or status keep their places in every future version, so that two versions can report the
+//! mismatch.
 //!
-//! Members send version 1 whatever their release, so that one too old for its cluster can still be
-//! told. A joiner sends the highest protocol version that it speaks, and is refused at once if that is
-//! too old.
+//! Members send version 1 whatever their release, so that an outdated member can still be notified. A joiner
+//! sends the highest protocol version that it supports, and is refused immediately if that is too old.
 
 use netdb_gossip_core::{
     packet::{ClusterTag, FIRST_VERSION, LAST_VERSION},
@@ -37,7 +37,7 @@ const STATUS_PROCEED: u8 = 0;
 pub(crate) enum Mode {
     /// A stream between two members.
     Member,
-    /// A join with the token of this id.
+    /// A join with the token of this ID.
     Join(TokenId),
 }
 
@@ -54,11 +54,11 @@ pub(crate) struct Hello {
 pub(crate) enum BadHello {
     /// Not our protocol at all.
     WrongProtocol,
-    /// This protocol, in a version that this node does not speak. Only a joiner is told.
+    /// This protocol, in a version that this node does not support. Only joiners receive the reason.
     Version { join: bool },
 }
 
-/// Why a join is refused. Sent in clear before the handshake, sealed after it.
+/// Why a join is refused. Sent in plaintext before the handshake, sealed after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The token is for another cluster.
@@ -67,16 +67,16 @@ pub enum Refusal {
     /// No such token: mistyped, or rotated away.
     #[error("the join token is wrong or has been rotated")]
     TokenUnknown,
-    /// The token was valid once.
+    /// The token has expired.
     #[error("the join token has expired")]
     TokenExpired,
-    /// The two programs speak different versions of this protocol.
+    /// The two programs support different versions of this protocol.
     #[error("the host uses an incompatible version of the stream protocol")]
     Version,
     /// The cluster has reached its maximum size.
     #[error("the cluster is full")]
     ClusterFull,
-    /// The node cannot answer now; try again, or another node.
+    /// The node cannot respond now; try again, or another node.
     #[error("the host is busy")]
     Busy,
 }
@@ -165,7 +165,7 @@ pub(crate) enum Reply {
 pub(crate) enum BadReply {
     /// Not our protocol at all.
     WrongProtocol,
-    /// This protocol, in this version, which is not the one that was sent.
+    /// The reply has this protocol version, which differs from the version in the hello.
     Version(u8),
 }
 

@@ -1,7 +1,7 @@
-//! Events and questions from the transport to its owner, in two channels that can't block each other.
+//! Events and requests from the transport to its owner, in two channels that can't block each other.
 //!
 //! Packets have a channel of their own and are dropped when it is full, so a flood of them never delays
-//! stream messages, nor the other way round. Must never queue more than the two bounds.
+//! stream messages, nor the other way round. Both channels are bounded.
 
 use std::{
     fmt,
@@ -17,21 +17,21 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{handshake::Psk, hello::Refusal, udp::Packet};
 
-/// An event or question. Dropping `reply` counts as a refusal (busy).
+/// An event or request from the transport. Dropping `reply` counts as a refusal (busy).
 #[derive(Debug)]
 pub enum Incoming {
     /// A datagram as it arrived: neither decrypted nor checked.
     Packet {
         /// Source address.
         from: SocketAddr,
-        /// Its bytes.
+        /// The datagram's payload.
         bytes: Vec<u8>,
     },
     /// One message of an admitted peer.
     Stream {
-        /// The peer; proven.
+        /// The authenticated sender.
         from: NodeId,
-        /// Its bytes.
+        /// The decrypted message.
         message: Vec<u8>,
     },
     /// A stream could not be opened, or broke with messages that may not have arrived. Everything
@@ -43,27 +43,27 @@ pub enum Incoming {
     /// A peer has proven this identity and wants to open a stream. The owner decides whether it is a
     /// member.
     Admission {
-        /// The peer's identity; proven.
+        /// The peer's authenticated identity.
         identity: PublicIdentity,
-        /// True admits it.
+        /// Send `true` to admit the peer.
         reply: oneshot::Sender<bool>,
     },
-    /// A joiner presents the id of a token. Nothing is proven yet.
+    /// A joiner presents the ID of a token. The joiner is not authenticated yet.
     Token {
-        /// The token id in the hello.
+        /// The token ID in the hello.
         token_id: TokenId,
         /// The token's key, or the reason for refusing.
         reply: oneshot::Sender<TokenAnswer>,
     },
     /// A joiner that has proven its token and this identity asks to be admitted.
     Join {
-        /// The joiner's identity; proven.
+        /// The joiner's authenticated identity.
         identity: PublicIdentity,
-        /// The joiner's token; proven.
+        /// The token that the joiner has proven to hold.
         token_id: TokenId,
         /// The joiner's request, at most [`MAX_JOIN_REQUEST`](crate::MAX_JOIN_REQUEST) bytes.
         request: Vec<u8>,
-        /// The answer, at most [`MAX_JOIN_ANSWER`](crate::MAX_JOIN_ANSWER) bytes, or the reason for
+        /// The response, at most [`MAX_JOIN_ANSWER`](crate::MAX_JOIN_ANSWER) bytes, or the reason for
         /// refusing.
         reply: oneshot::Sender<Result<Vec<u8>, JoinRefusal>>,
     },
@@ -73,7 +73,7 @@ pub enum Incoming {
 pub enum TokenAnswer {
     /// The token is valid; this is its pre-shared key.
     Good(Psk),
-    /// It is refused; the joiner gets the reason in clear text.
+    /// The token is refused; the joiner gets the reason in plaintext.
     Refused(Refusal),
 }
 

@@ -1,7 +1,7 @@
-//! The joiner's side of a join: one connection, the token's proof, one request, one answer.
+//! The client side of a join: connects to a member, authenticates with the token, and exchanges one request
+//! and response.
 //!
-//! Must never send the request to a peer that has not proven that it knows the token, nor keep anything
-//! of a failed join.
+//! The request is sent only after the peer has proven that it knows the token. A failed join leaves no state.
 
 use std::{io::ErrorKind, net::SocketAddr, time::Duration};
 
@@ -25,15 +25,14 @@ use crate::{
     shell::seal,
 };
 
-/// Why a join failed. Nothing has changed on this side. The cluster may have admitted the node only if
-/// the answer was lost ([`JoinError::Closed`] or [`JoinError::NoAnswer`]); joining again does no harm
-/// then.
+/// Why a join failed. Nothing has changed on this side. The cluster may have admitted the node only if the
+/// response was lost ([`JoinError::Closed`] or [`JoinError::NoAnswer`]); joining again does no harm then.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The request is too large.
     #[error("the join request is {0} bytes long, but the limit is {MAX_JOIN_REQUEST}")]
     RequestTooLarge(usize),
-    /// The host answers, but the port is closed.
+    /// The host responds, but the port is closed.
     #[error(
         "nothing is listening at {0}; check that netnode is running on that host and that the port is correct"
     )]
@@ -72,7 +71,7 @@ pub enum JoinError {
     Version {
         /// The node's address.
         addr: SocketAddr,
-        /// Its version.
+        /// The node's protocol version.
         theirs: u8,
     },
     /// The node belongs to another cluster.
@@ -95,7 +94,7 @@ pub enum JoinError {
     /// The cluster has reached its maximum size.
     #[error("the cluster is full; remove a host or raise the `max_members` setting")]
     ClusterFull,
-    /// The node can't answer now.
+    /// The node can't respond now.
     #[error("{0} is busy; try again, or join through another host")]
     Busy(SocketAddr),
     /// The other side could not prove that it knows the token, or its identity.
@@ -114,7 +113,7 @@ pub enum JoinError {
     Closed(SocketAddr),
 }
 
-/// Asks the node at `addr` to admit `identity` with `token`; returns its answer.
+/// Asks the node at `addr` to admit `identity` with `token`; returns its response.
 ///
 /// # Errors
 /// [`JoinError`], whose text says what to do.
@@ -130,7 +129,8 @@ pub async fn join(
     }
     let deadline = Instant::now() + timeout;
     match attempt(addr, token, identity, &request, deadline, LAST_VERSION).await {
-        // An older release, whose cluster follows no higher version either.
+        // The peer runs an older release, so its cluster can't be on a higher version. Retry with the peer's
+        // version.
         Err(JoinError::Version { theirs, .. })
             if (FIRST_VERSION..LAST_VERSION).contains(&theirs) =>
         {

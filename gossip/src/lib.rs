@@ -1,9 +1,9 @@
 //! The transport of a node on real sockets: sealed packets over UDP, authenticated streams over TCP,
 //! joins.
 //!
-//! A thin tokio shell without knowledge of members and tables. [`Transport`] moves bytes; decisions (is
-//! this peer a member? is this token valid?) are the owner's, who gets them as questions through its
-//! [`Inbox`]. The wire format of streams is in `docs/internals/protocol.md`.
+//! A thin tokio shell without knowledge of members and tables. [`Transport`] moves bytes; decisions (is this
+//! peer a member? is this token valid?) are made by its *owner*, the task that receives these requests
+//! through its [`Inbox`]. The wire format of streams is in `docs/internals/protocol.md`.
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
 mod accept;

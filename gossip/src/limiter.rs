@@ -1,7 +1,7 @@
 //! Limits on incoming handshakes and joins: slots in total and per source address, and a rate of handshakes per
 //! source address.
 //!
-//! Must never remember more than [`MAX_SOURCES`] sources, nor let one source use every slot.
+//! This module must never remember more than [`MAX_SOURCES`] sources, nor let one source use every slot.
 
 use std::{
     collections::BTreeMap,
@@ -73,9 +73,8 @@ impl HandshakeLimiter {
         Some(Slot { limiter: Arc::clone(self), source: key })
     }
 
-    /// The source that an address counts for: a /64 for IPv6, since one host can use all of it. While
-    /// the table is full of recently active sources, new ones share the entry of the unspecified
-    /// address.
+    /// Returns the rate limit key of an address: a /64 for IPv6, since one host can use all of it. While the
+    /// table is full of recently active sources, new ones share the entry of the unspecified address.
     fn source_key(&self, table: &mut Table, address: IpAddr, now: Instant) -> IpAddr {
         let key = match address.to_canonical() {
             IpAddr::V6(v6) => {

@@ -1,51 +1,51 @@
 //! Every limit of the transport: sizes fixed by the protocol, and configurable bounds.
 //!
-//! Must never hold a limit that nothing enforces: each field has a test at the limit.
+//! Every limit must be enforced, and has a test at its boundary.
 
 use std::time::Duration;
 
-/// The most bytes in one stream message, on both sides.
+/// Maximum size of a stream message, in bytes. Both sender and receiver enforce the limit.
 pub const MAX_STREAM_MESSAGE: usize = 1024 * 1024;
 
-/// The most bytes in a joiner's request; a joiner is still a stranger at that point.
+/// Maximum size of a join request, in bytes. The sender is not a member yet.
 pub const MAX_JOIN_REQUEST: usize = 64 * 1024;
 
-/// The most bytes in the answer to a join: one stream message less its status byte.
+/// Maximum size of the response to a join: one stream message minus its status byte.
 pub const MAX_JOIN_ANSWER: usize = MAX_STREAM_MESSAGE - 1;
 
-/// The most bytes of text in a refusal; longer texts are cut at a character boundary.
+/// Maximum number of bytes of text in a refusal; longer texts are cut at a character boundary.
 pub const MAX_REFUSAL_TEXT: usize = 512;
 
 /// The largest datagram sent or accepted, as large as a jumbo frame. Larger ones are dropped and
 /// counted.
 pub const MAX_DATAGRAM: usize = 9000;
 
-/// The most source addresses whose handshake rate is tracked; beyond that, new ones share one
+/// Maximum number of source addresses whose handshake rate is tracked; beyond that, new ones share one
 /// allowance.
 pub const MAX_SOURCES: usize = 4096;
 
 /// Limits of a transport. The defaults suit a host in a cluster of up to a few thousand nodes.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Time from the TCP connection to an admitted peer, the owner's answer included. A shorter one
-    /// frees slots from silent strangers sooner, a longer one tolerates slow links.
+    /// Timeout from the TCP connection to the peer's admission, including the owner's decision. A shorter
+    /// timeout frees the slots of stalled connections sooner, and a longer timeout tolerates slow links.
     pub handshake: Duration,
     /// Time in which a message has to be complete on both sides; also the longest time that a write may
     /// stall. 1 MiB in the default 10 s needs 105 kB/s.
     pub message: Duration,
-    /// A stream is closed after this time without traffic, and a peer given up after this time without
-    /// an ack.
+    /// Idle timeout of a stream. A stream also fails if the peer sends no expected ack for this long.
     pub idle: Duration,
-    /// The same while more than half of the streams of either direction are open: a node that talks to
+    /// Idle timeout while more than half of the streams of either direction are open: a node that talks to
     /// many others in turn would otherwise run out of streams.
     pub idle_crowded: Duration,
-    /// Incoming handshakes in progress at one time; further connections are closed at once.
+    /// Incoming handshakes in progress at one time; further connections are closed immediately.
     pub handshakes: usize,
-    /// The same from one source address (IPv6: one /64), so that one silent host can't take every slot.
+    /// Maximum concurrent handshakes from one source address (IPv6: one /64), so that one silent host can't
+    /// take every slot.
     pub handshakes_per_source: usize,
     /// Handshakes per second from one source address in the long run.
     pub handshake_rate: u32,
-    /// Handshakes that one source address may begin at once after a quiet time.
+    /// Maximum burst of handshakes from one source address.
     pub handshake_burst: u32,
     /// Streams that one peer may hold open to this node; a further one replaces its oldest, which is
     /// usually a leftover of a crash.
@@ -58,19 +58,19 @@ pub struct Limits {
     pub queue_messages: usize,
     /// Bytes queued for one peer; beyond that, sending fails.
     pub queue_bytes: usize,
-    /// Joins in progress at one time; further joiners are told that the node is busy. Each may hold an
-    /// answer of a megabyte.
+    /// Joins in progress at one time; further joiners are told that the node is busy. Each may hold a
+    /// response of a megabyte.
     pub joins: usize,
-    /// The same from one source address (IPv6: one /64): whoever has seen a token's id can begin joins
-    /// and never go on.
+    /// Maximum concurrent joins from one source address (IPv6: one /64). Anyone who has seen a token ID can
+    /// start joins and stall them.
     pub joins_per_source: usize,
     /// How long the owner may take to answer a join before the joiner is told that the node is busy.
     pub join_answer: Duration,
     /// How long [`Transport::shutdown`](crate::Transport::shutdown) waits for queued messages to leave.
     pub shutdown: Duration,
-    /// Packets queued for the owner; further ones are dropped and counted.
+    /// Packets queued for the owner; additional ones are dropped and counted.
     pub packets: usize,
-    /// Messages and questions queued for the owner; further ones make their streams wait.
+    /// Capacity of the owner's queue for messages and requests. Streams wait while the queue is full.
     pub messages: usize,
     /// Kernel buffer for received packets, in bytes (the kernel may grant less).
     pub receive_buffer: usize,

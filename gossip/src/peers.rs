@@ -1,7 +1,7 @@
 //! The message queue of every peer, and the streams to it.
 //!
-//! At most one stream of a peer, its *carrier*, takes messages from the queue, so they stay in order;
-//! it may be a stream that either side opened. Must never do I/O or wait: every stream and every send
+//! At most one stream of a peer, its *carrier*, takes messages from the queue, so they stay in order; it may
+//! be a stream that either side opened. This module must never do I/O or wait: every stream and every send
 //! locks this table.
 
 use std::{
@@ -19,7 +19,7 @@ use crate::{
     stream::StreamControl,
 };
 
-/// The most peers remembered for not admitting this node; further ones are not noted.
+/// Maximum number of peers that are recorded as having rejected this node.
 const MAX_REFUSING: usize = 64;
 
 /// Why a message was refused. Nothing was queued, and no failure will be reported for it.
@@ -255,7 +255,7 @@ impl Peers {
         lost
     }
 
-    /// Notes whether a peer admitted this node at the last attempt to open a stream.
+    /// Records whether a peer admitted this node at the last attempt to open a stream.
     pub(crate) fn note_refusal(&self, by: NodeId, is_refused: bool) {
         let refusing = &mut lock(&self.table).refusing;
         if !is_refused {
@@ -287,7 +287,7 @@ impl Peers {
         if table.stopping || table.inbound >= self.limits.inbound_streams {
             return None;
         }
-        // It takes this node for a member by now.
+        // The peer opened a stream, so it now accepts this node as a member.
         table.refusing.remove(&from);
         table.inbound += 1;
         table.next_stream += 1;
@@ -348,7 +348,7 @@ impl Peers {
         lost
     }
 
-    /// Cuts every stream of a peer.
+    /// Aborts all streams of a peer.
     pub(crate) fn disconnect(&self, peer_id: NodeId) {
         if let Some(peer) = lock(&self.table).peers.get(&peer_id) {
             peer.streams.values().for_each(|control| control.cut());

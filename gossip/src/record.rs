@@ -1,6 +1,6 @@
 //! Records: the framing of messages on a stream after the handshake.
 //!
-//! Must never allocate by a length that a peer claims, only as bytes arrive.
+//! This module must never allocate by a length that a peer claims, only as bytes arrive.
 //!
 //! A record is `length u16 | Noise message`; the plain text starts with its kind:
 //!
@@ -19,12 +19,12 @@ use tokio::{
     time::Instant,
 };
 
-/// The most bytes in a Noise message, and so in a record.
+/// Maximum size of a Noise message, and so in a record.
 const MAX_RECORD: usize = 65_535;
 const TAG_LEN: usize = 16;
 
-/// The most bytes of a message that this node puts in one record, so that acks get their turn in
-/// between and buffers of many streams stay small. A peer may use up to the whole [`MAX_RECORD`].
+/// Maximum number of message bytes that this node puts in one record, so that acks can be interleaved and
+/// stream buffers stay small. A peer may use up to [`MAX_RECORD`].
 pub(crate) const MAX_PART: usize = 16 * 1024;
 
 const START: u8 = 0;
@@ -138,8 +138,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(())
     }
 
-    /// Reads one whole message of at most `max` bytes before `deadline`, skipping acks: for exchanges
-    /// of one question and one answer.
+    /// Reads one whole message of at most `max` bytes before `deadline`, skipping acks: for exchanges of one
+    /// request and one response.
     pub(crate) async fn message(
         &mut self,
         max: usize,
@@ -252,7 +252,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(rest)
     }
 
-    /// Writes one whole message: for exchanges of one question and one answer.
+    /// Writes one whole message: for exchanges of one request and one response.
     pub(crate) async fn message(
         &mut self,
         message: &[u8],

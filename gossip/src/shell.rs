@@ -1,6 +1,7 @@
 //! State common to all tasks of a transport, and opening streams to peers.
 //!
-//! Must never own a strong sender to the owner or a socket: both have to end with the last task.
+//! The shared state holds only weak references to the owner's channel and the socket, so that both close when
+//! the last task ends.
 
 use std::{
     net::SocketAddr,
@@ -40,13 +41,13 @@ pub(crate) struct Shell {
     pub(crate) counters: Arc<Counters>,
     pub(crate) peers: Peers,
     pub(crate) limiter: Arc<HandshakeLimiter>,
-    /// The lowest protocol version that a joiner may speak.
+    /// The lowest protocol version that a joiner may support.
     pub(crate) min_join_version: AtomicU8,
     pub(crate) tasks: Tasks,
     pub(crate) owner: mpsc::WeakSender<Incoming>,
 }
 
-/// Splits a connection into its sealed halves.
+/// Splits a connection into an encrypted reader and writer.
 pub(crate) fn seal(stream: TcpStream, secured: &SecureSession) -> (StreamReader, StreamWriter) {
     let (read, write) = stream.into_split();
     let reader = Reader::new(BufReader::new(read), Arc::clone(&secured.session));

@@ -1,6 +1,6 @@
-//! Counters of the transport. Bad input from strangers is counted by reason, not logged one by one.
+//! Transport counters. Invalid input from unauthenticated peers is counted by reason instead of being logged.
 //!
-//! Must never hold a counter that nothing increments.
+//! Every counter must be incremented somewhere.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -42,11 +42,11 @@ macro_rules! counters {
 counters! {
     /// Packets received from the socket.
     packets_received,
-    /// Their bytes.
+    /// Total size of the packets received.
     packet_bytes_received,
     /// Packets handed to the system.
     packets_sent,
-    /// Their bytes.
+    /// Total size of the packets sent.
     packet_bytes_sent,
     /// Packets dropped because the owner's queue was full.
     packets_not_taken,
@@ -72,15 +72,15 @@ counters! {
     streams_cut,
     /// Messages received completely.
     messages_received,
-    /// Their bytes.
+    /// Total size of the messages received.
     message_bytes_received,
     /// Messages that the peer confirmed.
     messages_delivered,
     /// Messages sent, complete or not.
     messages_sent,
-    /// Their bytes.
+    /// Total size of the messages sent.
     message_bytes_sent,
-    /// Joins refused, in clear or after the handshake.
+    /// Joins refused, in plaintext or after the handshake.
     joins_refused,
     /// Joins answered.
     joins_answered,

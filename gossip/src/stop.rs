@@ -1,6 +1,6 @@
 //! The stop signal of a transport and its set of tasks, so that a shutdown can wait for the last one.
 //!
-//! Must never let a task outlive the transport: a task that does not end in time is aborted and
+//! This module must never let a task outlive the transport: a task that does not end in time is aborted and
 //! awaited.
 
 use std::{

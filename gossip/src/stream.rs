@@ -1,10 +1,9 @@
-//! A running stream: reads the peer's messages, writes queued ones, acknowledges, and closes in order.
+//! A running stream: reads the peer's messages, writes queued ones, acknowledges, and closes gracefully.
 //!
 //! Both directions run in one task and end together. A message counts as delivered when the peer has
-//! acknowledged it, which it does once its owner's channel has taken it. A side without more messages
-//! sends Close and goes on reading; when both have done so and everything is acknowledged, the
-//! connection ends and nothing is lost. Must never keep a peer longer than its limits allow, nor hold
-//! up other streams.
+//! acknowledged it, which it does once its owner's channel has taken it. A side without more messages sends
+//! Close and goes on reading; when both have done so and everything is acknowledged, the connection ends and
+//! nothing is lost. This module must never exceed the configured timeouts or block other streams.
 
 use std::{
     sync::{
@@ -97,7 +96,7 @@ impl StreamControl {
         self.inbound
     }
 
-    /// Whether it can become a carrier.
+    /// Whether the stream can still take messages from the peer's queue.
     pub(crate) fn is_open(&self) -> bool {
         !self.retired.load(SeqCst) && !self.is_cut()
     }
@@ -122,7 +121,7 @@ impl StreamControl {
         self.retired.store(true, SeqCst);
     }
 
-    /// Ends the stream at once.
+    /// Ends the stream immediately.
     pub(crate) fn cut(&self) {
         self.cut.store(true, SeqCst);
         self.cut_wake.notify_one();
@@ -215,7 +214,7 @@ impl StreamTask {
         }
     }
 
-    /// Updates the progress by a record; an error if the record is not allowed now.
+    /// Updates the flow state for a received record. Fails if the record is invalid in the current state.
     fn track_record(&self, record: &Record<'_>) -> Result<(), RecordError> {
         let mut flow = lock(&self.control.flow);
         flow.active = Instant::now();
@@ -262,7 +261,7 @@ impl StreamTask {
                     self.send(writer, &message, limits.message).await?
                 }
                 WriteAction::Close => {
-                    // Out of the table first, so that no message is given to a closing stream.
+                    // Retire the stream first, so that no message is given to a closing stream.
                     let redial = self.shell.peers.retire(self.peer, self.id);
                     if let Some(addr) = redial {
                         self.shell.dial(self.peer, addr);

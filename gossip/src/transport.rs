@@ -1,6 +1,6 @@
 //! The handle of a transport: binds, starts the tasks, sends without waiting, shuts down.
 //!
-//! Must never interpret what it moves: that is the owner's part.
+//! Packets and messages are opaque to the transport. Only its owner interprets them.
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +30,7 @@ use crate::{
     udp,
 };
 
-/// The parts that a [`Transport`] is made from.
+/// The arguments of [`Transport::bind`].
 #[derive(Debug)]
 pub struct Config {
     /// Address and port for UDP and TCP; port 0 takes one that is free for both.
@@ -138,19 +138,18 @@ impl Transport {
         self.running.0.peers.behind_by(count)
     }
 
-    /// From now on, refuses joiners that do not speak this protocol version, and tells them why.
+    /// From now on, refuses joiners that do not support this protocol version, and tells them why.
     pub fn require_version(&self, version: u8) {
         self.running.0.min_join_version.store(version, Ordering::Relaxed);
     }
 
-    /// Cuts every stream of a peer that is no longer admitted.
+    /// Aborts every stream of a peer that is no longer admitted.
     pub fn disconnect(&self, peer: NodeId) {
         self.running.0.peers.disconnect(peer);
     }
 
-    /// Peers that proved who they are and then did not admit this node, at the last attempt to open a
-    /// stream to each. One that is stopping does so too, and one that has not heard yet that this node
-    /// has joined. At most 64 are remembered.
+    /// Returns up to 64 authenticated peers that rejected this node's last attempt to open a stream. A peer
+    /// also rejects streams while it is stopping, or before it learns that this node has joined.
     pub fn refused_by(&self) -> BTreeSet<NodeId> {
         self.running.0.peers.refusing()
     }

@@ -1,6 +1,7 @@
 //! UDP packets: received in batches into the owner's channel, sent without waiting.
 //!
-//! Must never wait for the owner or for a full socket: packets that don't fit are dropped and counted.
+//! This module must never wait for the owner or for a full socket: packets that don't fit are dropped and
+//! counted.
 
 use std::{
     io::{self, ErrorKind},

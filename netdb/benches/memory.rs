@@ -1,4 +1,4 @@
-//! Memory per held row beyond its key and value, as the kernel counts it.
+//! Memory per stored row beyond its key and value, as the kernel counts it.
 //!
 //! Prints one line of JSON: `cargo bench --package netdb --bench memory -- 100000`. Run a new process
 //! for each figure: memory that the allocator keeps for reuse would flatter the next one.

@@ -1,5 +1,5 @@
-//! Single rows beside bulk ones: three nodes write 20,000 rows each as fast as they can, and one of them a single row every
-//! 5 ms as well. All nodes run in this process, on the loopback.
+//! Single writes during a bulk load: three nodes write 20,000 rows each as fast as they can, and one of them
+//! a single row every 5 ms as well. All nodes run in this process, on the loopback.
 //!
 //! Prints one line for each round: `cargo bench --package netdb --bench mixed -- NODES`.
 
@@ -88,7 +88,7 @@ async fn write_bulk(table: Table) {
     (0..IN_FLIGHT).map(write).collect::<JoinSet<()>>().join_all().await;
 }
 
-/// Whether all nodes hold so many rows of a network.
+/// Whether all nodes store `rows` rows of the network.
 async fn hold(nodes: &[NetDb], name: &str, rows: usize) -> bool {
     for node in nodes {
         let networks = node.networks().await.unwrap();

@@ -36,7 +36,7 @@ async fn main() -> Result<()> {
     there.update("log/level", "warn").await?;
     apply(&here, "warn").await?;
 
-    // After a restart, a node has the settings at once, before it has contacted any other.
+    // After a restart, a node has the settings immediately, before it has contacted any other.
     drop(there);
     second.stop(Farewell::Restarting).await?;
     let second = NetDb::open_or_join(south, &token, &peers).await?;

@@ -29,8 +29,7 @@ use rand_chacha::{ChaCha20Rng, rand_core::SeedableRng};
 const MINUTE: u64 = 60_000_000;
 const EPOCH: u64 = 1_800_000_000_000_000;
 
-/// The simulated network: packets and messages reach the node at their address at once and without
-/// loss.
+/// The simulated network: packets and messages reach the node at their address immediately and without loss.
 #[derive(Default)]
 struct Wire {
     now: u64,
@@ -50,7 +49,7 @@ fn main() -> Result<()> {
     let names = [Name::new("one")?, Name::new("two")?];
     let network = Name::new("shop")?;
 
-    // The first node founds the cluster, and admits the second.
+    // The first node creates the cluster and admits the second.
     let one = Identity::generate(&mut entropy);
     let wall = wire.now().wall;
     let ops = Node::found(ClusterId([7; 16]), &mut entropy, &one.public(), &names[0], wall);
@@ -146,8 +145,8 @@ impl Wire {
         }
     }
 
-    /// Carries out a node's outputs. Its disk is memory that never fails, so every commit is durable at
-    /// once.
+    /// Carries out a node's outputs. Its disk is memory that never fails, so every commit is durable
+    /// immediately.
     fn drain(&mut self, at: SocketAddr) {
         let now = self.now();
         let Some(node) = self.nodes.get_mut(&at) else { return };

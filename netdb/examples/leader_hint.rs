@@ -1,4 +1,4 @@
-//! A leader hint: each job is done by one of three workers, and when that one goes, another takes over.
+//! A leader hint: each job is done by one of three workers, and when that worker stops, another takes over.
 //! There is no election: every node computes the same result from the members that it sees.
 //!
 //! A hint is not a lock. While nodes see different members, two of them may do the same job, so jobs

@@ -1,5 +1,5 @@
-//! Presence: which members are here, what they are doing, and whether a missing one restarts or has
-//! left.
+//! Presence: tracks which members are online, what they are doing, and whether a missing member is restarting
+//! or has left.
 //!
 //! Each node keeps one row about itself in an `Owner` table. The row of a restarting node stays in
 //! view; if it is the same afterwards, watchers see no change.
@@ -26,8 +26,8 @@ async fn main() -> Result<()> {
     say(&node.attach("room").await?, "ben", "writing").await?;
     until(&mut watch, "ben is writing").await?;
 
-    // Ben's program is replaced by a newer one. Its network is still attached afterwards. Its rows are
-    // gone, because only the program knows which of them still hold.
+    // Ben's application is upgraded and restarts. The attachment survives the restart. The rows must be
+    // written again, because only the application knows which rows are still valid.
     node.stop(Farewell::Restarting).await?;
     let node = NetDb::open_or_join(ben, &token, &peers).await?;
     let here = node.ensure_attached("room").await?;
@@ -36,7 +36,7 @@ async fn main() -> Result<()> {
     say(&here, "ben", "singing").await?;
     until(&mut watch, "ben is singing").await?;
 
-    // Ben leaves. His row goes too, and every watcher learns that he left and did not fail.
+    // Ben leaves. His row is removed, and every watcher learns that he left and did not fail.
     node.stop(Farewell::ShuttingDown).await?;
     until(&mut watch, "ben is gone").await?;
 

@@ -36,7 +36,7 @@ async fn main() -> Result<()> {
     here.delete("web/1").await?;
     list.follow_until(1).await?;
 
-    // The host fails: dropping the last handle ends the node without a goodbye.
+    // The host fails: dropping the last handle stops the node without notifying its peers.
     drop((here, beta));
     list.follow_until(0).await?;
 

@@ -1,6 +1,6 @@
-//! The address that other nodes should send to, if none is configured, and detecting when it changes.
+//! Detects the address to advertise when none is configured, and monitors that address for changes.
 //!
-//! Must never send anything: it only asks the system for routes.
+//! Detection only queries the host's routes and interfaces. No packets are sent.
 
 use std::{
     collections::BTreeSet,
@@ -20,16 +20,16 @@ const DOCUMENTATION_ADDRESSES: [IpAddr; 2] = [
 
 /// How often a node checks that its host still has the advertised address.
 pub(crate) const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Consecutive checks that have to agree: an address that is removed and restored did not change.
+/// Number of consecutive checks that must find the same new address, so that a brief flap is ignored.
 const CONFIRMATIONS: u32 = 2;
-/// Checks without an answer from any other node before another address of this host is tried.
+/// Number of checks without a response from any peer before another local address is tried.
 const ISOLATED_CHECKS: u32 = 20;
-/// After this many such checks, the node searches for the others by broadcast, and again each time
-/// [`ISOLATED_CHECKS`] further checks have passed.
+/// Number of checks in isolation before the node searches for peers by broadcast. The search repeats every
+/// [`ISOLATED_CHECKS`] checks.
 const CHECKS_BEFORE_SEARCH: u32 = 4;
 
-/// The address to advertise for a node that listens at `local`. If routes differ, the one to most of
-/// `peers` counts.
+/// The address to advertise for a node that listens at `local`. If routes differ, the source address used for
+/// most of `peers` wins.
 pub(crate) fn advertised(
     config: &Config,
     local: SocketAddr,
@@ -38,8 +38,9 @@ pub(crate) fn advertised(
     config.advertise.map_or_else(|| detected(local, peers), Ok)
 }
 
-/// The address to start with. A host that is offline starts with the loopback address, so that its containers can start too.
-/// The [`AddressMonitor`] replaces that as soon as there is another.
+/// The address to advertise at startup. A host that is offline starts with the loopback address, so that its
+/// containers can start too. The [`AddressMonitor`] replaces the loopback address as soon as another address
+/// is available.
 pub(crate) fn initial_address(
     config: &Config,
     local: SocketAddr,
@@ -102,26 +103,28 @@ impl Host for System {
 
 /// Detects that the advertised address is outdated, after a change by DHCP, a VPN or a new uplink.
 ///
-/// An address that the host still has is kept, whatever others appear, as long as another node answers.
+/// An address that is still assigned is kept as long as any peer responds, even if new addresses appear.
 #[derive(Debug)]
 pub(crate) struct AddressMonitor {
     /// The address at which the node listens.
     local: SocketAddr,
     /// The new address found by the latest checks, and how many of them agreed.
     found: Option<(IpAddr, u32)>,
-    /// Consecutive checks without an answer from any other node.
+    /// Consecutive checks without a response from any other node.
     isolated_checks: u32,
     /// The previously advertised address, if the host still had it at the change.
     former: Option<IpAddr>,
 }
 
 impl AddressMonitor {
-    /// For a node that listens at `local`; `None` if its address was configured.
+    /// Creates a monitor for a node that listens at `local`. Returns `None` if the advertised address is
+    /// configured.
     pub(crate) fn new(config: &Config, local: SocketAddr) -> Option<Self> {
         Self::of(local).filter(|_| config.advertise.is_none())
     }
 
-    /// The same without a configured address; `None` if the node listens at one address only.
+    /// Creates a monitor regardless of the configuration. Returns `None` unless `local` is a wildcard
+    /// address.
     pub(crate) fn of(local: SocketAddr) -> Option<Self> {
         local.ip().is_unspecified().then(|| Self::with_former(local, None))
     }
@@ -130,8 +133,8 @@ impl AddressMonitor {
         Self { local, found: None, isolated_checks: 0, former }
     }
 
-    /// Runs one check; returns the address to advertise from now on, if it changed. `peers` is called
-    /// only if it may have.
+    /// Runs one check, and returns the new address to advertise if it changed. `peers` is called only when a
+    /// change is suspected.
     pub(crate) fn check(
         &mut self,
         current: IpAddr,
@@ -141,7 +144,7 @@ impl AddressMonitor {
         self.check_on(&System(self.local), current, is_isolated, peers)
     }
 
-    /// The broadcast address of the subnet of `current`, if it is time to search for the others there.
+    /// The broadcast address of the subnet of `current`, if it is time to search for peers there.
     pub(crate) fn search(&self, current: IpAddr) -> Option<IpAddr> {
         (self.isolated_checks % ISOLATED_CHECKS == CHECKS_BEFORE_SEARCH)
             .then(|| broadcast(current))
@@ -209,7 +212,8 @@ fn broadcast(ip: IpAddr) -> Option<IpAddr> {
     Some((ip | !mask).into())
 }
 
-/// The address of a host that has only one besides those of loopback and containers, as in a network without a router.
+/// Returns the host's address if it has exactly one, ignoring loopback and container interfaces. This is the
+/// fallback for networks without a router.
 fn only_address(local: SocketAddr) -> Option<IpAddr> {
     let ours = getifaddrs().ok()?.filter_map(|interface| {
         let address =
@@ -229,10 +233,11 @@ fn only_address(local: SocketAddr) -> Option<IpAddr> {
     (ours.len() == 1).then_some(first)
 }
 
-/// Whether a link of this name leads to containers or virtual machines of this host, where no other host reaches it.
+/// Whether the interface connects local containers or virtual machines, and is therefore unreachable from
+/// other hosts.
 fn is_container_link(name: &str) -> bool {
     const PREFIXES: [&str; 7] = ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr", "nn-"];
-    // Docker and netnode name a bridge after its network's id. `br-lan` is an uplink.
+    // Docker and netnode name a bridge after its network's ID. `br-lan` is an uplink.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.strip_prefix("br-").is_some_and(is_id)

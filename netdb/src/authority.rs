@@ -1,4 +1,5 @@
-//! The key that evicts nodes: on the disks of those who hold it, and in a text under a passphrase.
+//! Evicts nodes, and manages the authority key that signs evictions. The key has two encodings, a file in the
+//! state directory and a passphrase-protected export:
 //!
 //! ```text
 //! netdb authority 1
@@ -7,8 +8,8 @@
 //! nda1-<base32 of: salt 16 | ChaCha20-Poly1305 of the seed 32 | tag 16>
 //! ```
 //!
-//! The key of the second form is Argon2id (64 MiB, 3 passes, 1 lane) of passphrase and salt; each salt is
-//! used once. Must never overwrite a key, and never print one in clear.
+//! The export is encrypted with a key that Argon2id (64 MiB, 3 passes, 1 lane) derives from the passphrase
+//! and a single-use salt. This module must never overwrite a key or print it unencrypted.
 
 use std::{
     collections::BTreeSet,
@@ -41,12 +42,12 @@ use crate::{
 const HEADER: &str = "netdb authority 1";
 const PREFIX: &str = "nda1-";
 const SALT_LEN: usize = 16;
-/// Memory in KiB and passes: half a second on a small host.
+/// Argon2 memory (KiB) and pass count. Key derivation takes half a second on a small host.
 const ARGON2_COST: (u32, u32) = (64 * 1024, 3);
-/// Longer than any such file or text; longer ones are refused.
+/// Maximum length of an imported key, in bytes. Valid keys are much shorter.
 const MAX_LEN: usize = 4096;
 
-/// Why the authority's key could not be used. Nothing changed.
+/// Why the authority key could not be used. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     /// This node does not have the key.
@@ -61,7 +62,7 @@ pub enum AuthorityError {
     /// The imported key belongs to another cluster.
     #[error("this key belongs to another cluster")]
     OtherCluster,
-    /// The text is no key.
+    /// The text is not an exported authority key.
     #[error("the input is not an exported authority key, which starts with \"{PREFIX}\"")]
     Malformed,
     /// The passphrase is wrong, or the text was changed.
@@ -69,7 +70,7 @@ pub enum AuthorityError {
         "failed to decrypt the authority key: the passphrase is wrong, or the key was not copied correctly"
     )]
     NotOpened,
-    /// An empty passphrase protects nothing.
+    /// The passphrase is empty.
     #[error(
         "a passphrase is required, because anyone with an unprotected authority key could evict every host"
     )]
@@ -77,7 +78,7 @@ pub enum AuthorityError {
     /// The file with the key can't be read or written.
     #[error(transparent)]
     StateDir(#[from] StateDirError),
-    /// The node refused.
+    /// The node rejected the operation.
     #[error(transparent)]
     Refused(#[from] ChangeError<EvictError>),
     /// The node was stopped.
@@ -85,44 +86,45 @@ pub enum AuthorityError {
     Stopped(#[from] Stopped),
 }
 
-/// Who may evict nodes from the cluster.
+/// The status of the cluster's authority key, which is required to evict nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorityInfo {
     /// The public key, if this node knows it.
     pub id: Option<AuthorityId>,
-    /// Whether this node holds the secret one.
+    /// Whether this node holds the secret key.
     pub is_here: bool,
-    /// The cluster was founded without an authority, and has none yet.
+    /// The cluster was created without an authority, and has none yet.
     pub is_missing: bool,
 }
 
 impl NetDb {
-    /// Throws nodes out of the cluster for good, with the key that this node must hold. They can't return
-    /// with their present keys; the join token changes, and the cluster's key. With `force` even if fewer
-    /// than half would stay.
+    /// Permanently evicts nodes from the cluster. This node must hold the authority key.
+    ///
+    /// Evicted nodes can't rejoin with their current keys. The join token and the cluster key are rotated.
+    /// `force` allows an eviction that leaves fewer than half of the members.
     pub async fn evict(&self, nodes: BTreeSet<NodeId>, force: bool) -> Result<(), AuthorityError> {
         let authority = self.authority_key().await?.ok_or(AuthorityError::NotHere)?;
         let evict = move |node: &mut Node, now| node.evict(now, &authority, &nodes, force);
         Ok(self.change(evict).await?)
     }
 
-    /// The evicted nodes, and the members that have not confirmed that yet.
+    /// The evicted nodes, and the members that have not confirmed the evictions yet.
     pub async fn evictions(&self) -> Result<EvictionsInfo, Stopped> {
         self.call(|driver| driver.node.evictions()).await
     }
 
-    /// All nodes that were let in, and the names that they had then: also those that never ran, which
-    /// [`members`](Self::members) doesn't know.
+    /// Returns all admitted nodes, with their names at the time of admission. Unlike
+    /// [`members`](Self::members), this includes nodes that never started.
     pub async fn admitted(&self) -> Result<Vec<(NodeId, Name)>, Stopped> {
         self.call(|driver| driver.node.admitted()).await
     }
 
-    /// The members that a node let in.
+    /// Returns the members that `node` admitted.
     pub async fn let_in_by(&self, node: NodeId) -> Result<Vec<NodeId>, Stopped> {
         self.call(move |driver| driver.node.let_in_by(node)).await
     }
 
-    /// Who may evict nodes.
+    /// Returns the status of the cluster's authority key.
     pub async fn authority(&self) -> Result<AuthorityInfo, AuthorityError> {
         let held = self.authority_key().await?.map(|key| key.id());
         let trusted = self.evictions().await?.authority;
@@ -131,7 +133,8 @@ impl NetDb {
         Ok(AuthorityInfo { id, is_here: held.is_some() && held == id, is_missing })
     }
 
-    /// Makes the key for a cluster that was founded without one. Every other node has to [trust](Self::trust_authority) it.
+    /// Generates an authority key for a cluster that was created without one. Every other node has to
+    /// [trust](Self::trust_authority) it.
     pub async fn create_authority(&self) -> Result<AuthorityId, AuthorityError> {
         let known = self.authority().await?;
         if !known.is_missing {
@@ -142,8 +145,8 @@ impl NetDb {
         self.store_authority(authority).await
     }
 
-    /// Has this node obey an authority that was made elsewhere, in a cluster that was founded without one. It replaces
-    /// another one that has evicted nobody.
+    /// Trusts an authority that was generated on another node, in a cluster that was created without an
+    /// authority. A previously trusted authority is replaced unless it has already evicted a node.
     pub async fn trust_authority(&self, id: AuthorityId) -> Result<(), AuthorityError> {
         self.set_authority(id, Node::obey_instead).await
     }
@@ -169,30 +172,32 @@ impl NetDb {
         self.call(|driver| driver.node.not_obeying()).await
     }
 
-    /// Other members that say they obey an authority, in a cluster that was founded without one.
+    /// Other members that report trusting an authority, in a cluster that was created without one.
     pub async fn obeying_any(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.obeying_any()).await
     }
 
-    /// The nodes that left and can still be evicted, with the names that they were let in by.
+    /// The nodes that left and can still be evicted, with their names at the time of admission.
     pub async fn former_members(&self) -> Result<Vec<(NodeId, Name)>, Stopped> {
         self.call(|driver| driver.node.former_members()).await
     }
 
-    /// Whether two sides of a partition evicted different nodes. Joins are refused until a node with the authority's key
-    /// has heard of both, and has signed them anew; it does that by itself.
+    /// Whether two sides of a partition evicted different nodes. Joins are refused until a node with the
+    /// authority key has received both evictions and re-signed them, which happens automatically.
     pub async fn are_evictions_split(&self) -> Result<bool, Stopped> {
         self.call(|driver| driver.node.are_evictions_split()).await
     }
 
-    /// The key under a passphrase, for [`NetDb::import_authority`] on another node. It also stays here.
+    /// Exports the authority key, encrypted with `passphrase`, for [`NetDb::import_authority`] on another
+    /// node. This node keeps its copy.
     pub async fn export_authority(&self, passphrase: &str) -> Result<String, AuthorityError> {
         if passphrase.is_empty() {
             return Err(AuthorityError::NoPassphrase);
         }
         let authority = self.authority_key().await?.ok_or(AuthorityError::NotHere)?;
         let passphrase = Zeroizing::new(passphrase.to_owned());
-        // Sealing can't fail with these parameters; if it did, the text would never open.
+        // Encryption can't fail with these parameters. A failure would mean that the export can't be
+        // decrypted.
         blocking(move || encrypt_key(&authority, &passphrase).ok_or(AuthorityError::NotOpened))
             .await
     }
@@ -210,7 +215,7 @@ impl NetDb {
         self.store_authority(authority).await
     }
 
-    /// Deletes the key here, after it was moved to another node.
+    /// Deletes this node's copy of the authority key, typically after exporting it to another node.
     pub async fn forget_authority(&self) -> Result<(), AuthorityError> {
         self.hold_authority(None).await?;
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
@@ -279,7 +284,7 @@ pub(crate) fn load(dir: &StateDir, cluster: ClusterId) -> Result<Option<Authorit
     text.map(Some).ok_or_else(damaged)
 }
 
-/// Writes the key. Fails if there is one.
+/// Writes the key file. Fails if the file exists.
 pub(crate) fn save(
     dir: &StateDir,
     cluster: ClusterId,
@@ -336,7 +341,7 @@ fn decrypt_key(text: &str, passphrase: &str) -> Result<Authority, AuthorityError
     if text.len() > MAX_LEN {
         return Err(AuthorityError::Malformed);
     }
-    // The file itself, as a node leaves it behind.
+    // Also accept the unencrypted key file, which remains on disk after a node leaves.
     if let Some(authority) = parse(text) {
         return Ok(authority);
     }

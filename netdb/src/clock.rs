@@ -1,6 +1,6 @@
-//! The node's two clocks, read at each input, and its deadlines as tokio instants.
+//! Reads the monotonic and wall clocks for the core, and converts the core's deadlines to tokio instants.
 //!
-//! Must be the only place where a clock is read: all other code is given the time.
+//! The core never reads a clock. It receives the time from this module with each input.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,7 +22,7 @@ impl Clock {
         Now { mono: Time(micros(self.start.elapsed())), wall: wall() }
     }
 
-    /// The instant of a point in the core's time.
+    /// Converts a time of the core to a tokio instant.
     pub(crate) fn instant(&self, time: Time) -> Instant {
         // A deadline that does not fit is too far away to matter.
         let far = Duration::from_hours(24);

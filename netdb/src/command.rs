@@ -1,19 +1,19 @@
 //! Commands from handles to the task that owns the node, and their replies.
 //!
-//! Must never hold a node: a command runs on the node's task.
+//! Handles never access the node directly. Each command runs on the node's task.
 
 use netdb_core::node::Farewell;
 use tokio::sync::oneshot;
 
 use crate::{driver::Driver, storage::StorageError};
 
-/// The most commands queued for the task; further callers wait.
+/// Maximum number of commands queued for the task; further callers wait.
 pub(crate) const COMMAND_QUEUE_CAPACITY: usize = 1024;
 
 /// Receives the result of a command. Sending fails if the caller has gone away, which is ignored.
 pub(crate) type Reply<T> = oneshot::Sender<T>;
 
-/// Runs on the node's task, so it must be short.
+/// A closure that runs on the node's task, and must therefore return quickly.
 pub(crate) type Call = Box<dyn FnOnce(&mut Driver) + Send>;
 
 /// A command from a handle.
@@ -24,7 +24,7 @@ pub(crate) enum Command {
 
 /// How to stop the node.
 pub(crate) struct Stop {
-    /// The farewell to the peers; `None` if the last handle was dropped.
+    /// The stop reason to announce to peers, or `None` if the last handle was dropped.
     pub(crate) how: Option<Farewell>,
     /// Receives the result once sockets and files are free again.
     pub(crate) reply: Option<Reply<Result<(), StorageError>>>,

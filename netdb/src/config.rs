@@ -1,7 +1,7 @@
 //! Configuration for opening a node: state directory, addresses, name.
 //!
-//! Must never be read after the opening, except for the settings that
-//! [`NetDb::reload`](crate::NetDb::reload) changes.
+//! The configuration is read only when the node is opened. [`NetDb::reload`](crate::NetDb::reload) can change
+//! the settings later.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -47,7 +47,7 @@ pub enum ConfigError {
     HostName {
         /// The host's name.
         host: String,
-        /// The reason.
+        /// The naming rule that the host name violates.
         error: NameError,
     },
     /// The address is not reachable.
@@ -83,7 +83,7 @@ impl Config {
         }
     }
 
-    /// Checks the configuration without touching anything.
+    /// Validates the configuration without side effects.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.settings.validate()?;
         if let Some(advertise) = self.advertise

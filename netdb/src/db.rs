@@ -1,7 +1,7 @@
-//! The handle of a running node: cheap to clone, never blocks, holds no lock.
+//! [`NetDb`], the handle through which applications use a running node.
 //!
-//! Every call goes to the one task that owns the node, over a bounded channel; the caller waits for its
-//! answer only. Must never keep any state of the node itself.
+//! Each call is sent over a bounded channel to the task that owns the node, and waits only for its own
+//! response. The handle is cheap to clone, takes no locks, and must not cache node state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +43,7 @@ use crate::{
     watch::{Watch, WatchError},
 };
 
-/// The most rows in one page, so that no page keeps the node busy for long.
+/// Maximum number of rows in one page, so that no page keeps the node busy for long.
 pub const MAX_PAGE: usize = 1024;
 
 /// How long [`NetDb::token`] waits for the token that follows a leave.
@@ -54,11 +54,11 @@ const TOKEN_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("the database on this host has stopped")]
 pub struct Stopped;
 
-/// The stop was not clean. The node is stopped all the same.
+/// An error during shutdown. The node has stopped regardless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopError {
-    /// Some changes that no caller was told are durable are not on disk. Peers that received them still
-    /// hold them.
+    /// Some unacknowledged changes were not saved to disk. Peers that received these changes still store
+    /// them.
     #[error("the latest changes could not be saved to disk before stopping: {0}")]
     NotDurable(#[from] StorageError),
 }
@@ -69,11 +69,11 @@ pub enum ChangeError<E: std::error::Error> {
     /// The node refused; nothing changed.
     #[error("{0}")]
     Refused(E),
-    /// The change was made and peers may have it, but a crash would undo it here until it is on disk;
-    /// the node keeps trying.
+    /// The change was applied and may have reached peers, but is not on disk yet, so a crash would undo it
+    /// locally. The node keeps retrying the disk write.
     #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
-    /// Nothing changed.
+    /// The node has stopped. Nothing changed.
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
@@ -84,7 +84,7 @@ pub enum AdvertiseError {
     /// The address is not reachable; nothing changed.
     #[error(transparent)]
     Address(#[from] ConfigError),
-    /// Nothing changed.
+    /// The node has stopped. Nothing changed.
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
@@ -93,9 +93,10 @@ pub enum AdvertiseError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Never {}
 
-/// A running node. Clones share it. [`NetDb::stop`] ends it properly; when the last clone, [`Network`]
-/// and [`Table`](crate::Table) is dropped, it ends without a farewell to the peers, as if its host had
-/// failed.
+/// A handle to a running node. Clones refer to the same node.
+///
+/// Call [`NetDb::stop`] to shut down gracefully. If the last clone, [`Network`] and [`Table`](crate::Table)
+/// are dropped instead, the node stops without notifying its peers, which treat it as failed.
 #[derive(Clone, Debug)]
 pub struct NetDb {
     pub(crate) shared: Arc<Shared>,
@@ -112,7 +113,7 @@ pub(crate) struct Shared {
     pub(crate) cluster: ClusterId,
     pub(crate) listen: SocketAddr,
     pub(crate) state_dir: PathBuf,
-    /// The number of [`Table`](crate::Table)s made so far.
+    /// Counter that assigns a writer ID to each new [`Table`](crate::Table).
     pub(crate) writers: AtomicU64,
 }
 
@@ -127,13 +128,13 @@ impl NetDb {
         Self { shared: Arc::new(shared) }
     }
 
-    /// This node's id.
+    /// This node's ID.
     pub fn id(&self) -> NodeId {
         self.shared.id
     }
 
-    /// This node's secret keys, for programs that sign what they publish. Signed messages have to begin with a label of
-    /// the program's own: those of this crate begin with `netdb `.
+    /// Returns this node's secret keys, for applications that sign their own data. Prefix signed messages
+    /// with your own domain label. This crate's labels start with `netdb `.
     pub fn identity(&self) -> &Identity {
         &self.shared.identity
     }
@@ -159,8 +160,8 @@ impl NetDb {
         self.shared.listen
     }
 
-    /// Attaches to a network: from now on this node holds its tables. Fails if the node is attached
-    /// already, even from an earlier run: attachments survive restarts.
+    /// Attaches to a network and starts replicating its tables. Fails if the node is attached already, even
+    /// from an earlier run: attachments survive restarts.
     pub async fn attach(&self, network: &str) -> Result<Network, AttachError> {
         let name = Name::new(network)?;
         let wanted = name.clone();
@@ -168,8 +169,8 @@ impl NetDb {
         Ok(Network::new(self.clone(), name))
     }
 
-    /// The handle of a network, attaching to it first if necessary: for programs that don't care
-    /// whether they were attached before.
+    /// The handle of a network, attaching to it first if necessary: for applications that don't care whether
+    /// they were attached before.
     pub async fn ensure_attached(&self, network: &str) -> Result<Network, AttachError> {
         match self.attach(network).await {
             Err(AttachError::Refused(netdb_core::node::AttachError::Attached(name))) => {
@@ -192,7 +193,7 @@ impl NetDb {
         self.call(|driver| driver.node.networks()).await
     }
 
-    /// Cluster time: the own clock plus the median clock offset of the live nodes.
+    /// Cluster time: the local clock plus the median clock offset of the live nodes.
     pub async fn cluster_time(&self) -> Result<Wall, Stopped> {
         self.call(|driver| driver.node.cluster_time(driver.now())).await
     }
@@ -219,8 +220,8 @@ impl NetDb {
         .await
     }
 
-    /// Advertises this address to the other nodes from now on, and keeps it. Only needed if the address
-    /// can't be found on this host, as behind NAT; otherwise a changed address is detected
+    /// Advertises this address to the other nodes from now on, and disables address detection. Only needed if
+    /// the address can't be found on this host, as behind NAT; otherwise a changed address is detected
     /// automatically.
     pub async fn advertise(&self, address: SocketAddr) -> Result<(), AdvertiseError> {
         if !is_reachable(address) {
@@ -237,8 +238,8 @@ impl NetDb {
         Ok(self.call(move |driver| driver.advertise_detected(address, local)).await?)
     }
 
-    /// Announces this node at an address where a member may be that advertises another one. If one answers, the two
-    /// are in contact again.
+    /// Announces this node to `at`, where a member may be reachable although it advertises a different
+    /// address. A response restores contact with that member.
     pub async fn search(&self, at: SocketAddr) -> Result<(), Stopped> {
         self.call(move |driver| {
             let now = driver.now();
@@ -247,8 +248,9 @@ impl NetDb {
         .await
     }
 
-    /// Advertises further addresses of this node, at most three, such as one in a private network; none by default. Other
-    /// nodes prefer the first of them that answers, and fall back on the address that all can reach.
+    /// Advertises up to three additional addresses, for example in a private network. There are none by
+    /// default. Peers use the first additional address that responds, and fall back to the main advertised
+    /// address.
     pub async fn advertise_further(&self, further: Vec<SocketAddr>) -> Result<(), AdvertiseError> {
         if let Some(wrong) = further.iter().find(|address| !is_reachable(**address)) {
             return Err(ConfigError::Advertise(*wrong).into());
@@ -260,7 +262,8 @@ impl NetDb {
         Ok(self.call(advertise).await?)
     }
 
-    /// The address that packets to each member take, where that is not the one that the member tells all others.
+    /// Returns the destination address in use for each member that is not reached at its main advertised
+    /// address.
     pub async fn routes(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {
         let routes = |driver: &mut Driver| {
             let gossip = driver.node.gossip();
@@ -273,20 +276,25 @@ impl NetDb {
         self.call(routes).await
     }
 
-    /// The source address of a node's last packet, whatever address that node tells.
+    /// Returns the source address of the last packet from `node`, which may differ from its advertised
+    /// address.
     pub async fn source_of(&self, node: NodeId) -> Result<Option<SocketAddr>, Stopped> {
         self.call(move |driver| driver.node.gossip().source(node)).await
     }
 
-    /// The address of another running node with this node's keys, because the state directory was
-    /// copied, and whether this one stands aside for it, cut off from the cluster.
+    /// Reports whether another running node has this node's keys, which happens when the state directory is
+    /// copied.
+    ///
+    /// Returns the other node's address, and whether this node has fenced itself off from the cluster as a
+    /// result.
     pub async fn duplicate(&self) -> Result<Option<(SocketAddr, bool)>, Stopped> {
         self.call(|driver| driver.node.duplicate()).await
     }
 
-    /// Members that did not admit this node when it last opened a stream to them, as none admits an
-    /// evicted one. One that is stopping does so too, and one that has not heard yet that this node has
-    /// joined.
+    /// Returns the members that rejected this node's last attempt to open a stream.
+    ///
+    /// All members reject an evicted node. A member also rejects streams while it is stopping, or before it
+    /// learns that this node has joined.
     pub async fn refused_by(&self) -> Result<BTreeSet<NodeId>, Stopped> {
         self.call(|driver| driver.transport.refused_by()).await
     }
@@ -309,13 +317,13 @@ impl NetDb {
         self.call(|driver| driver.node.keys()).await
     }
 
-    /// Live nodes that have not taken the newest key in time. The rotation goes on without them.
+    /// Returns the live nodes that did not adopt the newest key in time. The rotation continues without them.
     pub async fn stragglers(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.stragglers(driver.now())).await
     }
 
-    /// Members that have sent this node a forged row within the last day. Nodes pass on only what they have checked, so these
-    /// have forged it themselves.
+    /// Members that have sent this node a forged row within the last day. Nodes forward only verified rows,
+    /// so the sender of a forged row is the forger.
     pub async fn forgers(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.forgers(driver.now())).await
     }
@@ -325,35 +333,38 @@ impl NetDb {
         self.change(netdb_core::node::Node::rotate).await
     }
 
-    /// The protocol version that the cluster follows, and the members that prevent the next one.
+    /// Returns the cluster's protocol version, and the members that block an upgrade.
     pub async fn versions(&self) -> Result<VersionsInfo, Stopped> {
         self.call(|driver| driver.node.versions(driver.now())).await
     }
 
-    /// The members and former members, and whether this node is with the majority.
+    /// The members and former members, and whether this node is in the majority.
     pub async fn roster(&self) -> Result<crate::Roster, Stopped> {
         self.call(|driver| driver.node.roster(driver.now())).await
     }
 
-    /// Declares these nodes lost: while they are down, they count as nodes that left. Every node has to
-    /// be told.
+    /// Declares these nodes lost: while they are down, they count as nodes that left. Call this on every
+    /// node.
     pub async fn set_lost(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
         self.call(move |driver| driver.node.set_lost(nodes)).await
     }
 
-    /// Moves the cluster to the highest protocol version that all live nodes speak. This also happens
-    /// automatically once all nodes have spoken it for ten minutes. Absent nodes that don't speak it
-    /// are left out until they are upgraded. This can't be undone. Returns that version.
+    /// Moves the cluster to the highest protocol version that all live nodes support. This also happens
+    /// automatically once all nodes have supported it for ten minutes. Absent nodes that don't support it are
+    /// left out until they are upgraded. This can't be undone. Returns that version.
     pub async fn finish_upgrade(&self) -> Result<u8, ChangeError<UpgradeError>> {
         match self.change(netdb_core::node::Node::finish_upgrade).await {
-            // As every new cluster does.
+            // New clusters start at the latest version, so this is not an error.
             Err(ChangeError::Refused(UpgradeError::Finished(LAST_VERSION))) => Ok(LAST_VERSION),
             other => other,
         }
     }
 
-    /// The token with which nodes join, or `None` if it has not reached this node yet, and while evictions are
-    /// [split](Self::are_evictions_split). Anyone who has it can join. After a leave this waits five seconds for the new one.
+    /// Returns the join token. Anyone who has the token can join the cluster.
+    ///
+    /// Returns `None` if the token has not reached this node yet, or while evictions are
+    /// [split](Self::are_evictions_split). After a node has left, waits up to five seconds for the
+    /// replacement token.
     pub async fn token(&self) -> Result<Option<TokenInfo>, Stopped> {
         let end = Instant::now() + TOKEN_ROTATION_TIMEOUT;
         while self.call(|driver| driver.node.is_token_exposed()).await? {
@@ -365,8 +376,8 @@ impl NetDb {
         self.call(|driver| driver.node.token()).await
     }
 
-    /// Replaces the token, with an optional expiry. The old one admits no further node once the change
-    /// has spread; nodes that joined with it stay.
+    /// Replaces the join token, with an optional expiry. The old token stops working once the change has
+    /// propagated. Nodes that already joined are unaffected.
     pub async fn rotate_token(
         &self,
         expires: Option<Duration>,
@@ -374,7 +385,7 @@ impl NetDb {
         self.change(move |node, now| Ok(node.rotate_token(now, expires).0)).await
     }
 
-    /// All events of the node and its cluster from now on.
+    /// Subscribes to future events of the node and its cluster.
     pub async fn events(&self) -> Result<Events, Stopped> {
         let receiver: broadcast::Receiver<NodeEvent> =
             self.call(|driver| driver.events.subscribe()).await?;
@@ -389,8 +400,10 @@ impl NetDb {
         events.map(Watch::new).ok_or(WatchError::TooMany(MAX_WATCHES))
     }
 
-    /// All events of these watches of this node up to now, watch by watch: with them the reader has seen every write that
-    /// was answered before the call. Not cancel-safe: events are lost if the future is dropped.
+    /// Drains the pending events of `watches`, which must belong to this node, and returns them grouped by
+    /// watch. Afterwards the caller has seen every write that was acknowledged before the call.
+    ///
+    /// This method is not cancel-safe: events are lost if the future is dropped.
     pub async fn catch_up(&self, watches: &mut [Watch]) -> Result<Vec<crate::Event>, Stopped> {
         let ids: Vec<_> = watches.iter().map(|watch| watch.id).collect();
         let pending =
@@ -445,14 +458,15 @@ impl NetDb {
         Ok(reload.await?)
     }
 
-    /// Leaves the cluster for good: the node's rows go, its admission ends, and its state directory can
-    /// only be used for a new `init` or `join`. The others change the join token and the cluster's key.
+    /// Leaves the cluster permanently. The node's rows are removed, its admission ends, and its state
+    /// directory can only be used for a new `init` or `join`. The remaining members rotate the join token and
+    /// the cluster key.
     pub async fn leave(&self) -> Result<(), StopError> {
         self.stop(Farewell::Leaving).await
     }
 
-    /// Stops the node: tells the peers why, waits at most a second for their confirmation, writes all
-    /// pending changes, and closes everything. Afterwards port and state directory are free again.
+    /// Stops the node: announces the reason to its peers, waits at most a second for their confirmation,
+    /// writes all pending changes, and closes everything. Afterwards port and state directory are free again.
     /// Stopping twice is not an error.
     pub async fn stop(&self, how: Farewell) -> Result<(), StopError> {
         let (reply, answer) = oneshot::channel();
@@ -475,7 +489,7 @@ impl NetDb {
         .await
     }
 
-    /// Runs a function on the node's task whose answer may come later.
+    /// Runs a function on the node's task, passing it a reply channel so that it can respond later.
     pub(crate) async fn call_later<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&mut Driver, Reply<T>) + Send + 'static,

@@ -1,6 +1,7 @@
-//! Compares the tables of two members by questions over authenticated streams.
+//! Implements [`NetDb::diff`], which compares the tables of two members by querying both over authenticated
+//! streams.
 //!
-//! Must never wait for ever: every question and the whole comparison have a deadline.
+//! Each query has a timeout, and so does the comparison as a whole.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::{
     driver::NoAnswer,
 };
 
-/// Time in which a member has to answer one question.
+/// Timeout for one query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit of a whole comparison.
@@ -32,7 +33,7 @@ pub enum DiffError {
     /// No such member.
     #[error("host {0} is not in this cluster")]
     Unknown(NodeId),
-    /// Both ids are the same node.
+    /// Both IDs are the same node.
     #[error("host {0} can't be compared with itself; specify two different hosts")]
     Same(NodeId),
     /// The member is not running.
@@ -42,15 +43,15 @@ pub enum DiffError {
         _ => "down",
     })]
     Down {
-        /// The member.
+        /// The member that is not running.
         node: NodeId,
-        /// Its state.
+        /// The member's current state.
         state: MemberState,
     },
     /// No stream to the member could be opened.
     #[error("host {0} is unreachable over TCP; check its firewall")]
     Unreachable(NodeId),
-    /// The member is alive but does not answer.
+    /// The member is alive but does not respond.
     #[error(
         "host {0} did not respond within {ANSWER_TIMEOUT:?}; it may be overloaded, or run a release that \
          does not support comparisons"
@@ -64,10 +65,10 @@ pub enum DiffError {
         /// The network.
         network: Name,
     },
-    /// The answer does not fit the question.
+    /// The response does not match the query.
     #[error("host {0} sent an unexpected response; check that it runs a compatible version")]
     Nonsense(NodeId),
-    /// This node has too many open questions.
+    /// This node has too many outstanding queries.
     #[error("too many comparisons are running on this host; try again in a moment")]
     Busy,
     /// The comparison did not finish in time.
@@ -78,7 +79,7 @@ pub enum DiffError {
     Stopped(#[from] Stopped),
 }
 
-/// The two members, and the node that asks them.
+/// The two members being compared, and the local node that queries them.
 struct Members<'d> {
     db: &'d NetDb,
     left: NodeId,
@@ -146,7 +147,7 @@ impl NetDb {
         Err(error)
     }
 
-    /// Checks that these are members, and running.
+    /// Fails unless all of `nodes` are running members.
     async fn ensure_running(&self, nodes: &[NodeId]) -> Result<(), DiffError> {
         let members = self.members().await?;
         for node in nodes.iter().copied().filter(|node| *node != self.id()) {

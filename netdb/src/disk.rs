@@ -1,8 +1,8 @@
 //! Groups commits into transactions, one at a time, on a blocking thread; retries after a failure.
 //!
-//! While a transaction runs, further commits are merged into the next one, which keeps the latest
-//! change to each record. So the queue never outgrows the stored state, however long the disk is gone.
-//! Must never report a commit as durable before its transaction is, nor give up on one.
+//! While a transaction runs, further commits are merged into the next one, which keeps the latest change to
+//! each record. So the queue never outgrows the stored state, however long the disk is unavailable. A commit
+//! is never abandoned, and is reported as durable only after its transaction succeeds.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -22,9 +22,9 @@ use crate::{
     storage::{Batch, Storage, StorageError},
 };
 
-/// The pause after a first failure; it doubles with each further one.
+/// Delay before the first retry. The delay doubles with each failure.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The longest pause, and so the longest time to notice that the disk has recovered.
+/// Maximum retry delay, which bounds the time to detect that the disk has recovered.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Whether durable changes reach the disk.
@@ -34,7 +34,7 @@ pub enum StorageState {
     Healthy,
     /// Commits fail; the node works from memory and keeps trying.
     Failing {
-        /// The error.
+        /// The most recent error.
         error: StorageError,
         /// The time of the first failure.
         since: Wall,
@@ -56,7 +56,7 @@ pub struct StorageStats {
     pub times: Times,
 }
 
-/// A range of commit ids.
+/// A range of commit IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommitIds {
     pub(crate) first: u64,
@@ -120,7 +120,8 @@ fn merge(earlier: Option<CommitGroup>, later: Option<CommitGroup>) -> Option<Com
     }
 }
 
-/// Runs on a thread of its own. A panic of redb means unexpected damage, and must not end the node.
+/// Runs one transaction on a blocking thread. A panic in redb indicates corruption, and must not stop the
+/// node.
 fn run_transaction(mut storage: Storage, group: CommitGroup) -> FinishedTransaction {
     let began = Instant::now();
     let applied = catch_unwind(AssertUnwindSafe(|| storage.apply(&group.batch)));
@@ -152,7 +153,7 @@ impl Disk {
         self.stats.commits += 1;
     }
 
-    /// The id of the latest commit.
+    /// The ID of the latest commit.
     pub(crate) fn last_id(&self) -> u64 {
         self.last_id
     }
@@ -167,7 +168,7 @@ impl Disk {
         self.failure.as_ref().map(|(error, _)| error)
     }
 
-    /// The same for display.
+    /// Returns the storage health in the form that the public API reports.
     pub(crate) fn state(&self) -> StorageState {
         match &self.failure {
             None => StorageState::Healthy,
@@ -183,7 +184,7 @@ impl Disk {
         self.stats
     }
 
-    /// The error for a writer that must not wait for this disk any longer.
+    /// Builds the error that rejects a write because too many writes are waiting for the disk.
     pub(crate) fn behind(&self, waiting: usize) -> StorageError {
         StorageError::Behind { path: self.path.clone(), waiting }
     }

@@ -1,9 +1,9 @@
 //! The task that owns a node: handles inputs, drains outputs, and sleeps until the next deadline.
 //!
-//! All inputs that are ready are handled before any output, so that the resulting frames share packets
-//! and the commits share transactions. Everything is bounded: inputs per round, queued commands,
-//! callers waiting for the disk. Must never wait for a caller, a watcher, a peer or the disk: each has
-//! a queue of its own, and a defined behaviour when it is full.
+//! All inputs that are ready are handled before any output, so that the resulting frames share packets and
+//! the commits share transactions. Everything is bounded: inputs per round, queued commands, callers waiting
+//! for the disk. This module must never wait for a caller, a watcher, a peer or the disk: each has a queue of
+//! its own, and a defined behaviour when it is full.
 
 mod acks;
 mod address;
@@ -50,12 +50,14 @@ use crate::{
     state_dir::StateLock,
 };
 
-/// Inputs handled between two drains of the outputs. More would save packets and delay answers.
+/// Maximum number of inputs handled before the outputs are drained. A larger batch saves packets but delays
+/// responses.
 const INPUT_BATCH: usize = 256;
-/// The same for bytes of stream messages, each of which may have the rows of many packets.
+/// Maximum stream bytes handled before the outputs are drained. One stream message can carry as many rows as
+/// many packets.
 const STREAM_BATCH: usize = 64 * 1024;
 
-/// The parts of a running node.
+/// The resources from which a [`Driver`] is built.
 pub(crate) struct DriverParts {
     pub(crate) node: Node,
     pub(crate) transport: Transport,
@@ -75,7 +77,7 @@ pub(crate) struct Driver {
     pub(crate) transport: Transport,
     pub(crate) disk: Disk,
     pub(crate) events: broadcast::Sender<NodeEvent>,
-    /// The queue of the program that answers joiners.
+    /// Queue to the application's handler for requests from joining nodes.
     pub(crate) joiners: Option<mpsc::Sender<JoinerQuestion>>,
     inbox: Inbox,
     clock: Clock,
@@ -88,8 +90,8 @@ pub(crate) struct Driver {
     round_trips: RoundTrips,
     deferred: Vec<(Write, WriteReply)>,
     synced: Waiters,
-    /// Peers whose stream refused a message. The node is told with the next inputs, not while its
-    /// outputs are being drained.
+    /// Peers whose stream refused a message. The node is notified with the next inputs, not while its outputs
+    /// are being drained.
     refused: BTreeSet<NodeId>,
     lock: StateLock,
     address_monitor: Option<AddressMonitor>,
@@ -102,7 +104,7 @@ enum Input {
     Incoming(Option<Incoming>),
     TransactionOutcome(TransactionOutcome),
     WatchCapacity(WatchId),
-    /// It is time to check this host's addresses.
+    /// The periodic address check is due.
     CheckAddress,
     Due,
 }
@@ -169,7 +171,7 @@ impl Driver {
     /// Waits for the next input. Cancel-safe.
     async fn next(&mut self) -> Input {
         if !self.refused.is_empty() {
-            // Lets other tasks run: a node that sends again at once must not keep the thread.
+            // Yield, so that a node that keeps resending doesn't starve other tasks.
             tokio::task::yield_now().await;
             return Input::Due;
         }
@@ -186,7 +188,7 @@ impl Driver {
         }
     }
 
-    /// Handles one input; returns the stop command, if it was one.
+    /// Handles one input. Returns `Some` if the node must stop.
     fn handle(&mut self, input: Input) -> Option<Stop> {
         match input {
             Input::Command(Some(Command::Call(call))) => call(self),
@@ -202,7 +204,7 @@ impl Driver {
         None
     }
 
-    /// Handles all other inputs that are ready, then the timers: inputs never hold those back.
+    /// Handles a batch of ready inputs and then the timers, so that inputs can't starve timers.
     fn handle_ready(&mut self) -> Option<Stop> {
         let mut stream_bytes = 0;
         for _ in 0..INPUT_BATCH {
@@ -288,7 +290,7 @@ impl Driver {
     }
 }
 
-/// Sleeps until `due`, or for ever.
+/// Sleeps until `due`. Never completes if `due` is `None`.
 async fn sleep(due: Option<Instant>) {
     match due {
         Some(due) => sleep_until(due).await,

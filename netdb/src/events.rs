@@ -1,14 +1,15 @@
-//! The stream of events of a node and its cluster.
+//! Subscriptions to node and cluster events, as returned by [`NetDb::events`](crate::NetDb::events).
 
 use netdb_core::node::NodeEvent;
 use tokio::sync::broadcast;
 
 use crate::db::Stopped;
 
-/// Events kept for a slow listener; older ones are dropped, and it is told how many.
+/// Number of events buffered for a slow subscriber. Older events are dropped and reported as
+/// [`EventsError::Missed`].
 pub(crate) const EVENT_QUEUE_CAPACITY: usize = 256;
 
-/// Why there is no next event.
+/// An error from [`Events::next`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventsError {
     /// The listener was too slow and missed events. The next call continues after them; query the

@@ -6,8 +6,8 @@
 //! keys <Ed25519 seed and X25519 secret, 128 hexadecimal digits>
 //! ```
 //!
-//! The node id is the hash of the keys, and so verifies them. Must never overwrite an identity, and
-//! never print one.
+//! The node ID is the hash of the keys, and so verifies them. This module must never overwrite an identity,
+//! and never print one.
 
 use std::{fmt::Write as _, fs, io::Write as _, path::Path};
 

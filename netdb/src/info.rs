@@ -1,4 +1,4 @@
-//! Summary and counters of a node: from the core, and from its sockets and disk.
+//! Status and statistics types that combine data from the core, the transport and the storage.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -13,7 +13,7 @@ pub struct Info {
     pub node: NodeInfo,
     /// The address to which its sockets are bound.
     pub listen: SocketAddr,
-    /// Its state directory.
+    /// The node's state directory.
     pub state_dir: PathBuf,
     /// Whether durable changes reach the disk.
     pub storage: StorageState,
@@ -49,6 +49,6 @@ pub struct Queues {
     pub link_bytes: usize,
     /// Watches whose watcher is behind.
     pub watches: usize,
-    /// How long the slowest of these has not read its events.
+    /// How long the slowest watcher's channel has been full.
     pub watch_lag: Duration,
 }

@@ -1,6 +1,6 @@
-//! The state of a node before its first start: founding a cluster, and storing the result of a join.
+//! Creates a new cluster, and writes a node's initial state for both `init` and `join`.
 //!
-//! Must never write an incomplete state, nor replace one that is in use.
+//! The state is written atomically, and never replaces the state of an existing member.
 
 use std::{io, net::SocketAddr};
 
@@ -21,7 +21,7 @@ use crate::{
     storage::{Storage, StorageError},
 };
 
-/// Why no cluster was founded.
+/// Why creating a cluster failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
     /// A setting is wrong; nothing was done.
@@ -36,25 +36,27 @@ pub enum InitError {
     /// The state directory can't be used.
     #[error(transparent)]
     StateDir(#[from] StateDirError),
-    /// The file of tables can't be written; the directory belongs to no cluster.
+    /// The database file can't be written; the directory belongs to no cluster.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// A bug in this program.
+    /// An internal error, which indicates a bug in this crate.
     #[error("failed to load the newly created cluster ({0}); this is a bug in netdb")]
     Internal(String),
 }
 
 impl NetDb {
-    /// Founds a new cluster at the newest version of the protocol, and returns the token with which others
+    /// Creates a new cluster at the newest version of the protocol, and returns the token with which others
     /// join. The key that can [evict](NetDb::evict) nodes stays in the state directory. The node is not
     /// started: [`NetDb::open`] does that.
     pub async fn init(config: &Config) -> Result<TokenInfo, InitError> {
         Self::init_prepared(config, || Ok(())).await
     }
 
-    /// The same for a program with files of its own in the state directory. `prepare` writes them: after it is certain
-    /// that the directory belongs to no cluster, and before it belongs to one. So a founder has them, even if it is
-    /// killed in between; and who is killed before can found a cluster again.
+    /// Like [`NetDb::init`], for an application that keeps its own files in the state directory.
+    ///
+    /// `prepare` writes those files. It runs after the directory is known to belong to no cluster, and before
+    /// the cluster state is written. After a crash, either the cluster and the files both exist, or the call
+    /// can be repeated.
     pub async fn init_prepared(
         config: &Config,
         prepare: impl FnOnce() -> io::Result<()> + Send + 'static,
@@ -62,8 +64,9 @@ impl NetDb {
         Self::init_at(LAST_VERSION, config, prepare).await
     }
 
-    /// The same for a cluster that hosts with an older release are to join: it follows this version of the protocol, or
-    /// the nearest one that exists, until all members have spoken a higher one for ten minutes.
+    /// Like [`NetDb::init_prepared`], but lets hosts with an older release join. The cluster uses protocol
+    /// `version`, or the nearest existing version, until all members have supported a higher version for ten
+    /// minutes.
     pub async fn init_at(
         version: u8,
         config: &Config,
@@ -87,7 +90,7 @@ fn init(
     }
     let dir = StateDir::create(&config.state_dir)?;
     let _lock = dir.lock()?;
-    // Another process may have been faster before this one got the lock.
+    // Check again, because another process may have initialised the directory before the lock was acquired.
     refuse_member(&dir, &name)?;
     let kept = identity_file::load(&dir)?;
     let identity = kept.clone().unwrap_or_else(|| Identity::generate(&mut entropy::system()));
@@ -132,7 +135,7 @@ pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, StateError>
     }
 }
 
-/// A node that is only inspected and never runs.
+/// Builds the setup for a node that is only inspected and never runs.
 fn inspection_setup(identity: Identity, name: Name, disk: Vec<(Vec<u8>, Vec<u8>)>) -> Setup {
     Setup {
         config: Settings::lan(),
@@ -145,7 +148,7 @@ fn inspection_setup(identity: Identity, name: Name, disk: Vec<(Vec<u8>, Vec<u8>)
     }
 }
 
-/// Why the content of a directory can't be determined.
+/// An error while reading or writing a node's stored state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StateError {
     #[error(transparent)]
@@ -158,7 +161,7 @@ impl From<StateError> for InitError {
     fn from(state_error: StateError) -> Self {
         match state_error {
             StateError::StateDir(error) => error.into(),
-            // Another process runs on it, so it belongs to a cluster.
+            // Another process has the store open, so the directory belongs to a cluster.
             StateError::Storage(StorageError::InUse(path)) => {
                 Self::AlreadyMember(path.display().to_string())
             }
@@ -177,7 +180,7 @@ pub(crate) fn store(
     Ok(dir.sync()?)
 }
 
-/// The token of a cluster that was just founded.
+/// The token of a cluster that was just created.
 fn read_token(identity: &Identity, name: &Name, ops: &[DiskOp]) -> Result<TokenInfo, InitError> {
     let pairs = ops.iter().filter_map(|op| Some((op.key.clone(), op.value.clone()?)));
     let node = Node::start(

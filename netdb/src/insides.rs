@@ -1,4 +1,4 @@
-//! The internal state of a node, for finding out why it does something.
+//! Snapshots of a node's internal state, for debugging.
 
 use netdb_core::node::Insides as NodeInsides;
 use netdb_gossip_core::packet::Drops;
@@ -22,14 +22,14 @@ pub struct Insides {
     pub watch_events: u64,
 }
 
-/// A queue.
+/// The occupancy of an internal queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Queue {
     /// A short description of its items.
     pub name: &'static str,
-    /// Its current length.
+    /// The current length.
     pub depth: usize,
-    /// Its limit; for one queue per peer, `depth` is that of the longest.
+    /// The capacity, if the queue has one. For per-peer queues, `depth` is the length of the longest queue.
     pub limit: Option<usize>,
 }
 

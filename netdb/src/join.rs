@@ -1,7 +1,7 @@
-//! Joining a cluster: asks its members one after the other, and stores the node's state once one has
-//! admitted it.
+//! Joins a cluster: tries the given members in order, and stores the node's state once a member has admitted
+//! it.
 //!
-//! Must never write anything for a join that failed.
+//! A failed join writes nothing to disk.
 
 use std::{fmt, io, net::SocketAddr, time::Duration};
 
@@ -29,9 +29,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The result of a join: the node is a member now, and can be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// The node.
+    /// The ID of the new node.
     pub node: NodeId,
-    /// Its cluster.
+    /// The cluster that the node joined.
     pub cluster: ClusterId,
     /// How far this host's clock is ahead of cluster time, in microseconds, if it is off by more than a
     /// minute. Everything still works, but the clock should be set.
@@ -49,7 +49,7 @@ pub enum JoinError {
     /// The text is not a token.
     #[error(transparent)]
     Token(#[from] ParseTokenError),
-    /// No member to ask was given.
+    /// The list of peers is empty.
     #[error("specify the address of at least one host in the cluster")]
     NoPeers,
     /// The directory already belongs to a member of a cluster, and stays as it is.
@@ -60,7 +60,7 @@ pub enum JoinError {
     /// The state directory can't be used.
     #[error(transparent)]
     StateDir(#[from] StateDirError),
-    /// The file of tables can't be used.
+    /// The database file can't be used.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// No member admitted the node.
@@ -69,7 +69,7 @@ pub enum JoinError {
     /// The node to be replaced was not found.
     #[error(transparent)]
     Replaces(#[from] NoPredecessor),
-    /// A member admitted the node, but its answer is malformed.
+    /// A member admitted the node, but its response is malformed.
     #[error(transparent)]
     Rejected(#[from] JoinRejected),
     /// The cluster admitted the node, but its state could not be written. Fix that and join again.
@@ -85,7 +85,8 @@ pub enum JoinError {
 pub struct Attempts(pub Vec<(SocketAddr, netdb_gossip::JoinError)>);
 
 impl Attempts {
-    /// The most informative error: that of a member that answered, or else the first.
+    /// Returns the most informative error: an explicit rejection if there is one, and otherwise the first
+    /// error.
     pub fn telling(&self) -> Option<&netdb_gossip::JoinError> {
         let answered = self.0.iter().find(|(_, error)| is_answer(error));
         answered.or_else(|| self.0.first()).map(|(_, error)| error)
@@ -102,7 +103,7 @@ impl fmt::Display for Attempts {
     }
 }
 
-/// Whether a member of the cluster refused, rather than that none was reached.
+/// Whether the error is an explicit rejection by a member, as opposed to a connection failure.
 fn is_answer(error: &netdb_gossip::JoinError) -> bool {
     use netdb_gossip::JoinError as E;
     matches!(
@@ -115,7 +116,7 @@ impl From<StateError> for JoinError {
     fn from(state_error: StateError) -> Self {
         match state_error {
             StateError::StateDir(error) => error.into(),
-            // Another process runs on it, so it belongs to a cluster.
+            // Another process has the store open, so the directory belongs to a cluster.
             StateError::Storage(StorageError::InUse(path)) => {
                 Self::AlreadyMember(path.display().to_string())
             }
@@ -135,8 +136,8 @@ impl NetDb {
         Self::join_prepared(config, token, peers, None, |_| Ok(())).await.map(|(joined, _)| joined)
     }
 
-    /// The same for a reinstalled host that replaces its former node `old`, given by name, id or the
-    /// start of the id. Also returns the old node's id. If there is no such member, nothing is written.
+    /// Like [`NetDb::join`], for a reinstalled host that replaces its former node `old`, given by name, ID or
+    /// ID prefix. Also returns the old node's ID. If there is no such member, nothing is written.
     pub async fn join_replacing(
         config: &Config,
         token: &str,
@@ -149,10 +150,12 @@ impl NetDb {
         replaced.map(|replaced| (joined, replaced)).ok_or_else(|| JoinRejected.into())
     }
 
-    /// Joins, perhaps in place of the node `old`, for a program with files of its own in the state directory. `prepare`
-    /// gets the id of the old node and writes them: after the cluster has admitted this node, and before the directory
-    /// belongs to the cluster. So a member has them, even if it is killed in between; and who is killed before can join
-    /// again.
+    /// Like [`NetDb::join`], for an application that keeps its own files in the state directory. If `old` is
+    /// given, the new node replaces that node.
+    ///
+    /// `prepare` receives the old node's ID and writes the files. It runs after the cluster has admitted this
+    /// node, and before the cluster state is written. After a crash, either the membership and the files both
+    /// exist, or the join can be repeated.
     pub async fn join_prepared(
         config: &Config,
         token: &str,
@@ -164,7 +167,7 @@ impl NetDb {
     }
 }
 
-/// A node that is about to join, for programs that have to ask a member something first.
+/// A node that is about to join, for applications that need to send a request to a member first.
 #[derive(Debug)]
 pub struct Joiner {
     config: Config,
@@ -196,8 +199,8 @@ impl Joiner {
         self.token.cluster()
     }
 
-    /// Asks the program on the member at `peer`, which [serves joiners](NetDb::serve_joiners). `None` if there is no such
-    /// program, as in older releases. The node is not admitted by that.
+    /// Sends a request to the application that [serves joiners](NetDb::serve_joiners) on `peer`, without
+    /// joining. Returns `None` if the peer has no handler, as in older releases.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
         ask_application(&self.token, &self.identity, peer, body).await
     }
@@ -219,7 +222,8 @@ impl Joiner {
         let request = || Node::join_request(&name, addr, wall());
         let adopted = Node::adopt(&ask(&token, &identity, peers, request).await?, wall())?;
         if adopted.cluster != token.cluster() {
-            // The cluster's id names its authority: whoever else has the token could name his own.
+            // The cluster ID determines the authority key. Without this check, any token holder could
+            // substitute their own authority.
             return Err(JoinRejected.into());
         }
         if let Some(old) = old.filter(|_| replaced.is_none()) {
@@ -236,7 +240,7 @@ impl Joiner {
     }
 }
 
-/// Asks the program on a member; `None` if it has none that serves joiners.
+/// Sends a request to a member's application. Returns `None` if the member has no handler for joiners.
 pub(crate) async fn ask_application(
     token: &Token,
     identity: &Identity,
@@ -250,7 +254,7 @@ pub(crate) async fn ask_application(
     }
 }
 
-/// Asks the members one after the other; returns the first answer.
+/// Asks the members one after the other; returns the first response.
 pub(crate) async fn ask(
     token: &Token,
     identity: &Identity,
@@ -267,7 +271,7 @@ pub(crate) async fn ask(
     Err(if peers.is_empty() { JoinError::NoPeers } else { JoinError::NotAdmitted(attempts) })
 }
 
-/// The node to be replaced; `None` if no member knows the question, as in older releases.
+/// Looks up the node to be replaced. Returns `None` if the members run an older release without this lookup.
 async fn find_predecessor(
     token: &Token,
     identity: &Identity,

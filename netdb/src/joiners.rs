@@ -1,6 +1,6 @@
-//! Questions that a joiner asks the program on a member before it is admitted.
+//! Lets a member's application serve requests from nodes that have a valid token but have not joined yet.
 //!
-//! Must never wait for that program: if its queue is full, the joiner is told that the member is busy.
+//! The node never waits for the application. If the request queue is full, the joiner is rejected as busy.
 
 use netdb_gossip::{JoinRefusal, Refusal};
 use netdb_gossip_core::identity::NodeId;
@@ -12,17 +12,19 @@ use crate::{
     requests::MAX_UNTAKEN,
 };
 
-/// A question is sent in place of a join request, and begins with two empty strings and one more byte. No join request and
-/// no question for a predecessor does, so members of older releases refuse it as malformed and admit no node.
+/// Distinguishes an application request from a join request: two empty strings and one more byte. Join
+/// requests and predecessor lookups never start this way, so older releases reject the request as malformed
+/// and admit no node.
 const PREFIX: [u8; 3] = [0, 0, 1];
 
 type Answer = Reply<Result<Vec<u8>, JoinRefusal>>;
 
-/// Incoming questions of joiners. Once this is dropped, further ones are refused.
+/// A receiver of requests from joining nodes. Once it is dropped, new requests are rejected.
 #[derive(Debug)]
 pub struct JoinerQuestions(mpsc::Receiver<JoinerQuestion>);
 
-/// A question of a node that has proven a valid token and its identity. If it is dropped, the joiner gets an error.
+/// A request from a node that has proven its identity and a valid token. If the request is dropped, the
+/// joiner gets an error.
 #[derive(Debug)]
 pub struct JoinerQuestion {
     from: NodeId,
@@ -31,24 +33,25 @@ pub struct JoinerQuestion {
 }
 
 impl JoinerQuestions {
-    /// The next question; `None` when the node was stopped, or another caller serves joiners.
+    /// Receives the next request. Returns `None` if the node has stopped or another receiver has replaced
+    /// this one.
     pub async fn next(&mut self) -> Option<JoinerQuestion> {
         self.0.recv().await
     }
 }
 
 impl JoinerQuestion {
-    /// The asking node. It may never join.
+    /// The requesting node, which is not guaranteed to join.
     pub fn from(&self) -> NodeId {
         self.from
     }
 
-    /// The content.
+    /// The application-defined payload.
     pub fn body(&self) -> &[u8] {
         &self.body
     }
 
-    /// Answers. Only the asking node can read it.
+    /// Sends the response, which only the requesting node can read.
     pub fn answer(self, body: Vec<u8>) {
         // The joiner may have gone away.
         let _ = self.answer.send(Ok(body));
@@ -56,7 +59,8 @@ impl JoinerQuestion {
 }
 
 impl NetDb {
-    /// Returns the questions that joiners [ask](crate::Joiner::ask) from now on. An earlier caller gets no further ones.
+    /// Starts receiving the requests that joining nodes send with [`Joiner::ask`](crate::Joiner::ask).
+    /// Replaces any previous receiver.
     pub async fn serve_joiners(&self) -> Result<JoinerQuestions, Stopped> {
         let (sender, queue) = mpsc::channel(MAX_UNTAKEN);
         self.call(move |driver| driver.joiners = Some(sender)).await?;
@@ -64,17 +68,17 @@ impl NetDb {
     }
 }
 
-/// Encodes a question.
+/// Encodes an application request.
 pub(crate) fn question(body: &[u8]) -> Vec<u8> {
     [&PREFIX, body].concat()
 }
 
-/// The content of a request, if that is a question.
+/// Returns the payload if `request` is an application request.
 pub(crate) fn body(request: &[u8]) -> Option<&[u8]> {
     request.strip_prefix(&PREFIX)
 }
 
-/// Queues a question for the program, or refuses it.
+/// Queues a request for the application, or rejects it if there is no handler or no capacity.
 pub(crate) fn dispatch(
     queue: Option<&mpsc::Sender<JoinerQuestion>>,
     from: NodeId,

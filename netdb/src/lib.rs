@@ -1,28 +1,28 @@
 //! Tables shared by a cluster, without a server: embed a node, attach to a network, write and watch.
 //!
-//! Every program that opens a [`NetDb`] is a *node*. Nodes find each other, detect failures, and keep
-//! tables in sync by gossip, in sealed packets under keys that rotate automatically. There is no leader
-//! and no quorum: every node reads and writes its own copy at once, even while it is cut off, and
-//! copies converge when nodes meet.
+//! Every process that opens a [`NetDb`] is a *node*. Nodes find each other, detect failures, and keep tables
+//! in sync by gossip, in packets encrypted with keys that rotate automatically. There is no leader and no
+//! quorum: every node reads and writes its own copy immediately, even during a network partition, and the
+//! copies converge when the nodes reconnect.
 //!
-//! # In a project of your own
+//! # Installation
 //!
 //! ```toml
 //! [dependencies]
-//! anyhow = "1" # or another that prints errors by their text
-//! netdb = { git = "URL" } # where its repository is, or `path`; nothing is released yet
+//! anyhow = "1" # or any crate that prints errors with `Display`
+//! netdb = { git = "URL" } # the repository's URL, or `path`; nothing is released yet
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 //!
-//! Small packets are sealed four times faster with this setting in your `.cargo/config.toml`, as in
-//! this repository:
+//! Small packets are encrypted four times faster with this setting in your `.cargo/config.toml`, as in this
+//! repository:
 //!
 //! ```toml
 //! [build]
 //! rustflags = ["--cfg", "poly1305_backend=\"soft\""]
 //! ```
 //!
-//! # From nothing to a row
+//! # Example
 //!
 //! ```
 //! use anyhow::Context;
@@ -31,16 +31,16 @@
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
 //!     let dir = std::env::temp_dir().join(format!("netdb-{}", std::process::id()));
-//!     // The first node makes the cluster when it is started for the first time. The token lets others in.
+//!     // The first node creates the cluster on its first start. Other nodes need the token to join.
 //!     let first = Config::local(dir.join("first"), Name::new("first")?);
 //!     let first = NetDb::open_or_init(first).await?;
 //!     let token = first.token().await?.context("the first node has the token")?.text;
 //!
-//!     // Every other joins at its first start, with the token and the address of any member.
+//!     // Every other node joins on its first start, with the token and the address of any member.
 //!     let second = Config::local(dir.join("second"), Name::new("second")?);
 //!     let second = NetDb::open_or_join(second, &token, &[first.local_addr()]).await?;
 //!
-//!     // A network is a scope: only nodes that are attached to it hold its tables.
+//!     // A network is a scope: only nodes that are attached to it store its tables.
 //!     let here = first.ensure_attached("shop").await?.table("prices", Lifetime::Cluster)?;
 //!     let there = second.ensure_attached("shop").await?.table("prices", Lifetime::Cluster)?;
 //!
@@ -52,41 +52,41 @@
 //!             break;
 //!         }
 //!     }
-//!     let apple = there.get_one("apple").await?.context("it was just told")?;
+//!     let apple = there.get_one("apple").await?.context("the watch reported the row")?;
 //!     println!("{} sees {}", second.name(), String::from_utf8_lossy(apple.value()));
 //!
-//!     // Say goodbye, so that nobody takes it for a failure.
+//!     // Stop gracefully, so that peers don't report a failure.
 //!     second.stop(Farewell::ShuttingDown).await?;
 //!     first.stop(Farewell::ShuttingDown).await?;
 //!     Ok(std::fs::remove_dir_all(dir)?)
 //! }
 //! ```
 //!
-//! Each error says in its text what was wrong and what to do. A `main` that returns `Box<dyn Error>`
-//! prints the name of the variant instead.
+//! Each error message explains what went wrong and what to do. A `main` that returns `Box<dyn Error>` prints
+//! the name of the variant instead.
 //!
-//! # Which lifetime a table needs
+//! # Choosing a table lifetime
 //!
 //! | | [`Lifetime::Owner`] | [`Lifetime::Cluster`] |
 //! | --- | --- | --- |
-//! | for | what is true while its writer lives: endpoints, presence, load | what was decided: definitions, configuration |
+//! | use for | state of a running node: endpoints, presence, load | persistent data: definitions, configuration |
 //! | a key holds | one row per owner | one row |
-//! | written by | its owner only | any attached node; of two writes the later stamp stands |
-//! | leaves the view | when its owner fails, leaves or detaches | when somebody deletes it |
-//! | acknowledged | at once; it is in memory only | once it is on this node's disk |
-//! | after a restart | its owner writes it again, then calls [`Network::mark_complete`] | is still there |
+//! | written by | its owner only | any attached node; the write with the later timestamp wins |
+//! | a row disappears | when its owner fails, leaves or detaches | when any node deletes it |
+//! | acknowledged | immediately; it is in memory only | once it is on this node's disk |
+//! | after a restart | its owner writes it again, then calls [`Network::mark_complete`] | the row is still there |
 //!
-//! The two lifetimes of one name are two tables. Every [`EventKind::Deleted`] says why the row left the
-//! view. Rows of failed nodes are kept for their return; a [`Filter`] can include them.
+//! Tables with the same name and different lifetimes are distinct. Every [`EventKind::Deleted`] says why the
+//! row left the view. Rows of failed nodes are hidden until the node returns; a [`Filter`] can include them.
 //!
 //! # Guarantees
 //!
 //! - When a write returns, it is in the writer's own view and on its way to the others. An acknowledged
 //!   [`Lifetime::Cluster`] write survives `kill -9` and power loss.
-//! - [`Table::create`] checks the local view only. If two nodes create one key at once, both succeed,
-//!   and all nodes end up with the same value.
-//! - A [`Watch`] reports each row's changes in order and never twice. A slow one delays nothing: it
-//!   gets the latest state instead of every step.
+//! - [`Table::create`] checks the local view only. If two nodes create the same key concurrently, both
+//!   succeed, and all nodes end up with the same value.
+//! - A [`Watch`] reports each row's changes in order and never twice. A slow watcher never blocks the node:
+//!   it gets the latest state instead of every step.
 //! - [`Network::wait_synced`] returns when this node holds all rows that its peers hold, or has no
 //!   peers.
 //! - Nothing blocks: handles are cheap to clone, talk to one task over bounded channels, and hold no
@@ -95,12 +95,12 @@
 //!
 //! # The state directory
 //!
-//! Each node has its own, readable by its owner only (mode 0700; files 0600): `identity` (its secret
-//! keys), `netdb.redb` (keyring, members, attachments, `Cluster` rows) and `lock`. An unreadable file
-//! is never deleted: the error names it and the way out. Restoring an older copy of the whole directory
-//! does no harm; using one copy on two machines at once does.
+//! Each node has its own directory, readable by its owner only (mode 0700; files 0600): `identity` (its
+//! secret keys), `netdb.redb` (keyring, members, attachments, `Cluster` rows) and `lock`. An unreadable file
+//! is never deleted: the error names the file and explains how to recover. Restoring an older copy of the
+//! whole directory is safe; using one copy on two machines at the same time is unsafe.
 //!
-//! # More
+//! # Further reading
 //!
 //! `examples/` has a service registry, presence, configuration distribution and a leader hint, each
 //! with several nodes in one process, and `custom_transport`, which drives the core with a transport of

@@ -1,4 +1,5 @@
-//! A network to which the node is attached.
+//! [`Network`], the handle to a replication scope that the node is attached to, and the entry point to its
+//! tables.
 
 use netdb_core::{
     entry::Lifetime,
@@ -25,7 +26,7 @@ pub enum AttachError {
     /// The change was made, but a crash would undo it until it is on disk; the node keeps trying.
     #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
-    /// Nothing changed.
+    /// The node has stopped. Nothing changed.
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
@@ -51,7 +52,7 @@ pub enum SyncError {
     Stopped(#[from] Stopped),
 }
 
-/// A network to which the node was attached when this handle was made.
+/// A handle to a network. The node was attached when the handle was created, but may have detached since.
 #[derive(Clone, Debug)]
 pub struct Network {
     db: NetDb,
@@ -68,13 +69,13 @@ impl Network {
         &self.name
     }
 
-    /// Whether it is the built-in network that every node is attached to.
+    /// Whether this is the built-in cluster network, to which every node is attached.
     pub fn is_cluster(&self) -> bool {
         self.name.as_str() == CLUSTER_NETWORK
     }
 
-    /// A table of this network. Tables need not be created; the two lifetimes of one name are different
-    /// tables.
+    /// Returns a handle to a table. Tables exist implicitly. Tables with the same name and different
+    /// lifetimes are distinct.
     pub fn table(&self, name: &str, lifetime: Lifetime) -> Result<Table, NameError> {
         Ok(Table::new(self.db.clone(), self.name.clone(), Name::new(name)?, lifetime))
     }
@@ -91,21 +92,21 @@ impl Network {
         self.db.call(move |driver| driver.node.peers(&name)).await
     }
 
-    /// The one of the [`peers`](Self::peers) that should decide about `key`, by rendezvous hashing.
-    /// This is a hint, not a lock: nodes that see different peers may get different answers.
+    /// Selects a coordinator for `key` among the [`peers`](Self::peers), by rendezvous hashing. This is a
+    /// hint, not a lock: nodes that see different peers may get different answers.
     pub async fn leader_hint(&self, key: impl AsRef<[u8]>) -> Result<Option<NodeId>, Stopped> {
         Ok(rendezvous::winner(key.as_ref(), self.peers().await?))
     }
 
-    /// Waits until this node holds all rows that its peers hold, or finds that it has none. Before that
+    /// Waits until this node holds all rows that its peers hold, or finds that it has no peers. Before that
     /// the tables can be used, but rows may be missing.
     pub async fn wait_synced(&self) -> Result<(), SyncError> {
         let name = self.name.clone();
         self.db.call_later(move |driver, reply| driver.wait_synced(name, reply)).await?
     }
 
-    /// Marks this node's `Owner` rows in this network as complete after a restart: older ones that were
-    /// not written again go now. Without this call they go after
+    /// Marks this node's `Owner` rows in this network as complete after a restart: older rows that were not
+    /// written again are removed now. Without this call they are removed after
     /// [`Settings::replace_after`](crate::Settings::replace_after).
     pub async fn mark_complete(&self) -> Result<(), AttachError> {
         let name = self.name.clone();
@@ -116,7 +117,8 @@ impl Network {
         Ok(result.await??)
     }
 
-    /// Leaves the network: this node's `Owner` rows go, and it drops the tables.
+    /// Detaches from the network. This node's `Owner` rows are removed, and its copy of the tables is
+    /// dropped.
     pub async fn detach(self) -> Result<(), AttachError> {
         let name = self.name;
         let detached = self.db.call_later(move |driver, reply| {

@@ -1,6 +1,6 @@
-//! Starting a node from its state directory.
+//! Starts a node: loads its state directory, binds the sockets and spawns the driver task.
 //!
-//! Must never leave anything running or locked if that fails.
+//! A failed start leaves nothing running or locked.
 
 use netdb_core::node::{Node, Output, Setup, StartError, stored_peers};
 use netdb_gossip::{BindError, Inbox, Incoming, Limits, Transport};
@@ -40,15 +40,15 @@ pub enum OpenError {
     /// The state directory can't be used, or another node uses it.
     #[error(transparent)]
     StateDir(#[from] StateDirError),
-    /// The file of tables can't be read or written.
+    /// The database file can't be read or written.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The stored state is inconsistent.
     #[error("{path}: {error}")]
     Start {
-        /// The file.
+        /// The path of the affected file.
         path: String,
-        /// The error.
+        /// The inconsistency that the core found.
         error: StartError,
     },
     /// The sockets can't be opened.
@@ -66,7 +66,7 @@ struct State {
 }
 
 impl NetDb {
-    /// The id of the node that a state directory has the keys of, without starting it.
+    /// Reads the node ID from a state directory without starting the node.
     pub fn stored_id(state_dir: &std::path::Path) -> Result<Option<NodeId>, StateDirError> {
         let Some(dir) = StateDir::find(state_dir)? else { return Ok(None) };
         Ok(identity_file::load(&dir)?.map(|identity| identity.node_id()))
@@ -164,7 +164,7 @@ fn read(path: &std::path::Path) -> Result<State, OpenError> {
         identity.ok_or_else(|| StateDirError::IdentityMissing { path: dir.identity() })?;
     check_file(&store)?;
     let (storage, contents) = Storage::open(&store)?;
-    // The node runs without a damaged key; whoever uses it is told.
+    // A damaged authority key doesn't prevent startup. The error is reported when the key is used.
     let authority = crate::authority::load(&dir, contents.cluster).ok().flatten();
     Ok(State { lock, identity, storage, contents, authority })
 }
@@ -192,7 +192,7 @@ async fn commit_generation(
     Ok(())
 }
 
-/// If the node last took part at another address, asks whether it still runs there.
+/// If the node last ran at a different address, checks whether a copy of it is still running there.
 async fn look_for_duplicate(
     node: &mut Node,
     disk: &mut Disk,

@@ -1,4 +1,4 @@
-//! Opening a node, and joining or founding a cluster first if necessary: for programs that are always
+//! Opening a node, and joining or creating a cluster first if necessary: for applications that are always
 //! started by the same command.
 
 use std::net::SocketAddr;
@@ -25,10 +25,10 @@ pub enum OpenOrJoinError {
 /// Why [`NetDb::open_or_init`] did not start the node.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenOrInitError {
-    /// The node is a member of a cluster, perhaps of the one just founded, but could not be started.
+    /// The node is a member of a cluster, perhaps a newly created one, but could not be started.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The node is not a member, and founding a cluster failed.
+    /// The node is not a member, and creating a cluster failed.
     #[error(transparent)]
     Init(#[from] InitError),
 }
@@ -55,9 +55,10 @@ impl NetDb {
         Ok(Self::open(config).await?)
     }
 
-    /// Starts the node in the state directory; if that belongs to no cluster yet, founds a new one
-    /// first. [`NetDb::token`] then lets others join. Use this on one node only: two nodes that both
-    /// found a cluster have one each.
+    /// Starts the node, first creating a new cluster if the state directory belongs to none. Other nodes can
+    /// then join with [`NetDb::token`].
+    ///
+    /// Call this on one node only, because each caller creates a separate cluster.
     pub async fn open_or_init(config: Config) -> Result<Self, OpenOrInitError> {
         match Self::open(config.clone()).await {
             Err(OpenError::NotAMember(_)) => {}

@@ -1,4 +1,5 @@
-//! Reconnecting a member that has lost its cluster: the others have new addresses, or none of them is known here.
+//! Reconnects a member that has lost contact with its cluster, because its peers changed their addresses or
+//! are all unknown to it.
 //!
 //! The member sends an ordinary join request with its own identity, so nodes of every release answer it.
 
@@ -53,21 +54,22 @@ impl NetDb {
         Ok(Rejoiner { db: self.clone(), token })
     }
 
-    /// The address of a node that seems to belong to this cluster, although this node knows neither it nor its key. If no
-    /// other member answers, this node's state is probably out of date, and [`NetDb::rejoiner`] repairs that.
+    /// The address of a node that seems to belong to this cluster, although this node knows neither the
+    /// sender nor its key. If no other member answers, this node's state is probably out of date, and
+    /// [`NetDb::rejoiner`] repairs that.
     pub async fn unknown_sender(&self) -> Result<Option<SocketAddr>, Stopped> {
         self.call(|driver| driver.node.unknown_sender(driver.now())).await
     }
 }
 
 impl Rejoiner {
-    /// Asks the program on the member at `peer`, as [`Joiner::ask`](crate::Joiner::ask) does.
+    /// Sends a request to the application on `peer`, as [`Joiner::ask`](crate::Joiner::ask) does.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
         ask_application(&self.token, self.db.identity(), peer, body).await
     }
 
-    /// Fetches the cluster's keys, members and addresses from the first of `peers` that answers, and returns that member.
-    /// This node keeps its identity and its tables, which then synchronize as after a partition.
+    /// Fetches the cluster's keys, members and addresses from the first of `peers` that responds, and returns
+    /// that member. This node keeps its identity and its tables, which then synchronize as after a partition.
     pub async fn join(&self, peers: &[SocketAddr]) -> Result<NodeId, RejoinError> {
         let (db, address) = (&self.db, self.db.info().await?.node.member.addr);
         let is_own = |peer: &SocketAddr| {

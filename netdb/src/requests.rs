@@ -1,4 +1,4 @@
-//! Sending requests to another node, and answering them: for decisions between two nodes.
+//! Request-response messaging between two nodes, for decisions that one specific node has to make.
 
 use netdb_core::node::{RequestError, RequestFailure};
 use netdb_gossip_core::identity::{Name, NameError, NodeId};
@@ -6,12 +6,12 @@ use tokio::sync::mpsc;
 
 use crate::db::{NetDb, Stopped};
 
-/// The most unread requests of one topic; further ones are refused.
+/// Maximum number of unread requests of one topic; additional ones are refused.
 pub const MAX_UNTAKEN: usize = 64;
-/// The most topics served by a node.
+/// Maximum number of topics served by a node.
 pub const MAX_TOPICS: usize = 64;
 
-/// Why there is no answer.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
     /// The topic is not a valid name. Nothing was sent.
@@ -82,13 +82,13 @@ impl Request {
         self.asked.from
     }
 
-    /// The content. The same request may arrive more than once, and answers may get lost.
+    /// The application-defined payload. A request may be delivered more than once, and responses may be lost.
     pub fn body(&self) -> &[u8] {
         &self.asked.body
     }
 
-    /// Whether no other member can have read or forged the request, nor can read the answer: it was
-    /// sent with [`NetDb::ask_privately`], or was too long for a packet.
+    /// Whether the request and its response are protected from being read or forged by other members. This is
+    /// true if the request was sent with [`NetDb::ask_privately`] or was too long for a packet.
     pub fn is_private(&self) -> bool {
         self.asked.private
     }
@@ -102,9 +102,10 @@ impl Request {
 }
 
 impl NetDb {
-    /// Sends a request to a node (or to this one) under a topic that it serves, and returns the answer,
-    /// in one round trip. Fails within two seconds without an answer; the other side may have handled
-    /// the request all the same.
+    /// Sends a request to the handler of `topic` on `node`, which may be this node, and returns the response
+    /// after one round trip.
+    ///
+    /// Times out within two seconds. A request that timed out may still have been handled.
     pub async fn ask(
         &self,
         node: NodeId,
@@ -114,9 +115,9 @@ impl NetDb {
         self.send_request(node, topic, body.into(), false).await
     }
 
-    /// The same, but no other member can read or forge request or answer: both are encrypted with keys
-    /// that only the two nodes have, and that are discarded afterwards. Costs a handshake if there is
-    /// no stream between them yet.
+    /// Like [`NetDb::ask`], but no other member can read or forge the request or the response: both are
+    /// encrypted with keys that only the two nodes have, and that are discarded afterwards. Costs a handshake
+    /// if there is no stream between them yet.
     pub async fn ask_privately(
         &self,
         node: NodeId,
@@ -139,7 +140,7 @@ impl NetDb {
         asked.await?
     }
 
-    /// Serves a topic: returns its requests from now on.
+    /// Registers as the handler of `topic`, and returns a receiver for its requests.
     pub async fn serve(&self, topic: &str) -> Result<Requests, ServeError> {
         let topic = Name::new(topic)?;
         let (sender, queue) = mpsc::channel(MAX_UNTAKEN);

@@ -1,8 +1,8 @@
 //! The state directory: its owner, its permissions, and the lock that reserves it for one node.
 //!
-//! It contains `identity`, `netdb.redb` and `lock`, all readable by their owner only, and on some hosts
-//! the key that [evicts nodes](crate::authority). Must never overwrite anything, nor delete what belongs to a
-//! member: an unexpected file is an error that names it and the way out.
+//! It contains `identity`, `netdb.redb` and `lock`, all readable by their owner only, and on some hosts the
+//! key that [evicts nodes](crate::authority). This module must never overwrite anything, nor delete a
+//! member's state. An unexpected file causes an error that names the file and explains how to recover.
 
 use std::{
     fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError},
@@ -32,7 +32,7 @@ pub enum StateDirError {
     /// The path exists, but is not a directory.
     #[error("{} is not a directory; choose another state directory", .0.display())]
     NotADirectory(PathBuf),
-    /// It belongs to another user, who could read the keys.
+    /// The path belongs to another user, who could read the keys.
     #[error(
         "{} belongs to user {owner}, but this process runs as user {us}; run as the owner, or change the \
          owner with `chown`",
@@ -41,12 +41,12 @@ pub enum StateDirError {
     NotOwner {
         /// The directory or file.
         path: PathBuf,
-        /// Its owner's user id.
+        /// The owner's user ID.
         owner: u32,
-        /// The user id of this process.
+        /// The user ID of this process.
         us: u32,
     },
-    /// Other users may read or write it, although it holds secret keys.
+    /// The path holds secret keys but is accessible to other users.
     #[error(
         "{} contains secret keys but is accessible to other users (mode {mode:04o}); run `chmod {wanted:o} {}`",
         path.display(), path.display()
@@ -54,12 +54,12 @@ pub enum StateDirError {
     Permissions {
         /// The directory or file.
         path: PathBuf,
-        /// Its mode.
+        /// The current permission bits.
         mode: u32,
         /// The widest mode allowed.
         wanted: u32,
     },
-    /// Another node uses it.
+    /// Another node is using the directory.
     #[error(
         "{} is in use by {}; stop that process first, or choose another state directory",
         path.display(), holder(*pid)
@@ -67,7 +67,7 @@ pub enum StateDirError {
     Locked {
         /// The directory.
         path: PathBuf,
-        /// The process id of that node, if the lock file contains it.
+        /// The process ID of that node, if the lock file contains it.
         pid: Option<u32>,
     },
     /// The identity file is damaged.
@@ -77,9 +77,9 @@ pub enum StateDirError {
         path.display(), parent(path)
     )]
     IdentityDamaged {
-        /// The file.
+        /// The path of the affected file.
         path: PathBuf,
-        /// The detail.
+        /// A description of the damage.
         detail: &'static str,
     },
     /// The tables exist, but the node's keys are missing.
@@ -89,7 +89,7 @@ pub enum StateDirError {
         path.display(), STORE, parent(path)
     )]
     IdentityMissing {
-        /// The file.
+        /// The path of the affected file.
         path: PathBuf,
     },
     /// A system error.
@@ -135,10 +135,10 @@ pub(crate) struct StateLock {
 }
 
 impl StateLock {
-    /// Deletes the keys and tables of a node that has left its cluster, so that nobody can go on as that
-    /// node. The key that evicts others stays.
+    /// Deletes the keys and tables of a node that has left its cluster, so that the identity can't be reused.
+    /// The authority key is kept.
     pub(crate) fn wipe(&self) -> Result<(), StateDirError> {
-        // The tables first: keys without tables are no member's, but could join once more.
+        // Delete the tables first. A directory with only keys belongs to no cluster and can join again.
         for path in [self.dir.store(), self.dir.identity()] {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -226,7 +226,7 @@ impl StateDir {
             }
             Err(TryLockError::Error(error)) => return Err(fail("lock", &error)),
         }
-        // The process id only helps whoever is refused; a full disk must not keep a node from starting.
+        // The process ID is only used in error messages; a full disk must not keep a node from starting.
         let _ = file
             .set_len(0)
             .and_then(|()| file.rewind())

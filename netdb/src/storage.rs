@@ -1,5 +1,5 @@
-//! The byte map on disk, in one redb file: created completely or not at all, read once at the start,
-//! changed in durable transactions.
+//! Stores the core's key-value map in one redb file. The file is created atomically, read once at startup,
+//! and updated in durable transactions.
 //!
 //! Why redb: a node needs one ordered map in one file, read completely at the start and changed by
 //! small grouped transactions, that is never corrupt whatever happens. redb is that and little more:
@@ -9,9 +9,9 @@
 //! background threads and directories full of files. A log of our own would mean writing redb's hard
 //! part again.
 //!
-//! The core's map is the table `core`; data that the shell needs before a core exists is in `shell`.
-//! Opening verifies the checksum of every page, so that damage is found at the start, when an operator
-//! is likely to notice. Must never delete or replace a file, and never trust one that fails the check.
+//! The core's map is the table `core`; data that the shell needs before a core exists is in `shell`. Opening
+//! verifies the checksum of every page, so that damage is found at the start, when an operator is likely to
+//! notice. This module must never delete or replace a file, and never trust one that fails the check.
 
 use std::{
     collections::BTreeMap,
@@ -64,26 +64,26 @@ pub enum StorageError {
         path.display()
     )]
     Damaged {
-        /// The file.
+        /// The path of the affected file.
         path: PathBuf,
-        /// The detail.
+        /// A description of the damage.
         detail: String,
     },
-    /// Another process has it open.
+    /// Another process has the file open.
     #[error("{} is open in another process; stop that process first", .0.display())]
     InUse(PathBuf),
     /// A later version of this program wrote the file.
     #[error("{} was written by a newer release (format {version}); install that release again", path.display())]
     Later {
-        /// The file.
+        /// The path of the affected file.
         path: PathBuf,
-        /// Its format.
+        /// The file's format version.
         version: u8,
     },
     /// The disk is too slow: too many writes are waiting for it.
     #[error("{waiting} writes to {} are still pending; check whether the disk is overloaded or failing", path.display())]
     Behind {
-        /// The file.
+        /// The path of the affected file.
         path: PathBuf,
         /// The number of waiting writes.
         waiting: usize,
@@ -91,7 +91,7 @@ pub enum StorageError {
     /// Any other system error.
     #[error("failed to access {}: {detail}", path.display())]
     Io {
-        /// The file.
+        /// The path of the affected file.
         path: PathBuf,
         /// The system's message.
         detail: String,
@@ -150,7 +150,7 @@ impl Storage {
         Ok((Self { path: path.to_owned(), database: Some(database) }, contents))
     }
 
-    /// A store that its first transaction opens.
+    /// Creates a store whose file is opened by the first transaction.
     #[cfg(test)]
     pub(crate) fn closed(path: &Path) -> Self {
         Self { path: path.to_owned(), database: None }
@@ -171,7 +171,7 @@ impl Storage {
         &self.path
     }
 
-    /// The error after a panic of redb.
+    /// Builds the error that reports a panic in redb.
     pub(crate) fn panic_error(&self) -> StorageError {
         let detail = "the storage engine could not read the file".to_owned();
         StorageError::Damaged { path: self.path.clone(), detail }

@@ -1,5 +1,4 @@
-//! A table of a network: writes that are acknowledged when they are as durable as promised, reads,
-//! watches.
+//! [`Table`], the handle for reading, writing and watching the rows of one table.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -34,7 +33,7 @@ pub enum WriteError {
     /// keeps trying; writing it again does no harm.
     #[error("the write was applied, but is not saved to disk yet: {error}")]
     NotDurable {
-        /// The write.
+        /// The receipt of the applied write.
         receipt: Receipt,
         /// The disk's error.
         error: StorageError,
@@ -46,8 +45,8 @@ pub enum WriteError {
 
 /// A named map from keys to values in one network.
 ///
-/// Writes wait while the links to other nodes are busy. Each `Table`, with its clones, then gets a turn: so write urgent rows
-/// by another one than bulk rows.
+/// Writes wait while the links to peers are congested. Waiting writes are scheduled round-robin across
+/// `Table` handles, where clones count as one handle. Use separate handles for urgent writes and bulk loads.
 #[derive(Clone, Debug)]
 pub struct Table {
     db: NetDb,
@@ -158,7 +157,7 @@ impl Table {
         }
     }
 
-    /// Makes a write of a kind that is chosen at run time. The value of a delete is ignored.
+    /// Applies an operation that is chosen at run time. `value` is ignored for a delete.
     pub async fn write(
         &self,
         operation: Operation,

@@ -20,8 +20,8 @@ pub enum WatchError {
 
 /// An open watch; dropping it closes it.
 ///
-/// A slow reader delays nothing: while it does not read, later changes to a row replace earlier ones,
-/// and it gets the result. It never sees a change twice, nor the changes of a row out of order.
+/// A slow reader never blocks the node. Unread changes to a row are coalesced into the latest state. No
+/// change is delivered twice, and the changes of each row arrive in order.
 #[derive(Debug)]
 pub struct Watch {
     pub(crate) id: WatchId,

@@ -1,19 +1,19 @@
-//! The addresses that a peer may name as its own.
+//! Validates the addresses that peers advertise.
 //!
-//! Others send packets there, and connect. So a member must not point them at what only they can reach: their loopback,
-//! their links, or the metadata service of their cloud.
+//! Nodes send packets and open connections to advertised addresses. A malicious member must not be able to
+//! direct that traffic to a node's loopback interface, link-local network or cloud metadata service.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// Metadata services: of most clouds, of Alibaba's, and of Amazon's by IPv6.
+/// Cloud metadata endpoints: the common IPv4 address, Alibaba's address, and Amazon's IPv6 address.
 const METADATA_ADDRESSES: [IpAddr; 3] = [
     IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
 ];
 
-/// Whether a peer may name an address to the node at `own`. Loopback and link-local addresses count only among nodes that
-/// have such an address themselves.
+/// Whether the node at `own` accepts `named` as a peer's address. A loopback or link-local address is
+/// accepted only if `own` is of the same kind.
 pub fn may_name(own: IpAddr, named: IpAddr) -> bool {
     let (own, named) = (own.to_canonical(), named.to_canonical());
     !named.is_unspecified()

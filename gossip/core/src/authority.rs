@@ -1,13 +1,13 @@
-//! The key that may throw nodes out of a cluster.
+//! The authority key, which signs evictions.
 //!
-//! The id of a cluster is made from it, so whoever knows the cluster knows whose word counts: every join
-//! token names it. Only evicting needs the key; the cluster runs without it.
+//! The cluster ID is derived from the public key, so every node and every join token identifies the trusted
+//! authority. The secret key is needed only to evict nodes.
 //!
 //! ```text
 //! cluster id = "nda1" ‖ SHA-256("netdb cluster authority" ‖ Ed25519 public key)[..12]
 //! ```
 //!
-//! Clusters whose id does not begin so were founded before there were authorities.
+//! A cluster whose ID lacks this prefix was created without an authority.
 
 use core::fmt;
 
@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use crate::identity::ClusterId;
 
-/// The first bytes of the id of a cluster that was founded with an authority.
+/// The first bytes of the ID of a cluster that was created with an authority.
 const CLUSTER_ID_PREFIX: [u8; 4] = *b"nda1";
 
 /// The secret key of a cluster's authority. Never printed, and never sent.
@@ -31,7 +31,7 @@ pub struct Authority(SigningKey);
 pub struct AuthorityId(pub [u8; 32]);
 
 impl Authority {
-    /// Makes a new key.
+    /// Generates a random key.
     pub fn generate(entropy: &mut dyn CryptoRng) -> Self {
         let mut seed = Zeroizing::new([0; 32]);
         entropy.fill_bytes(&mut *seed);
@@ -66,7 +66,7 @@ impl fmt::Debug for Authority {
 }
 
 impl AuthorityId {
-    /// The id of a cluster that is founded with this authority.
+    /// The ID of a cluster that is created with this authority.
     pub fn cluster(&self) -> ClusterId {
         let hash = Sha256::new().chain_update(b"netdb cluster authority").chain_update(self.0);
         let mut id = [0; 16];
@@ -88,7 +88,7 @@ impl fmt::Display for AuthorityId {
     }
 }
 
-/// The text is not the id of an authority.
+/// The text is not the ID of an authority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected an authority ID of 64 hexadecimal digits")]
 pub struct ParseAuthorityIdError;
@@ -108,7 +108,7 @@ impl fmt::Debug for AuthorityId {
 }
 
 impl ClusterId {
-    /// Whether the cluster was founded with an authority, which no other can replace.
+    /// Whether the cluster was created with an authority, which can't be replaced.
     pub fn names_authority(&self) -> bool {
         self.0.starts_with(&CLUSTER_ID_PREFIX)
     }
@@ -146,7 +146,7 @@ mod tests {
         assert!(!authority.id().has_signed(b"out", &signature[..63]));
     }
 
-    /// The id as `docs/internals/protocol.md` describes it (computed by another program).
+    /// The ID as `docs/internals/protocol.md` describes it (computed by another program).
     #[test]
     fn the_id_of_a_cluster_stays_as_it_is() {
         assert_eq!(AuthorityId([5; 32]).cluster().to_string(), "6e646131d9427d91ced01d5e635b4882");

@@ -1,4 +1,4 @@
-//! The one place that knows how messages become bytes (bincode 2, variable-length integers).
+//! Serialises messages with bincode 2 and variable-length integers. No other module depends on the encoding.
 //!
 //! bincode is unmaintained though complete (RUSTSEC-2025-0141); replacing it concerns this file only.
 //! Only authenticated bytes are decoded, always within a limit, and trailing bytes are an error.
@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 #[error("malformed message")]
 pub struct Malformed;
 
-/// The most bytes that one decode may claim for what it reads (a stream message's size).
+/// Maximum number of bytes that decoding one message may allocate. The limit is sized for a stream message.
 pub const DECODE_LIMIT: usize = 4 * 1024 * 1024;
 
 fn encoding() -> bincode::config::Configuration {

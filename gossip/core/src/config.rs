@@ -1,4 +1,4 @@
-//! Settings of the gossip core: one plain struct, three presets, one check.
+//! Settings of the gossip core, with presets and validation.
 //!
 //! Nothing is read from files or the environment here. [`crate::gossip::Gossip`] clamps an unchecked
 //! value into its legal range: a wrong number can make a node slow but never make it misbehave.
@@ -9,7 +9,7 @@ const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// Every interval and bound of membership and links. Each field says what it trades and its range.
+/// Intervals and limits for membership and links. Each field documents its trade-off and valid range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// How often a node probes its neighbour on the ring. Shorter finds a dead node sooner and costs
@@ -19,15 +19,15 @@ pub struct Config {
     /// these the target is suspected. Must be above the usual round trip. 1 ms to 1 min, three of
     /// them at most five probe periods.
     pub probe_timeout: Duration,
-    /// How many members are asked to ping a target that does not answer. 0 to 16.
+    /// How many members are asked to ping a target that does not respond. 0 to 16.
     pub indirect_probes: usize,
     /// A random member is probed besides the ring neighbour once in this many periods, in case the node
     /// that should probe it fails to. 1 to 1000.
     pub random_probe_every: u32,
-    /// How long a suspect may take to refute before it is called down. 10 ms to 10 min.
+    /// How long a suspect may take to refute before it is declared down. 10 ms to 10 min.
     pub suspicion: Duration,
-    /// The least time between two rounds of membership gossip; rounds happen only while there is news.
-    /// 1 ms to 1 min.
+    /// Minimum time between two rounds of membership gossip; rounds happen only while updates are pending. 1
+    /// ms to 1 min.
     pub gossip_period: Duration,
     /// How many members get each round of gossip. 1 to 16.
     pub gossip_fanout: usize,
@@ -40,7 +40,7 @@ pub struct Config {
     pub announce_down_max: Duration,
     /// When a down member is forgotten. 1 s to 30 days.
     pub forget_down_after: Duration,
-    /// The most members kept; news of further ones is counted and dropped. 2 to 65,536.
+    /// Maximum number of members kept; updates about additional members are counted and dropped. 2 to 65,536.
     pub max_members: usize,
     /// The largest datagram sent, without IP and UDP headers. 576 to 9,000.
     pub mtu: usize,
@@ -50,10 +50,10 @@ pub struct Config {
     pub initial_rto: Duration,
     /// Retransmissions of a frame before it is reported lost. 0 to 16.
     pub max_retries: u32,
-    /// The most packets with acknowledged frames in flight to one peer. 1 to 64.
+    /// Maximum number of packets with acknowledged frames in flight to one peer. 1 to 64.
     pub window: u32,
-    /// The most bytes queued or in flight to one peer; beyond that sending is refused.
-    /// 64 KiB to 64 MiB.
+    /// Maximum number of bytes queued or in flight to one peer; beyond that sending is refused. 64 KiB to 64
+    /// MiB.
     pub queue_bytes: usize,
 }
 
@@ -63,7 +63,7 @@ pub struct Config {
 pub struct ConfigError {
     /// The field's name.
     pub field: &'static str,
-    /// Its legal range.
+    /// The field's valid range.
     pub range: &'static str,
 }
 

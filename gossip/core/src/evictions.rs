@@ -1,9 +1,9 @@
-//! Evictions: nodes that were thrown out of the cluster, as a signed set that only grows.
+//! The signed, grow-only set of evicted nodes.
 //!
-//! Each [`Eviction`] repeats all earlier ones that its maker knew, so usually one is enough. It names the
-//! nodes that stay, and a new *admission secret* that only they get. With that secret they vouch for
-//! whoever joins later, and derive the join token. So a node that an evicted one lets in elsewhere, before
-//! the news arrives there, is not a member once it does.
+//! Each [`Eviction`] includes all earlier evictions that its signer knew, so the latest is usually
+//! sufficient. It lists the remaining members and introduces a new *admission secret*, which only they
+//! receive. Members use the secret to vouch for new nodes and to derive the join token. If an evicted node
+//! admits another node before the eviction has propagated, that admission therefore becomes invalid.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
@@ -17,9 +17,10 @@ use crate::{
     identity::{ClusterId, NodeId, PublicIdentity},
 };
 
-/// The most nodes that an eviction may name: it has to fit a stream message.
+/// Maximum number of nodes that an eviction may name: it has to fit a stream message.
 pub const MAX_NAMED: usize = 60_000;
-/// The most evictions that may stand beside each other, made by copies of the authority.
+/// Maximum number of concurrent evictions, which arise when copies of the authority key are used
+/// independently.
 const MAX_CONCURRENT: usize = 16;
 
 /// The secret with which members vouch for new ones.
@@ -29,11 +30,11 @@ pub type AdmissionSecret = [u8; 32];
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Eviction {
     authority: AuthorityId,
-    /// Above the depth of all evictions that its maker knew.
+    /// Greater than the [depth](Evictions::depth) of the evictions that the signer knew.
     number: u64,
-    /// All evicted nodes, earlier ones included; in order.
+    /// All evicted nodes, including those of earlier evictions, sorted by ID.
     out: Vec<NodeId>,
-    /// The nodes that stay; in order.
+    /// The remaining members, sorted by ID.
     stay: Vec<NodeId>,
     /// Hash of the new admission secret.
     secret: [u8; 32],
@@ -44,9 +45,10 @@ pub struct Eviction {
 /// All evictions that a node knows, and the secret that came with the latest.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evictions {
-    /// In a cluster that was founded without an authority: the first that was named to this node.
+    /// The first authority that this node was configured to trust, if the cluster was created without an
+    /// authority.
     authority: Option<AuthorityId>,
-    /// In order of their number. None of them repeats another.
+    /// Sorted by number. No entry supersedes another.
     known: Vec<Eviction>,
     secret: Option<AdmissionSecret>,
 }
@@ -64,7 +66,7 @@ impl Eviction {
             && self.authority.has_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
-    /// Whether this one repeats `earlier`.
+    /// Whether this eviction is newer than `earlier` and evicts all of its nodes.
     fn supersedes(&self, earlier: &Self) -> bool {
         self.number > earlier.number
             && earlier.out.iter().all(|node| self.out.binary_search(node).is_ok())
@@ -72,7 +74,7 @@ impl Eviction {
 }
 
 impl Evictions {
-    /// Whether there has been none.
+    /// Whether no evictions are known.
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
@@ -82,8 +84,8 @@ impl Evictions {
         hash(&self.known)
     }
 
-    /// Grows with each eviction that becomes known. A key of the cluster that was made at a lower depth may
-    /// be in the hands of a node that is out.
+    /// A counter that increases with each known eviction. An evicted node may hold any cluster key that was
+    /// generated at a lower depth.
     pub fn depth(&self) -> u64 {
         let concurrent = self.known.len().saturating_sub(1) as u64;
         self.known.last().map_or(0, |latest| latest.number.saturating_add(concurrent))
@@ -99,7 +101,8 @@ impl Evictions {
         self.known.iter().any(|one| one.out.binary_search(&node).is_ok())
     }
 
-    /// Whether a node is out that the maker of the latest eviction took for a member, and may have given its secret.
+    /// Whether a concurrent eviction removed a node that the latest eviction did not. That node may have
+    /// received the latest admission secret.
     pub fn are_split(&self) -> bool {
         let Some((latest, concurrent)) = self.known.split_last() else { return false };
         concurrent
@@ -108,18 +111,18 @@ impl Evictions {
             .any(|node| latest.out.binary_search(node).is_err())
     }
 
-    /// The nodes that stay by every eviction.
+    /// The nodes that every known eviction lists as remaining members.
     pub fn staying_in_all(&self) -> impl Iterator<Item = NodeId> {
         let first = self.known.first().into_iter().flat_map(|one| one.stay.iter().copied());
         first.filter(|node| self.known.iter().all(|one| one.stay.binary_search(node).is_ok()))
     }
 
-    /// The authority that this node obeys in a cluster that was founded without one.
+    /// The authority that this node trusts in a cluster that was created without one.
     pub fn authority(&self) -> Option<AuthorityId> {
         self.authority
     }
 
-    /// Whether evictions by this authority count, or will once it is [named](Self::hear_of).
+    /// Whether `authority` is trusted, or would be trusted after [`hear_of`](Self::hear_of).
     pub fn obeys(&self, cluster: ClusterId, authority: AuthorityId) -> bool {
         if cluster.names_authority() {
             return authority.cluster() == cluster;
@@ -127,14 +130,14 @@ impl Evictions {
         self.authority.is_none_or(|first| first == authority)
     }
 
-    /// Whether these evictions are by the authority that counts here.
+    /// Whether all of the given evictions name the trusted authority.
     pub fn are_obeyed(&self, cluster: ClusterId, told: &[Eviction]) -> bool {
         let is_named = cluster.names_authority() || self.authority.is_some();
         told.iter().all(|one| is_named && self.obeys(cluster, one.authority))
     }
 
-    /// Takes an authority that an administrator names. In a cluster that was founded without one, the first counts from then on.
-    /// Returns whether that changed anything.
+    /// Trusts an authority that an administrator specified. This has an effect only if the cluster was
+    /// created without an authority and none is trusted yet. Returns whether anything changed.
     pub fn hear_of(&mut self, cluster: ClusterId, authority: AuthorityId) -> bool {
         let is_first = !cluster.names_authority() && self.authority.is_none();
         if is_first {
@@ -143,7 +146,7 @@ impl Evictions {
         is_first
     }
 
-    /// Evicts `nodes`, so that `stay` are the members. `secret` must be new and random.
+    /// Signs an eviction of `nodes` that leaves `stay` as the members. `secret` must be new and random.
     pub fn sign(
         &self,
         cluster: ClusterId,
@@ -165,13 +168,14 @@ impl Evictions {
         eviction
     }
 
-    /// The evictions and the admission secret, to give to another member. Never to an evicted node.
+    /// Returns the evictions and the admission secret for sending to another member. They must never be sent
+    /// to an evicted node.
     pub fn to_tell(&self) -> (Vec<Eviction>, Option<AdmissionSecret>) {
         (self.known.clone(), self.secret)
     }
 
-    /// Takes in what another node knows. Returns whether that changed anything. Evictions that are not
-    /// signed by the authority count for nothing, and neither do any without the latest secret.
+    /// Merges another node's evictions, and returns whether anything changed. Evictions are ignored if the
+    /// authority did not sign them, or if the latest admission secret is missing.
     pub fn merge(
         &mut self,
         cluster: ClusterId,
@@ -201,8 +205,8 @@ impl Evictions {
         true
     }
 
-    /// Whether a node with these keys is a member: it stayed at the latest eviction, or a member vouched
-    /// for it since.
+    /// Whether a node with these keys is a member: the latest eviction lists it as remaining, or a member
+    /// vouched for it since.
     pub fn admits(&self, identity: &PublicIdentity, voucher: Option<[u8; 32]>) -> bool {
         let Some(latest) = self.known.last() else { return true };
         let node = identity.node_id();
@@ -210,13 +214,13 @@ impl Evictions {
         !self.is_out(node) && (stays || voucher.is_some() && voucher == self.voucher(identity))
     }
 
-    /// The proof that a member let this node in; `None` before the first eviction.
+    /// The proof that a member admitted `identity`; `None` before the first eviction.
     pub fn voucher(&self, identity: &PublicIdentity) -> Option<[u8; 32]> {
         let keys = [identity.sign, identity.exchange].concat();
         self.derive(b"netdb admission v1", &keys)
     }
 
-    /// The secret of the join token whose row holds `kept`.
+    /// Derives the join token's secret from `kept`, the value stored in the token's row.
     pub fn token_secret(&self, kept: [u8; 16]) -> [u8; 16] {
         self.derive(b"netdb token v1", &kept).unwrap_or(kept)
     }
@@ -231,7 +235,7 @@ impl Evictions {
 
 /// Hash of a set of evictions, as [`Evictions::hash`].
 pub fn hash(known: &[Eviction]) -> u64 {
-    // The secrets are random, so their hashes name the evictions.
+    // The secrets are random, so their hashes identify the evictions.
     let first =
         |one: &Eviction| one.secret.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
     known.iter().fold(0, |sum, one| sum ^ first(one))
@@ -343,8 +347,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
-        /// Copies of the authority evict on both sides of partitions: in whatever order the sides meet,
-        /// all know the same in the end, and the depth never falls.
+        /// Evictions that were signed on different sides of partitions converge in any merge order, and the
+        /// depth never decreases.
         #[test]
         fn merging_is_commutative_associative_and_idempotent(
             steps in prop::collection::vec((0..3usize, 1..6u8, prop::option::of(0..3usize)), 1..8),

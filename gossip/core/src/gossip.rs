@@ -1,4 +1,4 @@
-//! The gossip core as a whole: packets in, packets and events out.
+//! The top-level gossip state machine, which consumes packets and produces packets and events.
 //!
 //! [`Gossip`] connects the parts of this crate: keyring and packets, membership, links. Upper layers
 //! see peers, events and small frames; shells see datagrams.
@@ -40,13 +40,13 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-/// The least time between two reports of an unknown key.
+/// Minimum time between two reports of an unknown key.
 pub const UNKNOWN_KEY_PERIOD: Duration = Duration::from_secs(1);
 /// How long packets of older protocol versions are still accepted after a change, so that all nodes
 /// hear of it.
 pub const VERSION_GRACE: Duration = Duration::from_secs(30);
 
-/// The parts that a [`Gossip`] is made from.
+/// The arguments of [`Gossip::new`].
 pub struct Setup {
     /// Settings, clamped into their legal ranges; [`Config::validate`] finds wrong ones beforehand.
     pub config: Config,
@@ -54,9 +54,9 @@ pub struct Setup {
     pub cluster: ClusterId,
     /// This node.
     pub member: Member,
-    /// The keys.
+    /// The cluster keys that seal and open packets.
     pub keyring: Keyring,
-    /// Seed of the generator behind every decision.
+    /// Seed for all random protocol decisions.
     pub seed: u64,
     /// Source of nonces: the operating system's generator (see [`packet`]).
     pub entropy: Box<dyn CryptoRng + Send + Sync>,
@@ -74,17 +74,17 @@ pub enum Output {
     },
     /// The membership changed.
     Event(MemberEvent),
-    /// A frame from a peer's upper layer. Frames may arrive out of order and twice. The sender may not
-    /// be a member yet: a frame can overtake the news that its sender joined.
+    /// A frame from a peer's upper layer. Frames may arrive out of order and twice. The sender may not be a
+    /// member yet: a frame can overtake the announcement that its sender joined.
     Received {
         /// The sender.
         from: NodeId,
         /// The frame.
         frame: Vec<u8>,
     },
-    /// An acknowledged frame was retransmitted and is still not confirmed, or goes to a peer that
-    /// already left others unconfirmed. Retransmission goes on; a caller that depends on the frame may
-    /// try another path meanwhile. Reported once per frame.
+    /// A reliable frame was retransmitted and is still not confirmed, or goes to a peer that already left
+    /// other frames unconfirmed. Retransmission continues; a caller that depends on the frame may try another
+    /// path meanwhile. Reported once per frame.
     Late {
         /// Destination.
         to: NodeId,
@@ -93,8 +93,8 @@ pub enum Output {
         /// The frame.
         frame: Arc<[u8]>,
     },
-    /// An acknowledged frame was given up: the peer did not confirm it, is down, or restarted. It may
-    /// have arrived all the same. Confirmed frames are not reported.
+    /// Delivery of a reliable frame was abandoned: the peer did not confirm it, is down, or restarted. It may
+    /// have arrived anyway. Confirmed frames are not reported.
     Lost {
         /// Destination.
         to: NodeId,
@@ -102,7 +102,7 @@ pub enum Output {
         token: u64,
         /// The frame.
         frame: Arc<[u8]>,
-        /// Whether it was reported late before.
+        /// Whether the frame was previously reported as [`Output::Late`].
         was_late: bool,
     },
     /// A packet of this cluster was sealed with a key that this node lacks: it may have missed a
@@ -116,37 +116,38 @@ pub enum Output {
     NewerVersion(u8),
     /// A packet of a protocol version that the cluster no longer accepts was dropped.
     OutdatedVersion {
-        /// Its sender.
+        /// The packet's sender.
         from: NodeId,
     },
-    /// Another node runs with this node's own keys. Reported each time it answers
-    /// [`Gossip::ask_duplicate`] or asks the same of this node.
+    /// Another node is running with this node's keys. Reported whenever that node responds to
+    /// [`Gossip::ask_duplicate`] or starts its own duplicate check.
     Duplicate(Duplicate),
-    /// Packets to a node take [another address](Gossip::route) from now on.
+    /// Packets to a node are now sent to [a different address](Gossip::route).
     Rerouted {
         /// The node.
         to: NodeId,
-        /// The former address no longer answers.
+        /// The former address no longer responds.
         is_lost: bool,
     },
-    /// Something waits for the public keys of a node: call [`Gossip::meet`] with them, at once or when
-    /// they are known, or [`Gossip::introduce`] this node to that one.
+    /// Traffic is blocked because a node's public keys are unknown. Call [`Gossip::meet`] as soon as the keys
+    /// are available, or send an [introduction](Gossip::introduce) to that node.
     KeysWanted {
         /// The node.
         of: NodeId,
-        /// Its address, as far as known (unauthenticated).
+        /// The node's address, if known (unauthenticated).
         addr: Option<SocketAddr>,
     },
-    /// A node said who it is. Only the cluster's key seals this, so any member can have sent it.
+    /// An introduction arrived. Introductions are sealed only with the cluster key, so any member could have
+    /// sent it.
     Introduced {
-        /// The node, as claimed.
+        /// The claimed sender.
         from: NodeId,
         /// Source address.
         addr: SocketAddr,
-        /// It asks for an introduction in return.
+        /// Whether the sender requests an introduction in return.
         asks: bool,
-        /// The body that its owner gave to [`Gossip::introduce`]; empty under a key that
-        /// [doesn't count](Gossip::hear_newcomers_under).
+        /// The payload that the sender passed to [`Gossip::introduce`]. Empty if the packet's key is not
+        /// [accepted for introductions](Gossip::hear_newcomers_under).
         body: Vec<u8>,
     },
 }
@@ -195,25 +196,25 @@ pub struct Gossip {
     /// The generation that this node started with.
     began: Generation,
     identity: Option<Identity>,
-    /// The number that a duplicate has to repeat in its answer; 0 if none was drawn yet.
+    /// The challenge that a duplicate must echo, or 0 if none has been generated yet.
     duplicate_number: u64,
     silent: bool,
     /// The protocol version of outgoing packets.
     version: u8,
     /// Until when packets of older versions are accepted.
     grace_ends: Time,
-    /// The keys under which introductions keep their body; all by default.
+    /// The keys that are accepted for introduction payloads. `None` accepts all keys.
     newcomer_keys: Option<Vec<KeyId>>,
-    /// Works out the secrets shared with others; by default from this node's own keys.
+    /// Overrides the key agreement. By default, this node's X25519 key is used.
     agreement: Option<Agreement>,
     /// Packets of nodes whose keys are not known yet.
     early: VecDeque<proof::EarlyPacket>,
-    /// Nodes that this one was introduced to lately.
+    /// Rate limit for the introductions sent to each node.
     introduced: Pauses,
 }
 
 impl Gossip {
-    /// A node without members yet.
+    /// Creates a node that knows no other members.
     pub fn new(setup: Setup, now: Now) -> Self {
         let config = setup.config.clamped();
         Self {
@@ -271,7 +272,7 @@ impl Gossip {
         let member = |id| view.get(id).map(|known| (known.member.addr, known.state));
         let (id, to, draft) = loop {
             match self.links.pack(now, &me, proves, member)? {
-                // Lost, as on the way: the peer is found to be down.
+                // Drop packets to forbidden addresses. Failure detection then marks the peer as down.
                 Packed::Draft(_, to, _) if !may_name_socket(me.addr.ip(), to) => {}
                 Packed::Draft(id, to, draft) => break (id, to, draft.of_version(version)),
                 Packed::NeedsKeys(of, addr) => return Some(Output::KeysWanted { of, addr }),
@@ -288,37 +289,37 @@ impl Gossip {
         Some(Output::Packet { to, bytes })
     }
 
-    /// The next event or report, leaving packets for [`poll_output`](Self::poll_output), so that what
-    /// the owner sends in answer shares their packets.
+    /// Returns the next event without assembling packets. Frames that the caller sends in response can then
+    /// share the packets that [`poll_output`](Self::poll_output) builds.
     pub fn poll_told(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// Adds members learnt by other means: the answer to a join, or a full exchange
-    /// ([`Gossip::members`] and [`Gossip::me`] of the other side). A node that was alone announces
-    /// itself to a few of them. `Suspect` counts as `Alive` here: suspicions spread by themselves.
+    /// Adds members learnt by other means: the response to a join, or a full exchange ([`Gossip::members`]
+    /// and [`Gossip::me`] of the other side). A node that was alone announces itself to a few of them.
+    /// `Suspect` counts as `Alive` here: suspicions are propagated by gossip.
     pub fn contact(&mut self, now: Now, members: &[(Member, MemberState)]) {
         self.update_generation_limit(now);
         self.membership.contact(now.mono, members);
         self.route_outputs();
     }
 
-    /// Adopts the members that `other` knows, as if met long ago; both share that state until either
-    /// changes it. For simulations that start with a settled cluster: no event is reported and no peer
-    /// is told. Returns false and changes nothing unless `other` knows this node exactly as it is.
+    /// Copies the member list of `other`, sharing the state until either side changes it. Simulations use
+    /// this to start with a converged cluster, so no events or messages are produced. Returns `false` and
+    /// changes nothing unless `other` knows this node's current identity.
     pub fn take_over(&mut self, now: Now, other: &Self) -> bool {
         self.membership.take_over(now.mono, &other.membership)
     }
 
-    /// Leaves the cluster: tells all members now and a few once more (keep polling for about two gossip
-    /// periods). From then on membership messages are ignored until [`Gossip::renew`].
+    /// Leaves the cluster: notifies all members now, and a few members again later (keep polling for about
+    /// two gossip periods). From then on membership messages are ignored until [`Gossip::renew`].
     pub fn leave(&mut self, now: Now) {
         self.membership.leave(now.mono);
         self.route_outputs();
     }
 
-    /// Takes a new generation, which must be on disk already. Ignored unless higher than the present
-    /// one.
+    /// Switches to a new generation, which must already be on disk. Ignored unless it is higher than the
+    /// current generation.
     pub fn renew(&mut self, now: Now, generation: Generation) {
         self.membership.renew(now.mono, generation);
         self.route_outputs();
@@ -343,7 +344,8 @@ impl Gossip {
         }
     }
 
-    /// Refuses older versions at once: the version is no news, as after a restart.
+    /// Ends the grace period for older protocol versions. Use this when the version is not new, as after a
+    /// restart.
     pub fn end_grace(&mut self) {
         self.grace_ends = Time(0);
     }
@@ -386,7 +388,7 @@ impl Gossip {
         &mut *self.entropy
     }
 
-    /// The most bytes that a frame may have.
+    /// Maximum number of bytes that a frame may have.
     pub fn max_frame(&self) -> usize {
         packet::max_frame(self.config.mtu)
     }
@@ -396,62 +398,64 @@ impl Gossip {
         self.links.queued(to)
     }
 
-    /// The same for each node with a link.
+    /// Returns the bytes queued or in flight for each peer that has a link.
     pub fn queues(&self) -> impl Iterator<Item = (NodeId, usize)> {
         self.links.queues()
     }
 
-    /// Every other node known, in id order, the down ones included.
+    /// Every other node known, in ID order, the down ones included.
     pub fn members(&self) -> impl Iterator<Item = (&Member, MemberState)> {
         self.membership.view().iter().map(|known| (&known.member, known.state))
     }
 
-    /// One other node.
+    /// Looks up another member and its state.
     pub fn member(&self, id: NodeId) -> Option<(&Member, MemberState)> {
         self.membership.view().get(id).map(|known| (&known.member, known.state))
     }
 
-    /// This node. Its revision grows by itself when peers believe it down.
+    /// This node's identity. The revision increases automatically when peers declare the node down.
     pub fn me(&self) -> &Member {
         self.membership.me()
     }
 
-    /// The keys.
+    /// The cluster keys that seal and open packets.
     pub fn keyring(&self) -> &Keyring {
         &self.keyring
     }
 
-    /// The keys, for changes: the primary key afterwards seals the next packet.
+    /// Mutable access to the keyring. A new primary key takes effect with the next packet.
     pub fn keyring_mut(&mut self) -> &mut Keyring {
         &mut self.keyring
     }
 
-    /// Replaces the further addresses of a node, at most [`MAX_FURTHER`](crate::link::MAX_FURTHER). The first that
-    /// answers is taken instead of the one that the membership tells.
+    /// Replaces the additional addresses of a node, at most [`MAX_FURTHER`](crate::link::MAX_FURTHER). The
+    /// first address that responds is used instead of the advertised address.
     pub fn set_further(&mut self, id: NodeId, further: Vec<SocketAddr>) {
         let is_member = self.membership.view().get(id).is_some();
         self.links.set_further(id, further, is_member);
         self.route_outputs();
     }
 
-    /// Tries the addresses of nodes again where a preferred one did not answer. Call it every few seconds.
+    /// Probes the addresses of each node whose preferred address did not respond. Call this every few
+    /// seconds.
     pub fn review_routes(&mut self, now: Now) {
         self.links.review_routes(now.mono);
         self.route_outputs();
     }
 
-    /// The address that packets to a member take.
+    /// The destination address in use for a member.
     pub fn route(&self, id: NodeId) -> Option<SocketAddr> {
         let told = || self.membership.view().get(id).map(|known| known.member.addr);
         self.links.route(id).or_else(told)
     }
 
-    /// Whether this node sends anything to an address that a peer [names](crate::address::may_name).
+    /// Whether a peer's address is [acceptable](crate::address::may_name) as a destination.
     pub fn may_contact(&self, addr: SocketAddr) -> bool {
         may_name_socket(self.me().addr.ip(), addr)
     }
 
-    /// The source address of the last packet of `id`. From version 3 of the protocol on it was that node's own packet.
+    /// The source address of the last packet from `id`. From protocol version 3, the packet's sender is
+    /// authenticated.
     pub fn source(&self, id: NodeId) -> Option<SocketAddr> {
         self.links.source(id)
     }
@@ -497,13 +501,13 @@ impl Gossip {
         self.membership.health()
     }
 
-    /// Lets the membership believe the generations that are possible by now.
+    /// Updates the highest plausible generation from the current cluster time.
     fn update_generation_limit(&mut self, now: Now) {
         let time = now.wall.offset_by(self.cluster_offset());
         self.membership.highest_generation = Generation::highest_at(time);
     }
 
-    /// Passes results between membership and links, and events out.
+    /// Routes pending outputs between the membership and the links, and queues events for the caller.
     fn route_outputs(&mut self) {
         for (id, rtt) in self.membership.take_rtts() {
             self.links.sample(id, rtt);
@@ -525,7 +529,7 @@ impl Gossip {
         while let Some(message) = self.membership.poll_outgoing() {
             let is_member = self.membership.view().get(message.to.id).is_some();
             if message.acked {
-                // Queue full: news also spreads by random gossip.
+                // A full queue is harmless, because updates also spread by random gossip.
                 self.links.send(message.to.id, Kind::News, message.frame.into(), 0);
             } else {
                 self.links.send_message(message, is_member);

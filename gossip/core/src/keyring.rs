@@ -1,15 +1,15 @@
-//! The keys of a cluster: the primary key seals packets, every key opens them. Owns how keyrings change
-//! and merge.
+//! The keys of a cluster: the primary key seals packets, every key opens them. This module defines how
+//! keyrings change and merge.
 //!
-//! Keys are ranked by (epoch, id). The primary is the highest rank ever *used* by any node, so halves
-//! of a cluster that rotated apart agree again by exchanging keyrings. A merge is the union, less the
-//! keys that either side removed; it is commutative, associative and idempotent because
+//! Keys are ranked by (epoch, ID). The primary is the highest rank ever *used* by any node, so halves of a
+//! cluster that rotated keys independently agree again by exchanging keyrings. A merge is the union, minus
+//! the keys that either side removed; it is commutative, associative and idempotent because
 //!
 //! - a removed key stays as a record without its secret, and removal beats presence;
-//! - only the [`MAX_KEYS`] highest ranks are remembered, removed ones included, and anything that ranks
-//!   below them is refused for good: forgetting a record can't bring its key back;
-//! - the primary is exempt from both. If one node removes a key that looked unused while another part
-//!   of the cluster makes it primary, it goes only once a higher key is in use. So no merge leaves a
+//! - only the [`MAX_KEYS`] highest ranks are remembered, removed ones included, and anything that ranks below
+//!   them is refused permanently: forgetting a record can't bring its key back;
+//! - the primary is exempt from both. If one node removes a key that looked unused while another part of the
+//!   cluster makes it primary, the key is removed only once a higher key is in use. So no merge leaves a
 //!   keyring without a primary.
 //!
 //! Nothing here talks to peers: the steps of a rotation (install, use, remove) are driven by the
@@ -26,7 +26,8 @@ mod tests;
 
 pub use key::{Key, KeyId, ParseKeyIdError};
 
-/// The most keys remembered, removed ones included; the primary is kept besides if it ranks below them.
+/// Maximum number of keys remembered, including removed keys. A primary key that ranks below all of them is
+/// kept in addition.
 pub const MAX_KEYS: usize = 8;
 
 type Rank = (u64, KeyId);
@@ -34,13 +35,13 @@ type Rank = (u64, KeyId);
 /// Why a keyring change was refused. Nothing changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
-    /// Installing it would push out a key that is not removed yet: remove an old one first.
+    /// Installing the key would displace a key that is still accepted. Remove an old key first.
     #[error("the keyring is full ({MAX_KEYS} keys): remove an old key first")]
     Full,
-    /// It ranks below every remembered key.
+    /// The key ranks below every remembered key.
     #[error("failed to add key {0}: the keyring is full, and all of its keys are newer")]
     TooOld(KeyId),
-    /// It was removed before; a removed key never returns.
+    /// The key was removed, and can never be installed again.
     #[error("key {0} was removed from this keyring")]
     Removed(KeyId),
     /// Not in this keyring: install it first.
@@ -66,8 +67,8 @@ enum Record {
 #[serde(try_from = "Stored", into = "Stored")]
 pub struct Keyring {
     primary: Key,
-    /// The primary was removed elsewhere by a node that did not know it was in use: it goes when
-    /// superseded.
+    /// Whether another node removed the primary key without knowing that it was in use. The removal takes
+    /// effect once the key is superseded.
     primary_removed: bool,
     others: BTreeMap<Rank, Record>,
 }
@@ -88,7 +89,7 @@ impl Keyring {
         &self.primary
     }
 
-    /// The accepted key with this id.
+    /// The accepted key with this ID.
     pub fn get(&self, id: KeyId) -> Option<&Key> {
         if self.primary.id() == id {
             return Some(&self.primary);
@@ -105,7 +106,7 @@ impl Keyring {
         core::iter::once(&self.primary).chain(others)
     }
 
-    /// Ids of removed keys that are still remembered.
+    /// IDs of removed keys that are still remembered.
     pub fn removed(&self) -> impl Iterator<Item = KeyId> {
         let gone = self.others.iter().filter(|(_, record)| **record == Record::Removed);
         gone.map(|((_, id), _)| *id)
@@ -154,7 +155,7 @@ impl Keyring {
         Ok(true)
     }
 
-    /// Refuses packets sealed with this key, for ever; `false` if it is not in this keyring.
+    /// Refuses packets sealed with this key, forever; `false` if it is not in this keyring.
     pub fn remove(&mut self, id: KeyId) -> Result<bool, KeyringError> {
         if id == self.primary.id() {
             return Err(KeyringError::Primary(id));
@@ -164,8 +165,8 @@ impl Keyring {
         Ok(true)
     }
 
-    /// Forgets all keys and removals above this epoch, but not the primary. For epochs that no honest
-    /// node can have reached: after the last epoch there is no next key.
+    /// Forgets all keys and removals above this epoch, but not the primary. Use this to discard forged
+    /// epochs, because the maximum epoch would block all future rotations.
     pub fn forget_above(&mut self, epoch: u64) {
         self.others.retain(|(of, _), _| *of <= epoch);
     }
@@ -203,9 +204,8 @@ impl Keyring {
         records
     }
 
-    /// The canonical keyring: the [`MAX_KEYS`] highest records, and the primary. A primary that ranks
-    /// below those is never marked struck: in whatever order keyrings merge, its record is gone by
-    /// then.
+    /// The canonical keyring: the [`MAX_KEYS`] highest records, and the primary. A primary that ranks below
+    /// those is never marked as removed: in whatever order keyrings merge, its record is gone by then.
     fn normalise(primary: Key, mut records: BTreeMap<Rank, Record>) -> Self {
         while records.len() > MAX_KEYS {
             records.pop_first();
@@ -221,7 +221,7 @@ impl core::fmt::Debug for Keyring {
     }
 }
 
-/// The encoded form of a keyring: the primary, whether it is struck, the others by ascending rank.
+/// The serialised form of a keyring. Keys other than the primary are sorted by ascending rank.
 #[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     primary: Key,

@@ -1,12 +1,12 @@
 //! Links: small frames to each peer, delivered at least once or reported lost, and the round trips and
 //! clock offsets measured along the way.
 //!
-//! Packets to a peer are numbered. A packet with acknowledged frames is confirmed in the next packet
-//! back, which leaves at once, or within a millisecond if one has just left. When the retransmission
-//! timeout expires, the frames of an unconfirmed packet are queued again for a packet with a new
-//! number; after `max_retries` they are reported lost. An ack that comes later still counts as a
-//! round-trip sample: a slow peer is sent less, not more. Frames are neither ordered nor deduplicated
-//! here: their receivers must tolerate both.
+//! Packets to a peer are numbered. A packet with acknowledged frames is confirmed in the next packet back,
+//! which leaves immediately, or within a millisecond if one has just left. When the retransmission timeout
+//! expires, the frames of an unconfirmed packet are queued again for a packet with a new number; after
+//! `max_retries` they are reported lost. An ack that comes later still counts as a round-trip sample: a slow
+//! peer is sent less, not more. Frames are neither ordered nor deduplicated here: their receivers must
+//! tolerate both.
 //!
 //! The links own no membership: the caller says whether a peer is a member, down or new.
 
@@ -49,11 +49,10 @@ use crate::{
 
 pub use self::routes::MAX_FURTHER;
 
-/// The most senders remembered that are not members; a new one replaces the one that was silent
-/// longest.
+/// Maximum number of links to non-members. On overflow, the link that has been silent longest is dropped.
 pub const MAX_STRANGERS: usize = 256;
-/// The change of this node's wall clock against its monotonic clock after which the cluster offset is
-/// computed anew, in microseconds.
+/// How far the wall clock may shift against the monotonic clock before the cluster offset is recomputed, in
+/// microseconds.
 const SKEW_STEP: u64 = 1000;
 
 /// The kind of a frame in a packet.
@@ -76,7 +75,7 @@ pub(crate) enum Kind {
     News = 7,
     /// Exchanged by two running nodes with the same keys.
     Duplicate = 8,
-    /// Says who the sender is, to one that lacks its keys.
+    /// Identifies the sender to a node that doesn't have its public keys.
     Introduction = 9,
 }
 
@@ -96,13 +95,13 @@ impl Kind {
         })
     }
 
-    /// Whether it is retransmitted until it is acknowledged.
+    /// Whether a frame of this kind is retransmitted until it is acknowledged.
     pub(crate) fn is_acked(self) -> bool {
         matches!(self, Self::Acked | Self::News)
     }
 }
 
-/// The next step in sending what is queued.
+/// The result of [`Links::pack`].
 #[derive(Debug)]
 pub(crate) enum Packed {
     /// Send this packet.
@@ -120,12 +119,12 @@ pub(crate) struct Unconfirmed {
     pub(crate) status: DeliveryStatus,
 }
 
-/// The fate of a frame that was not confirmed in time.
+/// The status of a frame that was not acknowledged in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryStatus {
-    /// It is still being retransmitted.
+    /// The frame is still being retransmitted.
     Late,
-    /// It was given up.
+    /// Retransmission has stopped.
     Lost { was_late: bool },
 }
 
@@ -136,9 +135,9 @@ pub struct LinkInfo {
     pub queued: usize,
     /// Bytes of frames waiting or in flight, bounded by [`Config::queue_bytes`].
     pub bytes: usize,
-    /// Packets sent and neither confirmed nor given up.
+    /// Packets that were sent and are neither acknowledged nor declared lost.
     pub in_flight: usize,
-    /// The most packets that may be in flight.
+    /// Maximum number of packets that may be in flight.
     pub window: u32,
     /// The smoothed round trip, once measured.
     pub rtt: Option<Duration>,
@@ -146,7 +145,7 @@ pub struct LinkInfo {
     pub late: usize,
     /// Whether the peer confirmed the latest packets, or still has time to.
     pub responsive: bool,
-    /// How many of the latest packets were not confirmed in time, in thousandths: a smoothed share.
+    /// The smoothed packet loss rate, in thousandths.
     pub loss: u16,
 }
 
@@ -161,7 +160,7 @@ pub(crate) struct Links {
     /// Peers with something to send now.
     ready: BTreeSet<NodeId>,
     routes: Routes,
-    /// Peers whose packets take another address from now on, and whether the former one no longer answers.
+    /// Peers whose destination address changed, and whether the previous address stopped responding.
     rerouted: VecDeque<(NodeId, bool)>,
     /// First packet number of a new link: above every number that a forgotten link has used.
     first_number: u64,
@@ -170,7 +169,7 @@ pub(crate) struct Links {
     rtt: Rtt,
     offsets: Offsets,
     offset: i64,
-    /// The own skew that `offset` was computed with; `None` if the measurements have changed since.
+    /// The local clock skew that `offset` was computed with; `None` if the measurements have changed since.
     offset_skew: Option<i64>,
     stats: LinkStats,
 }
@@ -225,7 +224,7 @@ impl Links {
         self.peers.get(&id).map_or(0, |peer| peer.bytes())
     }
 
-    /// The same for each node with a link.
+    /// Returns the bytes queued or in flight for each peer.
     pub(crate) fn queues(&self) -> impl Iterator<Item = (NodeId, usize)> {
         self.peers.iter().map(|(id, peer)| (*id, peer.bytes()))
     }
@@ -248,7 +247,7 @@ impl Links {
 
     /// Checks an opened packet for replays. A higher generation of the sender resets the link.
     ///
-    /// Once the sender has proven itself, its packets without a proof are dropped.
+    /// After the first authenticated packet from a sender, its unauthenticated packets are dropped.
     pub(crate) fn accept(
         &mut self,
         now: Time,
@@ -281,8 +280,8 @@ impl Links {
         Ok(())
     }
 
-    /// Notes that the frames of a packet were handled. Only then may its number be acknowledged: frames
-    /// of a down peer are dropped, and it has to send them again when it is back.
+    /// Records that the frames of a packet were handled. Only then may its number be acknowledged: frames of
+    /// a down peer are dropped, and it has to send them again when it is back.
     pub(crate) fn handled(&mut self, id: NodeId, number: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.handled(number);
@@ -297,7 +296,7 @@ impl Links {
         }
     }
 
-    /// Handles an ack, a time probe or its answer. `None` if it is malformed or makes no sense.
+    /// Handles an ack, a time probe or its response. `None` if it is malformed or makes no sense.
     pub(crate) fn handle(
         &mut self,
         now: Now,
@@ -310,7 +309,7 @@ impl Links {
         match kind {
             Kind::Ack => {
                 let ack = Ack::decode(body)?;
-                // An ack for an earlier generation of this node is legal and says nothing.
+                // An ack for an earlier generation of this node is valid but ignored.
                 if ack.is_for(me.generation) {
                     peer.acked(now.mono, &ack, &self.config, &mut self.stats).then_some(())?;
                 }
@@ -351,7 +350,7 @@ impl Links {
     pub(crate) fn send(&mut self, id: NodeId, kind: Kind, frame: Arc<[u8]>, token: u64) -> bool {
         self.peer(id, true);
         let Some(peer) = self.peers.get_mut(&id) else { return false };
-        // The peer is already unresponsive: report the frame late at once, so that its sender finds
+        // The peer is already unresponsive: report the frame late immediately, so that its sender finds
         // another path.
         let late = kind.is_acked() && !peer.is_responsive();
         let mut item = Item::new(kind, frame, token);
@@ -383,7 +382,7 @@ impl Links {
         self.reindex(id);
     }
 
-    /// Keeps the secret that `me` and another node agreed on, as long as there is a link.
+    /// Stores the secret that `me` shares with `id`, for the lifetime of the link.
     pub(crate) fn meet(
         &mut self,
         (me, id): (NodeId, NodeId),
@@ -395,14 +394,14 @@ impl Links {
         self.reindex(id);
     }
 
-    /// Forgets that secret.
+    /// Forgets the secret shared with `id`.
     pub(crate) fn part(&mut self, id: NodeId) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.pair = None;
         }
     }
 
-    /// Whether there is a link to a node without a key that the two share.
+    /// Whether the link to `id` exists but has no pairwise key yet.
     pub(crate) fn is_unmet(&self, id: NodeId) -> bool {
         self.peers.get(&id).is_some_and(|peer| peer.pair.is_none())
     }
@@ -431,7 +430,7 @@ impl Links {
         }
     }
 
-    /// Handles that `id` went down: its frames are lost, and its clock no longer counts.
+    /// Handles the failure of `id`: reports its frames as lost and discards its clock offset.
     pub(crate) fn fail(&mut self, id: NodeId) {
         if self.routes.fail(id) {
             self.rerouted.push_back((id, true));
@@ -480,7 +479,7 @@ impl Links {
         }
     }
 
-    /// The next packet that can be sent. With `proves`, only to nodes that share a key with this one.
+    /// Builds the next packet to send. If `proves` is set, the destination must have a pairwise key.
     pub(crate) fn pack(
         &mut self,
         now: Now,
@@ -575,8 +574,8 @@ impl Links {
         }
     }
 
-    /// Reports the fate of an upper-layer frame. Membership news is not reported: it spreads along
-    /// several paths.
+    /// Reports a late or lost upper-layer frame. Membership updates are not reported, because they spread
+    /// along several paths.
     fn report(
         &mut self,
         to: NodeId,

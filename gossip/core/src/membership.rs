@@ -6,17 +6,17 @@
 //! doubts its own health (Lifeguard) must be able to probe again before it suspects others; and random
 //! gossip alone takes many copies to reach every node.
 //!
-//! - **Probing** (`probing`): each node probes the next live member on the ring of ids, and now and
-//!   then a random one. When one fails, the next on the ring is probed at once.
+//! - **Probing** (`probing`): each node probes the next live member on the ring of IDs, and now and then a
+//!   random one. When one fails, the next on the ring is probed immediately.
 //! - **Indirect probes** (`indirect`): through random relays, and through those that worked before.
 //! - **Suspicion** (`suspicion`): runs at the accuser and, with a longer timeout, at every node that
 //!   learns of it, so that it also ends when the accuser dies.
-//! - **Dissemination** (`dissemination`): updates go to all members at once, down a tree, and by random
+//! - **Dissemination** (`dissemination`): updates go to all members immediately, down a tree, and by random
 //!   gossip to those that the tree missed.
 //! - **Comparing** (`compare`): pings and acks carry a hash of the member list, so that a missed update
 //!   is noticed within about a probe period.
 //! - **Reconnects** (`reconnect`): down members are announced to, so that partitions heal.
-//! - **View** (`view`): the member list in id order, and every event.
+//! - **View** (`view`): the member list in ID order, and every event.
 //!
 //! Frames in, frames out; packets, keys and sockets are handled elsewhere.
 
@@ -81,17 +81,17 @@ const CONTACT_ANNOUNCES: usize = 5;
 /// A message waiting for a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outgoing {
-    /// The receiver: the message is for this identity of the node alone.
+    /// The destination. The message is valid only for this generation, revision and address.
     pub(crate) to: Member,
     /// The body of the frame.
     pub(crate) frame: Vec<u8>,
-    /// The peer will answer, so a time probe may go along.
+    /// Whether the peer will reply, in which case a time probe may be piggybacked.
     pub(crate) expects_reply: bool,
     /// Retransmitted until acknowledged; for members only.
     pub(crate) acked: bool,
 }
 
-/// Every timer. The order of the variants decides between two that are due at once.
+/// The membership timers. Timers with the same deadline fire in the order of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     /// Continue the probe of this node.
@@ -122,14 +122,14 @@ pub(crate) struct Membership {
     rng: ChaCha8Rng,
     /// foca's own incarnation, from the last message it wanted to send.
     incarnation: Incarnation,
-    /// foca gave up its identity and has no new one yet: nothing is answered.
+    /// Whether foca's identity is down and has not been renewed yet. No messages are answered in this state.
     defunct: bool,
     /// The view was adopted from another node, and foca does not have it yet.
     foca_outdated: bool,
     view: View,
-    /// News of members with a higher generation is forged; kept up to date by the owner.
+    /// Updates with a higher generation are rejected as forged. The caller keeps this limit current.
     pub(crate) highest_generation: Generation,
-    /// The most bytes of a frame.
+    /// Maximum size of a frame.
     room: usize,
     timers: TimerQueue<Timer>,
     health: LocalHealth,
@@ -145,15 +145,16 @@ pub(crate) struct Membership {
     outgoing: VecDeque<Outgoing>,
     rtts: Vec<(NodeId, Duration)>,
     forgotten: Vec<NodeId>,
-    /// Nodes that are out for good: no news of them is believed.
+    /// Permanently banned nodes. Updates about them are ignored.
     excluded: BTreeSet<NodeId>,
-    /// Members that have said that they leave, and in which generation. `None` while anybody is believed that one has left.
+    /// Members that announced their own leave, with the generation. `None` while third-party reports of a
+    /// leave are trusted.
     leavers: Option<BTreeMap<NodeId, Generation>>,
     stats: MembershipStats,
 }
 
 impl Membership {
-    /// A node without members. `config` is within its ranges.
+    /// Creates a membership that contains only this node. `config` must be valid.
     pub(crate) fn new(config: &Config, me: Member, seed: u64, now: Time) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let foca_rng = ChaCha8Rng::from_rng(&mut rng);
@@ -241,7 +242,7 @@ impl Membership {
         core::mem::take(&mut self.forgotten)
     }
 
-    /// Handles a packet in this node's own name, sent at `generation`.
+    /// Handles a packet that carries this node's own ID, sent at `generation`.
     pub(crate) fn handle_own_id(&mut self, generation: Generation) {
         if generation > self.me().generation {
             self.renewal.report_generation(generation, &mut self.view);
@@ -290,20 +291,20 @@ impl Membership {
         Duration::from_micros(self.rng.random_range(0..=crate::time::micros(of)))
     }
 
-    /// Adopts `other`'s member list if it has this node exactly as it is; else returns false. No event,
-    /// no message.
+    /// Copies the member list of `other` without producing events or messages. Returns `false` unless that
+    /// list contains this node's current identity.
     pub(crate) fn take_over(&mut self, now: Time, other: &Self) -> bool {
         let known = self.view.take_over(now, &other.view);
         self.foca_outdated |= known;
         known
     }
 
-    /// Gives foca the adopted members. Left until an update has to be merged, since foca scans all
-    /// members for each one.
+    /// Loads a copied member list into foca. This is deferred until an update must be merged, because foca
+    /// scans all members for each insertion.
     fn sync_foca(&mut self) {
         if core::mem::take(&mut self.foca_outdated) {
             let known: Vec<Update> = self.view.iter().map(view::MemberEntry::update).collect();
-            // foca refuses none of them, and its messages were sent long ago.
+            // foca accepts all of these updates, and the resulting messages are obsolete.
             let _all = self.foca.apply_many(known.into_iter(), false, FocaEffects::default());
         }
     }
@@ -325,8 +326,8 @@ impl Membership {
         changed
     }
 
-    /// Reconnects into foca and follows up on what changed. Errors are counted only: they are about a peer's
-    /// message, and leave foca's state as it was.
+    /// Calls into foca and processes the resulting changes. Errors are only counted, because they are caused
+    /// by a peer's message and leave foca's state unchanged.
     fn with_foca(
         &mut self,
         now: Time,
@@ -353,7 +354,7 @@ impl Membership {
         changes.into_iter().map(|change| change.id).collect()
     }
 
-    /// Starts and ends whatever depends on a member's state.
+    /// Starts or cancels the probes, suspicions and reconnects that depend on a member's state.
     fn handle_change(&mut self, now: Time, change: view::MemberChange) {
         use MemberState::{Alive, Down, Suspect};
         if change.before == change.after {
@@ -438,8 +439,8 @@ impl Membership {
             0 => None,
             count => {
                 let chosen = self.rng.random_range(0..count);
-                // `taken` is in id order, as `except` is: each one at or before the chosen place moves it
-                // by one.
+                // `taken` is sorted. Each excluded index at or before the chosen index shifts the choice by
+                // one.
                 let place =
                     taken.iter().fold(chosen, |place, taken| place + usize::from(*taken <= place));
                 self.view.nth_active(place).map(|known| known.member)
@@ -476,7 +477,7 @@ fn foca_config() -> foca::Config {
     }
 }
 
-/// Whether the peer answers this message at once.
+/// Whether the peer answers this message immediately.
 fn expects_reply(message: &Message) -> bool {
     matches!(message, Message::Ping(_) | Message::PingReq { .. })
 }

@@ -1,4 +1,4 @@
-//! A hash map keyed by node id.
+//! A hash map keyed by node ID.
 //!
 //! Every packet makes several lookups. Among a thousand nodes a tree touches a dozen cache lines for
 //! each and a hash map two or three; where many nodes share a processor, none of them is cached.
@@ -7,15 +7,15 @@ use core::hash::{BuildHasher, Hasher};
 
 use crate::identity::NodeId;
 
-/// By node. Its order must never be visible.
+/// A hash map keyed by node ID. Its iteration order must never affect behaviour.
 #[expect(
     clippy::disallowed_types,
     reason = "whoever needs an order sorts, or keeps a list in order"
 )]
 pub(crate) type NodeMap<V> = hashbrown::HashMap<NodeId, V, Seed>;
 
-/// Seeds the hash. A node can try any number of keys, and so choose its id; without the seed it can't
-/// make ids that collide.
+/// The hash seed. An attacker can influence a node ID by generating many keys, but can't cause collisions
+/// without knowing the seed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seed(pub(crate) u64);
 
@@ -27,8 +27,8 @@ impl BuildHasher for Seed {
     }
 }
 
-/// Multiplies and folds, eight bytes at a time: ids are uniform already, the hash only has to depend on
-/// the seed.
+/// Multiplies and folds, eight bytes at a time: IDs are uniform already, the hash only has to depend on the
+/// seed.
 pub(crate) struct IdHasher(u64);
 
 impl Hasher for IdHasher {
@@ -48,7 +48,7 @@ impl Hasher for IdHasher {
     }
 
     fn write_usize(&mut self, _length: usize) {
-        // All ids are of one length.
+        // All IDs are of one length.
     }
 
     fn finish(&self) -> u64 {

@@ -1,4 +1,5 @@
-//! Sealed packets: everything that nodes say to each other by datagram.
+//! The format and encryption of all datagrams between nodes. To *seal* a packet is to encrypt and
+//! authenticate it, and to *open* a packet is to verify and decrypt it.
 //!
 //! ```text
 //! version 1 | flags 1 | cluster tag 4 | key id 8 | nonce 24 | sealed body | tag 16
@@ -10,9 +11,9 @@
 //! receiver's [`NodeId`](crate::identity::NodeId) (which is not sent) are authenticated with it. So a
 //! packet recorded on its way to one node opens at no other.
 //!
-//! From protocol version 3 on, the key is one that [only the two nodes have](SharedKey), derived from the
-//! cluster's. The sender's id then stands in clear before the sealed body, and is proven by it. Only who
-//! does not know the other's keys yet seals under the cluster's own key, and says nothing but who it is.
+//! From protocol version 3, packets use a [pairwise key](SharedKey) that is derived from the cluster key. The
+//! sender's ID precedes the sealed body in plaintext, and is authenticated with it. A node uses the cluster
+//! key directly only to introduce itself to a peer whose keys it doesn't know yet.
 //!
 //! # Why random nonces
 //!
@@ -23,8 +24,9 @@
 //! below n² / 2^193: 10,000 nodes sending 10,000 packets a second each for a whole rotation period of
 //! 12 h make n ≈ 2^42, so below 2^-109; even 2^64 packets under one key stay below 2^-65.
 //!
-//! From version 6 on, 64 of these bits are the pass of the two nodes. Their key is theirs alone, so 128 random bits
-//! are plenty: 2^40 packets of one pair repeat a nonce with a probability below 2^-49.
+//! From version 6, 64 of these bits are the *pass*, which proves knowledge of the cluster key. The remaining
+//! 128 random bits suffice for a pairwise key: 2^40 packets of one pair repeat a nonce with a probability
+//! below 2^-49.
 //!
 //! The generator must not give the same numbers to two copies of a machine. So the shell hands in the
 //! operating system's, which the kernel reseeds when it learns that it was cloned, never one that was
@@ -66,10 +68,10 @@ pub const MIN_MTU: usize = 576;
 /// The largest packet that is built or opened (a jumbo frame's).
 pub const MAX_MTU: usize = 9000;
 
-/// The most bytes of a packet apart from its frames.
+/// Maximum number of bytes in a packet, excluding its frames.
 pub const MAX_OVERHEAD: usize = header::LEN + 16 + 2 * varint::MAX_LEN + TAG_LEN;
 
-/// The fewest bytes of a packet.
+/// Minimum size of a valid packet.
 pub const MIN_PACKET: usize = header::LEN + 16 + 2 + TAG_LEN;
 
 const TAG_LEN: usize = 16;
@@ -77,6 +79,6 @@ const TAG_LEN: usize = 16;
 /// The largest frame content that always fits an otherwise empty packet of `mtu` bytes.
 pub fn max_frame(mtu: usize) -> usize {
     let room = mtu.clamp(MIN_MTU, MAX_MTU) - MAX_OVERHEAD;
-    // Kind, and the length of a length: two bytes from 128 to 16,383.
+    // Subtract the kind byte and the length prefix, which takes two bytes for lengths from 128 to 16,383.
     room - 1 - 2
 }

@@ -1,22 +1,24 @@
-//! Limits how often the same peer is told something that it may be too slow, or unable, to handle.
+//! A per-peer rate limiter with exponential backoff, for notifications that a peer may be too slow or unable
+//! to process.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
 
 use crate::{identity::NodeId, time::Time};
 
-/// The pause before the same peer is told again. It doubles each time.
+/// The pause after the first notification to a peer. The pause doubles with each notification.
 const INITIAL_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(16);
-/// The most peers remembered. While all of them have to wait, no other peer is told anything.
+/// Maximum number of tracked peers. While all tracked peers are paused, notifications to other peers are
+/// suppressed too.
 pub const MAX_PAUSES: usize = 64;
 
-/// The peers that were told lately: the current pause of each, and when it ends.
+/// The backoff state of recently notified peers: the length and the end of each pause.
 #[derive(Debug, Default)]
 pub struct Pauses(BTreeMap<NodeId, (Duration, Time)>);
 
 impl Pauses {
-    /// Whether this peer may be told now; if so, that is counted.
+    /// Whether `id` may be notified now. If so, starts the next pause.
     pub fn is_over(&mut self, now: Time, id: NodeId) -> bool {
         self.0.retain(|_, (pause, until)| now < *until + *pause);
         let pause = match self.0.get(&id) {

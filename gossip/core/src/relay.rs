@@ -1,11 +1,10 @@
-//! Tree broadcast over a ring of node ids, cut into spans that are delegated.
+//! Tree broadcast over a ring of node IDs, cut into spans that are delegated.
 //!
-//! The origin cuts the whole ring into a few spans and sends one copy to a head in each; a head does
-//! the same with the span it was given, from *its own* member list. Lists may differ: a span is an
-//! interval of ids, so a node that only the head knows is still reached, and no node is reached twice.
-//! Depth is `log(n) / log(fanout)`, with one copy per node, and no tree is stored anywhere. (Delegation
-//! of key intervals as in El-Ansary et al., "Efficient Broadcast in Structured P2P Networks", IPTPS
-//! 2003.)
+//! The origin cuts the whole ring into a few spans and sends one copy to a head in each; a head does the same
+//! with the span it was given, from *its own* member list. Lists may differ: a span is an interval of IDs, so
+//! a node that only the head knows is still reached, and no node is reached twice. Depth is `log(n) /
+//! log(fanout)`, with one copy per node, and no tree is stored anywhere. (Delegation of key intervals as in
+//! El-Ansary et al., "Efficient Broadcast in Structured P2P Networks", IPTPS 2003.)
 
 use alloc::vec::Vec;
 
@@ -13,13 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::NodeId;
 
-/// A delegated part of the ring: the interval `(after, through]` of ids. With both ends equal it is the
-/// whole ring except that one node.
+/// A delegated part of the ring: the interval `(after, through]` of IDs. With both ends equal it is the whole
+/// ring except that one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Span {
-    /// Excluded.
+    /// The exclusive start of the interval.
     pub after: NodeId,
-    /// Included.
+    /// The inclusive end of the interval.
     pub through: NodeId,
 }
 
@@ -38,8 +37,8 @@ impl Span {
         Self { after: node, through: node }
     }
 
-    /// `node` alone. Cutting a ring never yields this: a span left to a head has other nodes, or is
-    /// `None`.
+    /// A span that contains only `node`. Splitting the ring never produces such a span, because a delegated
+    /// span either has other nodes or is `None`.
     pub fn only(node: NodeId) -> Self {
         let before = u128::from_be_bytes(node.0).wrapping_sub(1);
         Self { after: NodeId(before.to_be_bytes()), through: node }
@@ -55,8 +54,8 @@ impl Span {
     }
 }
 
-/// Cuts `span` among the `members` in it (sorted by id; `me` is left out), into at most `fanout` groups
-/// on either side of `me`.
+/// Cuts `span` among the `members` in it (sorted by ID; `me` is left out), into at most `fanout` groups on
+/// either side of `me`.
 ///
 /// A group's head is its first `trusted` member, so that the group does not depend on one that may be
 /// gone; if there is none, its first member.
@@ -81,8 +80,8 @@ pub fn split(
     } else {
         group(&mut hops, span.after, &ring, fanout, &trusted);
     }
-    // A single-node span marks the second path to that node. The copy keeps it, so that a loss is not
-    // routed around again.
+    // A single-node span marks a retry over an alternative path. Preserve the marker, so that another loss
+    // doesn't trigger another retry.
     if let [hop] = &mut hops[..]
         && span == Span::only(hop.to)
     {

@@ -1,4 +1,4 @@
-//! Sealing bytes to one node's X25519 key, so that a new node gets keys that no other can read.
+//! Public-key encryption to a node's X25519 key, used to send cluster keys that only the recipient can read.
 //!
 //! ```text
 //! version 1 | ephemeral X25519 key 32 | ciphertext | tag 16

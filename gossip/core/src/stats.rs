@@ -7,21 +7,21 @@ use crate::packet::Drops;
 pub struct Stats {
     /// Datagrams sent.
     pub packets_sent: u64,
-    /// Their bytes.
+    /// Total size of the datagrams sent.
     pub bytes_sent: u64,
-    /// Datagrams that opened and were used.
+    /// Datagrams that were decrypted and accepted.
     pub packets_received: u64,
-    /// Their bytes.
+    /// Total size of the accepted datagrams.
     pub bytes_received: u64,
     /// Datagrams that were dropped, by reason.
     pub drops: Drops,
     /// Frames ignored in good packets: of an unknown kind, or malformed.
     pub frames_ignored: u64,
-    /// Packets from senders that are down here; the sender is told so.
+    /// Packets from senders that are marked as down. Such senders are notified of their state.
     pub from_down: u64,
     /// Packets of a protocol version that the cluster no longer accepts.
     pub outdated: u64,
-    /// Packets of nodes that are out for good.
+    /// Packets from permanently banned nodes.
     pub excluded: u64,
     /// Counters of the membership.
     pub membership: MembershipStats,
@@ -55,13 +55,13 @@ pub struct MembershipStats {
 /// Counters of the links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
-    /// Acknowledged frames sent for the first time.
+    /// Reliable frames sent, excluding retransmissions.
     pub frames_sent: u64,
     /// Frames retransmitted.
     pub frames_repeated: u64,
     /// Frames that were acknowledged.
     pub frames_acked: u64,
-    /// Frames given up.
+    /// Frames whose delivery was abandoned.
     pub frames_lost: u64,
     /// Round trips measured.
     pub rtt_samples: u64,

@@ -1,4 +1,4 @@
-//! A queue of timers ordered by (time, kind, sequence), so that one seed gives one history.
+//! A queue of timers ordered by (time, kind, sequence), so that runs are deterministic.
 //!
 //! There is at most one timer of each kind: setting it again moves it. So the number of kinds bounds
 //! the queue, whatever peers do. An obsolete timer may be left to fire: its owner ignores it.
@@ -7,7 +7,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 
 use crate::time::Time;
 
-/// Timers of kind `K`, whose order decides between two that are due at once.
+/// A queue of timers of kind `K`. Timers with the same deadline fire in the order of `K`.
 #[derive(Debug)]
 pub(crate) struct TimerQueue<K> {
     queue: BTreeSet<(Time, K, u64)>,
@@ -36,7 +36,7 @@ impl<K: Ord + Copy> TimerQueue<K> {
         }
     }
 
-    /// Removes a timer, which only saves its owner a call.
+    /// Removes a timer. This is only an optimisation, because stale timers are ignored.
     pub(crate) fn cancel(&mut self, kind: K) {
         if let Some((due, sequence)) = self.set.remove(&kind) {
             self.queue.remove(&(due, kind, sequence));

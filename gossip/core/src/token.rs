@@ -28,7 +28,7 @@ pub const TEXT_LEN: usize = 55;
 
 const DECODED_LEN: usize = 16 + 16 + 2;
 
-/// Names a token without revealing it: a hash of its secret.
+/// Identifies a token without revealing it: a hash of its secret.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenId(pub [u8; 8]);
 
@@ -44,17 +44,17 @@ impl fmt::Debug for TokenId {
     }
 }
 
-/// The right to join one cluster.
+/// A credential for joining one cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     cluster: ClusterId,
     secret: Zeroizing<[u8; 16]>,
 }
 
-/// Why a text is not a token; each says what to look at. Never repeats the text, which may be a secret.
+/// Why a token could not be parsed. The messages never include the input, which may be secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseTokenError {
-    /// It is another kind of text, or a token of another version.
+    /// The prefix is wrong, so the text is not a token of this version.
     #[error("a join token must start with \"{PREFIX}\"")]
     Prefix,
     /// Cut short, or too long.
@@ -74,7 +74,7 @@ pub enum ParseTokenError {
 }
 
 impl Token {
-    /// Makes a new token for `cluster`.
+    /// Generates a new token for `cluster`.
     pub fn generate(cluster: ClusterId, entropy: &mut dyn CryptoRng) -> Self {
         let mut secret = Zeroizing::new([0; 16]);
         entropy.fill_bytes(&mut *secret);
@@ -96,7 +96,7 @@ impl Token {
         &self.secret
     }
 
-    /// Its public name.
+    /// The token's public ID, which doesn't reveal the secret.
     pub fn id(&self) -> TokenId {
         let digest =
             Sha256::new().chain_update(b"netdb token id").chain_update(*self.secret).finalize();
@@ -116,7 +116,7 @@ impl Token {
         psk
     }
 
-    /// The token as given to a joining node: a secret.
+    /// Encodes the token for a joining node. The result is secret.
     pub fn to_text(&self) -> Zeroizing<String> {
         let mut bytes: Zeroizing<Vec<u8>> = Zeroizing::new(Vec::with_capacity(DECODED_LEN));
         bytes.extend_from_slice(&self.cluster.0);
@@ -158,7 +158,7 @@ impl FromStr for Token {
         if rest.len() != TEXT_LEN {
             return Err(ParseTokenError::Length(rest.len()));
         }
-        // The length is right, so the only error left is a last character with bits to spare.
+        // The length is right, so the only error left is a last character with non-zero padding bits.
         let bytes = BASE32_NOPAD_NOCASE
             .decode(rest.as_bytes())
             .map(Zeroizing::new)

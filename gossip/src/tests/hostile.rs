@@ -32,7 +32,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(work).await.unwrap()
 }
 
-/// An admitted member that speaks records by hand.
+/// Connects as an admitted member, so that the test can read and write raw records.
 async fn member(seed: u8, addr: SocketAddr) -> (StreamReader, StreamWriter) {
     let keys = Keys { identity: identity(seed), cluster: CLUSTER };
     let mut stream = tokio::net::TcpStream::connect(addr).await.unwrap();

@@ -101,7 +101,7 @@ async fn refusals_after_the_handshake_arrive_too() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_does_not_hold_the_token_gets_nothing() {
-    // A server that copied the token's public id, but has another secret.
+    // A server that copied the token's public ID, but has another secret.
     let server = server();
     lock(&server.policy).tokens = |_| Some(TokenAnswer::Good(Token::new(CLUSTER, [1; 16]).psk()));
     let error = try_join(server.addr, &token()).await.unwrap_err();

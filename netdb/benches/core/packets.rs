@@ -26,8 +26,8 @@ pub(crate) fn measure(criterion: &mut Criterion) {
     coded(criterion);
 }
 
-/// One packet sealed and opened again, with the cluster's key and with that of two nodes, and the same
-/// bytes through the bare cipher.
+/// One packet sealed and opened again, with the cluster key and with that of two nodes, and the same bytes
+/// through the bare cipher.
 fn sealed(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("packet");
     group.throughput(Throughput::Bytes(MTU as u64));

@@ -16,11 +16,11 @@ use rand_chacha::{ChaCha20Rng, rand_core::SeedableRng};
 
 use crate::tables::{at, name, network, write};
 
-/// Rows that are written at once in bulk.
+/// Number of rows in one bulk write.
 const BULK: u32 = 100;
 /// The keys that are written in turn.
 const KEYS: u32 = 10_000;
-/// Time between two rounds: longer than writes are gathered.
+/// Interval between rounds, which exceeds the write batching delay.
 const STEP_US: u64 = 2_000;
 
 pub(crate) fn measure(criterion: &mut Criterion) {
@@ -97,7 +97,8 @@ impl Pair {
         }
     }
 
-    /// Writes rows and delivers all that follows. Returns the time of each node, and the bytes that the writer has sent.
+    /// Writes rows and delivers the resulting messages. Returns each node's processing time, and the bytes
+    /// that the writer sent.
     fn round(&mut self, rows: u32) -> ([Duration; 2], usize) {
         self.now_us += STEP_US;
         let (now, mut times, mut sent) = (at(self.now_us), [Duration::ZERO; 2], 0);

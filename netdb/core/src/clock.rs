@@ -1,9 +1,9 @@
 //! The hybrid logical clock that stamps writes (Kulkarni et al., 2014), in whole microseconds.
 //!
-//! Readings never repeat and never go back, except when a clock that stood far ahead is corrected.
-//! Remote readings pull the clock forward, but never further than [`MAX_AHEAD`] beyond cluster time, so
-//! that a wrong clock affects only the rows that it wrote. Stamps of a row never go down: a copy that
-//! still held the higher one would discard the lower one, and report it as deleted.
+//! Readings never repeat and never go back, except when a clock that was far ahead is corrected. Remote
+//! readings pull the clock forward, but never further than [`MAX_AHEAD`] beyond cluster time, so that a wrong
+//! clock affects only the rows that it wrote. Stamps of a row never go down: a copy that still held the
+//! higher one would discard the lower one, and report it as deleted.
 
 use core::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::entry::{Entry, Lifetime};
 /// A stamp further ahead of cluster time than this comes from a wrong clock, and is not adopted.
 pub const MAX_AHEAD: Duration = Duration::from_mins(1);
 
-/// No clock is wrong by 10,000 years: a stamp beyond that is forged, and its write is set aside. The
-/// limit moves with time, so there is always a higher stamp than an accepted one.
+/// Stamps more than 10,000 years ahead are treated as forged, and their writes are quarantined. The limit
+/// advances with time, so an accepted stamp can always be exceeded.
 pub(crate) const HORIZON: Duration = Duration::from_hours(10_000 * 365 * 24);
 
-/// The last reading given or adopted.
+/// A hybrid logical clock. Its state is the last timestamp that it issued or observed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     last: u64,
@@ -35,8 +35,8 @@ impl Clock {
         self.last
     }
 
-    /// A new reading: above `floor` (the stamp that it replaces), not below cluster time, and above
-    /// every earlier one, except those given while the clock stood far ahead.
+    /// Issues a timestamp that is above `floor` (the stamp being replaced) and not below cluster time. It
+    /// also exceeds all earlier timestamps, except those issued while the clock was far ahead.
     pub fn tick(&mut self, cluster_time: Wall, floor: u64) -> u64 {
         let last = if Self::is_ahead(cluster_time, self.last) { 0 } else { self.last };
         self.last = last.max(floor).saturating_add(1).max(cluster_time.0);
@@ -48,18 +48,19 @@ impl Clock {
         at > cluster_time.0.saturating_add(micros(MAX_AHEAD))
     }
 
-    /// Whether a write may still be on its way. A stamp from a wrong clock doesn't say so.
+    /// Whether a write is recent enough to still be in transit. Stamps far in the future don't count as
+    /// recent.
     pub(crate) fn is_recent(settled_before: u64, at: u64) -> bool {
         at > settled_before && !Self::is_ahead(Wall(settled_before), at)
     }
 
-    /// The age that counts for a tombstone: none before the time of its stamp. Until then, a write that
-    /// creates the row again needs it to get a stamp above that of the deleted row.
+    /// The effective age of a tombstone, which is zero while its stamp is in the future. Until then the
+    /// tombstone is needed, so that recreating the row produces a higher stamp.
     pub(crate) fn tombstone_age(cluster_time: Wall, entry: &Entry, age: Duration) -> Duration {
         if Self::waits(cluster_time, entry) { Duration::ZERO } else { age }
     }
 
-    /// Whether a tombstone has not begun to age.
+    /// Whether a tombstone's expiry is postponed because its stamp is in the future.
     pub(crate) fn waits(cluster_time: Wall, entry: &Entry) -> bool {
         entry.row.lifetime == Lifetime::Cluster && Self::is_ahead(cluster_time, entry.at)
     }

@@ -4,7 +4,8 @@ use core::time::Duration;
 
 use netdb_gossip_core::config::{Config as GossipConfig, ConfigError};
 
-/// The default of [`Config::give_up_after`]. Part of the protocol: a node that publishes no other value obeys it.
+/// The default of [`Config::give_up_after`]. This value is part of the protocol, because it applies to every
+/// node that doesn't publish its own.
 pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_hours(72);
 
 /// Settings of a node's tables. Every field has a default that suits a LAN.
@@ -30,14 +31,14 @@ pub struct Config {
     pub replace_after: Duration,
     /// How long a failed node's rows are remembered for its return. 1 min to 30 days.
     pub purge_failed_after: Duration,
-    /// How long a member may be down before the majority gives it up; `None` for never. A longer time
-    /// of that member counts instead. At least 1 min.
+    /// How long a member may be down before the majority declares it dead, or `None` for never. If that
+    /// member's own setting is longer, the longer time applies. At least 1 min.
     pub give_up_after: Option<Duration>,
     /// How often the cluster key rotates automatically; `None` for never. At least 1 min.
     pub key_rotation: Option<Duration>,
     /// How long a retired key still opens packets, so that nothing in flight is lost. At least 1 s.
     pub key_retire_after: Duration,
-    /// The most members; a tenth as many former ones are remembered. 1 to 65,536.
+    /// Maximum number of members. Up to a tenth as many former members are remembered. 1 to 65,536.
     pub max_members: usize,
     /// Limit of rows per network for local writes. In a full network a member may still write its share: the limit divided
     /// by the number of members. At least 1.
@@ -56,7 +57,7 @@ pub enum InvalidConfig {
     Field {
         /// The field's name.
         field: &'static str,
-        /// Its legal range.
+        /// The field's valid range.
         expected: &'static str,
     },
     /// A field of the gossip settings.

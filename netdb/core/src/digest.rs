@@ -1,8 +1,8 @@
-//! The digest of a network: which dots of each writer this node has received.
+//! The digest of a network: which writes (*dots*) of each writer this node has received.
 //!
-//! A writer's progress is the highest contiguous sequence plus the ranges received beyond a gap.
-//! "Received" includes writes that lost their merge or were deleted since, so that a node can say "I
-//! had that write, and it is gone".
+//! A writer's progress is the highest contiguous sequence plus the ranges received beyond a gap. "Received"
+//! includes writes that lost their merge or were deleted since, so that a node can distinguish a deleted
+//! write from a write that it never received.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +15,12 @@ use siphasher::sip::SipHasher13;
 
 use crate::entry::{Dot, Lifetime, Writer, hash_writer, manifest::Manifest};
 
-/// The most ranges beyond a gap remembered per writer; further ones are forgotten and fetched again.
+/// Maximum number of ranges beyond a gap remembered per writer; additional ones are forgotten and fetched
+/// again.
 pub const MAX_AHEAD_RANGES: usize = 256;
 
-/// The most retired writers remembered per network, so that none of their rows return; beyond that, the
-/// lowest in writer order are forgotten.
+/// Maximum number of retired writers remembered per network, so that none of their rows return; beyond that,
+/// the lowest in writer order are forgotten.
 pub const MAX_RETIRED: usize = 65_536;
 
 /// The highest sequence accepted. No honest writer comes near it.
@@ -35,7 +36,7 @@ pub struct Progress {
     purged: u64,
     /// The writer's rows were dropped here, not deleted: peers may still hold them.
     dropped: bool,
-    /// The latest manifest of the writer, which proves that it has come so far.
+    /// The writer's latest manifest, which proves its last sequence number.
     manifest: Option<Arc<Manifest>>,
 }
 
@@ -123,7 +124,7 @@ pub struct Digest {
     changed_nodes: BTreeSet<NodeId>,
 }
 
-/// A writer's share of the digest's hash. Writers without progress add nothing.
+/// A writer's contribution to the digest's hash. Writers without progress add nothing.
 pub fn progress_mark(writer: &Writer, contiguous: u64) -> u64 {
     if contiguous == 0 {
         return 0;
@@ -211,7 +212,7 @@ impl Digest {
         self.writers_of(node).chain(retired).any(|(_, progress)| progress.manifest.is_some())
     }
 
-    /// Notes that tombstones of `writer` through `sequence` may be purged.
+    /// Records that tombstones of `writer` through `sequence` may be purged.
     pub fn note_purged(&mut self, writer: &Writer, sequence: u64) {
         let known = self.active.get_mut(writer).or_else(|| self.retired.get_mut(writer));
         if let Some(progress) = known {
@@ -224,7 +225,8 @@ impl Digest {
         self.deactivate(writer, false);
     }
 
-    /// The same for a writer whose rows were dropped here: if it is exchanged again, they count as new.
+    /// Retires a writer whose rows were dropped locally. If the writer is revived, its rows count as not
+    /// received.
     pub fn abandon(&mut self, writer: &Writer) {
         self.deactivate(writer, true);
     }
@@ -250,7 +252,7 @@ impl Digest {
         self.progress(writer).is_none()
     }
 
-    /// Exchanges a retired writer again. The progress of an abandoned one is forgotten.
+    /// Makes a retired writer active again. The progress of an abandoned writer is discarded.
     pub fn revive(&mut self, writer: &Writer) {
         self.mark_changed(writer.node);
         if let Some(progress) = self.retired.remove(writer).filter(|progress| !progress.dropped) {
@@ -259,7 +261,7 @@ impl Digest {
         }
     }
 
-    /// Notes a change of a node, or of the rows held of its writers.
+    /// Records that a node or its stored rows changed, so that its writers are checked for retirement.
     pub(crate) fn mark_changed(&mut self, node: NodeId) {
         self.changed_nodes.insert(node);
     }

@@ -1,4 +1,5 @@
-//! A write and its names: row key, dot, stamp, value. Plain data with total orders.
+//! The data model of a write: its row key, unique ID (*dot*), timestamp (*stamp*) and value, and the order
+//! that resolves conflicts.
 
 pub(crate) mod manifest;
 
@@ -14,9 +15,9 @@ use self::manifest::Manifest;
 use crate::hash::{self, Domain, Hash, Leaf};
 pub use crate::key_bytes::KeyBytes;
 
-/// The most bytes of a key.
+/// Maximum length of a key, in bytes.
 pub const MAX_KEY: usize = 256;
-/// The most bytes of a value.
+/// Maximum length of a value, in bytes.
 pub const MAX_VALUE: usize = 64 * 1024;
 
 /// The highest generation accepted: 34,000 years of Unix seconds.
@@ -60,18 +61,18 @@ pub struct Writer {
 const SIGNING_BIT: u32 = 1 << 31;
 
 impl Writer {
-    /// The writer that continues this one with signatures, in a cluster that has unsigned rows as well. Since it is another
-    /// writer, no unsigned row can take one of its dots.
+    /// Returns the signing successor of this writer, for a cluster that also has unsigned rows. The successor
+    /// is a distinct writer, so an unsigned row can't claim one of its dots.
     pub(crate) fn signing(self) -> Self {
         Self { attachment: self.attachment | SIGNING_BIT, ..self }
     }
 
-    /// Whether it is such a writer.
+    /// Whether this writer was created by [`signing`](Self::signing).
     pub(crate) fn is_signing(&self) -> bool {
         self.attachment & SIGNING_BIT != 0
     }
 
-    /// Whether the node has left the network since, and returned as the writer `current`.
+    /// Whether the node has since detached from the network and reattached as the writer `current`.
     pub fn is_left_behind_by(&self, current: &Self) -> bool {
         self < current && self.attachment < current.attachment
     }
@@ -89,7 +90,7 @@ impl fmt::Debug for Writer {
     }
 }
 
-/// Identifies one write for ever. Sequences start at 1 and are contiguous within a writer.
+/// Identifies one write forever. Sequences start at 1 and are contiguous within a writer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     /// The writer.
@@ -129,7 +130,7 @@ impl RowKey {
         Self::within(table.as_str().into(), lifetime, key, node)
     }
 
-    /// The same, with a shared copy of the table's name.
+    /// Like [`RowKey::of`], but takes an interned table name.
     pub(crate) fn within(table: Arc<str>, lifetime: Lifetime, key: &[u8], node: NodeId) -> Self {
         let owner = if lifetime == Lifetime::Owner { node } else { NodeId::default() };
         Self { table, lifetime, key: key.into(), owner }
@@ -185,9 +186,9 @@ pub struct Entry {
     pub row: RowKey,
     /// The write's identity.
     pub dot: Dot,
-    /// Hybrid-clock reading of the writer, microseconds since the Unix epoch. Together with the
-    /// writer's id it is the stamp that settles concurrent writes of `Cluster` rows; for `Owner` rows
-    /// it is informative only.
+    /// Hybrid-clock reading of the writer, microseconds since the Unix epoch. Together with the writer's ID
+    /// it is the stamp that settles concurrent writes of `Cluster` rows; for `Owner` rows it is informative
+    /// only.
     pub at: u64,
     /// The value, or `None` for a tombstone.
     pub value: Option<Arc<[u8]>>,
@@ -228,7 +229,7 @@ impl Entry {
     pub fn new(row: RowKey, dot: Dot, at: u64, value: Option<Arc<[u8]>>) -> Self {
         let place = row.place();
         let mut hasher = hash::Hasher::new(Domain::Write);
-        // The node makes second preimages no easier to find among many writes.
+        // Including the node ID prevents a multi-target second-preimage attack across writers.
         hasher.add(&dot.writer.node.0).add(&dot.sequence.to_be_bytes()).add(&at.to_be_bytes());
         for part in [row.table.as_bytes(), &row.key] {
             hasher.add(&u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes()).add(part);
@@ -244,12 +245,12 @@ impl Entry {
         }
     }
 
-    /// Its sequence, and the hash over all that it says.
+    /// The write's Merkle leaf: its sequence number and content hash.
     pub(crate) fn leaf(&self) -> Leaf {
         (self.dot.sequence, self.proof.hash)
     }
 
-    /// A part of that hash, for comparisons.
+    /// The first 64 bits of the content hash, for comparing replicas.
     pub(crate) fn content(&self) -> u64 {
         u64::from_be_bytes(self.proof.hash.first_chunk().copied().unwrap_or_default())
     }
@@ -258,12 +259,12 @@ impl Entry {
         self.proof.manifest.get()
     }
 
-    /// Sets the manifest, unless it has one.
+    /// Sets the manifest, unless one is already set.
     pub(crate) fn set_manifest(&self, manifest: &Arc<Manifest>) {
         self.proof.manifest.call_once(|| Arc::clone(manifest));
     }
 
-    /// Whether it has its writer's signature. A node signs its own writes when it sends them.
+    /// Whether the write has its writer's signature. A node signs its own writes when it sends them.
     pub fn is_signed(&self) -> bool {
         self.manifest().is_some()
     }
@@ -293,7 +294,7 @@ impl Entry {
         self.value.is_none()
     }
 
-    /// This write's share of the hash over all held rows: a hash of its row and dot.
+    /// This write's contribution to the hash over all stored rows: a hash of its row and dot.
     pub fn mark(&self) -> u64 {
         let mut hash = SipHasher13::new();
         hash.write_u64(self.place);

@@ -1,4 +1,4 @@
-//! The hash that signatures of rows are made over: BLAKE2b with 16 bytes of output.
+//! The hash function for row signatures: BLAKE2b with 16 bytes of output.
 //!
 //! Forging a row takes a second preimage, 2^128 steps. A collision takes 2^64, but only lets a writer show two rows under
 //! one signature, which it can do anyway by signing twice.
@@ -7,7 +7,7 @@ use blake2::{Blake2b, Digest, digest::consts::U16};
 
 pub(crate) type Hash = [u8; 16];
 
-/// A write in a list that is signed: its sequence and its hash.
+/// The sequence number and hash of one write in a signed list.
 pub(crate) type Leaf = (u64, Hash);
 
 /// The domain separator. It is the first byte hashed, so no hash can stand in for one of another kind.

@@ -1,7 +1,8 @@
 //! An inventory: one hash over all live rows of a writer, the root of a Merkle tree over their sequences.
 //!
-//! A branch has up to 16 children, and empty ones are left out. The tree is as high as the writer's last sequence needs. The
-//! writer keeps the [`Tree`], so a write costs it a few hashes; others work the [`root`] out when they have a doubt.
+//! A branch has up to 16 children, and empty ones are left out. The tree is as high as the writer's last
+//! sequence needs. The writer keeps the [`Tree`], so a write costs it a few hashes; other nodes compute the
+//! [`root`] only when they need to verify it.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +29,8 @@ fn branch(level: u32, children: impl Iterator<Item = Leaf>) -> Hash {
     hasher.finish()
 }
 
-/// The inventory of a writer that has written up to `through`. The leaves ascend, and none is beyond that.
+/// The inventory of a writer that has written up to `through`. The leaves must be sorted, and must not exceed
+/// `through`.
 pub(crate) fn root(leaves: impl Iterator<Item = Leaf>, through: u64) -> Hash {
     let mut nodes: Vec<Leaf> = leaves.collect();
     for level in 0..height(through) {
@@ -67,7 +69,7 @@ impl Tree {
         };
     }
 
-    /// The same as [`root`]. `through` never goes down.
+    /// Computes the same hash as [`root`], incrementally. `through` must never decrease.
     pub(crate) fn root(&mut self, through: u64) -> Hash {
         let mut stale = core::mem::take(&mut self.stale);
         for level in 0..height(through) {

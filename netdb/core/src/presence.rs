@@ -1,9 +1,9 @@
 //! The state of every node, combined from what the gossip sees and what the nodes publish about
 //! themselves.
 //!
-//! Failure is a state; a restart is neither a failure nor a departure. A node that announced a restart
-//! is held for a while, one that announced its departure is gone at once, and one that fell silent may
-//! return.
+//! Failures, restarts and departures are distinct states. A node that announced a restart stays visible for a
+//! hold time. A node that announced its departure is removed immediately, and a node that stopped responding
+//! may return.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -26,15 +26,15 @@ use crate::{
 /// A member's state from the local point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberState {
-    /// It answers.
+    /// The member responds to probes.
     Alive,
-    /// It did not answer, and may refute the suspicion.
+    /// The member missed a probe, and can still refute the suspicion.
     Suspect,
-    /// It announced a restart.
+    /// The member announced a restart.
     Restarting,
-    /// It was silent for too long.
+    /// The member has been unresponsive for too long.
     Failed,
-    /// Left on purpose.
+    /// The member left the cluster.
     Left,
 }
 
@@ -54,14 +54,14 @@ impl MemberState {
 /// The state of one node.
 #[derive(Clone, Debug)]
 pub struct Presence {
-    /// Its last known generation and address.
+    /// The node's last known generation and address.
     pub member: Member,
-    /// Its own record, and the generation that published it.
+    /// The node's own record, and the generation that published it.
     pub record: Option<(Generation, NodeRecord)>,
     seen: Seen,
-    /// Until when its restart is waited for.
+    /// When the hold time of an announced restart ends.
     held_until: Option<Time>,
-    /// Since when it is failed or left.
+    /// When the node failed or left.
     gone_since: Option<Time>,
     /// The result of the last evaluation.
     state: MemberState,
@@ -84,13 +84,13 @@ impl Presence {
         self.state
     }
 
-    /// How long it has been failed, as of the last evaluation.
+    /// How long the node has been failed, as of the last evaluation.
     pub(crate) fn failed_for(&self, now: Time) -> Duration {
         let since = self.gone_since.filter(|_| self.state == MemberState::Failed);
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Whether packets reach it, as far as the gossip knows.
+    /// Whether the node is reachable according to gossip.
     pub fn is_up(&self) -> bool {
         self.seen != Seen::Down && self.state != MemberState::Left
     }
@@ -128,15 +128,15 @@ pub struct Transition {
 /// All known nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Presences {
-    /// Boxed apart from their ids, so that a lookup touches little memory.
+    /// Entries are boxed, so that a lookup touches little memory.
     nodes: BTreeMap<NodeId, Arc<Presence>>,
     /// Failed nodes, and those that left.
     gone: BTreeSet<NodeId>,
-    /// Nodes that packets reach, by id.
+    /// Reachable nodes, sorted by ID.
     up: Vec<NodeId>,
-    /// The unsuspected ones among them, by id.
+    /// Reachable nodes that are not suspected, sorted by ID.
     alive: Vec<NodeId>,
-    /// Counts changes of these two lists.
+    /// Incremented whenever `up` or `alive` changes.
     changes: u64,
     /// Whether the set of known nodes that have not left changed, or their generations or addresses.
     moved: bool,
@@ -147,7 +147,7 @@ pub struct Presences {
 }
 
 impl Presences {
-    /// One node.
+    /// Looks up a node.
     pub fn get(&self, node: NodeId) -> Option<&Presence> {
         self.nodes.get(&node).map(|presence| &**presence)
     }
@@ -162,33 +162,33 @@ impl Presences {
         self.get(node).map_or(MemberState::Failed, Presence::state)
     }
 
-    /// Nodes that use this `name`, by id.
+    /// Nodes that use this `name`, by ID.
     pub fn named(&self, name: &Name) -> impl Iterator<Item = NodeId> {
         let (first, last) = (NodeId([0; 16]), NodeId([u8::MAX; 16]));
         self.names.range((name.clone(), first)..=(name.clone(), last)).map(|(_, node)| *node)
     }
 
-    /// Failed nodes, by id.
+    /// Failed nodes, by ID.
     pub fn failed(&self) -> impl Iterator<Item = NodeId> {
         self.gone.iter().copied().filter(|node| self.state(*node) == MemberState::Failed)
     }
 
-    /// Nodes that packets reach, by id.
+    /// Reachable nodes, sorted by ID.
     pub(crate) fn up(&self) -> &[NodeId] {
         &self.up
     }
 
-    /// The unsuspected ones among them, by id.
+    /// Reachable nodes that are not suspected, sorted by ID.
     pub(crate) fn alive(&self) -> &[NodeId] {
         &self.alive
     }
 
-    /// Counts changes of these two lists.
+    /// A counter that increases whenever [`up`](Self::up) or [`alive`](Self::alive) changes.
     pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Every node, by id.
+    /// Every node, by ID.
     pub fn iter(&self) -> impl Iterator<Item = (&NodeId, &Presence)> {
         self.nodes.iter().map(|(node, presence)| (node, &**presence))
     }
@@ -198,17 +198,17 @@ impl Presences {
         self.moved
     }
 
-    /// Notes that the stored list of peers may be outdated.
+    /// Records that the stored list of peers may be outdated.
     pub(crate) fn mark_moved(&mut self) {
         self.moved = true;
     }
 
-    /// Notes that the list of peers was stored.
+    /// Records that the list of peers was stored.
     pub(crate) fn note_moved(&mut self) {
         self.moved = false;
     }
 
-    /// Updates what the gossip sees of a member.
+    /// Records the state that gossip reports for a member.
     pub fn seen(&mut self, now: Time, member: Member, seen: Seen) -> Option<Transition> {
         let before = self.get(member.id).map(Presence::state);
         let unknown = || Arc::new(Presence::new(member, seen));
@@ -250,7 +250,7 @@ impl Presences {
         self.update_state(now, id, before)
     }
 
-    /// Counts a node as one that left, whatever it and others say.
+    /// Marks an evicted node as having left, overriding its own record and gossip.
     pub fn expel(&mut self, now: Time, node: NodeId) -> Option<Transition> {
         self.expelled.insert(node);
         let before = self.get(node)?.state();
@@ -326,7 +326,7 @@ impl Presences {
         }
         let is_up = presence.is_up();
         self.reindex(node, is_up, after == MemberState::Alive);
-        // An unknown node that is absent is no change.
+        // Don't report a transition for a node that is already failed when it first becomes known.
         let unknown = before.is_none() && after == MemberState::Failed;
         (before != Some(after) && !unknown).then_some(Transition { node, before, after })
     }

@@ -1,20 +1,20 @@
-//! The node's own tables in the cluster network: the meaning and encoding of their rows.
+//! The system tables in the cluster network: the meaning and encoding of their rows.
 //!
 //! | table | lifetime | key | row |
 //! | --- | --- | --- | --- |
 //! | `_nodes` | owner | `self` | [`NodeRecord`]: name, address, state and keys of a live node |
 //! | `_attachments` | owner | network name | [`AttachmentRecord`]: the node takes part in the network |
-//! | `_admitted` | cluster | node id | [`AdmittedRecord`]: the node is admitted to the cluster |
-//! | `_absent` | cluster | node id | [`AbsenceRecord`]: the member is down, or was given up |
-//! | `_leaves` | cluster | node id | [`LeaveRecord`]: the token was replaced after the node left |
-//! | `_leases` | owner | `self` | [`LeaseRecord`]: the node is given up after another time than the default |
-//! | `_keys` | cluster | key id | [`KeyRecord`]: the rotation stage of a key |
-//! | `_sealed_keys` | cluster | key id, node id | the key, sealed to the node |
-//! | `_tokens` | cluster | `current` | [`TokenRecord`]: the right to join |
-//! | `_token_terms` | cluster | `current` | [`TokenTermRecord`]: the token's time after a clock was set back |
-//! | `_versions` | owner | `self` | [`VersionsRecord`]: the protocol versions that the node speaks |
-//! | `_addresses` | owner | `self` | [`AddressesRecord`]: further addresses of the node |
-//! | `_protocol` | cluster | `agreed` | [`ProtocolRecord`]: the version that the cluster follows |
+//! | `_admitted` | cluster | node ID | [`AdmittedRecord`]: the node is admitted to the cluster |
+//! | `_absent` | cluster | node ID | [`AbsenceRecord`]: the member is down, or was declared dead |
+//! | `_leaves` | cluster | node ID | [`LeaveRecord`]: the token was replaced after the node left |
+//! | `_leases` | owner | `self` | [`LeaseRecord`]: the node's `give_up_after`, if it is not the default |
+//! | `_keys` | cluster | key ID | [`KeyRecord`]: the rotation stage of a key |
+//! | `_sealed_keys` | cluster | key ID, node ID | the key, sealed to the node |
+//! | `_tokens` | cluster | `current` | [`TokenRecord`]: the join token |
+//! | `_token_terms` | cluster | `current` | [`TokenTermRecord`]: the token's validity after a clock was set back |
+//! | `_versions` | owner | `self` | [`VersionsRecord`]: the protocol versions that the node supports |
+//! | `_addresses` | owner | `self` | [`AddressesRecord`]: additional addresses of the node |
+//! | `_protocol` | cluster | `agreed` | [`ProtocolRecord`]: the version that the cluster uses |
 
 use alloc::{format, string::String, string::ToString, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -70,28 +70,28 @@ const VERSION: u8 = 1;
 pub struct NodeRecord {
     /// The node's name.
     pub name: Name,
-    /// Its generation and address.
+    /// The node's generation and address.
     pub member: Member,
-    /// Whether it is about to end.
+    /// Whether the node is about to stop.
     pub status: NodeStatus,
-    /// Its `Owner` rows in the cluster network are complete from this sequence on.
+    /// The node's `Owner` rows in the cluster network are complete from this sequence on.
     pub complete: u64,
-    /// The keys it holds.
+    /// The cluster keys that the node has installed.
     pub keys: Vec<KeyId>,
-    /// The key it seals with.
+    /// The key with which the node encrypts packets.
     pub primary: KeyId,
 }
 
-/// Whether and how a node is ending.
+/// The lifecycle status that a node announces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeStatus {
-    /// It keeps running.
+    /// The node is running normally.
     Active,
-    /// It will be back soon: keep its rows in view.
+    /// The node is restarting, and its rows stay visible.
     Restarting,
-    /// Its host shuts down: it withdrew its rows.
+    /// The node's host is shutting down, and the node has withdrawn its rows.
     ShuttingDown,
-    /// It left for good.
+    /// The node has left the cluster permanently.
     Left,
 }
 
@@ -100,51 +100,52 @@ pub enum NodeStatus {
 pub struct AttachmentRecord {
     /// The number of the attachment.
     pub attachment: u32,
-    /// Its `Owner` rows there are complete from this sequence on; `None` while it is still publishing.
+    /// The node's `Owner` rows in the network are complete from this sequence on; `None` while it is still
+    /// publishing.
     pub complete: Option<u64>,
 }
 
 /// A node's admission to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmittedRecord {
-    /// Its public keys.
+    /// The node's public keys.
     pub identity: PublicIdentity,
-    /// Its name when it was admitted.
+    /// The node's name when it was admitted.
     pub name: Name,
-    /// False once it left.
+    /// `false` once the node has left.
     pub admitted: bool,
 }
 
 /// A member's absence, as the majority recorded it. Times are microseconds since the Unix epoch by cluster time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbsenceRecord {
-    /// Its last name.
+    /// The member's last known name.
     pub name: Option<Name>,
-    /// Its last address and generation; `None` if it is not known to have run.
+    /// The member's last address and generation; `None` if it is not known to have run.
     pub member: Option<Member>,
-    /// When it failed.
+    /// When the member failed.
     pub since: u64,
-    /// When that was recorded.
+    /// When the absence was recorded.
     pub recorded_at: u64,
-    /// Whether it counts as a member that left, until it returns.
+    /// Whether the member was declared dead. It then counts as having left until it returns.
     pub given_up: bool,
-    /// Its own setting: it is not given up sooner.
+    /// The member's own setting. The member is not declared dead before this time has passed.
     pub give_up_after: Option<Duration>,
 }
 
-/// The answer to a leave: the join token was replaced, and keys up to an epoch have to be.
+/// Records that the join token was replaced after a node left, and which cluster keys must be rotated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveRecord {
     /// The stamp of the row with which the node ended its admission.
     pub left_at: u64,
-    /// The highest epoch of a key that it may hold.
+    /// The highest epoch of a key that the former member may hold.
     pub epoch: u64,
 }
 
-/// How long a node relies on not being given up.
+/// The downtime during which a node relies on not being declared dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRecord {
-    /// Its setting; `None` for never.
+    /// The node's configured limit, or `None` for no limit.
     pub give_up_after: Option<Duration>,
 }
 
@@ -175,56 +176,56 @@ pub enum KeyStage {
 pub struct TokenRecord {
     /// The token's secret.
     pub secret: [u8; 16],
-    /// When it expires, microseconds since the Unix epoch by cluster time.
+    /// The token's expiry in cluster time, in microseconds since the Unix epoch.
     pub expires: Option<u64>,
 }
 
-/// The time in which a join token is valid, where the stamp and the expiry of its row don't tell it.
-/// All in microseconds since the Unix epoch by cluster time.
+/// The validity period of a join token, overriding the stamp and expiry of the token's row. All values are
+/// cluster time, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenTermRecord {
-    /// The token that is meant, by its [`TokenRecord::expires`].
+    /// Identifies the token by its [`TokenRecord::expires`].
     pub token: u64,
-    /// The start.
+    /// The start of the validity period.
     pub from: u64,
-    /// The end.
+    /// The end of the validity period.
     pub until: u64,
 }
 
-/// The protocol versions that a node speaks.
+/// The protocol versions that a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionsRecord {
-    /// The highest one; all lower ones are spoken too.
+    /// The highest supported version. All lower versions are supported too.
     pub newest: u8,
 }
 
-/// Addresses of a node beside the one in its [`NodeRecord`].
+/// A node's addresses other than the address in its [`NodeRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressesRecord {
-    /// In order of preference: the first that answers is used.
+    /// In order of preference: the first that responds is used.
     pub further: Vec<SocketAddr>,
 }
 
-/// What follows an [`AdmittedRecord`] from version 3 of the protocol on.
+/// The extension that is appended to an [`AdmittedRecord`] from protocol version 3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionProof {
-    /// Shows that a member let the node in (see [`evictions`](netdb_gossip_core::evictions)).
+    /// Shows that a member admitted the node (see [`evictions`](netdb_gossip_core::evictions)).
     pub voucher: Option<[u8; 32]>,
-    /// The node's own signature under the end of its admission; else empty.
+    /// The node's signature confirming that it left. Empty while the node is a member.
     #[serde(with = "serde_bytes")]
     pub farewell: Vec<u8>,
 }
 
-/// What follows a [`VersionsRecord`] from version 3 of the protocol on.
+/// The extension that is appended to a [`VersionsRecord`] from protocol version 3.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownEvictions {
     /// Hash over the evictions that the node knows.
     pub hash: u64,
-    /// The authority that it obeys, in a cluster that was founded without one.
+    /// The authority that the node trusts, in a cluster that was created without one.
     pub authority: Option<AuthorityId>,
 }
 
-/// The protocol version that the cluster follows.
+/// The protocol version that the cluster uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtocolRecord {
     /// The version, which never goes down.
@@ -242,14 +243,14 @@ pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
     codec::encode(&(VERSION, record))
 }
 
-/// Encodes a record with what follows it.
+/// Encodes a record followed by the extension `later`.
 pub fn encode_with<T: Serialize, L: Serialize>(record: &T, later: &L) -> Vec<u8> {
     let mut bytes = encode(record);
     bytes.extend(codec::encode(later));
     bytes
 }
 
-/// Decodes the value of a row, and what follows the record if that is there.
+/// Decodes a record and its extension, if the extension is present.
 ///
 /// # Errors
 /// As for [`decode`].
@@ -275,7 +276,7 @@ pub fn sealed_key_row(key: KeyId, node: NodeId) -> Vec<u8> {
     [key.0.as_slice(), node.0.as_slice()].concat()
 }
 
-/// Describes a row of the node's own tables as field names and texts, without secrets.
+/// Describes a row of a system table as field names and texts, without secrets.
 ///
 /// `None` for other tables and for rows that do not decode.
 pub fn describe(table: &str, key: &[u8], value: &[u8]) -> Option<Vec<(&'static str, String)>> {

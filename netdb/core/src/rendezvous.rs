@@ -1,5 +1,5 @@
-//! Rendezvous hashing: nodes that see the same members agree on which of them decides about a key. When
-//! that one goes, only the keys it was responsible for get another.
+//! Rendezvous hashing: nodes that see the same members choose the same coordinator for a key. When a node
+//! leaves, only its own keys are reassigned.
 //!
 //! D. G. Thaler, C. V. Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998).
 

@@ -13,7 +13,7 @@ pub enum OwnerState {
     Alive,
     /// Suspected of having failed: still in view, but avoid it for new work.
     Suspect,
-    /// It announced a restart; its rows are held for a while.
+    /// The owner announced a restart. Its rows stay visible for the hold time.
     Restarting,
     /// Failed: its rows are hidden, and shown only on request.
     Failed,
@@ -29,13 +29,13 @@ impl OwnerState {
 /// Why a row left a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeleteReason {
-    /// A node deleted it.
+    /// A node deleted the row.
     Deleted,
-    /// Its owner failed; the row returns with it.
+    /// The owner failed. The row reappears if the owner returns.
     OwnerFailed,
-    /// Its owner left the cluster, or was failed for so long that its rows were purged.
+    /// The owner left the cluster, or was failed for so long that its rows were purged.
     OwnerLeft,
-    /// Its owner left the network or shut down with its host, or this node left the network.
+    /// The owner left the network or shut down with its host, or this node left the network.
     Detached,
 }
 
@@ -49,12 +49,12 @@ pub struct Row {
 }
 
 impl Row {
-    /// Its key.
+    /// The row's key within its table.
     pub fn key(&self) -> &[u8] {
         self.entry.key()
     }
 
-    /// Its value.
+    /// The row's current value.
     pub fn value(&self) -> &[u8] {
         self.entry.value()
     }
@@ -84,7 +84,7 @@ pub enum EventKind {
     Deleted {
         /// The row as this watcher last saw it.
         old: Arc<Entry>,
-        /// The reason.
+        /// Why the row is no longer visible.
         reason: DeleteReason,
     },
     /// All rows that existed when the watch began have been reported.
@@ -144,7 +144,7 @@ impl Filter {
         self.network.as_ref().is_none_or(|n| n == network) && self.selects_row(row)
     }
 
-    /// The same for a row of a selected network.
+    /// Like [`selects`](Self::selects), but doesn't check the network.
     pub(crate) fn selects_row(&self, row: &RowKey) -> bool {
         self.table.as_ref().is_none_or(|t| t.as_str() == &*row.table)
             && self.lifetime.is_none_or(|l| l == row.lifetime)

@@ -1,8 +1,8 @@
 //! Watches: each one receives every change of its rows once and in order, at its own pace.
 //!
-//! A watcher's queue holds at most one pending change per row, from the last reported state to the
-//! current one; further changes are merged into it. So a slow watcher delays nobody, and its memory is
-//! bounded by the rows it was told of plus those in view.
+//! A watcher's queue holds at most one pending change per row, from the last reported state to the current
+//! one; further changes are merged into it. So a slow watcher delays nobody, and its memory is bounded by the
+//! rows already reported to it plus those in view.
 
 use alloc::{collections::BTreeMap, sync::Arc};
 
@@ -49,9 +49,9 @@ pub struct Watchers {
 /// A row's view before and after a change, including the owner's state.
 #[derive(Clone, Debug)]
 pub struct ViewChange {
-    /// Before.
+    /// The visible row before the change.
     pub before: Seen,
-    /// After.
+    /// The visible row after the change.
     pub after: Seen,
     /// The reason, if the row is gone.
     pub reason: DeleteReason,

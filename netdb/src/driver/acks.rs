@@ -1,12 +1,12 @@
-//! Callers waiting for a commit to be durable.
+//! Tracks the callers that wait for a commit to become durable.
 //!
-//! Must never report a commit as durable too early, nor leave a caller without an answer.
+//! Every caller gets exactly one result, and success is reported only once the commit is on disk.
 
 use std::collections::BTreeMap;
 
 use crate::storage::StorageError;
 
-/// The most callers waiting for the disk. More are refused, since the disk must be hanging.
+/// Maximum number of callers waiting for the disk. More are refused, since the disk must be hanging.
 pub(crate) const MAX_COMMIT_WAITERS: usize = 65_536;
 
 /// Called once with the result of the commit.
@@ -39,7 +39,7 @@ impl Acks {
         self.waiting += 1;
     }
 
-    /// Handles that every commit up to `last` is durable.
+    /// Notifies the callers of all commits up to `last`, which are now durable.
     pub(crate) fn durable(&mut self, last: u64) {
         let later = self.by_commit.split_off(&last.saturating_add(1));
         self.answer_all(&Ok(()));

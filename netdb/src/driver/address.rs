@@ -1,6 +1,6 @@
 //! Keeps the advertised address up to date.
 //!
-//! Must never change a configured address.
+//! This module must never change a configured address.
 
 use std::net::SocketAddr;
 

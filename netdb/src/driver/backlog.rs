@@ -1,13 +1,15 @@
-//! Holds writers back while the links to peers are busy, and lets them take turns.
+//! Applies backpressure to writers while the links to peers are congested, and schedules waiting writers
+//! round-robin.
 //!
-//! So the queues of the links stay short: nothing has to be thrown away there, and a single row waits for one row of each
-//! other writer, not for all that these have to write. Rows of one node are still sent in the order of their sequences, since
-//! a receiver asks for every gap at once.
+//! This keeps the link queues short, so they drop nothing, and a single write waits for only one row of each
+//! other writer. A node's rows are still sent in sequence order, because a receiver immediately requests
+//! every gap.
 //!
-//! Each network has its own backlog, so a slow peer holds back only the networks that it is attached to. A long backlog may be
-//! sent [in bulk](super::bulk).
+//! Each network has its own backlog, so a slow peer delays only the networks that it is attached to. A long
+//! backlog may be sent [in bulk](super::bulk).
 //!
-//! Must never stop writers for good: a peer that confirms slowly on purpose only slows them to [`MIN_BYTES_PER_SECOND`].
+//! Writers are never blocked completely: a peer that deliberately delays its acks can only slow them to
+//! [`MIN_BYTES_PER_SECOND`].
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,20 +29,21 @@ use super::{
     requests::WriteReply,
 };
 
-/// Bytes that are written between two looks at the links.
+/// Bytes that may be written before the links are checked for congestion again.
 const BURST_BYTES: i64 = 4 * 1024;
-/// Bytes a second that are written however busy the links are.
+/// Write rate that is guaranteed regardless of congestion.
 const MIN_BYTES_PER_SECOND: i64 = 64 * 1024;
-/// The time between two releases at that rate.
+/// Interval at which queued writes are released while the links are congested.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
-/// Bytes that a row takes in a packet beside key and value, roughly.
+/// Approximate encoded size of a row, excluding its key and value.
 const ROW_OVERHEAD: usize = 8;
-/// How much longer than the shortest a round trip may be, and how many packets are in flight all the same.
+/// A link counts as congested when its RTT exceeds its minimum RTT by this much, provided that at least
+/// [`MIN_IN_FLIGHT`] packets are in flight.
 const MAX_QUEUEING_DELAY: Duration = Duration::from_millis(2);
 const MIN_IN_FLIGHT: usize = 4;
-/// How long the shortest round trip counts: a route may have changed.
+/// How long a minimum RTT sample is valid. Samples expire because routes can change.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(10);
-/// The most writes that wait in a network. With a further one, the next in turn is written at once.
+/// Maximum number of queued writes per network. On overflow, the next scheduled write is applied immediately.
 const MAX_WAITING: usize = 65_536;
 
 /// Identifies a writer: a [`Table`](crate::Table) with its clones.
@@ -62,13 +65,13 @@ impl Backlogs {
     }
 }
 
-/// Writes of one network that wait for their turn.
+/// The queued writes of one network.
 struct Backlog<T> {
     waiting: BTreeMap<WriterId, VecDeque<(usize, T)>>,
-    /// The writers that have some, the next one first.
+    /// Writers with queued writes, in scheduling order.
     round_robin: VecDeque<WriterId>,
     count: usize,
-    /// Bytes that may be written, and when they were last added to.
+    /// Token bucket: the number of bytes that may be written now.
     credit: i64,
     refilled_at: Instant,
     mode: Mode,
@@ -93,7 +96,7 @@ impl<T> Backlog<T> {
         self.count
     }
 
-    /// Adds a write of so many bytes. Returns one that is to be made at once.
+    /// Queues a write of `bytes` bytes. Returns a write if one must be applied immediately.
     fn push(&mut self, writer: WriterId, bytes: usize, write: T) -> Option<T> {
         if self.count == 0 && self.credit > 0 && !self.mode.is_bulk(Instant::now()) {
             self.spend(bytes);
@@ -108,7 +111,7 @@ impl<T> Backlog<T> {
         if self.count > MAX_WAITING { self.take() } else { None }
     }
 
-    /// Adds credit: all if the links have room, else what the least rate gives.
+    /// Refills the credit completely if the links have capacity, and otherwise at the minimum rate.
     fn refill(&mut self, now: Instant, has_room: bool) {
         let micros = i64::try_from((now - self.refilled_at).as_micros()).unwrap_or(i64::MAX);
         let earned = if has_room {
@@ -159,19 +162,19 @@ impl<T> Backlog<T> {
         Some(next)
     }
 
-    /// The debt is bounded: one large row must not hold up all that follow.
+    /// Deducts credit. The debt is capped, so that one large row doesn't stall the following rows.
     fn spend(&mut self, bytes: usize) {
         self.credit = self.credit.saturating_sub_unsigned(bytes as u64).max(-BURST_BYTES);
     }
 }
 
 impl Driver {
-    /// Makes a write, now or when it is its writer's turn.
+    /// Applies a write immediately if possible, and otherwise adds it to the network's backlog.
     pub(crate) fn enqueue_write(&mut self, writer: WriterId, write: Write, reply: WriteReply) {
         let bytes = ROW_OVERHEAD + write.key.len() + write.value.len();
         let backlogs = &mut self.backlogs.0;
         if !backlogs.contains_key(&write.network) {
-            // Only to bound their number: a new one begins with all credit.
+            // Drop idle backlogs only to bound their number, because a new backlog starts with full credit.
             backlogs.retain(|_, backlog| {
                 backlog.len() > 0 || backlog.refilled_at.elapsed() < MIN_RTT_WINDOW
             });
@@ -183,7 +186,8 @@ impl Driver {
         }
     }
 
-    /// Makes the writes that there is room for. The outputs have to be drained before, and again if this returns true.
+    /// Applies as many queued writes as the links allow. The caller must drain the outputs first, and again
+    /// if this returns `true`.
     pub(super) fn release_writes(&mut self) -> bool {
         let mut has_written = false;
         for name in self.backlogs.waiting() {
@@ -232,7 +236,7 @@ impl Driver {
         backlog.len() < waiting
     }
 
-    /// Waits until further writes may be released, if no input comes before; for ever if none waits.
+    /// Waits until more queued writes may be released. Never completes if no writes are queued.
     pub(super) fn next_release(&mut self) -> impl Future<Output = ()> + use<> {
         let has_room = self.backlogs.waiting().iter().map(|name| self.can_release(name)).max();
         async move {
@@ -276,7 +280,7 @@ impl Driver {
         !behind.into_iter().any(|peer| self.node.is_attached(network, peer))
     }
 
-    /// Makes all writes that wait: the node is about to stop.
+    /// Applies all queued writes before the node stops.
     pub(super) fn release_all_writes(&mut self) {
         for mut backlog in std::mem::take(&mut self.backlogs.0).into_values() {
             while let Some(due) = backlog.take() {
@@ -285,14 +289,15 @@ impl Driver {
         }
     }
 
-    /// A write whose caller has given up is dropped: that may have written the row anew meanwhile.
+    /// Applies a queued write unless its caller has cancelled, because that caller may have written the row
+    /// again since.
     fn write_due(&mut self, (write, reply): (Write, WriteReply)) {
         if !reply.is_closed() {
             self.write(write, reply);
         }
     }
 
-    /// Whether no link to a peer of this network that answers has more to send than keeps it busy.
+    /// Whether all links to the network's responsive peers are uncongested.
     fn links_have_room(&mut self, network: &Name) -> bool {
         let gossip = self.node.gossip();
         let used = gossip
@@ -306,8 +311,8 @@ impl Driver {
     }
 }
 
-/// The shortest round trip to each peer in the last seconds. What a round trip takes beyond that, packets spend in queues
-/// on the way or at the peer, where nobody takes turns.
+/// The recent minimum RTT to each peer. Any RTT above the minimum is spent in queues in the network or at the
+/// peer, which don't schedule writers fairly.
 #[derive(Default)]
 pub(super) struct RoundTrips(BTreeMap<NodeId, (Duration, Instant)>);
 

@@ -13,7 +13,8 @@ use std::time::Duration;
 use netdb_gossip_core::gossip::LinkInfo;
 use tokio::time::Instant;
 
-/// The writes in a full batch, which is the most that one signature covers. Bulk mode begins when so many are waiting.
+/// Number of writes in a full batch, which is the maximum that one signature covers. Bulk mode starts when
+/// this many writes are queued.
 pub(super) const BATCH_WRITES: usize = 128;
 /// A batch ends early when it has this many bytes.
 pub(super) const BATCH_BYTES: usize = 32 * 1024;
@@ -60,7 +61,7 @@ pub(super) enum Mode {
     },
 }
 
-/// What to do with the waiting writes.
+/// The next action for a network's queued writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     SendPackets,
@@ -75,7 +76,7 @@ impl Mode {
         matches!(self, Self::Bulk { sent: [.., last], .. } if now < last + IDLE_TIMEOUT)
     }
 
-    /// Decides about `waiting` writes, of which there is at least one.
+    /// Advances the mode and chooses an action. `waiting` is the number of queued writes, and is at least 1.
     pub(super) fn decide(
         &mut self,
         now: Instant,
@@ -120,7 +121,7 @@ impl Mode {
         action
     }
 
-    /// Handles that stream messages to a peer of the network were lost.
+    /// Falls back to packets after stream messages to a peer of the network were lost.
     pub(super) fn stream_failed(&mut self, now: Instant) {
         if matches!(self, Self::Probing { .. } | Self::Bulk { .. }) {
             *self = Self::Packets { until: now + RETRY_AFTER_FAILURE };

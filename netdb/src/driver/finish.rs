@@ -1,6 +1,6 @@
-//! Ending a node: farewell, last messages, last commit, closing everything.
+//! Graceful shutdown: notifies the peers, flushes messages and commits, and releases sockets and files.
 //!
-//! Must never take longer than its limits, whatever peers and disk do.
+//! Every step has a timeout, so an unresponsive peer or disk can't block the shutdown.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Driver, Input};
 use crate::{command::Stop, disk::TransactionOutcome};
 
-/// Time in which the peers have to confirm the farewell.
+/// How long to wait for peers to acknowledge the shutdown announcement.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time limit for the last transaction.
@@ -50,7 +50,8 @@ impl Driver {
         }
     }
 
-    /// Keeps running until the peers have confirmed the farewell, or its time is over.
+    /// Keeps the node running until the peers acknowledge the shutdown announcement, or [`FAREWELL_TIMEOUT`]
+    /// expires.
     async fn drain(&mut self) {
         let deadline = Instant::now() + FAREWELL_TIMEOUT;
         loop {

@@ -1,6 +1,6 @@
-//! Input from the transport: messages for the node, and questions that it answers.
+//! Passes packets, stream messages, admission checks and join requests from the transport to the core.
 //!
-//! Must never decide about admissions itself: the node does.
+//! All admission decisions are made by the core.
 
 use netdb_core::node::{self, TokenAnswer as Answer};
 use netdb_gossip::{Incoming, JoinRefusal, Refusal, TokenAnswer};

@@ -1,6 +1,6 @@
-//! Callers waiting for another member's answer about its tables.
+//! Tracks the outstanding queries that [`NetDb::diff`](crate::NetDb::diff) sends to other members.
 //!
-//! Must never leave a caller waiting for a member whose stream is gone.
+//! A query fails as soon as the stream to its member fails.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use netdb_gossip_core::identity::NodeId;
 use super::Driver;
 use crate::command::Reply;
 
-/// The most open questions; further ones are refused.
+/// Maximum number of outstanding queries. Additional queries are rejected.
 pub(crate) const MAX_QUESTIONS: usize = 64;
 
-/// Why there is no answer.
+/// Why a query failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoAnswer {
-    /// Too many questions are open.
+    /// Too many queries are outstanding.
     Full,
     /// There is no stream to the member.
     Unreachable,
@@ -24,7 +24,7 @@ pub(crate) enum NoAnswer {
 
 type AnswerReply = Reply<Result<Answer, NoAnswer>>;
 
-/// Waiting callers, by question number.
+/// Waiting callers, by query ID.
 #[derive(Default)]
 pub(super) struct Questions {
     last: u64,
@@ -32,7 +32,7 @@ pub(super) struct Questions {
 }
 
 impl Questions {
-    /// Registers a caller and returns the number of its question, unless there are too many.
+    /// Registers a caller and returns its query ID, or `None` if the limit is reached.
     fn add(&mut self, to: NodeId, reply: AnswerReply) -> Option<u64> {
         // Forget callers that have gone away.
         self.open.retain(|_, (_, reply)| !reply.is_closed());
@@ -61,7 +61,7 @@ impl Questions {
 }
 
 impl Driver {
-    /// Asks a member, or this node itself.
+    /// Sends a query to a member. A query to this node is answered directly.
     pub(crate) fn ask(&mut self, to: NodeId, question: Question, reply: AnswerReply) {
         if to == self.node.info().member.id {
             let _ = reply.send(Ok(self.node.answer(&question)));
@@ -82,7 +82,7 @@ impl Driver {
         self.questions.answered(from, id, answer);
     }
 
-    /// Handles that a peer can't be reached on streams (any more).
+    /// Fails all operations that depend on the stream to `peer`.
     pub(super) fn stream_failed(&mut self, peer: NodeId) {
         let now = self.now();
         self.node.handle_stream_failed(now, peer);

@@ -1,6 +1,7 @@
-//! Commands of handles that need more than reading the node's state.
+//! Executes the commands that change the node or wait for it: writes, durable changes, watches and sync
+//! waits.
 //!
-//! Must never report a change as done that a killed process would lose.
+//! A durable change is acknowledged only once it would survive a crash.
 
 use netdb_core::{
     entry::Lifetime,
@@ -15,7 +16,7 @@ use crate::{
     command::Reply, info::Queues, network::SyncError, storage::StorageError, table::WriteError,
 };
 
-/// The most writes deferred while the node takes a new generation, which lasts one commit; more are
+/// Maximum number of writes deferred while the node takes a new generation, which lasts one commit; more are
 /// refused.
 const MAX_DEFERRED: usize = 1024;
 
@@ -23,7 +24,8 @@ const MAX_DEFERRED: usize = 1024;
 pub(crate) type WriteReply = Reply<Result<Receipt, WriteError>>;
 
 impl Driver {
-    /// Makes a write, and answers once it is as durable as its lifetime promises.
+    /// Applies a write and acknowledges it: immediately for an `Owner` row, and after the commit for a
+    /// `Cluster` row.
     pub(super) fn write(&mut self, write: Write, reply: WriteReply) {
         if write.lifetime == Lifetime::Cluster
             && let Some(error) = self.storage_error()
@@ -87,7 +89,7 @@ impl Driver {
         }
     }
 
-    /// The error for a caller that must not wait for the disk, if it is failing or too slow.
+    /// Returns an error if the disk is failing or has too many waiting callers.
     fn storage_error(&self) -> Option<StorageError> {
         if let Some(error) = self.disk.failure() {
             return Some(error.clone());
@@ -101,7 +103,8 @@ impl Driver {
         self.watches.add(&mut self.node, now, filter)
     }
 
-    /// The number of events that were ever put into a watch's channel, and all that follow these.
+    /// Returns the number of events sent to the watch's channel so far, and drains the events that are still
+    /// in the core.
     pub(crate) fn drain_watch(&mut self, id: WatchId) -> (u64, Vec<Event>) {
         self.watches.drain_pending(&mut self.node, id)
     }

@@ -1,4 +1,5 @@
-//! Callers waiting until a network is in sync.
+//! Tracks the callers of [`Network::wait_synced`](crate::Network::wait_synced) until their network is in sync
+//! or detached.
 
 use std::collections::BTreeMap;
 

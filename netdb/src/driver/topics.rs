@@ -1,6 +1,7 @@
-//! Requests between nodes: callers waiting for an answer, and the topics served here.
+//! Routes application requests between nodes: incoming requests to the handler of their topic, and responses
+//! to the waiting callers.
 //!
-//! Must never wait for a handler: if its queue is full, the request is refused.
+//! This module must never wait for a handler: if its queue is full, the request is refused.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::{
 
 type ResponseReply = Reply<Result<Vec<u8>, AskError>>;
 
-/// Waiting callers, which the node limits, and served topics.
+/// Outstanding requests and topic handlers. The core limits the number of outstanding requests.
 #[derive(Default)]
 pub(super) struct Topics {
     waiting: BTreeMap<u64, ResponseReply>,

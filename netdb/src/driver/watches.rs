@@ -1,8 +1,8 @@
-//! Watches: hands each watcher a few events in advance, and leaves the rest in the core.
+//! Moves watch events from the core into each watcher's channel.
 //!
-//! A watcher's channel holds [`WATCH_BUFFER`] events. While it is full, nothing more is taken from the
-//! core, where later changes to a row replace earlier ones. So a sleeping watcher costs nothing, and
-//! sees the latest state when it wakes. Must never wait for a watcher.
+//! A watcher's channel holds [`WATCH_BUFFER`] events. While it is full, nothing more is taken from the core,
+//! where later changes to a row replace earlier ones. So a sleeping watcher costs nothing, and sees the
+//! latest state when it wakes. This module must never wait for a watcher.
 
 use std::{collections::BTreeMap, future::Future, pin::Pin, time::Duration};
 
@@ -17,14 +17,14 @@ use tokio::{
     time::Instant,
 };
 
-/// Events handed to a watcher before it has read the earlier ones.
+/// Capacity of a watcher's channel, in events.
 pub(crate) const WATCH_BUFFER: usize = 64;
 
-/// Free places that a full channel needs before more events follow, so that a watcher reading one by
-/// one does not wake the task for each.
+/// Free slots that a full channel needs before more events follow, so that a watcher reading one by one does
+/// not wake the task for each.
 const RESUME_CAPACITY: usize = WATCH_BUFFER / 2;
 
-/// The most open watches; each costs work for every change that it selects.
+/// Maximum number of open watches; each costs work for every change that it selects.
 pub const MAX_WATCHES: usize = 4096;
 
 type CapacityFuture = Pin<Box<dyn Future<Output = WatchId> + Send>>;
@@ -33,7 +33,7 @@ struct OpenWatch {
     events: mpsc::Sender<Event>,
     /// Events put into the channel so far.
     sent: u64,
-    /// Since when the channel is full; a future in `full` waits for room.
+    /// When the channel became full. While this is set, a future in [`Watches::full`] waits for capacity.
     full: Option<Instant>,
 }
 
@@ -42,7 +42,7 @@ struct OpenWatch {
 pub(crate) struct Watches {
     open: BTreeMap<WatchId, OpenWatch>,
     full: FuturesUnordered<CapacityFuture>,
-    /// Events handed over so far.
+    /// Total number of events delivered to all watchers.
     delivered: u64,
 }
 
@@ -65,7 +65,8 @@ impl Watches {
         Some((id, receiver))
     }
 
-    /// The number of events that were ever put into a watch's channel, and all that follow these.
+    /// Returns the number of events sent to the watch's channel so far, and drains the events that are still
+    /// in the core.
     pub(crate) fn drain_pending(&mut self, node: &mut Node, id: WatchId) -> (u64, Vec<Event>) {
         let Some(OpenWatch { sent, .. }) = self.open.get(&id) else { return (0, Vec::new()) };
         let rest: Vec<Event> = std::iter::from_fn(|| node.poll_watch(id)).collect();
@@ -73,7 +74,7 @@ impl Watches {
         (*sent, rest)
     }
 
-    /// Hands a watcher its events from the core, as far as it has room.
+    /// Moves events from the core into a watcher's channel until the channel is full.
     pub(crate) fn pump(&mut self, node: &mut Node, id: WatchId) {
         let Some(open) = self.open.get_mut(&id) else { return };
         let mut closed = false;
@@ -116,12 +117,11 @@ impl Watches {
         }
     }
 
-    /// The number of open watches, including dropped ones that no change has revealed yet.
+    /// The number of open watches, including dropped watches that have not been detected yet.
     pub(crate) fn len(&self) -> usize {
         self.open.len()
     }
 
-    /// The number of events handed over so far.
     pub(crate) fn delivered(&self) -> u64 {
         self.delivered
     }
@@ -137,7 +137,7 @@ impl Watches {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Closes watches whose watcher is gone without an event having revealed it.
+    /// Closes the watches whose receiver was dropped.
     fn sweep(&mut self, node: &mut Node) {
         self.open.retain(|id, open| {
             let gone = open.events.is_closed();
@@ -151,8 +151,8 @@ impl Watches {
 
 fn wait_for_room(id: WatchId, events: mpsc::Sender<Event>) -> CapacityFuture {
     Box::pin(async move {
-        // The reserved places are released at once; no other sender can fill them. An error means that
-        // the watcher is gone, which the next attempt detects.
+        // The reserved slots are released immediately; no other sender can fill them. An error means that the
+        // watcher is gone, which the next attempt detects.
         let _ = events.reserve_many(RESUME_CAPACITY).await;
         id
     })

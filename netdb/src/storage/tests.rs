@@ -1,4 +1,4 @@
-//! Stores written, read, damaged and refused.
+//! Tests for writing and reading stores, and for rejecting damaged files.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! Nodes on the loopback interface, each with its own directory, and helpers that wait for a state.
 //!
-//! Must never sleep to let something happen: every wait is for a state, with a deadline that only a
-//! fault reaches.
+//! This module must never sleep to let something happen: every wait is for a state, with a deadline that only
+//! a fault reaches.
 
 use std::{
     net::SocketAddr,

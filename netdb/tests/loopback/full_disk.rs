@@ -1,5 +1,5 @@
-//! A disk that is full or read-only: writers get an error, the node keeps running, and recovers by
-//! itself.
+//! A disk that is full or read-only: writers get an error, the node keeps running, and recovers
+//! automatically.
 //!
 //! The disk is a small tmpfs in a mount namespace of a child process, which needs only a user
 //! namespace. Where the system allows neither, the tests are skipped and reported.
@@ -44,7 +44,7 @@ fn on_small_disk(test: &str) {
     );
 }
 
-/// Reports a skipped test to the lane that runs the tests.
+/// Reports a skipped test to the test suite runner.
 fn left_out(test: &str, why: &str) {
     let Some(skips) = std::env::var_os("NETDB_SKIPS") else { return };
     let skips = fs::OpenOptions::new().append(true).create(true).open(skips);

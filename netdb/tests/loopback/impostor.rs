@@ -15,7 +15,7 @@ use crate::cluster::{address, config, name, soon};
 
 const NOW: Now = Now { mono: Time(0), wall: Wall(1_700_000_000_000_000) };
 
-/// The only node of a cluster of the impostor's own.
+/// Creates the impostor's own single-node cluster.
 fn founder(identity: Identity, mut entropy: ChaCha20Rng) -> Node {
     let name = name("impostor");
     let ops = Node::found(ClusterId([7; 16]), &mut entropy, &identity.public(), &name, NOW.wall);

@@ -12,8 +12,8 @@ use netdb::{Farewell, Lifetime, NetDb, StorageState};
 /// Passes the parent of the state directory to the child process.
 const CHILD: &str = "NETDB_TEST_KILL_CHILD";
 
-/// The child: writes rows from several tasks for ever, and prints each key once it is acknowledged.
-/// Does nothing when run as an ordinary test.
+/// The child: writes rows from several tasks forever, and prints each key once it is acknowledged. Does
+/// nothing when run as an ordinary test.
 #[tokio::test(flavor = "multi_thread")]
 async fn child_that_writes_until_it_is_killed() {
     let Some(root) = std::env::var_os(CHILD) else { return };

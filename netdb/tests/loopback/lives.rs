@@ -1,5 +1,4 @@
-//! The life cycle of a node: founding, joining, stopping, reopening and leaving, with every error on
-//! the way.
+//! The life cycle of a node: creating, joining, stopping, reopening and leaving, with every error on the way.
 
 use std::{
     fs,

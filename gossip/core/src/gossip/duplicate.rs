@@ -1,10 +1,10 @@
 //! Detects another node that runs with this node's own keys: a copy of its state directory on another
 //! host.
 //!
-//! Packets in this node's own name are dropped, except for one kind of frame. Three of them prove two
-//! such nodes to each other: a question with a random number, an answer that repeats it and adds its
-//! own number, and an answer to that. A replayed frame does not repeat a number that is still awaited.
-//! Each frame is signed with the node's key, since any member could put this node's name on a packet.
+//! Packets that carry this node's own ID are dropped, except for duplicate checks. A check is a mutual
+//! challenge-response in three frames: a random challenge, a response that echoes it and adds a second
+//! challenge, and a final response. A replayed frame can't echo an outstanding challenge. Each frame is
+//! signed with the node's key, because any member could put this node's ID on a packet.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -18,17 +18,17 @@ use crate::{
     packet::{Draft, Opened, PROVEN_SINCE, varint},
 };
 
-/// Flag: the sender takes part in the cluster, and is not standing aside.
+/// Flag: the sender participates in the cluster and has not fenced itself.
 const TAKES_PART: u8 = 1;
 
 /// Another node that runs with this node's keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Duplicate {
-    /// Its address.
+    /// The duplicate's address.
     pub addr: SocketAddr,
-    /// The generation that it started with: the lower one has run for longer.
+    /// The generation that the duplicate started with. The node with the lower generation has run for longer.
     pub began: Generation,
-    /// Whether it takes part in the cluster.
+    /// Whether the duplicate participates in the cluster.
     pub takes_part: bool,
 }
 
@@ -36,9 +36,9 @@ pub struct Duplicate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Frame {
     takes_part: bool,
-    /// A number for the receiver to repeat; 0 if no answer is wanted.
+    /// A challenge for the receiver to echo, or 0 if no response is needed.
     number: u64,
-    /// The receiver's own number, repeated; 0 in a question.
+    /// The receiver's echoed challenge, or 0 in the first frame.
     repeated: u64,
     began: Generation,
 }
@@ -69,7 +69,7 @@ impl Frame {
         let (repeated, mut rest) = rest.split_first_chunk()?;
         let began = Generation(varint::take(&mut rest)?);
         let (number, repeated) = (u64::from_be_bytes(*number), u64::from_be_bytes(*repeated));
-        // Bytes that follow are left to later versions.
+        // Trailing bytes are reserved for later versions.
         Some(Self { takes_part: flags & TAKES_PART != 0, number, repeated, began })
     }
 }
@@ -80,7 +80,7 @@ fn signed(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl Gossip {
-    /// Sets the node's own keys. Without them it neither asks for duplicates nor answers them.
+    /// Sets the node's secret keys, which are required to send and answer duplicate checks.
     pub fn set_identity(&mut self, identity: Identity) {
         self.identity = Some(identity);
     }
@@ -91,19 +91,19 @@ impl Gossip {
         self.send_duplicate_frame(addr, number, 0);
     }
 
-    /// Starts or stops standing aside: a silent node sends and accepts nothing but duplicate checks, so
-    /// the others see it as cut off.
+    /// Fences or unfences this node. A fenced node sends and accepts only duplicate checks, so it appears
+    /// unreachable to its peers.
     pub fn set_silent(&mut self, silent: bool) {
         self.silent = silent;
     }
 
-    /// Whether this node stands aside.
+    /// Whether this node is [fenced](Self::set_silent).
     pub fn is_silent(&self) -> bool {
         self.silent
     }
 
-    /// The number that this node awaits. It stays the same until it was repeated, so that a late answer
-    /// counts.
+    /// Returns the outstanding challenge. The challenge is kept until it is echoed, so that a late response
+    /// is still valid.
     fn duplicate_number(&mut self) -> u64 {
         while self.duplicate_number == 0 {
             self.duplicate_number = self.entropy.next_u64();
@@ -124,11 +124,11 @@ impl Gossip {
         }
     }
 
-    /// Handles a packet in this node's own name.
+    /// Handles a packet that carries this node's own ID.
     pub(super) fn handle_own_id(&mut self, from: SocketAddr, opened: &Opened) {
         let mut frames = opened.frames.clone().filter(|frame| frame.kind == Kind::Duplicate as u8);
         let Some(frame) = frames.next() else {
-            // Where packets prove their sender, this one can be anybody's.
+            // In versions with sender authentication, any member could have forged this packet.
             if opened.version < PROVEN_SINCE {
                 self.membership.handle_own_id(opened.generation);
             }
@@ -138,12 +138,12 @@ impl Gossip {
         let Some(frame) = identity.and_then(|own| Frame::decode(frame.body, own)) else { return };
         let own = self.duplicate_number();
         if frame.number == own || !opened.addressed {
-            // The address that was asked is one of this node's own.
+            // The check was sent to one of this node's own addresses.
             return;
         }
         let is_confirmed = frame.repeated == own;
         if frame.number != 0 {
-            // This side is sure already: answer without a question.
+            // If the duplicate is already confirmed, respond without a new challenge.
             self.send_duplicate_frame(from, if is_confirmed { 0 } else { own }, frame.number);
         }
         if is_confirmed {

@@ -1,5 +1,4 @@
-//! The figures that the `lan` profile promises, in virtual time: time to detect a dead node, and the
-//! traffic of an idle one.
+//! Checks the failure detection time and idle traffic of the `lan` profile, in virtual time.
 
 use alloc::vec::Vec;
 use core::time::Duration;

@@ -1,4 +1,5 @@
-//! Packets that open and are wrong all the same: bad content from an insider or a confused peer.
+//! Tests with packets that decrypt correctly but have invalid content, as sent by a malicious or faulty
+//! member.
 
 use alloc::{vec, vec::Vec};
 use core::time::Duration;

@@ -31,7 +31,7 @@ pub(crate) struct Node {
     pub(crate) up: bool,
     paused: Option<Vec<(SocketAddr, Vec<u8>)>>,
     pub(crate) group: u8,
-    /// Addresses beside the one that it tells.
+    /// Addresses in addition to the advertised address.
     pub(crate) further: Vec<SocketAddr>,
     /// How far its wall clock is ahead, in microseconds.
     pub(crate) ahead: i64,
@@ -60,7 +60,7 @@ pub(crate) struct Net {
 }
 
 pub(crate) fn id(index: usize) -> NodeId {
-    // Spread over the ring as real ids are.
+    // Spread over the ring as real IDs are.
     let [low, high, ..] = (index * 0x9e37 + 0x79b9).to_le_bytes();
     let mut bytes = [0; 16];
     bytes[0] = low ^ high;

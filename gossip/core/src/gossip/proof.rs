@@ -1,9 +1,9 @@
-//! Packets that prove their sender: agreeing on secrets, and introductions.
+//! Sender authentication: pairwise key agreement and introductions.
 //!
-//! A packet between two nodes is sealed with a [key that only they have](SharedKey). To derive it, each
-//! needs the other's public keys, which the owner of a [`Gossip`] knows: it is asked at the first contact.
-//! A node that does not know them gets an introduction: the only thing that is still sealed with the
-//! cluster's own key, and so proves nothing. It carries nothing else.
+//! Packets between two nodes are sealed with a [pairwise key](packet::SharedKey). Deriving that key requires
+//! the peer's public keys, which [`Gossip`] requests from its caller on first contact. A node that doesn't
+//! know the keys is sent an introduction. Introductions travel in separate packets that are sealed with the
+//! cluster key, so they don't authenticate their sender.
 
 use alloc::{boxed::Box, vec::Vec};
 use core::net::SocketAddr;
@@ -21,11 +21,12 @@ use crate::{
 #[cfg(test)]
 mod tests;
 
-/// Works out the secret that a node shares with the owner of these public keys. Both sides must get the
-/// same; `None` if there can't be any.
+/// Computes the secret shared with the owner of the given public keys, or `None` if key agreement fails. Both
+/// sides must compute the same secret.
 pub type Agreement = Box<dyn Fn(&PublicIdentity) -> Option<Agreed> + Send + Sync>;
 
-/// The most packets kept until the keys of their senders are known; the oldest is dropped for another.
+/// Maximum number of packets buffered until their senders' keys are known. On overflow, the oldest packet is
+/// dropped.
 const MAX_EARLY_PACKETS: usize = 64;
 
 /// A packet whose sender's keys are not known yet.
@@ -36,14 +37,14 @@ pub(super) struct EarlyPacket {
 }
 
 impl Gossip {
-    /// Replaces the agreement on secrets. For simulators: real ones take most of the time of a node that
-    /// meets a thousand others.
+    /// Replaces the key agreement function. Simulators use this because real key agreement dominates the CPU
+    /// time of a node with a thousand peers.
     pub fn set_agreement(&mut self, agreement: Agreement) {
         self.agreement = Some(agreement);
     }
 
-    /// Agrees on a secret with the owner of these public keys, and goes on with what waited for it.
-    /// Whether they are a member's is for the caller to know.
+    /// Derives the secret shared with the owner of `keys`, and resumes the traffic that was waiting for it.
+    /// The caller must check that the keys belong to a member.
     pub fn meet(&mut self, now: Now, keys: &PublicIdentity) {
         let (me, id) = (self.membership.me().id, keys.node_id());
         if self.membership.is_excluded(id) {
@@ -66,23 +67,23 @@ impl Gossip {
         self.route_outputs();
     }
 
-    /// Whether something was sent to or received from a node whose keys are still wanted.
+    /// Whether traffic to or from `id` is waiting for that node's public keys.
     pub fn is_unmet(&self, id: NodeId) -> bool {
         self.links.is_unmet(id) || self.early.iter().any(|early| early.sender == id)
     }
 
-    /// Notes that a node has said itself, by other means, that it leaves in this generation. From version 6 on, others are
-    /// not believed otherwise when they say that it has left.
+    /// Records that a node has announced, outside the membership protocol, that it leaves in this generation.
+    /// From protocol version 6, third-party reports of a leave are trusted only after this call.
     pub fn expect_leave(&mut self, id: NodeId, generation: Generation) {
         self.membership.expect_leave(id, generation);
     }
 
-    /// Forgets the secret shared with a node that is no member any more.
+    /// Forgets the secret shared with a former member.
     pub fn part(&mut self, id: NodeId) {
         self.links.part(id);
     }
 
-    /// Refuses a node for good: it counts as down, and neither its packets nor news of it are believed.
+    /// Permanently bans a node: marks it as down, and ignores its packets and all updates about it.
     pub fn exclude(&mut self, now: Now, id: NodeId) {
         self.links.part(id);
         self.early.retain(|early| early.sender != id);
@@ -90,8 +91,9 @@ impl Gossip {
         self.route_outputs();
     }
 
-    /// Says at `addr` who this node is, in words of its owner, and may ask the same. `to` is whoever
-    /// hears it if `None`. The same node is told more and more rarely.
+    /// Sends an introduction with the caller's `body` to `addr`. `asks` requests an introduction in return.
+    /// If `to` is `None`, any member can read the packet. Introductions to the same node are rate-limited
+    /// with exponential backoff.
     pub fn introduce(
         &mut self,
         now: Now,
@@ -114,12 +116,13 @@ impl Gossip {
         }
     }
 
-    /// Names the keys under which the body of an introduction is handed on. A former member may hold the others.
+    /// Sets the cluster keys that are accepted for introduction payloads. Former members may still hold the
+    /// other keys.
     pub fn hear_newcomers_under(&mut self, keys: Vec<KeyId>) {
         self.newcomer_keys = Some(keys);
     }
 
-    /// Announces this node to another one at an address where that may be now.
+    /// Announces this node to `id` at an address to which that node may have moved.
     pub fn announce_at(&mut self, id: NodeId, addr: SocketAddr) {
         let known = self.membership.view().get(id).map(|known| known.member);
         let unknown = Member { id, generation: Generation(0), revision: 0, addr };
@@ -127,10 +130,10 @@ impl Gossip {
         self.route_outputs();
     }
 
-    /// Opens a packet that this node sealed for `to`, for simulators that look into what is sent.
+    /// Decrypts a packet that this node sealed for `to`, so that simulators can inspect traffic.
     ///
     /// # Errors
-    /// It is no such packet, or an earlier one.
+    /// Fails if the packet was not sealed for `to`, or was sealed with an earlier key.
     pub fn look_into<'a>(
         &self,
         to: NodeId,
@@ -143,7 +146,8 @@ impl Gossip {
         packet::open_between(packet, self.cluster, to, key)
     }
 
-    /// Opens a packet. `None` if it has to wait for the keys of its sender, or was of an excluded one.
+    /// Decrypts a packet. Returns `None` if the packet is buffered until its sender's keys are known, or if
+    /// the sender is banned.
     pub(super) fn open<'a>(
         &mut self,
         from: SocketAddr,
@@ -167,7 +171,8 @@ impl Gossip {
             return Some(packet::open_between(bytes, self.cluster, me, key));
         }
         if self.version >= SIGNED_SINCE && !packet::has_pass(bytes, self.cluster, me, key) {
-            // A member that still follows an older version has no pass: its next packet opens.
+            // A member on an older protocol version sends no pass. Request its keys, so that its next packet
+            // can be decrypted.
             self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });
             return Some(Err(DropReason::NotOpened));
         }
@@ -179,7 +184,8 @@ impl Gossip {
         None
     }
 
-    /// Handles a packet that proves no sender where all others do: only introductions count.
+    /// Handles a packet without sender authentication, in a protocol version that requires it. Only
+    /// introduction frames are processed.
     pub(super) fn handle_introduction(&mut self, addr: SocketAddr, opened: &Opened) {
         let counts = self.newcomer_keys.as_ref().is_none_or(|keys| keys.contains(&opened.key));
         for frame in opened.frames.clone() {

@@ -1,4 +1,5 @@
-//! Receiving a packet, step by step: a fault ends it and is counted.
+//! The receive path: decrypts a packet, validates it and dispatches its frames. A packet that fails a step is
+//! dropped and counted.
 
 use core::net::SocketAddr;
 
@@ -36,8 +37,7 @@ impl Gossip {
         }
     }
 
-    /// Decides about an opened packet as a whole; `None` if nothing in it may be used, without a fault of
-    /// the packet itself.
+    /// Validates a decrypted packet. Returns `Ok(None)` if the packet is well-formed but must be ignored.
     fn validate_packet<'a>(
         &mut self,
         now: Now,
@@ -76,7 +76,7 @@ impl Gossip {
         opened.version < version && now.mono >= self.grace_ends
     }
 
-    /// Checks whether a packet comes for the first time, and from the present generation of its sender.
+    /// Rejects replayed packets, and packets from an earlier generation of the sender.
     fn admit(&mut self, now: Now, from: SocketAddr, opened: &Opened) -> Result<(), DropReason> {
         let (id, generation) = (opened.sender, opened.generation);
         if !opened.addressed && !all_announces(opened.frames.clone()) {
@@ -84,9 +84,9 @@ impl Gossip {
         }
         let known = self.membership.view().get(id).map(|known| known.member.generation);
         if known.is_some_and(|known| known > generation) {
-            // The sender has restarted since; this may be a restored snapshot that has to learn of it.
+            // A later generation is known. Notify the sender, which may have been restored from a snapshot.
             self.membership.correct_sender(now.mono, (id, generation), from);
-            // But a sender that proves itself knows best: others may have lied about its generation.
+            // Accept an authenticated sender anyway, because the later generation may be forged.
             if !opened.proven {
                 return Err(DropReason::StaleGeneration);
             }
@@ -109,7 +109,8 @@ impl Gossip {
             if !membership {
                 self.membership.correct_sender(now.mono, (id, opened.generation), from);
             }
-            // Others may have lied about its end; its own packets show that it lives.
+            // The report that the sender is down may be forged. An authenticated packet shows that it is
+            // alive.
             if !opened.proven {
                 return;
             }
@@ -135,8 +136,8 @@ impl Gossip {
                     }
                     self.outputs.push_back(Output::Received { from: id, frame: frame.body.into() });
                 }
-                // Duplicate frames count only in packets in this node's own name, introductions only in
-                // packets that prove nothing.
+                // Duplicate checks are valid only in packets with this node's ID, and introductions only in
+                // packets without sender authentication.
                 Some(Kind::Duplicate | Kind::Introduction) | None => self.stats.frames_ignored += 1,
             }
         }

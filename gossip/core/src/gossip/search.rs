@@ -7,8 +7,8 @@ use crate::{link::Kind, packet::Draft};
 
 impl Gossip {
     /// Announces this node to any member reached at `addr`: a broadcast address, or one whose owner is
-    /// unknown. Members that answer become known. From [`PROVEN_SINCE`](crate::packet::PROVEN_SINCE) on,
-    /// only an [introduction](Gossip::introduce) is heard there.
+    /// unknown. Members that answer become known. From [`PROVEN_SINCE`](crate::packet::PROVEN_SINCE) on, only
+    /// an [introduction](Gossip::introduce) is accepted by the receiver.
     pub fn search(&mut self, addr: SocketAddr) {
         if self.silent {
             return;

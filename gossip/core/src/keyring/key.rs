@@ -1,4 +1,4 @@
-//! One key: its secret, the epoch it was made for, and the id that names it in packets.
+//! A single cluster key, with its secret, its epoch and the ID that identifies it in packets.
 //!
 //! The secret is wiped from memory when dropped and never printed. It leaves this crate only serialized
 //! inside a keyring, which goes to the owner's disk or, sealed, to another node.
@@ -10,8 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-/// Names a key in the clear header of a packet: a hash of its epoch and secret, so it looks random,
-/// and two different keys never share an id.
+/// Identifies a key in the unencrypted header of a packet: a hash of its epoch and secret, so it looks
+/// random, and two different keys never share an ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyId(pub [u8; 8]);
 
@@ -27,7 +27,7 @@ impl fmt::Debug for KeyId {
     }
 }
 
-/// The text is not a key id: 16 hexadecimal digits are expected.
+/// The text is not a key ID: 16 hexadecimal digits are expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected a key ID of 16 hexadecimal digits")]
 pub struct ParseKeyIdError;
@@ -42,7 +42,7 @@ impl core::str::FromStr for KeyId {
     }
 }
 
-/// A 256-bit packet key. Ordered in time by (epoch, id).
+/// A 256-bit packet key. Ordered in time by (epoch, ID).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key {
     id: KeyId,
@@ -51,7 +51,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// Makes a new key for `epoch`.
+    /// Generates a new key for `epoch`.
     pub fn generate(epoch: u64, entropy: &mut dyn CryptoRng) -> Self {
         let mut secret = Zeroizing::new([0; 32]);
         entropy.fill_bytes(&mut *secret);
@@ -70,7 +70,7 @@ impl Key {
         Self { id: KeyId(id), epoch, secret }
     }
 
-    /// The id that names this key in packets.
+    /// The ID that names this key in packets.
     pub fn id(&self) -> KeyId {
         self.id
     }

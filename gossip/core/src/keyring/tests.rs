@@ -9,7 +9,8 @@ use rand_chacha::ChaCha20Rng;
 use super::*;
 use crate::codec;
 
-/// Key number `n` of a fixed supply in order of rank: two of each epoch, as when halves rotate apart.
+/// Key number `n` of a fixed supply in order of rank: two of each epoch, as when two partitions rotate
+/// independently.
 fn key(n: u8) -> Key {
     let of = |n| Key::generate(1 + u64::from(n / 2), &mut ChaCha20Rng::from_seed([n; 32]));
     let (one, other) = (of(n), of(n ^ 1));
@@ -168,7 +169,7 @@ fn rings() -> impl Strategy<Value = [Keyring; 3]> {
                 let other =
                     if let Step::Merge(other) = what { rings[other].clone() } else { ring([0]) };
                 let ring = &mut rings[at];
-                // Refusals are part of a history.
+                // Rejected operations are a valid part of the history.
                 match what {
                     Step::Install(n) => drop(ring.install(key(n))),
                     Step::Use(n) => drop(ring.use_key(key(n).id())),

@@ -50,7 +50,7 @@ impl Received {
     }
 }
 
-/// Numbers start at 1: anything below is not missing.
+/// Returns the bitmask of the valid packet numbers below `largest`. Packet numbers start at 1.
 fn numbers_below(largest: u64) -> u128 {
     let count = largest.saturating_sub(1);
     if count >= ACK_RANGE { u128::MAX } else { (1 << count) - 1 }
@@ -79,7 +79,7 @@ pub(crate) struct Ack {
 }
 
 impl Ack {
-    /// `None` if it is malformed.
+    /// Decodes an ack frame. Returns `None` if the frame is malformed.
     pub(crate) fn decode(mut body: &[u8]) -> Option<Self> {
         let (&generation_byte, rest) = body.split_first()?;
         body = rest;
@@ -90,7 +90,7 @@ impl Ack {
         body.is_empty().then_some(Self { generation_byte, largest, missing })
     }
 
-    /// Whether it is about packets of this generation.
+    /// Whether the ack refers to packets that were sent in generation `me`.
     pub(crate) fn is_for(&self, me: Generation) -> bool {
         self.generation_byte == generation_byte(me)
     }

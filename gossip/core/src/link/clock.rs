@@ -4,8 +4,8 @@
 //! probe: t1 8
 //! reply: t1 8 | t2 - t1 zigzag varint | t3 - t2 varint
 //! ```
-//! All in microseconds. The offset kept is the peer's wall clock less this node's *monotonic* clock, so
-//! that a jump of the own wall clock shows at once instead of after the next measurement.
+//! All in microseconds. The offset kept is the peer's wall clock minus this node's *monotonic* clock, so that
+//! a jump of the local wall clock shows immediately instead of after the next measurement.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -15,12 +15,12 @@ use crate::{
     time::{Now, Time, Wall, micros},
 };
 
-/// Older measurements no longer count.
+/// How long an offset measurement remains valid.
 pub(crate) const MAX_AGE: Duration = Duration::from_mins(15);
-/// Factor on the pause between two probes once a peer has been measured.
+/// Multiplier for the probe interval once a peer's offset has been measured.
 const MEASURED_INTERVAL_FACTOR: u32 = 8;
 
-/// Wall clock less monotonic clock of one reading.
+/// The wall clock minus the monotonic clock, in microseconds.
 pub(crate) fn skew(now: Now) -> i64 {
     let clamp = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     clamp(now.wall.0).saturating_sub(clamp(now.mono.0))
@@ -29,13 +29,14 @@ pub(crate) fn skew(now: Now) -> i64 {
 /// A measured clock offset of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClockOffset {
-    /// The peer's wall clock less this node's monotonic clock.
+    /// The peer's wall clock minus this node's monotonic clock.
     pub(crate) micros: i64,
-    /// When it was measured.
+    /// The time of the measurement.
     pub(crate) at: Time,
 }
 
-/// The time in a probe, which its reply repeats. `None` if it is malformed.
+/// Reads the timestamp from a probe, or from the reply that echoes it. Returns `None` if the frame is
+/// malformed.
 pub(crate) fn probe_timestamp(body: &[u8]) -> Option<u64> {
     body.first_chunk().map(|time| u64::from_le_bytes(*time))
 }
@@ -51,7 +52,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Whether to probe again; `pause` is the least time between two probes.
+    /// Whether to probe again; `pause` is the minimum time between two probes.
     pub(crate) fn probe_due(&self, now: Time, pause: Duration) -> bool {
         let pause = if self.ahead.is_some() { pause * MEASURED_INTERVAL_FACTOR } else { pause };
         self.last_probe.is_none_or(|last| now >= last + pause)

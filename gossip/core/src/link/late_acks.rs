@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use super::ack::Ack;
 use crate::time::Time;
 
-/// The most packets remembered; at the limit, every second one is forgotten.
+/// Maximum number of packets remembered; at the limit, every second one is forgotten.
 const MAX_TRACKED: usize = 8;
 
 /// Send times of packets that timed out, by packet number.
@@ -24,14 +24,14 @@ impl LateAcks {
         self.0.insert(number, sent);
     }
 
-    /// The number of packets below the largest that this ack confirms, though they had timed out.
+    /// Counts the timed-out packets that `ack` covers, excluding its largest packet number.
     pub(super) fn covered_earlier(&self, ack: &Ack) -> u32 {
         self.0.range(..ack.largest).map(|(number, _)| u32::from(ack.covers(*number))).sum()
     }
 
     /// The latest time at which the acknowledged packet can have been sent, if its ack came late.
     ///
-    /// A slow peer confirms many packets at once by the highest number. That packet may be forgotten
+    /// A slow peer acknowledges many packets with one ack for the highest. That packet may be forgotten
     /// already, but it left no later than those after it.
     pub(super) fn confirmed(&mut self, largest: u64) -> Option<Time> {
         self.0 = self.0.split_off(&largest);

@@ -8,15 +8,15 @@ use alloc::{collections::VecDeque, vec::Vec};
 use super::clock::{ClockOffset, MAX_AGE};
 use crate::time::Time;
 
-/// The most outdated measurements kept in `by_age` beside the current ones.
+/// Maximum number of outdated measurements kept in `by_age` beside the current ones.
 const MAX_STALE: usize = 64;
 
-/// The measurements that count, sorted. The peer is not stored here: two equal measurements are
+/// The current clock offsets of all members, sorted. Peer IDs are not stored, because equal measurements are
 /// interchangeable.
 #[derive(Debug, Default)]
 pub(crate) struct Offsets {
     by_value: Vec<(i64, Time)>,
-    /// The same by age, oldest first, with some that no longer count.
+    /// The measurements by age, oldest first. May include replaced measurements.
     by_age: VecDeque<(Time, i64)>,
 }
 
@@ -62,8 +62,8 @@ impl Offsets {
         }
     }
 
-    /// The median of all offsets and this node's own zero; `skew` is the own wall clock less the
-    /// monotonic clock now.
+    /// The median of all offsets and this node's own zero; `skew` is the local wall clock minus the monotonic
+    /// clock now.
     pub(crate) fn median(&mut self, now: Time, skew: i64) -> i64 {
         while let Some((at, micros)) = self.by_age.pop_front_if(|(at, _)| now.since(*at) > MAX_AGE)
         {

@@ -21,37 +21,37 @@ use crate::{
     time::{Now, Time},
 };
 
-/// The first congestion window, and the least that losses leave of it. A larger first window fills the
-/// host's port at the start of a burst, and packets queued there count as lost.
+/// The initial and minimum congestion window. A larger initial window fills the host's network port at the
+/// start of a burst, and packets queued there count as lost.
 const MIN_WINDOW: u32 = 8;
-/// The most membership messages queued for one peer; a further one drops the oldest.
+/// Maximum number of membership messages queued for one peer; a further one drops the oldest.
 pub(crate) const MAX_MESSAGES: usize = 64;
 
 /// Timeouts in a row before a frame is reported late, so that its sender may take another path while
 /// retransmission goes on. If the peer was unresponsive before, the first timeout is enough.
 const TIMEOUTS_UNTIL_LATE: u32 = 4;
 
-/// How long a question may stay without an answer, and any other packet, until the peer counts as silent.
+/// A peer counts as silent if it sends no packet for this long after a request.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeouts in a row after which it does.
+/// Number of consecutive retransmission timeouts after which a peer counts as silent.
 const TIMEOUTS_UNTIL_SILENT: u32 = 2;
 
-/// All packets, in units of [`Peer::loss`].
+/// The fixed-point value of [`Peer::loss`] that represents 100 % loss.
 const LOSS_SCALE: u32 = 1 << 16;
-/// One packet counts as much as a 32nd of all before it.
+/// Weight of each packet in the moving average of the loss rate, as a shift (1/32).
 const LOSS_SHIFT: u32 = 5;
 
-/// The largest round trip taken from one late ack, in timeouts.
+/// Cap on the RTT sample from a late ack, as a multiple of the retransmission timeout.
 const MAX_LATE_SAMPLE_RTOS: u32 = 4;
 
-/// The least time between two packets with nothing but an ack; later acks share one.
+/// Minimum interval between ack-only packets. Acks within the interval are coalesced.
 const MIN_ACK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The ack that the peer waits for.
+/// Scheduling state of the next ack to the peer.
 #[derive(Clone, Copy, Debug, Default)]
 struct AckDue {
     now: bool,
-    /// With the next packet, or alone at this time.
+    /// Deadline of a delayed ack, which is sent alone unless an earlier packet carries it.
     later: Option<Time>,
     standalone_from: Time,
 }
@@ -59,9 +59,9 @@ struct AckDue {
 /// Frames of packets whose retransmission timeout expired.
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
-    /// Still being retransmitted.
+    /// Frames that are still being retransmitted.
     pub(crate) late: Vec<Item>,
-    /// Given up.
+    /// Frames that exceeded the retry limit.
     pub(crate) lost: Vec<Item>,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct Overdue {
 pub(crate) struct Peer {
     /// The secret shared with the peer, from which the key of their packets is derived.
     pub(crate) pair: Option<Pair>,
-    /// Whether the peer has sent a packet that proves it.
+    /// Whether the peer has sent a packet that was authenticated with the pairwise key.
     pub(crate) proven: bool,
     /// The peer's generation, once it has sent anything.
     pub(crate) generation: Option<Generation>,
@@ -79,11 +79,11 @@ pub(crate) struct Peer {
     /// Source address of its last packet: the only way to answer a sender that is not a member yet.
     pub(crate) source: Option<SocketAddr>,
     pub(crate) last_heard: Time,
-    /// When it was first asked something after that.
+    /// When the first request since `last_heard` was sent.
     unanswered_since: Option<Time>,
-    /// Whether its addresses are to be tried, even if there is nothing to send.
+    /// Whether to probe the peer's addresses even if there is nothing else to send.
     pub(crate) route_probe_due: bool,
-    /// Whether it is a member; links to others are dropped to make room.
+    /// Whether the peer is a member. Links to non-members may be dropped to make room.
     pub(crate) member: bool,
     pub(crate) next_number: u64,
     /// Frames queued and in flight; `None` while there are none.
@@ -95,7 +95,7 @@ pub(crate) struct Peer {
     loss: u32,
     late_acks: LateAcks,
     pub(crate) clock: Clock,
-    /// The offset that the cluster's median counts.
+    /// The peer's current contribution to the median clock offset.
     pub(crate) counted_offset: Option<ClockOffset>,
     /// The deadline under which the links index this peer.
     pub(crate) indexed_at: Option<Time>,
@@ -135,7 +135,7 @@ impl Peer {
         self.source = Some(from);
     }
 
-    /// Notes that the frames of this packet were handled: it may be acknowledged.
+    /// Records that the frames of this packet were handled: it may be acknowledged.
     pub(crate) fn handled(&mut self, number: u64) {
         self.received.insert(number);
     }
@@ -156,7 +156,7 @@ impl Peer {
         self.fail()
     }
 
-    /// Gives up every frame.
+    /// Discards all frames, and returns those that required an ack.
     pub(crate) fn fail(&mut self) -> Vec<Item> {
         let items = self.traffic.as_mut().map(|traffic| traffic.fail()).unwrap_or_default();
         self.free_if_empty();
@@ -237,7 +237,7 @@ impl Peer {
         flights.map(|flight| flight.deadline).chain(self.ack.later).min()
     }
 
-    /// Queues an ack for the last packet: at once, or shared with others within [`MIN_ACK_INTERVAL`].
+    /// Queues an ack for the last packet: immediately, or shared with others within [`MIN_ACK_INTERVAL`].
     pub(crate) fn acknowledge(&mut self, now: Time) {
         if now >= self.ack.standalone_from {
             self.ack.now = true;
@@ -309,13 +309,13 @@ impl Peer {
         expects_reply
     }
 
-    /// A packet with nothing but the answer to a probe, if one is due.
+    /// Builds a packet that contains only the pending time reply, if there is one.
     pub(crate) fn time_reply(&mut self, now: Now, me: &Member, config: &Config) -> Option<Draft> {
         let body = self.clock.take_reply(now)?;
         Some(self.single_frame_packet(me, config, Kind::TimeReply, &body))
     }
 
-    /// A packet that only asks for an answer with this time in it.
+    /// Builds a packet that contains only a time probe. The peer echoes `time`.
     pub(crate) fn probe(&mut self, me: &Member, config: &Config, time: u64) -> Draft {
         self.single_frame_packet(me, config, Kind::TimeProbe, &time.to_le_bytes())
     }
@@ -419,7 +419,7 @@ impl Peer {
         self.backoff < TIMEOUTS_UNTIL_LATE
     }
 
-    /// Whether packets to it, or its answers, seem to get lost.
+    /// Whether the path to the peer appears broken in either direction.
     pub(crate) fn is_silent(&self, now: Time) -> bool {
         self.backoff >= TIMEOUTS_UNTIL_SILENT
             || self

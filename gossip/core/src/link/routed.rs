@@ -1,4 +1,5 @@
-//! Links to peers with several addresses.
+//! Connects the address selection in [`routes`] to the links: sends address probes, replies to them, and
+//! reports route changes.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -12,12 +13,12 @@ use crate::{
 };
 
 impl Links {
-    /// The address that packets to a peer take instead of the one that the membership tells.
+    /// The destination address in use for a peer, if it differs from the advertised address.
     pub(crate) fn route(&self, id: NodeId) -> Option<SocketAddr> {
         self.routes.of(id)
     }
 
-    /// Replaces the further addresses of a peer.
+    /// Replaces the additional addresses of a peer.
     pub(crate) fn set_further(&mut self, id: NodeId, further: Vec<SocketAddr>, is_member: bool) {
         let (before, has_some) = (self.route(id), !further.is_empty());
         self.routes.set_further(id, further);
@@ -29,8 +30,8 @@ impl Links {
         }
     }
 
-    /// Tries addresses of peers again, where it is time for that. Others that use a peer's address may send it much
-    /// while there is nothing to gossip.
+    /// Schedules the address probes that are due. This can't depend on gossip traffic, because other users of
+    /// the address may be busy while gossip is idle.
     pub(crate) fn review_routes(&mut self, now: Time) {
         for id in self.routes.due(now) {
             self.try_routes(id, true);
@@ -42,7 +43,7 @@ impl Links {
         self.reindex(id);
     }
 
-    /// Handles that the membership tells another address of a peer.
+    /// Resets the address selection after a peer's advertised address changed.
     pub(crate) fn moved(&mut self, id: NodeId) {
         self.routes.moved(id);
     }
@@ -51,8 +52,8 @@ impl Links {
         self.rerouted.pop_front()
     }
 
-    /// The answer to a probe that came from another address than packets to the peer take: it goes there, since the
-    /// peer may have sent it because the present way is lost.
+    /// Builds the reply to a probe whose source is not the peer's current destination address. The reply goes
+    /// to that source, because the peer may be probing after the current path failed.
     pub(super) fn answer_probe(
         &mut self,
         now: Now,
@@ -72,7 +73,7 @@ impl Links {
         }
     }
 
-    /// A probe of another address of a peer, if it is time for that. `advertised`: the one that the membership tells.
+    /// Builds the next address probe for a peer, if one is due.
     pub(super) fn probe_route(
         &mut self,
         now: Now,
@@ -82,7 +83,8 @@ impl Links {
     ) -> Option<(SocketAddr, Draft)> {
         self.settle_route(now.mono, id);
         let peer = self.peers.get_mut(&id)?;
-        // Its packets may arrive while ours don't: only the membership notices that without confirmed frames.
+        // The path may have failed in the outbound direction only. Without reliable frames, only the
+        // membership detects that.
         let is_silent = state != MemberState::Alive || peer.is_silent(now.mono);
         let known = routes::Peer { id, advertised, source: peer.source, is_silent };
         let (to, time) = self.routes.probe(now, known)?;

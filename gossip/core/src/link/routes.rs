@@ -1,9 +1,9 @@
-//! Nodes with several addresses: the one that packets to a node take.
+//! Selects the destination address for peers that have several addresses.
 //!
-//! A node may have further addresses beside the one that the membership tells, as in a private network. They come
-//! first, in their order, and the first that answers is taken. Each is sent a time probe: the answer shows that packets
-//! get there. All are tried again when packets are no longer confirmed or the node is suspected, and now and then while a
-//! later one is in use.
+//! A peer may have additional addresses, for example in a private network. These are preferred, in order,
+//! over its advertised address. Each round sends a time probe to every address and selects the most preferred
+//! address that responds. A new round starts when acks stop arriving or the peer is suspected, and
+//! periodically while a less preferred address is in use.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -13,14 +13,14 @@ use crate::{
     time::{Now, Time},
 };
 
-/// The most further addresses of a node.
+/// Maximum number of additional addresses of a node.
 pub const MAX_FURTHER: usize = 3;
 
-/// The least time between two trials.
+/// Minimum interval between probe rounds.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// While another address than the first answers, that time doubles up to this.
+/// Limit of the exponential backoff between rounds while the preferred address doesn't respond.
 const MAX_PROBE_INTERVAL: Duration = Duration::from_mins(1);
-/// How long the address in use may take to answer before a later one takes its place.
+/// How long to wait for the current address to respond before switching to a less preferred address.
 const FAILOVER_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
@@ -29,40 +29,40 @@ pub(crate) struct Routes(BTreeMap<NodeId, Route>);
 #[derive(Debug, Default)]
 struct Route {
     further: Vec<SocketAddr>,
-    /// The address that the membership told at the latest trial.
+    /// The peer's advertised address during the latest round.
     advertised: Option<SocketAddr>,
-    /// The address in use, if it is not the one that the membership tells.
+    /// The address in use, if it differs from the advertised address.
     selected: Option<SocketAddr>,
-    /// The addresses of the latest trial, each with the time that its probe carries.
+    /// The addresses of the latest round, each with the time that its probe carries.
     tried: Vec<(SocketAddr, u64)>,
-    /// How many of them have no probe yet.
+    /// Number of addresses in `tried` that have not been probed yet.
     unprobed: usize,
-    /// The first of them that answered.
+    /// Index in `tried` of the most preferred address that responded.
     answered: Option<usize>,
     began: Option<Time>,
-    /// Trials in a row in which the first did not answer.
+    /// Number of consecutive rounds in which the preferred address did not respond.
     failed_rounds: u32,
 }
 
-/// The usual address of a peer, and whether it answers.
+/// The state of a peer that determines which addresses to probe.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
-    /// The address that the membership tells.
+    /// The peer's address in the member list.
     pub(crate) advertised: SocketAddr,
     /// Source address of its last packet.
     pub(crate) source: Option<SocketAddr>,
-    /// Packets to it are not confirmed, or it is suspected or down.
+    /// Whether the peer has stopped acknowledging packets, or is suspected or down.
     pub(crate) is_silent: bool,
 }
 
 impl Routes {
-    /// The address that packets to a node take instead of the one that the membership tells.
+    /// The destination address in use for a peer, if it differs from the advertised address.
     pub(crate) fn of(&self, id: NodeId) -> Option<SocketAddr> {
         self.0.get(&id)?.selected
     }
 
-    /// Replaces the further addresses of a node.
+    /// Replaces the additional addresses of a node.
     pub(crate) fn set_further(&mut self, id: NodeId, mut further: Vec<SocketAddr>) {
         further.truncate(MAX_FURTHER);
         if self.0.get(&id).map(|route| &*route.further).unwrap_or_default() == further {
@@ -74,15 +74,15 @@ impl Routes {
         }
     }
 
-    /// Handles that the membership tells another address of a node.
+    /// Resets the selection after a peer's advertised address changed.
     pub(crate) fn moved(&mut self, id: NodeId) {
         if let Some(route) = self.0.get_mut(&id) {
             *route = Route { further: core::mem::take(&mut route.further), ..Route::default() };
         }
     }
 
-    /// Stops using a further address of a node that is down: that address may be the cause. Returns whether one was in
-    /// use.
+    /// Stops using an additional address of a node that is down: that address may be the cause. Returns
+    /// whether one was in use.
     pub(crate) fn fail(&mut self, id: NodeId) -> bool {
         let is_further =
             |route: &Route| route.selected.is_some_and(|at| route.further.contains(&at));
@@ -124,12 +124,13 @@ impl Routes {
             (route.unprobed, route.answered, route.began) =
                 (route.tried.len(), None, Some(now.mono));
         }
-        // The first one last: of probes that arrive together, the peer answers the last.
+        // Probe the preferred address last. If several probes arrive together, the peer replies only to the
+        // last.
         route.unprobed -= 1;
         route.tried.get(route.unprobed).copied()
     }
 
-    /// Handles the answer to a probe. `None` if it answers none of these.
+    /// Records a probe reply. Returns `None` if it matches no probe of the latest round.
     pub(crate) fn answered(&mut self, id: NodeId, time: u64) -> Option<()> {
         let route = self.0.get_mut(&id)?;
         let place = route.tried.iter().position(|(_, sent)| *sent == time)?;
@@ -137,7 +138,7 @@ impl Routes {
         Some(())
     }
 
-    /// Nodes whose addresses are to be tried, or whose latest trial has ended.
+    /// Returns the peers that are due for a probe round or an address switch.
     pub(crate) fn due(&self, now: Time) -> Vec<NodeId> {
         let is_due = |route: &Route| route.unprobed == 0 && route.is_due(now, false);
         let due =
@@ -145,8 +146,8 @@ impl Routes {
         due.map(|(id, _)| *id).collect()
     }
 
-    /// Takes the first address that answered. If that is another one than before, returns whether the former no longer
-    /// answers.
+    /// Switches to the most preferred address that responded. If the address changed, returns whether the
+    /// previous address stopped responding.
     pub(crate) fn settle(&mut self, now: Time, id: NodeId) -> Option<bool> {
         let route = self.0.get_mut(&id)?;
         let (better, is_lost) = route.better_address(now)?;
@@ -156,7 +157,8 @@ impl Routes {
 }
 
 impl Route {
-    /// The first address that answered, if another one is in use and had time to answer as well; and whether that is lost.
+    /// Returns the address to switch to, and whether the current address has failed. The current address gets
+    /// [`FAILOVER_DELAY`] to respond.
     fn better_address(&self, now: Time) -> Option<(SocketAddr, bool)> {
         let place = self.answered?;
         let (first, _) = *self.tried.get(place)?;
@@ -195,7 +197,7 @@ mod tests {
         Now { mono: Time(ms * 1000), wall: Wall(ms * 1000) }
     }
 
-    /// Runs a trial in which these addresses answer; returns the address in use afterwards.
+    /// Runs a probe round in which these addresses answer; returns the address in use afterwards.
     fn tried(routes: &mut Routes, ms: u64, silent: bool, answers: &[u8]) -> (usize, SocketAddr) {
         let peer = Peer { id: ID, advertised: at(9), source: Some(at(7)), is_silent: silent };
         let mut probes = Vec::new();

@@ -9,7 +9,7 @@ use crate::config::Config;
 
 /// The timeout is doubled at most this many times.
 pub(crate) const MAX_BACKOFF: u32 = 6;
-/// No timeout is longer than this.
+/// Maximum retransmission timeout.
 const MAX_RTO: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,4 +1,4 @@
-//! Two nodes and the frames between them.
+//! Tests of frame delivery between two nodes.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -301,7 +301,7 @@ fn packets_after_a_restart_are_not_replays() {
     assert!(drops.is_empty(), "{drops:?}");
 }
 
-/// Two nodes that have a private network beside the one in which all reach each other.
+/// Two nodes that share a private network in addition to the common network.
 #[test]
 fn packets_take_a_nearer_address_while_it_answers() {
     let mut net = Net::new(Config::lan(), 2, 1);
@@ -347,7 +347,7 @@ fn nodes_that_are_down_for_each_other_meet_again_without_the_nearer_address() {
     net.run(20_000 * MS);
     assert!((0..2).all(|at| net.count(at, |event| matches!(event, MemberEvent::Down(_))) == 1));
     net.nodes[0].further.clear();
-    // The second one hears the first before it has anything to say itself.
+    // The second node receives a packet from the first before it sends anything.
     net.cuts.remove(&(0, 1));
     net.run(20_000 * MS);
     assert_eq!(net.nodes[1].gossip.route(id(0)), Some(addr(0)));

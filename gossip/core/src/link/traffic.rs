@@ -23,7 +23,7 @@ pub(crate) struct Item {
     pub(crate) frame: Arc<[u8]>,
     pub(crate) token: u64,
     pub(super) tries: u32,
-    /// Whether it was reported late.
+    /// Whether the frame has been reported as late.
     pub(crate) reported_late: bool,
 }
 

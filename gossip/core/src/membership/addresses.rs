@@ -11,7 +11,7 @@ type AddrAndId = (SocketAddr, NodeId);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Addresses {
     all: BTreeSet<AddrAndId>,
-    /// How many neighbours in that order have the same address.
+    /// Number of adjacent pairs in `all` that have the same address.
     shared: usize,
 }
 
@@ -30,7 +30,7 @@ impl Addresses {
         }
     }
 
-    /// Pairs of neighbours with the same address, the lower id first.
+    /// Pairs of neighbours with the same address, the lower ID first.
     pub(crate) fn shared(&self) -> Vec<(SocketAddr, NodeId, NodeId)> {
         if self.shared == 0 {
             return Vec::new();
@@ -40,8 +40,8 @@ impl Addresses {
         same.map(|((addr, one), (_, other))| (*addr, *one, *other)).collect()
     }
 
-    /// How many neighbours of an entry have its address, and whether they have the same one as each
-    /// other.
+    /// Returns how many of the two adjacent entries share the address of `entry`, and 1 if they share an
+    /// address with each other.
     fn matching_neighbours(&self, entry: AddrAndId) -> (usize, usize) {
         let addr = |entry: &AddrAndId| entry.0;
         let before = self.all.range(..entry).next_back().map(addr);

@@ -1,7 +1,7 @@
 //! Encoding of membership messages as frames.
 //!
-//! A frame omits what its packet already says: the sender's id and generation, and the receiver. A
-//! short tag tells the receiver whether the message is for its current identity.
+//! A frame omits what its packet already says: the sender's ID and generation, and the receiver. A short tag
+//! tells the receiver whether the message is for its current identity.
 //!
 //! ```text
 //! kind 1 | revision varint | incarnation varint | address | receiver tag 4 | message | updates
@@ -26,9 +26,10 @@ use crate::{
     relay::Span,
 };
 
-/// The most bytes before the updates in a frame whose message has no fields, the update count included.
+/// Maximum number of bytes before the updates in a frame whose message has no fields, the update count
+/// included.
 const MAX_FRAME_HEADER_LEN: usize = 1 + 3 + 3 + 19 + 4 + 2;
-/// Bytes that a span adds to them.
+/// Encoded size of a [`Span`].
 pub(crate) const SPAN_LEN: usize = 32;
 
 pub(crate) type Update = foca::Member<Member>;
@@ -74,7 +75,7 @@ pub(crate) struct Header {
 pub(crate) struct Incoming {
     pub(crate) header: Header,
     pub(crate) updates: Vec<Update>,
-    /// Whether it is for this node's current identity.
+    /// Whether the message is for this node's current identity.
     pub(crate) is_for_me: bool,
     /// In pings and acks: the [digest](super::view::View::digest) of the sender's member list.
     pub(crate) view: Option<u32>,
@@ -124,7 +125,7 @@ pub(crate) fn is_announce(frame: &[u8]) -> bool {
     frame.first() == Some(&kind_of(&Message::Announce))
 }
 
-/// A count and that many updates, or nothing.
+/// Encodes a count followed by the updates. An empty list is encoded as zero bytes.
 fn put_updates(updates: &[Update], to: &mut Vec<u8>) {
     let count = u16::try_from(updates.len()).unwrap_or(u16::MAX);
     if count > 0 {
@@ -143,14 +144,14 @@ pub(crate) fn count_fitting(updates: &[Update], size: usize) -> usize {
     updates.iter().take_while(fits).count()
 }
 
-/// Four bytes that identify the receiver's identity (FNV-1a; neither secret nor proof).
+/// A four-byte FNV-1a hash of the receiver's identity. The tag provides no security.
 fn tag(member: &Member) -> u32 {
     let mut bytes = Vec::with_capacity(32);
     put_member_version(member, &mut bytes);
     fnv(&bytes)
 }
 
-/// A member's share of the digest, which is the exclusive or over all members.
+/// A member's contribution to the digest, which is the exclusive or over all members.
 pub(crate) fn digest(member: &Member) -> u32 {
     let mut bytes = Vec::with_capacity(48);
     put_member(member, &mut bytes);

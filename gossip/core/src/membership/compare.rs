@@ -1,16 +1,16 @@
-//! Comparing member lists: gossip reaches every node with high probability only.
+//! Anti-entropy for the member list, which is needed because gossip can miss a node.
 //!
-//! Pings and acks carry a digest of the member list. If a peer's differs although nothing changed here
-//! for a while, it is asked for its members; less and less often while that does not help, since an
-//! answer names a random selection that fits a packet. If the peer lacks exactly one member, the two
-//! digests reveal it, and the peer is told at once.
+//! Pings and acks carry a digest of the member list. If a peer's digest differs while the local list is
+//! stable, this node requests the peer's members. A response holds only a random subset that fits in a
+//! packet, so the request is repeated with backoff. If the peer lacks exactly one member, the XOR of the
+//! digests identifies that member, which is sent immediately.
 
 use super::{Member, Membership, codec::Message, view::MemberEntry};
 use crate::time::Time;
 
-/// The pause between two such questions is doubled at most this many times.
+/// Maximum number of times that the interval between member list requests is doubled.
 const MAX_BACKOFF: u32 = 3;
-/// Rounds of gossip that an update gets before a difference counts.
+/// Number of gossip rounds for which the member list must be stable before a digest mismatch is acted on.
 const QUIET_ROUNDS: u32 = 10;
 
 #[derive(Debug, Default)]

@@ -1,9 +1,9 @@
 //! Dissemination of membership updates to all nodes.
 //!
-//! The node where an update originates (a suspicion, a verdict, its own identity) sends it down a tree
-//! over all members ([`crate::relay`]), as writes travel: one copy for each node, within milliseconds.
-//! Copies get lost and heads of the tree may be gone, so every node passes on a few more copies to
-//! random members in its next round of gossip.
+//! The node where an update originates (a suspicion, a verdict, its own identity) sends it down a tree over
+//! all members ([`crate::relay`]), as writes travel: one copy for each node, within milliseconds. Copies get
+//! lost and inner nodes of the tree may be down, so every node passes on a few more copies to random members
+//! in its next round of gossip.
 //!
 //! While there are many updates, or for one that came by gossip, rounds of gossip do the work alone:
 //! all updates share a frame, and each node sends each one O(log n) times.
@@ -27,14 +27,14 @@ use crate::{
     time::Time,
 };
 
-/// From this many pending updates on, new ones go by gossip instead of a tree each.
+/// Number of pending updates at which new updates use gossip instead of a tree broadcast.
 const TREE_LIMIT: usize = 8;
 /// Copies that each node gossips of an update that came down a tree.
 const GOSSIP_COPIES_AFTER_TREE: u8 = 2;
-/// Spans into which each node of a tree cuts its part: two levels reach 300 members, three 5,000.
+/// Fan-out of the broadcast tree. Two levels reach 300 members, and three levels reach 5,000.
 const TREE_FANOUT: usize = 16;
 
-/// Updates being disseminated, by member, each until a round finds nothing left to send.
+/// The pending updates, by member. An update is removed once all of its copies have been sent.
 #[derive(Debug, Default)]
 pub(crate) struct Dissemination {
     pending: BTreeMap<NodeId, Pending>,
@@ -44,7 +44,8 @@ pub(crate) struct Dissemination {
 struct Pending {
     /// Copies that this node still sends to random members.
     left: u8,
-    /// It was sent down a tree. That may happen after the first copy by gossip, and copies may repeat.
+    /// Whether the update was forwarded down the tree. A tree copy may arrive after a gossip copy, or more
+    /// than once.
     relayed: bool,
 }
 
@@ -87,7 +88,7 @@ impl Dissemination {
 }
 
 impl Membership {
-    /// Disseminates this node's own news of `id`.
+    /// Disseminates a locally originated update about `id`.
     pub(super) fn publish(&mut self, now: Time, id: NodeId) {
         if self.dissemination.left().len() >= TREE_LIMIT {
             return self.gossip_to_all(now, [id]);
@@ -141,7 +142,7 @@ impl Membership {
     /// One round of gossip: as many updates as fit, to a few members.
     pub(super) fn gossip(&mut self, now: Time) {
         self.last_gossip = Some(now);
-        // Updates from a time without any member are outdated once a member is back.
+        // Discard updates while there are no live peers, because they would be stale when a peer returns.
         let alone = self.view.active() == 0;
         self.dissemination.pending.retain(|_, one| one.left > 0 && !alone);
         let mut targets = BTreeSet::new();
@@ -233,7 +234,7 @@ mod tests {
         let mut nodes: Vec<Membership> = (0..NODES).map(settled).collect();
         nodes[7].accuse(NOW, member(50).id);
         let copies = deliver(&mut nodes);
-        // The suspect refuted that at once, down a tree of its own.
+        // The suspect refuted that immediately, down a tree of its own.
         let of = |n: usize| copies[n];
         assert!((0..NODES).filter(|n| ![7, 50].contains(n)).all(|n| of(n) == 2));
         assert_eq!((of(7), of(50)), (1, 0), "nothing is repeated to a suspect");

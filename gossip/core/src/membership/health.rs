@@ -1,12 +1,13 @@
-//! Local health (Lifeguard, <https://arxiv.org/abs/1707.00788>, section IV.A): how much this node
-//! doubts itself. Only the score is kept here; callers stretch their timeouts by it.
+//! Local health (Lifeguard, <https://arxiv.org/abs/1707.00788>, section IV.A): an estimate of how likely it
+//! is that this node, and not its peer, is at fault. Only the score is kept here; callers scale their
+//! timeouts by it.
 
 use core::time::Duration;
 
 /// The highest score, at which timeouts are nine times as long.
 pub(crate) const MAX_SCORE: u8 = 8;
 
-/// Zero is healthy.
+/// The local health score, from 0 (healthy) to [`MAX_SCORE`].
 #[derive(Debug, Default)]
 pub(crate) struct LocalHealth {
     score: u8,
@@ -17,13 +18,12 @@ impl LocalHealth {
         self.score
     }
 
-    /// An expected ack was missing, a suspicion of this node had to be refuted, or a timer ran far too
-    /// late.
+    /// Raises the score after a missed ack, a refuted suspicion of this node, or a very late timer.
     pub(crate) fn worsen(&mut self) {
         self.score = (self.score + 1).min(MAX_SCORE);
     }
 
-    /// A probe was answered.
+    /// Lowers the score after a successful probe.
     pub(crate) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }

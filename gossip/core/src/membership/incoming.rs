@@ -1,5 +1,5 @@
-//! Incoming membership messages: decoded, checked, and reduced to what may be believed before foca
-//! merges it.
+//! Decodes, validates and responds to membership messages. Untrustworthy updates are filtered out before foca
+//! merges the rest.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 use core::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::{
     time::Time,
 };
 
-/// The most members in the answer to an announcement; a packet of the usual size holds fewer.
+/// Maximum number of members in the response to an announcement; a packet of the usual size holds fewer.
 const MAX_FEED_MEMBERS: usize = 64;
 
 impl Membership {
@@ -72,7 +72,7 @@ impl Membership {
         let src = header.src;
         let mut changed = BTreeSet::new();
         if self.is_news(header) {
-            // Its message proves that the sender is alive.
+            // The message proves that the sender is alive.
             let update = Update::new(src, header.src_incarnation, State::Alive);
             changed = self.apply_updates(now, Vec::from([update]));
         }
@@ -87,8 +87,8 @@ impl Membership {
             if header.message == Message::TurnUndead {
                 self.turn_undead(now);
             }
-            // An answer to this node's own announcement shows that the sender can hear it, and is rare
-            // enough.
+            // A response to this node's announcement bypasses the rate limit. It is rare, and shows that the
+            // sender is reachable.
             if header.message == Message::Feed || self.renewal.may_correct(now, src.id) {
                 self.send(src, Message::TurnUndead, &[]);
             }
@@ -98,7 +98,7 @@ impl Membership {
         let news = self.filter_updates(now, updates.clone());
         changed.append(&mut self.apply_updates(now, news));
         if let Message::Relay(rest) = header.message {
-            // A new member may know few others, and has not told the rest: gossip it as well.
+            // A new member may know only a few peers, so also gossip its arrival to the rest.
             self.gossip_to_all(now, changed.take(&src.id));
             self.gossip_a_few(now, changed);
             if let Some(span) = rest {
@@ -142,7 +142,7 @@ impl Membership {
         }
     }
 
-    /// Handles that this identity was declared down, which can't be refuted.
+    /// Handles a notification that this node's identity was declared down, which can't be refuted.
     fn turn_undead(&mut self, now: Time) {
         let down = Update::new(*self.me(), self.incarnation, State::Down);
         self.apply_updates(now, Vec::from([down]));
@@ -162,9 +162,8 @@ impl Membership {
         self.send(to, Message::Feed, &updates);
     }
 
-    /// Adds down members to the answer. After a restart the sender may still believe some of them
-    /// alive: nobody gossips about them any more, so only its own probes would find out, and those
-    /// rarely go that way.
+    /// Sends the down members in response to an announcement. A restarted node may still list them as alive.
+    /// They are no longer gossiped about, and that node rarely probes them.
     fn send_down(&mut self, to: Member) {
         if self.view.active() == self.view.len() {
             return;
@@ -183,16 +182,16 @@ impl Membership {
         }
     }
 
-    /// Any packet of a node proves that it is alive.
+    /// Records a packet from `id` as proof that the node is alive.
     pub(crate) fn heard(&mut self, id: NodeId) {
         if self.probes.heard(id) {
             self.probe_answered(id);
         }
     }
 
-    /// Corrects a sender that is down or stale here after a packet without membership frames. The
-    /// answer goes to `addr`, not to the known address of that id: a copy of its state may run
-    /// elsewhere.
+    /// Corrects a sender that is marked as down or stale, after a packet without membership frames. The
+    /// correction is sent to `addr` instead of the member's known address, because the sender may be a
+    /// duplicate.
     pub(crate) fn correct_sender(
         &mut self,
         now: Time,
@@ -214,7 +213,7 @@ impl Membership {
         let joining = self.view.active() == 0;
         let mut updates = Vec::new();
         for (member, state) in members {
-            // A suspicion counts only with its incarnation, which gossip brings.
+            // A suspicion is valid only with its incarnation number, which arrives by gossip.
             let state = if *state == MemberState::Down { State::Down } else { State::Alive };
             updates.push(Update::new(*member, 0, state));
         }
@@ -237,8 +236,8 @@ impl Membership {
         self.after_input(now, None);
     }
 
-    /// Drops news of excluded nodes, and of generations that no node can have reached: the member's own
-    /// packets would count as outdated for ever.
+    /// Drops updates about banned nodes, and updates with an impossibly high generation. Such a generation
+    /// would make the member's real packets appear stale forever.
     fn drop_forged(&mut self, updates: &mut Vec<Update>) {
         updates.retain(|update| !self.excluded.contains(&update.id().id));
         let before = updates.len();
@@ -246,19 +245,20 @@ impl Membership {
         self.stats.malformed += u64::from(updates.len() < before);
     }
 
-    /// From now on only a member itself is believed that it has left.
+    /// Stops trusting third-party reports that a member has left.
     pub(crate) fn require_leave_confirmation(&mut self) {
         self.leavers.get_or_insert_default();
     }
 
-    /// Notes that a member has said that it leaves.
+    /// Records that a member has announced its own leave.
     pub(crate) fn expect_leave(&mut self, id: NodeId, generation: Generation) {
         if let Some(leavers) = self.leavers.as_mut().filter(|_| self.view.get(id).is_some()) {
             leavers.insert(id, generation);
         }
     }
 
-    /// Turns hearsay that a member has left into the claim that it is down, which it has time to refute.
+    /// Converts an unconfirmed third-party report of a leave into an ordinary failure report, which the
+    /// member can refute.
     fn downgrade_unconfirmed_leave(&self, sender: NodeId, update: &mut Update) {
         let member = *update.id();
         let is_leave = update.state() == State::Down && update.incarnation() == LEAVE_INCARNATION;
@@ -271,7 +271,7 @@ impl Membership {
         }
     }
 
-    /// Refuses a node for good: it counts as down, and no news of it is believed any more.
+    /// Permanently bans a node: marks it as down and ignores all future updates about it.
     pub(crate) fn exclude(&mut self, now: Time, id: NodeId) {
         if id == self.me().id || !self.excluded.insert(id) {
             return;
@@ -285,13 +285,13 @@ impl Membership {
         self.after_input(now, None);
     }
 
-    /// Whether a node is out for good.
+    /// Whether a node is permanently banned.
     pub(crate) fn is_excluded(&self, id: NodeId) -> bool {
         self.excluded.contains(&id)
     }
 
-    /// Whether the sender's own identity is an update. Otherwise foca, which scans all members, is not
-    /// asked.
+    /// Whether the header contains new information about its sender. This check avoids calling foca, which
+    /// scans all members.
     fn is_news(&self, header: &Header) -> bool {
         self.view.get(header.src.id).is_none_or(|known| {
             known.member != header.src
@@ -305,7 +305,7 @@ impl Membership {
         self.view.get(src.id).is_some_and(|known| known.member.generation > src.generation)
     }
 
-    /// Sends an outdated sender the current state of its own id, unless that was done just now.
+    /// Sends an outdated sender the current state of its own ID, unless that was done just now.
     fn correct(&mut self, now: Time, to: Member) {
         if !self.renewal.may_correct(now, to.id) {
             return;
@@ -335,9 +335,8 @@ impl Membership {
         }
     }
 
-    /// Turns "down" into "suspect" for a member that was not suspected here for long enough. A node
-    /// that was cut off believes all others down and says so on its return; this way they can refute
-    /// it.
+    /// Turns "down" into "suspect" for a member that was not suspected here for long enough. A node that was
+    /// partitioned reports all other members as down when it returns, and they need a chance to refute that.
     fn allow_refutation(&self, now: Time, update: &mut Update) {
         if update.state() != State::Down || update.incarnation() == LEAVE_INCARNATION {
             return;
@@ -382,7 +381,7 @@ impl Membership {
         updates
     }
 
-    /// Handles an update about this node's own id. Returns whether foca has to see it.
+    /// Handles an update about this node's own ID. Returns whether foca has to see it.
     fn handle_own_update(&mut self, now: Time, update: &Update) -> bool {
         let (me, member) = (*self.me(), *update.id());
         if member == me {
@@ -401,7 +400,7 @@ impl Membership {
         if member.generation > me.generation {
             self.renewal.report_generation(member.generation, &mut self.view);
         } else if member.replaces(&me) {
-            // A revision that this node never took: a copy of it runs, or it forgot its own past.
+            // This node never used that revision. Either a duplicate is running, or this node lost state.
             self.renewal.note_claimed_revision(member.revision);
             self.timers.set_by(now.max(self.renewal.next_renewal()), Timer::Renew);
         }

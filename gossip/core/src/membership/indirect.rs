@@ -1,8 +1,8 @@
 //! Indirect probes: the choice of relays, so that a member stays alive as long as one other reaches it.
 //!
 //! Random relays, as in SWIM, rarely include the only neighbour of a member behind a firewall. So a relay
-//! that worked is asked again, and suspicions and refutations travel along with indirect pings. Must
-//! never delay the verdict on a member that no node reaches.
+//! that worked is asked again, and suspicions and refutations travel along with indirect pings. This module
+//! must never delay the detection of a member that is unreachable from all nodes.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -21,10 +21,10 @@ use crate::{identity::NodeId, time::Time};
 
 /// Probe periods for which a member counts as a neighbour: two probes of a node in the worst health.
 const NEIGHBOUR_PERIODS: u32 = 2 * (MAX_SCORE as u32 + 1);
-/// A search for a relay asks this many times the usual number.
+/// Multiplier for the number of indirect probes when searching for a working relay.
 const SEARCH_FACTOR: usize = 5;
 
-/// Paths that worked lately. Each map has at most one entry for a member.
+/// Paths that worked recently. Each map has at most one entry for a member.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     /// Members that exchanged probes or announcements with this node directly, and when last.
@@ -33,7 +33,7 @@ pub(crate) struct Paths {
     last_heard: Option<NodeId>,
     /// The relay that last forwarded an ack, by target.
     relays: BTreeMap<NodeId, NodeId>,
-    /// The same of any target.
+    /// The relay that last forwarded an ack for any target.
     last_relay: Option<NodeId>,
 }
 
@@ -45,7 +45,7 @@ impl Paths {
 }
 
 impl Membership {
-    /// Notes the path that a live member's message proves.
+    /// Records the direct or relayed path over which a live member's message arrived.
     pub(super) fn note_path(&mut self, now: Time, from: NodeId, message: Message) {
         self.paths.last_heard = Some(from);
         match message {
@@ -59,7 +59,7 @@ impl Membership {
         self.paths.neighbours.insert(from, now);
     }
 
-    /// Whether this node was in direct contact with a member lately.
+    /// Whether this node was in direct contact with a member recently.
     pub(super) fn is_neighbour(&self, now: Time, id: NodeId) -> bool {
         let limit = self.config.probe_period * NEIGHBOUR_PERIODS;
         self.paths.neighbours.get(&id).is_some_and(|at| now.since(*at) < limit)
@@ -81,7 +81,7 @@ impl Membership {
             asked.insert(relay.id);
             self.send(relay, Message::PingReq { target, probe_number }, &[]);
         }
-        // This node may be the one with a single neighbour.
+        // This node itself may be able to reach only one peer, so also try the last peer that it heard from.
         let last_heard = self.paths.last_heard.filter(|_| !first);
         for relay in [self.known_relay(target.id), last_heard].into_iter().flatten() {
             if asked.insert(relay) {
@@ -95,7 +95,7 @@ impl Membership {
         self.paths.relays.get(&target).copied().or(self.paths.last_relay)
     }
 
-    /// Asks one relay for a ping, which takes a suspicion of the target along.
+    /// Asks `relay` to ping `target`, piggybacking any suspicion of the target.
     pub(super) fn ping_through(
         &mut self,
         relay: NodeId,

@@ -9,28 +9,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{Generation, NodeId};
 
-/// One identity of a node: its id at one generation, revision and address. Of two with the same id, the
+/// One identity of a node: its ID at one generation, revision and address. Of two with the same ID, the
 /// higher (generation, revision, address) replaces the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// The node's id.
+    /// The node's ID.
     pub id: NodeId,
     /// Grows at every start of the node.
     pub generation: Generation,
     /// Grows within a generation: when the node was declared down, or changed its address.
     pub revision: u16,
-    /// Its socket address (UDP and TCP).
+    /// The advertised socket address (UDP and TCP).
     pub addr: SocketAddr,
 }
 
 /// A member's state as seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It answers.
+    /// The member responds to probes.
     Alive,
     /// A probe failed; the member still has time to refute that.
     Suspect,
-    /// It failed or left.
+    /// The member failed or left.
     Down,
 }
 
@@ -56,13 +56,13 @@ pub enum MemberEvent {
     AddressConflict {
         /// The address.
         address: SocketAddr,
-        /// The lower id.
+        /// The lower ID.
         one: NodeId,
-        /// The higher id.
+        /// The higher ID.
         other: NodeId,
     },
-    /// A peer knows this node's own id at a higher generation, or this generation has no revision left:
-    /// take a generation above this one and call [`crate::gossip::Gossip::renew`].
+    /// A peer knows this node's own ID at a higher generation, or this generation has no revision left: take
+    /// a generation above this one and call [`crate::gossip::Gossip::renew`].
     GenerationSeen(Generation),
     /// A peer knows a later identity of this node at this other address: from this node's past, or a
     /// running copy of it. Reported once for each identity.

@@ -1,9 +1,8 @@
-//! Probes: targets, timing, and the verdict on a silent one.
+//! The SWIM failure detector: chooses probe targets and decides when to suspect them.
 //!
-//! A probe pings its target at once, then twice more a probe timeout apart, and asks other members for
-//! indirect pings along with those two. Any packet of the target ends the probe well. If none came
-//! after three timeouts the target is suspected, unless no other node was heard either: then this node
-//! doubts itself first.
+//! A probe sends up to three pings, one probe timeout apart, and requests indirect pings with the last two.
+//! Any packet from the target completes the probe. After three timeouts the target is suspected. If no other
+//! node was heard either, this node first worsens its own health score and probes again.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
@@ -17,9 +16,9 @@ use super::{
 };
 use crate::{identity::NodeId, time::Time};
 
-/// The most probes running at once.
+/// Maximum number of concurrent probes.
 const MAX_PROBES: usize = 8;
-/// Timeouts until a verdict.
+/// Number of ping timeouts after which a probe fails.
 const PROBE_ATTEMPTS: u8 = 3;
 
 #[derive(Debug)]
@@ -41,7 +40,7 @@ pub(crate) struct Probes {
 }
 
 impl Probes {
-    /// Handles that a packet of `id` came. Returns whether that ends a probe.
+    /// Records a packet from `id`. Returns whether the packet completes a probe.
     pub(crate) fn heard(&mut self, id: NodeId) -> bool {
         if self.running.contains_key(&id) {
             return true;
@@ -128,7 +127,7 @@ impl Membership {
         self.timers.set(now + timeout, Timer::ProbeStep(id));
     }
 
-    /// The verdict after three timeouts without a packet of the target.
+    /// Suspects the target of a failed probe, or retries once if the fault may be local.
     fn handle_probe_failure(&mut self, now: Time, target: Member, heard_others: bool) {
         self.stats.probes_failed += 1;
         if !heard_others {
@@ -176,7 +175,7 @@ impl Membership {
         }
     }
 
-    /// Pings; a suspect gets the suspicion along with it, so that it can refute.
+    /// Sends a ping. Any suspicion of the target is piggybacked, so that the target can refute it.
     pub(super) fn ping(&mut self, target: Member, number: ProbeNumber) {
         self.send(target, Message::Ping(number), &self.accusation(target.id));
     }

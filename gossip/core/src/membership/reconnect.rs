@@ -1,5 +1,5 @@
-//! Announcements to down members, so that a healed partition is noticed: soon at first, less and less
-//! often later, and at once when one of them returns.
+//! Announcements to down members, so that a healed partition is noticed: soon at first, less and less often
+//! later, and immediately when one of them returns.
 //!
 //! A partition heals with the first announcement from any node of one side to any of the other. So a
 //! node may announce rarely as long as all nodes of its side together do so often. Times are jittered,
@@ -15,9 +15,9 @@ use crate::{
     time::{Time, micros},
 };
 
-/// The most members announced to at once; others that are due wait for [`BURST_INTERVAL`].
+/// Maximum number of members announced to in one burst; others that are due wait for [`BURST_INTERVAL`].
 pub(crate) const MAX_BURST: usize = 3;
-/// About how many nodes contact a down member in the first of the shortest intervals.
+/// Approximate number of nodes that contact a down member during the first interval.
 const FIRST_ATTEMPTS: usize = 8;
 /// The pause between two bursts.
 pub(crate) const BURST_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,8 +41,8 @@ impl Reconnects {
         Self { due: BTreeMap::new(), shortest, longest, not_before: Time::default() }
     }
 
-    /// Schedules announcements to `id`, which went down, from `after` on. Only a share of the `live`
-    /// nodes starts early: all at once would flood a node that restarts.
+    /// Schedules announcements to `id`, which went down, from `after` on. Only a share of the `live` nodes
+    /// starts early, because simultaneous announcements would flood a node that restarts.
     pub(crate) fn start(&mut self, id: NodeId, after: Time, live: usize, rng: &mut impl Rng) {
         let share = u32::try_from(live / FIRST_ATTEMPTS).unwrap_or(u32::MAX);
         let interval = self.shortest.saturating_mul(share.max(1)).min(self.longest);
@@ -66,8 +66,8 @@ impl Reconnects {
         self.due.values().map(|attempt| attempt.next).min().map(|next| next.max(self.not_before))
     }
 
-    /// The longest interval at which all pairs of nodes across the partition still make one attempt in
-    /// two of the shortest intervals.
+    /// The backoff limit. It is chosen so that all node pairs across the partition together still make one
+    /// attempt per two minimum intervals.
     fn longest(&self, live: usize) -> Duration {
         let pairs = u32::try_from(live.max(1).saturating_mul(self.due.len())).unwrap_or(u32::MAX);
         self.shortest.saturating_mul(pairs.saturating_mul(2)).min(self.longest)

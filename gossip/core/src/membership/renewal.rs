@@ -1,5 +1,5 @@
-//! This node's own identity: a new revision after it was declared down, new generations and addresses
-//! on command, and leaving. Also limits how often peers with outdated state are corrected.
+//! Changes this node's identity: a new revision after it was declared down, a new generation or address on
+//! request, and leaving. Also rate-limits the corrections sent to peers with stale state.
 
 use alloc::collections::BTreeSet;
 use core::{net::SocketAddr, time::Duration};
@@ -21,12 +21,12 @@ const MIN_RENEW_GAP: Duration = Duration::from_millis(250);
 const RENEWAL_BACKOFF_RESET: Duration = Duration::from_mins(1);
 /// The incarnation with which a leaving node declares itself down; nobody has to suspect it first.
 pub(crate) const LEAVE_INCARNATION: Incarnation = Incarnation::MAX;
-/// The most peers remembered that were corrected lately.
+/// Maximum number of peers that the rate limiter for corrections tracks.
 pub const MAX_NUDGED: usize = MAX_PAUSES;
 
 #[derive(Debug, Default)]
 pub(crate) struct Renewal {
-    /// foca has just given up its identity.
+    /// Whether this node was declared down and its renewal has not been scheduled yet.
     pub(crate) declared_down: bool,
     /// The highest revision that any peer claims for this generation.
     highest_claimed: u16,
@@ -36,7 +36,7 @@ pub(crate) struct Renewal {
     elsewhere: (Generation, u16),
     renewed_at: Option<Time>,
     renewals: u32,
-    /// Peers with outdated state that were corrected lately.
+    /// Peers with outdated state that were corrected recently.
     corrected: Pauses,
 }
 
@@ -75,7 +75,7 @@ impl Renewal {
         self.renewed_at = Some(now);
     }
 
-    /// Whether this peer may be corrected now; if so, that is counted.
+    /// Whether the rate limit allows sending a correction to `id`. If so, records the correction.
     pub(crate) fn may_correct(&mut self, now: Time, id: NodeId) -> bool {
         self.corrected.is_over(now, id)
     }
@@ -127,7 +127,7 @@ impl Membership {
         self.timers.set_by(now + super::CONFLICT_DELAY, Timer::Conflicts);
     }
 
-    /// Takes a new generation on command. Ignored unless it is above the present one.
+    /// Switches to `generation`, if it is higher than the current generation.
     pub(crate) fn renew(&mut self, now: Time, generation: Generation) {
         let me = *self.me();
         if generation <= me.generation {
@@ -144,7 +144,7 @@ impl Membership {
         self.after_input(now, None);
     }
 
-    /// Takes a new address on command.
+    /// Switches to a new advertised address.
     pub(crate) fn change_address(&mut self, now: Time, addr: SocketAddr) {
         let me = *self.me();
         if addr == me.addr || self.leaving {

@@ -1,8 +1,7 @@
 //! Running suspicions: their timeouts, and reminders to the suspects.
 //!
-//! The accuser's timeout is the configured one. Other nodes keep a longer one, in case the accuser dies
-//! before its verdict, and ping the suspect before they judge it themselves. A node that doubts its own
-//! health waits longer.
+//! The accuser uses the configured timeout. Other nodes use a longer timeout, in case the accuser fails, and
+//! ping the suspect before declaring it down. A node with poor local health waits longer.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
@@ -15,9 +14,10 @@ use super::{
 };
 use crate::{identity::NodeId, time::Time};
 
-/// The most that local health stretches a suspicion: beyond that a dead node would stay too long.
+/// Cap on the health score that extends a suspicion timeout, so that failed nodes are still removed promptly.
 const MAX_HEALTH_PENALTY: u8 = 3;
-/// With more suspicions than this, as in a partition, reminders go directly only: they would flood a relay.
+/// Above this many concurrent suspicions, as in a partition, reminders are not relayed, because they would
+/// flood the relay.
 const MAX_RELAYED: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +61,7 @@ impl Membership {
         }
     }
 
-    /// Applies this node's own verdict on a member and disseminates it.
+    /// Applies and disseminates this node's decision that a member is suspect or down.
     fn apply_verdict(&mut self, now: Time, update: Update) {
         let id = update.id().id;
         if self.apply_updates(now, Vec::from([update])).contains(&id) {
@@ -90,14 +90,15 @@ impl Membership {
             // This node may be the only one that can tell the suspect.
             self.timers.set(now + self.config.probe_timeout, Timer::RemindSuspect(id));
         } else {
-            // By then the accuser's verdict or the refutation should be here. If neither is, it may
-            // have been lost: ping the suspect before judging.
+            // By then, the accuser's failure report or the refutation should have arrived. Either may have
+            // been lost, so ping the suspect before declaring it down.
             let verdict = now + self.suspicion_limit(true) + self.config.gossip_period;
             self.timers.set(verdict, Timer::RemindSuspect(id));
         }
     }
 
-    /// Whether a member had time to refute its suspicion, so that another node's verdict counts here.
+    /// Whether a member has had enough time to refute its suspicion for another node's failure report to be
+    /// accepted.
     pub(super) fn is_suspected_for_long(&self, now: Time, id: NodeId) -> bool {
         let running = self.suspicions.running.get(&id);
         running.is_some_and(|running| now.since(running.since) >= self.config.suspicion / 2)
@@ -109,7 +110,7 @@ impl Membership {
         if accuser { limit } else { limit * 3 / 2 }
     }
 
-    /// Pings the suspect with the suspicion, repeatedly: it may be the last to hear of it.
+    /// Repeatedly pings the suspect with the suspicion, which may not have reached it by gossip.
     pub(super) fn remind_suspect(&mut self, now: Time, id: NodeId) {
         let suspected = self.suspicions.running.contains_key(&id);
         let Some(known) = self.view.get(id).filter(|_| suspected) else { return };
@@ -134,7 +135,7 @@ impl Membership {
         }
         let down = Update::new(known.member, known.incarnation, State::Down);
         self.apply_verdict(now, down);
-        // If the member can hear this after all, it takes a new identity at once.
+        // If the member is alive and receives this message, it renews its identity immediately.
         self.send(known.member, Message::TurnUndead, &[]);
     }
 }

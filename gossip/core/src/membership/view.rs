@@ -1,5 +1,7 @@
-//! The member list as others see it: a copy of foca's state in id order, and the events of its changes.
-//! It decides nothing; foca's state is the only truth, and events only come from here.
+//! An indexed copy of foca's member list, which the rest of the crate reads.
+//!
+//! foca's state is authoritative. The view only mirrors it, and generates all membership events from the
+//! changes.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,7 +24,7 @@ use crate::{
     time::Time,
 };
 
-/// The most address conflicts remembered, so that each is reported once a minute.
+/// Maximum number of address conflicts remembered, so that each is reported once a minute.
 pub(crate) const MAX_CONFLICTS: usize = 64;
 /// How often a lasting conflict is reported.
 pub(crate) const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_mins(1);
@@ -33,7 +35,7 @@ pub(crate) struct MemberEntry {
     pub(crate) member: Member,
     pub(crate) incarnation: Incarnation,
     pub(crate) state: MemberState,
-    /// When it entered this state.
+    /// When the member entered `state`.
     pub(crate) since: Time,
 }
 
@@ -68,9 +70,9 @@ pub(crate) struct View {
 /// node from its callers.
 #[derive(Clone, Debug)]
 struct Roster {
-    /// Boxed apart from their ids: half of the slots of a hash map are empty.
+    /// Entries are boxed because half of a hash map's slots are empty.
     known: NodeMap<Arc<MemberEntry>>,
-    /// Ids of members that are not down, sorted.
+    /// IDs of members that are not down, sorted.
     active: Vec<NodeId>,
     digest: u32,
     addresses: Addresses,
@@ -101,7 +103,7 @@ impl View {
         self.roster.put(me.id, Some(MemberEntry { member: *me, incarnation: 0, state, since }));
     }
 
-    /// Adopts `other`'s members if it has this node exactly as it is. Causes no event.
+    /// Copies the members of `other`, if they include this node's current identity. Produces no events.
     pub(crate) fn take_over(&mut self, now: Time, other: &Self) -> bool {
         let of = |view: &Self| view.roster.known.get(&self.me).map(|known| known.member);
         let known = of(other) == of(self);
@@ -120,12 +122,12 @@ impl View {
         self.get(id).is_some_and(|known| known.state == MemberState::Alive)
     }
 
-    /// Whether this update says nothing new.
+    /// Whether the view already matches `update`.
     pub(crate) fn is_current(&self, update: &Update) -> bool {
         self.get(update.id().id).is_some_and(|known| known.update() == *update)
     }
 
-    /// All other nodes, by id.
+    /// All other nodes, by ID.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &MemberEntry> {
         let all = self.roster.known.values().map(|known| &**known);
         let mut all: Vec<&MemberEntry> = all.filter(|known| known.member.id != self.me).collect();
@@ -137,7 +139,7 @@ impl View {
         self.roster.known.len() - 1
     }
 
-    /// Ids of members that are not down, this node included, sorted.
+    /// IDs of members that are not down, this node included, sorted.
     pub(crate) fn active_ids(&self) -> &[NodeId] {
         &self.roster.active
     }
@@ -147,24 +149,24 @@ impl View {
         self.roster.active.len() - 1
     }
 
-    /// The member at this place among the other nodes that are not down, by id.
+    /// The active peer at index `count`, in ID order.
     pub(crate) fn nth_active(&self, count: usize) -> Option<&MemberEntry> {
         let behind_me = count >= self.roster.position(self.me);
         self.get(*self.roster.active.get(count + usize::from(behind_me))?)
     }
 
-    /// The place of `id` among them, if it is one of them.
+    /// The index of `id` among the active peers, in ID order.
     pub(crate) fn active_index(&self, id: NodeId) -> Option<usize> {
         let position = self.roster.active.binary_search(&id).ok().filter(|_| id != self.me)?;
         Some(position - usize::from(self.me < id))
     }
 
-    /// A hash over the live members and this node, equal at all nodes that know the same.
+    /// A hash over the live members and this node, equal at all nodes with the same member list.
     pub(crate) fn digest(&self) -> u32 {
         self.roster.digest
     }
 
-    /// The live member whose share of the digest is exactly this.
+    /// The live member whose contribution to the digest is exactly this.
     pub(crate) fn with_digest(&self, digest: u32) -> Option<&MemberEntry> {
         let mut active = self.roster.active.iter().filter_map(|id| self.get(*id));
         active.find(|known| codec::digest(&known.member) == digest)
@@ -175,7 +177,7 @@ impl View {
         self.changed
     }
 
-    /// Live members in ring order, starting behind this node.
+    /// Live members in ring order, starting after this node.
     pub(crate) fn ring(&self) -> impl Iterator<Item = &MemberEntry> {
         let (before, behind) = self.roster.active.split_at(self.roster.position(self.me));
         behind.iter().chain(before).filter_map(|one| self.get(*one))
@@ -283,7 +285,7 @@ impl View {
 }
 
 impl Roster {
-    /// The place of `id` among the live members, or where it would be inserted.
+    /// The index of `id` among the live members, or where it would be inserted.
     fn position(&self, id: NodeId) -> usize {
         self.active.partition_point(|one| *one < id)
     }

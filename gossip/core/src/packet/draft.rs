@@ -1,6 +1,6 @@
 //! A packet being built: frames are added while there is room, then it is sealed in place.
 //!
-//! A draft is one byte budget: the size of a packet is counted here and nowhere else.
+//! All packet size accounting happens in this module.
 
 use alloc::vec::Vec;
 
@@ -26,7 +26,7 @@ pub struct Draft {
     bytes: Vec<u8>,
     /// Length of `bytes` without any frame.
     empty: usize,
-    /// The most that `bytes` may hold: the packet size less the tag.
+    /// Maximum length of `bytes`: the MTU minus the authentication tag.
     budget: usize,
     version: u8,
     sender: NodeId,
@@ -45,7 +45,7 @@ impl Draft {
         Self { bytes, empty, budget, version: FIRST_VERSION, sender }
     }
 
-    /// The same packet in this protocol version instead of the first.
+    /// Sets the packet's protocol version, which defaults to the first version.
     #[must_use]
     pub fn of_version(self, version: u8) -> Self {
         Self { version, ..self }
@@ -61,7 +61,7 @@ impl Draft {
         &self.bytes
     }
 
-    /// Whether no frame is in it yet.
+    /// Whether the packet has no frames.
     pub fn is_empty(&self) -> bool {
         self.bytes.len() == self.empty
     }
@@ -88,11 +88,10 @@ impl Draft {
         fits
     }
 
-    /// Moves frames from the queues into this packet while they fit, from the first queue to the last,
-    /// each in its order. If a queue's next frame does not fit, it stays (and leads the next packet),
-    /// and later queues use the room that is left. `packed` gets every frame that went in, with the
-    /// index of its queue. The queues must have been made for packets no larger than this one, else a
-    /// frame could wait for ever.
+    /// Moves frames from the queues into this packet while they fit, from the first queue to the last, each
+    /// in its order. If a queue's next frame does not fit, it stays (and leads the next packet), and later
+    /// queues use the room that is left. `packed` gets every frame that went in, with the index of its queue.
+    /// The queues must have been made for packets no larger than this one, else a frame could wait forever.
     pub fn fill<T: Framed>(
         &mut self,
         queues: &mut [&mut FrameQueue<T>],
@@ -105,8 +104,8 @@ impl Draft {
         }
     }
 
-    /// Seals the packet with `key` for `to`, or for any holder of the key. The nonce is drawn from
-    /// `entropy`; the [module](super) says what that has to be.
+    /// Seals the packet with `key` for `to`, or for any holder of the key. The nonce is drawn from `entropy`;
+    /// the [module](super) describes the requirements for that generator.
     pub fn seal(
         self,
         key: &Key,
@@ -117,7 +116,7 @@ impl Draft {
         self.encrypt((key.id(), key.secret()), cluster, (None, to), nonce(entropy))
     }
 
-    /// Seals the packet for `to` with the key that only the two nodes have, which proves the sender.
+    /// Seals the packet for `to` with the pairwise key, which authenticates the sender.
     pub fn seal_between(
         self,
         key: &SharedKey,
@@ -133,7 +132,7 @@ impl Draft {
         self.encrypt((key.epoch(), key.secret()), cluster, (Some(sender), Some(to)), nonce)
     }
 
-    /// Seals the packet in place; a `sender` that is given stays in clear.
+    /// Seals the packet in place; a `sender` that is given stays in plaintext.
     fn encrypt(
         mut self,
         (key, secret): (KeyId, &[u8; 32]),
@@ -153,7 +152,7 @@ impl Draft {
         let cipher = XChaCha20Poly1305::new(secret.into());
         match cipher.encrypt_inout_detached(&XNonce::from(nonce), aad.as_slice(), body.into()) {
             Ok(tag) => self.bytes.extend_from_slice(&tag),
-            // Only over 256 GiB, and then it must not leave in clear.
+            // Encryption fails only above 256 GiB. Even then, plaintext must not be sent.
             Err(_) => self.bytes.clear(),
         }
         self.bytes

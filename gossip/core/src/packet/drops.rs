@@ -1,6 +1,6 @@
 //! Counters of dropped packets, by reason.
 
-/// Why a packet was dropped. Never told to its sender.
+/// Why a packet was dropped. The reason is never revealed to the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[repr(usize)]
 pub enum DropReason {
@@ -10,7 +10,7 @@ pub enum DropReason {
     /// Longer than [`MAX_MTU`](super::MAX_MTU).
     #[error("oversized packet")]
     Oversized,
-    /// From a protocol version that this node does not speak yet.
+    /// From a protocol version that this node does not support yet.
     #[error("packet uses a newer protocol version")]
     FutureVersion,
     /// From another cluster.
@@ -22,22 +22,23 @@ pub enum DropReason {
     /// Forged, damaged, or addressed to another node.
     #[error("packet could not be decrypted")]
     NotOpened,
-    /// It opened, but its content is not well formed.
+    /// The packet was decrypted, but its content is malformed.
     #[error("malformed packet")]
     Malformed,
-    /// Its number was seen before, or is below the replay window.
+    /// The packet number was seen before, or is below the replay window.
     #[error("replayed packet")]
     Replayed,
-    /// Its sender has restarted since.
+    /// The sender has restarted since it sent the packet.
     #[error("packet was sent before its sender last restarted")]
     StaleGeneration,
-    /// Sent in this node's own name: reflected, or by a copy of its state directory.
+    /// The packet carries this node's own ID. It was reflected, or sent by a node with a copy of the state
+    /// directory.
     #[error("packet claims to come from this host")]
     OwnName,
     /// Unaddressed, and not an announcement.
     #[error("packet has no recipient and is not an announcement")]
     Unaddressed,
-    /// Its generation is above every believable one (see [`Generation::highest_at`]).
+    /// The sender's generation is impossibly high (see [`Generation::highest_at`]).
     ///
     /// [`Generation::highest_at`]: crate::identity::Generation::highest_at
     #[error("packet has an impossibly high generation number")]
@@ -92,12 +93,12 @@ impl Drops {
         }
     }
 
-    /// How many were dropped for this reason.
+    /// The number of packets dropped for `reason`.
     pub fn get(&self, reason: DropReason) -> u64 {
         self.0.get(reason as usize).copied().unwrap_or(0)
     }
 
-    /// How many were dropped in all.
+    /// The total number of dropped packets.
     pub fn total(&self) -> u64 {
         self.0.iter().fold(0, |sum, counter| sum.saturating_add(*counter))
     }

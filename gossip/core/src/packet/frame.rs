@@ -1,4 +1,5 @@
-//! Frames: the messages inside an opened packet. Owns their layout, not the meaning of their kinds.
+//! Encodes and parses the frames inside a packet. The meaning of each frame kind is defined by
+//! [`crate::link`].
 
 use alloc::vec::Vec;
 
@@ -9,7 +10,7 @@ use super::varint;
 pub struct Frame<'a> {
     /// The kind of message.
     pub kind: u8,
-    /// Its content.
+    /// The frame's payload.
     pub body: &'a [u8],
 }
 

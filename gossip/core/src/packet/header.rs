@@ -8,19 +8,19 @@ use crate::{
     keyring::KeyId,
 };
 
-/// The protocol version that every release speaks, and that a cluster begins with.
+/// The protocol version that every release supports, and that a cluster begins with.
 pub const FIRST_VERSION: u8 = 1;
-/// The highest protocol version that this code speaks. `docs/internals/protocol.md` lists the changes of each,
-/// and how a cluster moves to the next.
+/// The highest protocol version that this code supports. `docs/internals/protocol.md` lists the changes of
+/// each, and how a cluster moves to the next.
 pub const LAST_VERSION: u8 = 6;
-/// The first version in which packets to a known node prove who sealed them.
+/// The first version in which packets to a known node authenticate their sender.
 pub const PROVEN_SINCE: u8 = 3;
 /// The first version in which rows are signed by their writer, and packets between two nodes carry a [pass](super::SharedKey).
 pub const SIGNED_SINCE: u8 = 6;
-/// Flag: the receiver's id is authenticated with the packet.
+/// Flag: the receiver's ID is authenticated with the packet.
 pub(super) const ADDRESSED: u8 = 1;
-/// Flag: sealed under a key that only sender and receiver have. The sender's id follows the header in
-/// clear, since the receiver needs it to find the key.
+/// Flag: sealed under a key that only sender and receiver have. The sender's ID follows the header in
+/// plaintext, since the receiver needs it to find the key.
 pub(super) const PROVEN: u8 = 2;
 /// The flags of a packet between two nodes.
 const PAIRWISE: u8 = ADDRESSED | PROVEN;
@@ -28,13 +28,13 @@ const PAIRWISE: u8 = ADDRESSED | PROVEN;
 pub(super) const LEN: usize = 1 + 1 + 4 + 8 + NONCE_LEN;
 /// Bytes of a nonce.
 pub(super) const NONCE_LEN: usize = 24;
-/// Bytes of a node's id.
+/// Bytes of a node's ID.
 pub(super) const ID_LEN: usize = 16;
-/// The most bytes that are authenticated beside the body: header, sender and receiver.
+/// Maximum length of the additional authenticated data: header, sender and receiver.
 const MAX_AAD: usize = LEN + 2 * ID_LEN;
 
 /// Four bytes hashed from the [`ClusterId`], to tell clusters that share a network apart before any
-/// cryptography. Neither secret nor proof.
+/// cryptography. The tag provides no security.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterTag(pub [u8; 4]);
 
@@ -54,7 +54,7 @@ impl ClusterTag {
 pub(super) struct Header {
     pub(super) version: u8,
     pub(super) addressed: bool,
-    /// The sender, if the packet proves it.
+    /// The sender, if the packet is sealed with a pairwise key.
     pub(super) sender: Option<NodeId>,
     pub(super) cluster: ClusterTag,
     pub(super) key: KeyId,
@@ -106,8 +106,8 @@ impl Header {
     }
 }
 
-/// The additional authenticated data: the header, then the sender if it is in clear, then the receiver
-/// if there is one.
+/// The additional authenticated data: the header, then the sender if it is in plaintext, then the receiver if
+/// there is one.
 pub(super) struct Aad {
     bytes: [u8; MAX_AAD],
     len: usize,

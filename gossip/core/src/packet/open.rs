@@ -1,4 +1,4 @@
-//! Opening a received packet, in place.
+//! Authenticates and decrypts received packets in place.
 
 use chacha20poly1305::{
     Tag, XChaCha20Poly1305, XNonce,
@@ -18,9 +18,9 @@ use crate::{
 /// An opened packet.
 #[derive(Clone, Debug)]
 pub struct Opened<'a> {
-    /// The protocol version that the sender followed.
+    /// The protocol version that the sender used.
     pub version: u8,
-    /// The sender's id. Unless it is `proven`, any holder of the cluster's key could write another's.
+    /// The sender's ID. Unless it is `proven`, any holder of the cluster key could have forged it.
     pub sender: NodeId,
     /// Whether the packet was sealed with a key that only this node and the sender have.
     pub proven: bool,
@@ -29,16 +29,16 @@ pub struct Opened<'a> {
     /// The sender's number for this packet, for acknowledgements and the [replay
     /// window](super::ReplayWindow).
     pub number: u64,
-    /// Whether it was sealed for this node alone.
+    /// Whether the packet was sealed for this node only.
     pub addressed: bool,
     /// The key that sealed it, or that the key between the two nodes was derived from.
     pub key: KeyId,
-    /// Its frames.
+    /// The frames in the packet.
     pub frames: Frames<'a>,
 }
 
-/// The sender of a packet that proves it, and the cluster's key that its own is derived from. `None` for
-/// a packet that every member can open.
+/// Reads the sender and the cluster key ID from a packet that is sealed with a pairwise key. Returns `None`
+/// for a packet that is sealed with the cluster key.
 pub fn proven_sender(
     packet: &[u8],
     cluster: ClusterTag,
@@ -47,12 +47,12 @@ pub fn proven_sender(
     Ok(header.sender.map(|sender| (sender, header.key)))
 }
 
-/// Whether a packet that names its sender shows that it was made with this key of the cluster.
+/// Whether a pairwise packet carries a valid pass, which shows that its sender knows the cluster key `key`.
 pub(crate) fn has_pass(packet: &[u8], cluster: ClusterTag, me: NodeId, key: &Key) -> bool {
     let Ok(Header { sender: Some(sender), nonce, .. }) = parse_header(packet, cluster) else {
         return false;
     };
-    // In constant time.
+    // Compare as integers, which takes constant time.
     let pass = u64::from_be_bytes(pair_keys::pass(key, me, sender));
     nonce.last_chunk().is_some_and(|end| u64::from_be_bytes(*end) == pass)
 }
@@ -73,7 +73,7 @@ pub fn open<'a>(
     decrypt(packet, &header, me, key.secret())
 }
 
-/// Opens a packet that proves its sender, as node `me`, with the key that the two share.
+/// Opens a packet that was sealed for `me` with a pairwise key.
 pub fn open_between<'a>(
     packet: &'a mut [u8],
     cluster: ClusterTag,

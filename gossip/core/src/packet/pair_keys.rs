@@ -1,14 +1,15 @@
-//! Keys that only two nodes have, so that a packet proves who sealed it.
+//! Pairwise keys, which authenticate the sender of a packet.
 //!
 //! ```text
 //! key = HKDF-SHA256(salt: the cluster's key, input: X25519 shared secret ‖ lower id ‖ higher id,
 //!                   info: "netdb packet v3")
 //! ```
 //!
-//! Both directions use one key; sender and receiver are authenticated along with each packet, so none
-//! can be turned around. Who lacks the cluster's present key can't make one, even with both identities.
+//! Both directions use the same key. The sender and receiver IDs are authenticated with each packet, which
+//! prevents reflection. Deriving the key requires the current cluster key, even for an attacker who has both
+//! identities.
 //!
-//! A *pass* shows that its sender knows the cluster's key, to a receiver that does not know the sender yet:
+//! A *pass* shows that its sender knows the cluster key, to a receiver that does not know the sender yet:
 //!
 //! ```text
 //! pass = SHA-256("netdb packet pass" ‖ the cluster's key ‖ lower id ‖ higher id)[..8]
@@ -23,20 +24,21 @@ use crate::{
     keyring::{Key, KeyId},
 };
 
-/// A secret that two nodes worked out from each other's X25519 keys.
+/// The X25519 shared secret of two nodes.
 pub type Agreed = Zeroizing<[u8; 32]>;
 
 /// Bytes of a pass.
 const PASS_LEN: usize = 8;
 
-/// The pass of two nodes, given in any order.
+/// Computes the pass, a tag that proves knowledge of the cluster key. The order of the two nodes doesn't
+/// matter.
 pub(super) fn pass(epoch: &Key, one: NodeId, other: NodeId) -> [u8; PASS_LEN] {
     let hash = Sha256::new().chain_update(b"netdb packet pass").chain_update(epoch.secret());
     let hash = hash.chain_update(one.min(other).0).chain_update(one.max(other).0).finalize();
     hash.first_chunk().copied().unwrap_or_default()
 }
 
-/// The key of two nodes while the cluster uses one of its keys.
+/// The pairwise packet key of two nodes, derived from one cluster key.
 #[derive(Clone)]
 pub struct SharedKey {
     epoch: KeyId,
@@ -59,7 +61,7 @@ impl SharedKey {
         Self { epoch: epoch.id(), secret, pass: pass(epoch, one, other) }
     }
 
-    /// The cluster's key that it is derived from.
+    /// The cluster key that it is derived from.
     pub fn epoch(&self) -> KeyId {
         self.epoch
     }
@@ -88,7 +90,8 @@ impl Pair {
         Self { agreed, key }
     }
 
-    /// The key derived from this one of the cluster's. Two are in use during a rotation.
+    /// Returns the pairwise key for the cluster key `epoch`, deriving it if necessary. Two cluster keys are
+    /// in use during a rotation.
     pub(crate) fn key(&mut self, epoch: &Key, one: NodeId, other: NodeId) -> &SharedKey {
         if self.key.epoch != epoch.id() {
             self.key = SharedKey::derive(epoch, &self.agreed, one, other);

@@ -1,7 +1,7 @@
 //! Frames waiting for a packet: first in, first out, bounded in bytes.
 //!
-//! A frame that could never be sent is refused at once, so the head of the queue always fits an empty
-//! packet and nothing waits for ever; an accepted frame leaves only into a packet or back to its owner.
+//! A frame that could never be sent is refused immediately, so the head of the queue always fits an empty
+//! packet and nothing waits forever; an accepted frame leaves only into a packet or back to its owner.
 
 use alloc::collections::VecDeque;
 
@@ -18,10 +18,10 @@ pub trait Framed {
 /// Why a frame was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It would not fit an empty packet.
+    /// The frame doesn't fit in an empty packet.
     #[error("the frame is larger than a packet can carry")]
     TooLarge,
-    /// The queue holds as many bytes as it may.
+    /// The queue has reached its byte limit.
     #[error("the queue is full")]
     Full,
 }
@@ -31,7 +31,7 @@ pub enum Refusal {
 pub struct Refused<T> {
     /// The frame, untouched.
     pub frame: T,
-    /// The reason.
+    /// Why the frame was rejected.
     pub why: Refusal,
 }
 
@@ -96,12 +96,12 @@ impl<T: Framed> FrameQueue<T> {
         self.frames.iter()
     }
 
-    /// How many frames wait.
+    /// The number of queued frames.
     pub fn len(&self) -> usize {
         self.frames.len()
     }
 
-    /// Whether none waits.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
     }
@@ -111,7 +111,7 @@ impl<T: Framed> FrameQueue<T> {
         self.bytes
     }
 
-    /// The most bytes that may wait.
+    /// The queue's capacity in bytes.
     pub fn limit(&self) -> usize {
         self.limit
     }

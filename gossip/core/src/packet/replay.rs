@@ -24,7 +24,7 @@ pub struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Nothing seen yet.
+    /// Creates an empty window.
     pub fn new() -> Self {
         Self::default()
     }
@@ -34,7 +34,7 @@ impl ReplayWindow {
         self.highest
     }
 
-    /// Whether `number` comes for the first time; if so it is remembered.
+    /// Records `number`. Returns `false` if it is a replay or is below the window.
     #[must_use]
     pub fn accept(&mut self, number: u64) -> bool {
         let Some(highest) = self.highest else {
@@ -54,7 +54,7 @@ impl ReplayWindow {
         self.accept_out_of_order(highest, number)
     }
 
-    /// Accepts a number out of order, with a bit for each number.
+    /// Handles an out-of-order number, allocating the bitmap if necessary.
     fn accept_out_of_order(&mut self, highest: u64, number: u64) -> bool {
         let lowest = self.lowest.max(highest.saturating_sub(WINDOW - 1));
         let seen = self.seen.get_or_insert_with(|| {

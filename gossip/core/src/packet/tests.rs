@@ -1,4 +1,4 @@
-//! Packets: which ones open, the reason when one does not, the limits, and the laws of packing.
+//! Tests of packet encryption, drop reasons, size limits and frame packing.
 
 use alloc::{vec, vec::Vec};
 
@@ -156,7 +156,7 @@ fn a_packet_between_two_nodes_opens_with_their_key_alone() {
     assert_eq!(opens(&packet, third, &key), Err(DropReason::NotOpened));
     let other = SharedKey::derive(keyring.primary(), &zeroize::Zeroizing::new([4; 32]), ME, PEER);
     assert_eq!(opens(&packet, ME, &other), Err(DropReason::NotOpened));
-    // Neither in another's name, nor back to its sender.
+    // The packet can't be attributed to another sender or reflected to its own sender.
     let mut turned = packet.clone();
     turned[header::LEN..][..16].copy_from_slice(&ME.0);
     assert_eq!(opens(&turned, PEER, &key), Err(DropReason::NotOpened));

@@ -4,7 +4,7 @@
 
 use alloc::vec::Vec;
 
-/// The most bytes one number takes.
+/// Maximum number of bytes one number takes.
 pub const MAX_LEN: usize = 10;
 
 /// How many bytes `value` takes.

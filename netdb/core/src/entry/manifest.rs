@@ -1,8 +1,9 @@
-//! A manifest: what a writer signs for one message of its writes.
+//! Manifests: the data that a writer signs for each message of writes.
 //!
-//! It signs two hashes. The *news* is over the writes of that message. The *inventory* is over all its live `Owner` rows at
-//! that moment. So the latest manifest proves how far a writer has come, which of its rows are gone, and, for whoever fetches
-//! them all, each row by one signature.
+//! A manifest contains two hashes. The *news* hash covers the writes in that message, and the *inventory*
+//! hash covers all of the writer's live `Owner` rows. The latest manifest therefore proves the writer's last
+//! sequence number and which rows were deleted. A node that fetches all rows can verify them with one
+//! signature.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -15,15 +16,17 @@ use serde::{Deserialize, Serialize};
 use super::Writer;
 use crate::hash::{Domain, Hash, Hasher, Leaf};
 
-/// The most writes in the news of one manifest. Whoever sends one of them alone sends the hashes of all others.
+/// Maximum number of new writes per manifest. Sending one of these writes alone requires the hashes of all
+/// the others.
 pub(crate) const MAX_NEWS: usize = 128;
-/// The most rows that are proven by an inventory; those of a larger writer travel with their news.
+/// Maximum number of rows that are verified through an inventory. A larger writer's rows are sent with their
+/// original manifests.
 pub(crate) const MAX_LEAVES: usize = 1024;
 
 /// An Ed25519 signature, in halves since serde has no larger arrays.
 pub(crate) type Signature = [[u8; 32]; 2];
 
-/// The hash whose leaves a copy of a manifest lists.
+/// Which of the signed hashes the `leaves` of a [`Manifest`] belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Lists {
     News,
@@ -38,7 +41,8 @@ pub(crate) struct Statement {
     /// The writer's last sequence at that moment.
     pub(crate) through: u64,
     pub(crate) news: Hash,
-    /// Left out for `Cluster` rows, which others replace too, and if another manifest follows at once.
+    /// Omitted for `Cluster` rows, which other writers can replace, and when another manifest follows
+    /// immediately.
     pub(crate) inventory: Option<Hash>,
 }
 
@@ -53,10 +57,11 @@ impl Statement {
 pub(crate) struct Manifest {
     pub(crate) statement: Statement,
     pub(crate) signature: Signature,
-    /// The writer's keys. Its id is their hash, so a row can be checked long after its writer was forgotten.
+    /// The writer's keys. The node ID is their hash, so a row can be checked long after its writer was
+    /// forgotten.
     pub(crate) keys: PublicIdentity,
     pub(crate) lists: Lists,
-    /// By ascending sequence.
+    /// The hashes of the listed writes, sorted by sequence number.
     pub(crate) leaves: Box<[Leaf]>,
 }
 

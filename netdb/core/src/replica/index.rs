@@ -38,7 +38,7 @@ ordered_by!(
     ByRow, |e| &e.row
 );
 ordered_by!(
-    /// Set-aside entries, earliest stamp first.
+    /// Quarantined entries, earliest stamp first.
     ByStamp, |e| (e.at, &e.dot)
 );
 

@@ -35,9 +35,9 @@ use crate::{
     entry::{Dot, Entry, Lifetime, RowKey, Writer},
 };
 
-/// The most set-aside entries per writer; further ones count as not received.
+/// Maximum number of quarantined entries per writer; additional ones count as not received.
 pub const MAX_ASIDE_PER_WRITER: usize = 64;
-/// The most set-aside entries of all writers of a network.
+/// Maximum number of quarantined entries of all writers of a network.
 pub const MAX_ASIDE: usize = 4096;
 
 /// A changed row: the winning write before and after.
@@ -50,7 +50,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// A write that names the row.
+    /// The new write, or else the old write. Either identifies the changed row.
     pub fn entry(&self) -> Option<&Arc<Entry>> {
         self.new.as_ref().or(self.old.as_ref())
     }
@@ -63,9 +63,9 @@ pub struct Applied {
     pub fresh: bool,
     /// The row changed.
     pub change: Option<Change>,
-    /// The write was set aside, because its stamp is too far ahead.
+    /// The write was quarantined, because its stamp is too far ahead.
     pub aside: bool,
-    /// There was no room to set it aside, so it counts as not received.
+    /// The quarantine is full, so the write counts as not received.
     pub refused: bool,
 }
 
@@ -74,7 +74,7 @@ pub struct Applied {
 pub struct Replica {
     rows: BTreeSet<ByRow>,
     streams: Streams,
-    /// Live entries, and set-aside entries that are not deletes, in the order in which replicas are
+    /// Live entries, and quarantined entries that are not deletes, in the order in which replicas are
     /// compared.
     places: BTreeMap<(u64, u64), Arc<Entry>>,
     /// `Cluster` writes stamped too far ahead, by stamp.
@@ -86,7 +86,7 @@ pub struct Replica {
     hash: u64,
     /// Whether the hash covers stamps and values too.
     covers_content: bool,
-    /// The live rows of each writer that has some.
+    /// The count and size of each writer's live rows. Writers without live rows are omitted.
     usage: BTreeMap<Writer, Usage>,
     live: usize,
     bytes: usize,
@@ -127,7 +127,8 @@ impl Replica {
         &self.recent
     }
 
-    /// Hash over the live and the set-aside entries, by row and dot; from version 6 of the protocol on by stamp and value too.
+    /// Hash over the live and the quarantined entries, by row and dot; from protocol version 6 by stamp and
+    /// value too.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -147,7 +148,7 @@ impl Replica {
         self.rows.len() - self.live
     }
 
-    /// `Cluster` writes that were set aside because of their stamp.
+    /// `Cluster` writes that were quarantined because of their stamp.
     pub fn aside(&self) -> impl Iterator<Item = &Arc<Entry>> {
         self.aside.iter().map(|e| &e.0)
     }
@@ -162,8 +163,7 @@ impl Replica {
         self.rows.range::<RowKey, _>((start, Bound::Unbounded)).map(|e| &e.0)
     }
 
-    /// Held writes with dots in `(after, through]` of `writer`, including tombstones and set-aside
-    /// ones.
+    /// Stored writes with dots in `(after, through]` of `writer`, including tombstones and quarantined ones.
     pub fn dots(
         &self,
         writer: &Writer,
@@ -173,28 +173,28 @@ impl Replica {
         self.streams.range(writer, after, through)
     }
 
-    /// The held write with this dot.
+    /// The stored write with this dot.
     pub fn dot(&self, dot: &Dot) -> Option<&Arc<Entry>> {
         self.streams.get(dot)
     }
 
-    /// Live and set-aside entries with places in `[from, to]`, in place order.
+    /// Live and quarantined entries whose [key hash](RowKey::place) is in `[from, to]`, in hash order.
     pub fn places(&self, from: u64, to: u64) -> impl Iterator<Item = &Arc<Entry>> {
         self.places.range((from, 0)..=(to, u64::MAX)).map(|(_, e)| e)
     }
 
-    /// The winning write of the row at this place: a live entry, or a tombstone.
+    /// The winning write of the row with this [key hash](RowKey::place): a live entry, or a tombstone.
     pub fn standing(&self, place: u64) -> Option<&Arc<Entry>> {
         let live = self.places(place, place).next();
         live.or_else(|| self.dot(self.expiry.at_place(place)?))
     }
 
-    /// The held writes of one node's `Owner` writers.
+    /// The stored writes of one node's `Owner` writers.
     pub fn owned_by(&self, node: NodeId) -> impl Iterator<Item = &Arc<Entry>> {
         self.streams.owned_by(node)
     }
 
-    /// The number of held writes of one node.
+    /// The number of stored writes of one node.
     pub fn held_by(&self, node: NodeId) -> usize {
         self.streams.held_by(node)
     }
@@ -223,7 +223,7 @@ impl Replica {
         self.merge(now, cluster_time, entry.into(), age, true)
     }
 
-    /// The same for a write that takes effect at once, however far ahead its stamp is.
+    /// Like [`apply`](Self::apply), but never quarantines the write, however far ahead its stamp is.
     pub fn apply_believed(
         &mut self,
         now: Time,
@@ -234,7 +234,7 @@ impl Replica {
         self.merge(now, cluster_time, entry.into(), age, false)
     }
 
-    /// Merges a write; with `check_stamp`, one stamped too far ahead is set aside.
+    /// Merges a write. If `check_stamp` is set, a write stamped too far ahead is quarantined.
     fn merge(
         &mut self,
         now: Time,
@@ -261,7 +261,7 @@ impl Replica {
         }
         if ahead {
             self.streams.insert(entry.clone());
-            // Nodes where this delete has taken effect don't count it either.
+            // Leave tombstones out of the hash, to match the nodes that have already applied the delete.
             if !entry.is_tombstone() {
                 self.place(&entry);
             }
@@ -275,7 +275,7 @@ impl Replica {
         Applied { fresh, change, ..Applied::default() }
     }
 
-    /// Applies set-aside writes whose time has come.
+    /// Applies the quarantined writes whose stamps are no longer too far ahead.
     pub fn release_aside(&mut self, now: Time, cluster_time: Wall) -> Vec<Change> {
         let mut changes = Vec::new();
         while let Some(ByStamp(first)) = self.aside.first().cloned() {
@@ -289,7 +289,7 @@ impl Replica {
         changes
     }
 
-    /// Removes a held write without leaving a tombstone. `None` if no visible row changed.
+    /// Removes a stored write without leaving a tombstone. `None` if no visible row changed.
     pub fn remove(&mut self, dot: &Dot) -> Option<Change> {
         let entry = self.streams.get(dot)?.clone();
         if self.aside.remove(&ByStamp(entry.clone())) {
@@ -323,7 +323,8 @@ impl Replica {
         self.purge_at(now, Wall(u64::MAX))
     }
 
-    /// The same, but tombstones stamped ahead of `cluster_time` get another life while there is room.
+    /// Like [`purge`](Self::purge), but renews tombstones stamped ahead of `cluster_time`, unless the limit
+    /// is reached.
     pub(crate) fn purge_at(&mut self, now: Time, cluster_time: Wall) -> Vec<Arc<Entry>> {
         let mut purged = Vec::new();
         while let Some(dot) = self.expiry.next(now) {
@@ -377,8 +378,8 @@ impl Replica {
         self.aside.len() >= MAX_ASIDE || of_writer() >= MAX_ASIDE_PER_WRITER
     }
 
-    /// The contiguous sequence of a writer to store on disk: up to its first set-aside entry, since
-    /// those are not stored.
+    /// The contiguous sequence of a writer to store on disk: up to its first quarantined entry, since those
+    /// are not stored.
     pub fn durable(&self, writer: &Writer) -> u64 {
         let aside = self.aside.iter().filter(|e| e.0.dot.writer == *writer);
         let first = aside.map(|e| e.0.dot.sequence).min().unwrap_or(u64::MAX);

@@ -17,7 +17,8 @@ use crate::{
 /// time in either direction is not recent: its writer's clock is wrong.
 const RECENT_WINDOW_US: u64 = 5_000_000;
 
-/// The most writes remembered; beyond that the oldest count as settled early, which costs a comparison.
+/// Maximum number of writes remembered; beyond that the oldest count as settled early, which costs a
+/// comparison.
 const MAX_RECENT: usize = 65_536;
 
 /// Recent writes by stamp, each with its effect on the replica's hash.
@@ -29,7 +30,7 @@ pub struct Recent {
 /// The hashes of a replica as of a cutoff.
 #[derive(Debug)]
 pub struct AsOf {
-    /// Hash over the held rows.
+    /// Hash over the stored rows.
     pub held: u64,
     /// Hash over the received writes.
     pub received: u64,

@@ -1,4 +1,4 @@
-//! What signed rows add to a replica: inventories, shares, and comparisons of values.
+//! Replica operations for signed rows: inventory hashes, per-writer usage, and comparison by content.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -12,7 +12,7 @@ use crate::{
     inventory,
 };
 
-/// An amount of live rows.
+/// The count and total size of a set of live rows.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
     pub(crate) rows: usize,
@@ -20,7 +20,7 @@ pub(crate) struct Usage {
 }
 
 impl Replica {
-    /// Has the hash cover stamps and values from now on.
+    /// Includes stamps and values in the replica's hash from now on.
     pub(crate) fn cover_content(&mut self) {
         if !core::mem::replace(&mut self.covers_content, true) {
             let contents = self.places.values().map(|entry| entry.content());
@@ -29,7 +29,7 @@ impl Replica {
         }
     }
 
-    /// What stamp and value of a write add to the hash.
+    /// The contribution of a write's stamp and value to the replica's hash.
     pub(crate) fn content_of(&self, entry: &Entry) -> u64 {
         if self.covers_content { entry.content() } else { 0 }
     }
@@ -49,12 +49,12 @@ impl Replica {
         self.dots(writer, 0, through).filter(|entry| !entry.is_tombstone())
     }
 
-    /// The hash over these.
+    /// The Merkle root over a writer's live rows, up to sequence number `through`.
     pub(crate) fn inventory(&self, writer: &Writer, through: u64) -> Hash {
         inventory::root(self.live_of(writer, through).map(|entry| entry.leaf()), through)
     }
 
-    /// Whether a held write needs this manifest.
+    /// Whether a stored write needs this manifest.
     pub(crate) fn holds_any_of(&self, manifest: &Manifest) -> bool {
         let writer = manifest.statement.writer;
         let leaves = manifest.leaves.iter().rev();
@@ -63,20 +63,21 @@ impl Replica {
         held.any(|entry| entry.manifest().is_some_and(|own| own.signature == manifest.signature))
     }
 
-    /// The held write with the same dot as this one, if it says something else.
+    /// Returns the stored write that has the same dot as `entry` but different content.
     pub(crate) fn rival(&self, entry: &Entry) -> Option<&Arc<Entry>> {
         self.dot(&entry.dot).filter(|held| held.leaf() != entry.leaf())
     }
 
-    /// Whether this signed `Owner` write is later than the held one of its row. If its dot counts as received all the same, a peer
-    /// has held it back.
+    /// Whether `entry` is a signed `Owner` write that is newer than the stored row. If its dot is already
+    /// marked as received, a peer has withheld the write.
     pub(crate) fn was_held_back(&self, entry: &Entry) -> bool {
         let is_proven = entry.row.lifetime == Lifetime::Owner && entry.is_signed();
         is_proven
             && self.get(&entry.row).is_some_and(|held| held.dot < entry.dot && !held.is_tombstone())
     }
 
-    /// Takes a write whose dot counts as received, in the place of its [rival](Self::rival) if it has one.
+    /// Merges a write whose dot is already marked as received, replacing any [conflicting
+    /// write](Self::rival).
     pub(crate) fn swap(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Vec<Change> {
         match (self.remove(&entry.dot), self.merge_row(now, entry, age)) {
             (Some(Change { old: Some(old), .. }), Some(Change { old: None, new: Some(new) }))

@@ -1,4 +1,4 @@
-//! The held writes by writer and sequence.
+//! Indexes a replica's writes by writer and sequence number, for lookups by dot and for range requests.
 
 use alloc::{collections::BTreeMap, sync::Arc};
 use core::ops::{Bound, RangeBounds};
@@ -7,7 +7,7 @@ use netdb_gossip_core::identity::NodeId;
 
 use crate::entry::{Dot, Entry, Lifetime, Writer};
 
-/// Contains no empty stream.
+/// The stored writes of each writer. Writers without writes are removed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Streams(BTreeMap<Writer, Stream>);
 

@@ -1,8 +1,8 @@
-//! One shared copy of each table's name, for as long as a row has it.
+//! Interns table names, so that all rows of a table share one allocation.
 
 use alloc::{collections::BTreeSet, sync::Arc};
 
-/// Names beyond twice those in use, at which the unused ones are dropped.
+/// Unused names are dropped when the set reaches twice the number of used names plus this margin.
 const MAX_SPARE: usize = 16;
 
 #[derive(Clone, Debug, Default)]

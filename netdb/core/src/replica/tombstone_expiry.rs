@@ -13,7 +13,7 @@ pub(super) struct TombstoneExpiry {
     limit: usize,
     due: BTreeSet<(Time, Dot)>,
     by_dot: BTreeMap<Dot, Time>,
-    /// The row at each place. A collision of two rows is too unlikely to matter.
+    /// Tombstones by the hash of their row key. Collisions are too unlikely to matter.
     by_place: BTreeMap<u64, Dot>,
 }
 
@@ -35,13 +35,12 @@ impl TombstoneExpiry {
         true
     }
 
-    /// Starts a tombstone's life anew. False if there are too many.
+    /// Restarts a tombstone's expiry timer. Returns `false` if the tombstone limit is reached.
     pub(super) fn renew(&mut self, now: Time, entry: &Entry) -> bool {
         self.remove(entry);
         self.due.len() < self.limit && now + self.life > now && self.add(now, entry, Duration::ZERO)
     }
 
-    /// Removes a tombstone.
     pub(super) fn remove(&mut self, entry: &Entry) {
         if let Some(due) = self.by_dot.remove(&entry.dot) {
             self.due.remove(&(due, entry.dot));
@@ -55,12 +54,12 @@ impl TombstoneExpiry {
         (due <= now || self.due.len() > self.limit).then_some(dot)
     }
 
-    /// The tombstone of the row at this place.
+    /// The tombstone of the row with this key hash.
     pub(super) fn at_place(&self, place: u64) -> Option<&Dot> {
         self.by_place.get(&place)
     }
 
-    /// When the next purge is due: at once if there are too many.
+    /// When the next purge is due: immediately if there are too many.
     pub(super) fn next_due(&self) -> Option<Time> {
         let first = self.due.first().map(|(due, _)| *due);
         if self.due.len() > self.limit { Some(Time(0)) } else { first }

@@ -1,7 +1,7 @@
-//! Finds the differences between two nodes by asking both: first networks with different hashes, then
-//! writers with different sums, and then, in smaller and smaller ranges of their sequences, the rows.
+//! Lists the differences between two nodes, for diagnostics. Queries both nodes for network hashes, then for
+//! writer summaries, and then for ever smaller sequence ranges until the differing rows are found.
 //!
-//! The cost follows the size of the difference. Must never trust an answer: every loop is bounded.
+//! The cost is proportional to the size of the difference. Responses are untrusted, so every loop is bounded.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -22,13 +22,13 @@ use crate::{
     },
 };
 
-/// The most differing rows reported per network.
+/// Maximum number of differing rows reported per network.
 pub const MAX_ROWS: usize = 1000;
-/// The most questions about one network's rows.
+/// Maximum number of query rounds to find the differing rows of one network.
 const MAX_ROUNDS: usize = 500;
-/// The most pages of one list.
+/// Maximum number of pages of one list.
 const MAX_PAGES: usize = 64;
-/// The number of ranges into which a differing one is cut.
+/// Number of subranges into which a differing range is split.
 const SPLIT_FACTOR: u64 = 16;
 
 /// One of the two nodes.
@@ -43,20 +43,20 @@ pub enum Side {
 /// Why a comparison failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiffError<E> {
-    /// A side did not answer.
+    /// A side did not respond.
     Unanswered(E),
     /// A side is not attached to the network.
     NotAttached(Side, Name),
-    /// A side gave an answer that does not fit the question.
+    /// A node's response does not match the query.
     Nonsense(Side),
 }
 
-/// Sends questions to the two nodes.
+/// Sends queries to the two nodes being compared.
 pub trait Ask {
-    /// The error when a node does not answer.
+    /// The error when a node does not respond.
     type Error;
 
-    /// Asks one side.
+    /// Sends a query to one node.
     fn ask(
         &self,
         side: Side,
@@ -78,7 +78,7 @@ pub struct Scope {
 pub struct Diff {
     /// Networks to which both are attached.
     pub networks: Vec<NetworkDiff>,
-    /// Networks to which only one is attached.
+    /// Networks to which only one of the nodes is attached.
     pub apart: Vec<(Name, Side)>,
 }
 
@@ -104,7 +104,7 @@ pub struct NetworkDiff {
 pub enum Verdict {
     /// No difference.
     Equal,
-    /// Every difference was written a moment ago.
+    /// All differing writes are recent, and may still be in transit.
     OnItsWay,
     /// A write that had time to arrive is missing.
     Different,
@@ -113,9 +113,9 @@ pub enum Verdict {
 /// The progress of one writer in two copies; `None` where it is unknown or forgotten.
 #[derive(Clone, Copy, Debug)]
 pub struct WriterDiff {
-    /// On the left.
+    /// The writer's summary on the left node.
     pub left: Option<WriterSum>,
-    /// On the right.
+    /// The writer's summary on the right node.
     pub right: Option<WriterSum>,
     /// The verdict on the received writes; rows have their own.
     pub verdict: Verdict,
@@ -131,13 +131,13 @@ impl WriterDiff {
 /// One row in two copies.
 #[derive(Clone, Debug)]
 pub struct RowDiff {
-    /// On the left.
+    /// The row's state on the left node.
     pub left: Standing,
-    /// On the right.
+    /// The row's state on the right node.
     pub right: Standing,
     /// The later of the two stamps.
     pub at: u64,
-    /// Whether it was written a moment ago.
+    /// Whether the write is recent, and may still be in transit.
     pub on_its_way: bool,
 }
 
@@ -184,7 +184,7 @@ pub async fn compare<A: Ask + Sync>(asked: &A, scope: &Scope) -> Result<Diff, Di
         match right.remove(&name) {
             None => diff.apart.push((name, Side::Left)),
             Some(right) => match network(asked, scope, left, right).await {
-                // It was detached a moment ago.
+                // One node detached during the comparison.
                 Err(DiffError::NotAttached(gone, name)) if scope.only.is_none() => {
                     let still = if gone == Side::Left { Side::Right } else { Side::Left };
                     diff.apart.push((name, still));
@@ -258,7 +258,7 @@ async fn network<A: Ask + Sync>(
     let of_rows = diff.rows.iter().map(row);
     let found = of_rows.chain(diff.writers.iter().map(|writer| writer.verdict)).max();
     diff.verdict = found.unwrap_or(Verdict::Equal);
-    // Listed rows have no values. If all else is equal, these differ, and the writers say where.
+    // Row listings omit values. If writers differ but no listed row does, the difference is in the values.
     let has_other_rows = |writer: &WriterDiff| writer.verdict == Verdict::Equal;
     let is_in_values = diff.rows.is_empty() && diff.writers.iter().any(has_other_rows);
     diff.more |= is_in_values && diff.left.settled_held != diff.right.settled_held;
@@ -290,7 +290,8 @@ async fn writers_of<A: Ask + Sync>(
 /// The verdict on the received writes of one writer.
 fn writer_verdict(left: Option<&WriterSum>, right: Option<&WriterSum>) -> Verdict {
     match (left, right) {
-        // Only a side that received the later writes as they came knows how far it was at the cutoff.
+        // Compare current progress first. Progress at the cutoff is accurate only on a node that received the
+        // later writes promptly.
         (Some(left), Some(right)) if left.contiguous == right.contiguous => Verdict::Equal,
         (Some(left), Some(right)) if left.settled == right.settled => Verdict::OnItsWay,
         (Some(_), Some(_)) => Verdict::Different,
@@ -322,7 +323,7 @@ async fn writers<A: Ask + Sync>(
     Err(DiffError::Nonsense(side))
 }
 
-/// The places of the differing rows, and whether there may be more.
+/// The key hashes of the differing rows, and whether there may be more.
 async fn narrow<A: Ask + Sync>(
     asked: &A,
     name: &Name,
@@ -389,7 +390,7 @@ async fn held<A: Ask + Sync>(
     }
 }
 
-/// The rows at these places on both sides, without those that are equal by now.
+/// Fetches the rows with these key hashes from both nodes, omitting rows that have converged in the meantime.
 async fn rows_at<A: Ask + Sync>(
     asked: &A,
     scope: &Scope,

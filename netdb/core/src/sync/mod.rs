@@ -52,7 +52,7 @@ impl Item for Content {
     }
 }
 
-/// The held rows, sorted by place; their hashes are 0 unless `by_content`.
+/// The stored rows, sorted by key hash; their hashes are 0 unless `by_content`.
 pub(crate) fn contents(replica: &Replica, by_content: bool) -> Vec<Content> {
     let content = |entry: &Arc<Entry>| Content {
         holding: Holding { place: entry.place(), dot: entry.dot },
@@ -61,7 +61,7 @@ pub(crate) fn contents(replica: &Replica, by_content: bool) -> Vec<Content> {
     replica.places(0, u64::MAX).map(content).collect()
 }
 
-/// The received progress of each writer as of a cutoff, sorted by place.
+/// The received progress of each writer as of a cutoff, sorted by key hash.
 pub fn received_items(replica: &Replica, cutoff: u64) -> Vec<Reached> {
     let as_of = replica.recent().as_of(cutoff, replica.digest(), replica.hash());
     let items = replica.digest().writers().map(|(writer, progress)| Reached {
@@ -73,7 +73,7 @@ pub fn received_items(replica: &Replica, cutoff: u64) -> Vec<Reached> {
     items
 }
 
-/// The held rows, sorted by place.
+/// The stored rows, sorted by key hash.
 pub fn held_items(replica: &Replica) -> Vec<Holding> {
     replica.places(0, u64::MAX).map(|e| Holding { place: e.place(), dot: e.dot }).collect()
 }

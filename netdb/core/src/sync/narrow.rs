@@ -12,14 +12,14 @@ use crate::wire::{Part, PartContent};
 const LIST_AT_MOST: usize = 24;
 /// The number of subranges into which a range is cut.
 const SPLIT_FACTOR: usize = 12;
-/// The most items and hashes in one answer; the next comparison finds the rest.
+/// Maximum number of items and hashes in one response; the next comparison finds the rest.
 pub const MAX_PARTS: usize = 4096;
 
 /// An item of a sorted set that two nodes compare.
 pub trait Item: Clone + PartialEq {
-    /// Its position in the order.
+    /// The item's sort key.
     fn place(&self) -> u64;
-    /// Its share of a range's hash.
+    /// The item's contribution to the hash of a range.
     fn mark(&self) -> u64;
 }
 
@@ -39,7 +39,7 @@ pub fn whole<T: Item>(items: &[T]) -> Part<T> {
     Part { from: 0, through: u64::MAX, content: PartContent::Hash(sum(items)) }
 }
 
-/// Compares the other side's parts with `items`, sorted by place.
+/// Compares the other side's parts with `items`, sorted by key hash.
 pub fn answer<T: Item>(items: &[T], parts: Vec<Part<T>>) -> Findings<T> {
     let mut findings = Findings { theirs: Vec::new(), ours: Vec::new(), answer: Vec::new() };
     let items = &PrefixSums::new(items);
@@ -89,10 +89,10 @@ fn sum<T: Item>(items: &[T]) -> u64 {
     items.iter().fold(0, |sum, item| sum.wrapping_add(item.mark()))
 }
 
-/// Items with prefix sums of their marks, so that the hash of any range is one subtraction.
+/// Items with prefix sums of their hashes, so that the hash of any range is one subtraction.
 struct PrefixSums<'a, T> {
     items: &'a [T],
-    /// The sum of the marks before each item, then the total.
+    /// The sum of the hashes before each item, then the total.
     sums: Vec<u64>,
 }
 
@@ -147,7 +147,7 @@ fn split_range<T: Item>(parts: &mut Vec<Part<T>>, range: Slice<T>, from: u64, th
         let items = left.items();
         let mut middle = items.len().div_ceil(cuts_left);
         let (group, others) = items.split_at(middle);
-        // Items at the same place stay together.
+        // Items with the same sort key stay together.
         if let (Some(last), Some(next)) = (group.last(), others.first())
             && last.place() == next.place()
         {

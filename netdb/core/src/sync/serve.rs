@@ -1,5 +1,5 @@
-//! Answering pulls: rows in bounded chunks, with the progress that they complete. Stateless between
-//! chunks.
+//! Serves pull requests. Each response is a size-limited chunk of rows, with the writer progress that the
+//! receiver may record. No state is kept between chunks.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 use core::{ops::Bound, time::Duration};
@@ -19,20 +19,21 @@ use crate::{
 /// Bytes of rows in one chunk. The last inventory may add twice as many.
 pub const CHUNK_BUDGET: usize = 128 * 1024;
 
-/// The most writers completed by one chunk; the next comparison covers the others.
+/// Maximum number of writers completed by one chunk; the next comparison covers the others.
 const MAX_COMPLETE: usize = 8192;
 
-/// The most writers in [`everything`]: the request for the rest has to fit a message.
+/// Maximum number of writers in [`everything`]: the request for the rest has to fit a message.
 const MAX_WRITERS: usize = 16_384;
 
-/// All rows, writer by writer, which keeps those of one manifest together. `None` if there are too many writers.
+/// Builds a pull of all rows, ordered by writer so that the rows of a manifest stay together. Returns `None`
+/// if there are too many writers.
 pub(crate) fn everything(replica: &Replica) -> Option<PullWhat> {
     let all = |(writer, _): (&Writer, _)| Want { writer: *writer, after: 0, through: MAX_SEQUENCE };
     let wants: Vec<Want> = replica.digest().writers().map(all).collect();
     (wants.len() <= MAX_WRITERS).then_some(PullWhat::Ranges(wants))
 }
 
-/// The answer to a pull.
+/// Builds the next chunk in response to `pull`.
 pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) -> Chunk {
     let mut chunk = Chunk {
         network: pull.network,
@@ -55,8 +56,8 @@ pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) 
     chunk
 }
 
-/// All rows in order. The first chunk contains the progress that all chunks together complete: the
-/// current digest. Later writes reach an attached peer by pushes.
+/// Serves all rows in key order. The first chunk carries the current digest, which the receiver reaches after
+/// the last chunk. Later writes are pushed to attached peers.
 fn serve_all(
     replica: &Replica,
     resume: Option<Resume>,
@@ -70,7 +71,7 @@ fn serve_all(
         owner: resume.owner,
     });
     if start.is_none() {
-        // Set-aside writes are not in the rows, so their writers are not complete; the next comparison
+        // Quarantined writes are not in the rows, so their writers are not complete; the next comparison
         // covers them.
         let aside: BTreeSet<Writer> = replica.aside().map(|entry| entry.dot.writer).collect();
         let digest = replica.digest().writers();
@@ -150,8 +151,9 @@ fn add_range(replica: &Replica, now: Time, want: Want, rows: &mut BatchBuilder) 
     want.through
 }
 
-/// Adds all live rows of an owner under the one signature of its inventory, if the receiver has none of them and this copy is
-/// of that very moment. Tombstones are left out: there is nothing that they would delete. Returns as [`add_range`].
+/// Adds all live rows of an `Owner` writer under its single inventory signature. This requires that the
+/// receiver has none of the rows, and that the replica matches the latest manifest. Tombstones are omitted,
+/// because the receiver has nothing to delete. The return value is as for [`add_range`].
 fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Option<u64> {
     let writer = &want.writer;
     let is_whole = want.after == 0 && writer.lifetime == Lifetime::Owner;

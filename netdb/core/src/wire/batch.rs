@@ -1,4 +1,5 @@
-//! Packed writes: each writer and table name once, then runs of consecutive writes, then the writes.
+//! The compact encoding of a batch of writes. Writers and table names are listed once, followed by runs of
+//! consecutive sequence numbers and the delta-encoded writes.
 
 use alloc::{borrow::ToOwned, collections::BTreeMap, string::String, sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -23,7 +24,7 @@ pub struct Batch {
     runs: Vec<Run>,
     writes: Vec<Packed>,
     tombstones: Vec<Tombstone>,
-    /// None before version 6 of the protocol: older releases refuse a batch that has some.
+    /// Empty before protocol version 6, because older releases reject a batch with manifests.
     manifests: Vec<manifests::Packed>,
 }
 
@@ -38,7 +39,7 @@ struct Run {
 }
 
 impl Run {
-    /// Extended by `next`, if that continues this run.
+    /// Returns the combined run, if `next` continues this run.
     fn with(self, next: Self) -> Option<Self> {
         let continues_run = (next.writer, next.table, next.step) == (self.writer, self.table, 1);
         continues_run.then_some(Self { writes: self.writes + next.writes, ..self })
@@ -94,7 +95,7 @@ impl Batch {
         self.writes.len()
     }
 
-    /// Whether there are none.
+    /// Whether the batch has no writes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
@@ -107,7 +108,7 @@ impl Batch {
         self.unpack_signed(intern).map(|(writes, _)| writes)
     }
 
-    /// The same with the manifests.
+    /// Like [`unpack`](Self::unpack), but also returns the unverified manifests.
     pub(crate) fn unpack_signed(
         self,
         mut intern: impl FnMut(&str) -> Arc<str>,
@@ -170,7 +171,7 @@ impl DeltaState {
         (*sequence, self.at)
     }
 
-    /// The next key.
+    /// Reconstructs the next key from `shared` bytes of the previous key and the suffix `rest`.
     fn complete(&mut self, shared: u32, rest: &[u8]) -> Result<&[u8], Malformed> {
         let shared = usize::try_from(shared).map_err(|_| Malformed)?;
         if shared > self.key.len() || !(1..=MAX_KEY).contains(&(shared + rest.len())) {
@@ -202,8 +203,8 @@ pub struct BatchBuilder {
     budget: usize,
 }
 
-/// Upper bound for the lengths in a batch: writers, tables, runs, writes, tombstones, manifests. The first five
-/// leave room for a longer last one.
+/// Upper bound for the length prefixes in a batch: writers, tables, runs, writes, tombstones, manifests.
+/// Slack in the first five covers a longer prefix for the manifests.
 const BATCH_COST: usize = 3 + 3 + 5 + 5 + 5 + 1;
 
 /// Upper bound for a tombstone in place of a value: the empty value, the write's index, its age.
@@ -224,7 +225,7 @@ fn width(number: u64) -> usize {
     }
 }
 
-/// The same for a signed number.
+/// Encoded size of a signed number (zigzag encoding).
 fn width_signed(number: i64) -> usize {
     width((number.cast_unsigned() << 1) ^ (number >> 63).cast_unsigned())
 }
@@ -233,7 +234,7 @@ fn width_of(bytes: &[u8]) -> usize {
     width(bytes.len() as u64) + bytes.len()
 }
 
-/// Encoded size of a writer: id, lifetime, generation, attachment.
+/// Encoded size of a writer: ID, lifetime, generation, attachment.
 fn width_of_writer(writer: &Writer) -> usize {
     16 + 1 + width(writer.generation.0) + width(u64::from(writer.attachment))
 }
@@ -252,7 +253,7 @@ impl BatchBuilder {
         }
     }
 
-    /// The same batch with fewer manifests or keys.
+    /// Selects which manifests and public keys the batch includes.
     pub(crate) fn including(mut self, include: Include) -> Self {
         self.manifests.include = include;
         self
@@ -263,18 +264,19 @@ impl BatchBuilder {
         self.budget.saturating_sub(self.size)
     }
 
-    /// Adds a manifest without writes, whatever the budget: it shows how far its writer has come.
+    /// Adds a manifest without writes, ignoring the budget. The manifest proves its writer's last sequence
+    /// number.
     pub(crate) fn add_manifest(&mut self, manifest: &Arc<Manifest>) {
         self.size += self.manifests.cost_of(manifest, 1);
         self.manifests.begin(index(self.batch.len()), Arc::clone(manifest));
     }
 
-    /// Size of a batch of writes like this one, without the writes.
+    /// The fixed size of a batch with the writer and table of `entry`, excluding the writes.
     pub fn overhead(entry: &Entry) -> usize {
         BATCH_COST + width_of_writer(&entry.dot.writer) + entry.row.table.len() + 3
     }
 
-    /// The size that a write adds to such a batch after the write `before`.
+    /// The number of bytes that `entry` adds to a batch when it follows `before`.
     pub fn cost_among(entry: &Entry, before: Option<&Entry>) -> usize {
         let sequence = before
             .filter(|before| before.dot.writer == entry.dot.writer)

@@ -1,4 +1,4 @@
-//! Questions and answers for comparing two nodes by hand. Plain data.
+//! The queries and responses with which [`crate::sync::diff`] compares two nodes on an operator's request.
 //!
 //! Sent on streams only. The sync protocol does not use them, and answering changes nothing.
 
@@ -10,22 +10,22 @@ use serde::{Deserialize, Serialize};
 use super::Want;
 use crate::entry::{Dot, Entry, Lifetime, RowKey, Writer};
 
-/// The most networks or writers in one answer; the next question continues after the last.
+/// Maximum number of networks or writers in one response. The next query continues after the last.
 pub const MAX_LISTED: usize = 2048;
-/// The most ranges in one question about held rows.
+/// Maximum number of ranges in one query about stored rows.
 pub const MAX_RANGES: usize = 64;
-/// A range with at most this many rows is answered by listing them. Even if all ranges of a question
-/// are full and have the longest keys, the answer fits a stream message.
+/// A range with at most this many rows is answered by listing them. Even if all ranges of a query are full
+/// and have the longest keys, the answer fits a stream message.
 pub const LIST_AT_MOST: usize = 24;
-/// The most places in one question about rows.
+/// Maximum number of key hashes in one row query.
 pub const MAX_PLACES: usize = MAX_RANGES * LIST_AT_MOST;
 
-/// A question to a node.
+/// A query about a node's replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// Summaries of its networks.
+    /// Requests summaries of the node's networks.
     Networks {
-        /// Only this one.
+        /// Restricts the query to this network.
         only: Option<Name>,
         /// Writes stamped later may be in transit.
         cutoff: u64,
@@ -48,16 +48,16 @@ pub enum Question {
         /// The ranges.
         ranges: Vec<Want>,
     },
-    /// The rows at these places, at most [`MAX_PLACES`], tombstones included.
+    /// Requests rows by key hash, at most [`MAX_PLACES`], tombstones included.
     Standing {
         /// The network.
         network: Name,
-        /// The places.
+        /// The [key hashes](RowKey::place) of the rows.
         places: Vec<u64>,
     },
 }
 
-/// The answer to a question.
+/// The response to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// Summaries of networks, sorted by name.
@@ -76,30 +76,30 @@ pub enum Answer {
     },
     /// The rows of each range.
     Held(Vec<Rows>),
-    /// The row at each place.
+    /// The row for each requested key hash.
     Standing(Vec<Option<HeldRow>>),
     /// The node is not attached to the network.
     NotAttached,
-    /// The node has answered too many questions within this second.
+    /// The node's rate limit for queries was exceeded.
     Busy,
-    /// The question broke a limit.
+    /// The query exceeds a limit.
     Refused,
 }
 
 /// Summary of one network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSum {
-    /// Its name.
+    /// The network's name.
     pub network: Name,
     /// Whether the node considers this copy in sync.
     pub synced: bool,
     /// The number of live rows.
     pub rows: u64,
-    /// Hash over the held rows.
+    /// Hash over the stored rows.
     pub held: u64,
     /// Hash over the received writes.
     pub received: u64,
-    /// Hash over the held rows as of the cutoff.
+    /// Hash over the stored rows as of the cutoff.
     pub settled_held: u64,
     /// Hash over the received writes as of the cutoff.
     pub settled_received: u64,
@@ -112,26 +112,26 @@ pub struct WriterSum {
     pub writer: Writer,
     /// The highest contiguous sequence.
     pub contiguous: u64,
-    /// The same as of the cutoff.
+    /// The highest contiguous sequence as of the cutoff.
     pub settled: u64,
-    /// The number of its held rows.
+    /// The number of stored rows of this writer.
     pub rows: u64,
-    /// The sum of their marks.
+    /// The sum of the [hashes](Entry::mark) of the stored rows.
     pub hash: u64,
-    /// Their highest sequence.
+    /// The highest sequence number among the stored rows.
     pub last: u64,
 }
 
 /// The rows held in a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rows {
-    /// More than [`LIST_AT_MOST`] rows: their number, and the sum of their marks.
+    /// More than [`LIST_AT_MOST`] rows: their number, and the sum of their hashes.
     Sum(u64, u64),
     /// All rows, by dot.
     List(Vec<HeldRow>),
 }
 
-/// A held row without its value.
+/// A stored row without its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldRow {
     /// The table.
@@ -147,7 +147,7 @@ pub struct HeldRow {
     pub dot: Dot,
     /// The stamp of the write.
     pub at: u64,
-    /// Whether it is a tombstone.
+    /// Whether the row is a tombstone.
     pub deleted: bool,
 }
 

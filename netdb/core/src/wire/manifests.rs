@@ -1,4 +1,5 @@
-//! Manifests in a batch. Each stands beside the writes that it signs, and leaves out all that follows from these.
+//! Encodes the manifests of a batch. Each manifest travels with the writes that it signs, and omits every
+//! field that can be derived from those writes.
 
 use alloc::{
     boxed::Box,
@@ -25,17 +26,18 @@ use crate::{
     inventory,
 };
 
-/// Bytes of a manifest beside all its writes: their number, the signature, the inventory, and no [`OptionalFields`].
+/// Encoded size of a manifest that is sent with all of its writes: the write count, the signature, the
+/// inventory and absent [`OptionalFields`].
 pub(crate) const MANIFEST_COST: usize = 1 + 64 + 17 + 1;
-/// Upper bound for a [`OptionalFields`] with the writer's keys, beside all writes.
+/// Maximum size of [`OptionalFields`] that contain only the writer's keys.
 pub(crate) const KEYS_COST: usize = 1 + 1 + 1 + 1 + 65;
-/// Upper bounds for any other [`OptionalFields`] without keys and leaves, and for a leaf.
+/// Maximum size of [`OptionalFields`], excluding keys and leaves.
 const OPTIONAL_FIELDS_COST: usize = 5 + 9 + (1 + 31 + 16) + 3;
 const LEAF_COST: usize = 9 + 16;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Packed {
-    /// It signs so many writes of the batch, behind those of the manifest before.
+    /// Number of writes that this manifest signs. They follow the writes of the previous manifest.
     writes: u32,
     signature: Signature,
     inventory: Option<Hash>,
@@ -45,18 +47,19 @@ pub(super) struct Packed {
 /// Fields that a packet of new writes leaves out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OptionalFields {
-    /// Unsigned writes before its own.
+    /// Number of unsigned writes that precede this manifest's writes.
     skipped: u32,
-    /// Its last sequence, unless that is the one of the last leaf.
+    /// The writer's last sequence number, if it differs from that of the last leaf.
     through: Option<u64>,
-    /// The news, unless the leaves are those of the news. With a writer there are no leaves.
+    /// The hash of the new writes, if it can't be computed from the leaves. The writer is included only if
+    /// there are no leaves.
     news: Option<(Option<Writer>, Hash)>,
     /// The leaves whose writes are not in the batch.
     others: Vec<Leaf>,
     keys: Option<PublicIdentity>,
 }
 
-/// A manifest as it arrived: nobody has checked its signature.
+/// A received manifest whose signature has not been verified yet.
 #[derive(Debug)]
 pub(crate) struct Unchecked {
     /// The writes of the batch that it signs.
@@ -69,7 +72,7 @@ pub(crate) struct Unchecked {
 }
 
 impl Unchecked {
-    /// The manifest, once it is known that these keys made it.
+    /// Attaches the manifest to its rows. The caller must have verified the signature with `keys`.
     pub(crate) fn accept(self, keys: PublicIdentity, rows: &[Unpacked]) -> Arc<Manifest> {
         let Self { writes, statement, signature, lists, leaves, .. } = self;
         let manifest = Arc::new(Manifest { statement, signature, keys, lists, leaves });
@@ -78,7 +81,7 @@ impl Unchecked {
     }
 }
 
-/// Works out what each manifest says of the writes beside it.
+/// Reconstructs the manifests of a batch from their packed form and the batch's writes.
 pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<Unchecked>, Malformed> {
     let (mut end, mut keys) = (0, BTreeMap::new());
     let next = |packed: Packed| {
@@ -135,19 +138,19 @@ impl Packed {
 /// Which manifests go into a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Include {
-    /// All, and the keys of each node once.
+    /// All manifests, and each node's public keys once.
     #[default]
     WithKeys,
-    /// All, but keys only with a writer's first write: receivers know them by then.
+    /// All manifests, but public keys only with a writer's first write. Receivers know the keys after that.
     WithoutKeys,
     None,
 }
 
-/// Writes in a row that one manifest signs.
+/// Consecutive writes that one manifest signs.
 #[derive(Debug)]
 struct Run {
     manifest: Arc<Manifest>,
-    /// The index of the first in the batch.
+    /// Index of the run's first write in the batch.
     start: u32,
     sequences: Vec<u64>,
     has_keys: bool,
@@ -176,7 +179,8 @@ impl Packer {
             && !self.with_keys.contains(&manifest.statement.writer.node)
     }
 
-    /// Upper bound for the bytes that the write with this index adds. A further write of a manifest saves its leaf.
+    /// Upper bound for the bytes that the write with this index adds. The result is negative if the write
+    /// continues a run, because its leaf is then omitted.
     pub(super) fn cost(&self, at: u32, entry: &Entry, manifest: &Manifest) -> isize {
         if self.continues_run(at, entry, manifest) {
             return -LEAF_COST.cast_signed();
@@ -199,7 +203,7 @@ impl Packer {
         self.runs.last_mut().into_iter().for_each(|run| run.sequences.push(entry.dot.sequence));
     }
 
-    /// Begins the writes of a manifest, of which there may be none.
+    /// Starts a new run for `manifest`. The run may remain empty.
     pub(super) fn begin(&mut self, start: u32, manifest: Arc<Manifest>) {
         let node = manifest.statement.writer.node;
         let has_keys = self.needs_keys(&manifest) && self.with_keys.insert(node);

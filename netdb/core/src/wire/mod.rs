@@ -1,4 +1,4 @@
-//! The messages between nodes about tables. Plain data without behaviour.
+//! The messages of the replication protocol, and their encoding. [`crate::node`] sends and handles them.
 
 mod batch;
 mod bytes;
@@ -31,7 +31,7 @@ const VERSION: u8 = 1;
 /// A message between two nodes, sent in an acknowledged frame if it fits, else on a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Message {
-    /// New writes, to be forwarded over a span.
+    /// New writes, which the receiver forwards to its part of the broadcast tree.
     Push(Push),
     /// Hashes of several networks, to be compared with the receiver's.
     Compare(Vec<Compare>),
@@ -39,7 +39,7 @@ pub enum Message {
     Same(Vec<(Name, bool)>),
     /// The answering node is not attached to the network.
     NotAttached(Name),
-    /// Narrows down a difference in received writes. Positions are those of writers.
+    /// Narrows down a difference in received writes. Ranges are over writer hashes.
     Received {
         /// The network.
         network: Name,
@@ -48,7 +48,7 @@ pub enum Message {
         /// Ranges that differ, or may differ.
         parts: Vec<Part<Reached>>,
     },
-    /// Narrows down a difference in held rows. Positions are those of rows.
+    /// Narrows down a difference in stored rows. Ranges are over row key hashes.
     Held {
         /// The network.
         network: Name,
@@ -57,7 +57,7 @@ pub enum Message {
     },
     /// Requests rows.
     Pull(Pull),
-    /// Rows, with the progress that they complete.
+    /// The response to a pull: rows, and the writer progress that they cover.
     Chunk(Chunk),
     /// Writes that the sender received but no longer holds, because they were deleted or replaced.
     Gone {
@@ -65,7 +65,8 @@ pub enum Message {
         network: Name,
         /// The writes.
         gone: Vec<Gone>,
-        /// They were not deleted: the sender dropped them because their owner was away for long.
+        /// Whether the sender dropped the writes because their owner was down for too long, as opposed to
+        /// their being deleted.
         forgotten: bool,
     },
     /// Requests the keyring, because one side can't open the other's packets.
@@ -77,17 +78,18 @@ pub enum Message {
         /// The admission rows.
         admitted: Batch,
     },
-    /// A question about the receiver's tables, for comparing nodes by hand. On streams only.
+    /// A diagnostic query about the receiver's tables, with its ID. Sent only on streams.
     Question(u64, Question),
-    /// The answer, with the number of the question.
+    /// The response to a diagnostic query, with the query's ID.
     Answer(u64, Answer),
-    /// A request of the layer above: its number, topic and body.
+    /// An application request: its ID, topic and body.
     Request(u64, Name, #[serde(with = "serde_bytes")] Vec<u8>),
-    /// The answer to a request, with its number; `None` if the topic is not served.
+    /// The response to a request, with its number; `None` if the topic is not served.
     Response(u64, #[serde(with = "serde_bytes")] Option<Vec<u8>>),
-    /// All evictions that the sender knows, and the secret of the latest. On streams only.
+    /// All evictions that the sender knows, and the latest admission secret. On streams only.
     Evictions(Vec<Eviction>, Option<AdmissionSecret>),
-    /// As [`Held`](Self::Held), but by stamps and values too. It takes its place from version 6 of the protocol on.
+    /// Like [`Held`](Self::Held), but also compares stamps and values. Replaces `Held` from protocol version
+    /// 6.
     Contents {
         /// The network.
         network: Name,
@@ -105,7 +107,7 @@ pub struct Gone {
     pub by: Option<Dot>,
 }
 
-/// New writes for a node and its span.
+/// New writes for the receiver to merge and forward.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Push {
     /// The network.
@@ -125,25 +127,25 @@ pub struct Compare {
     pub cutoff: u64,
     /// Hash over the received writes.
     pub received: u64,
-    /// Hash over the held rows.
+    /// Hash over the stored rows.
     pub held: u64,
 }
 
-/// A range of positions, with the sender's content.
+/// One range in a set reconciliation exchange.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Part<T> {
     /// First position.
     pub from: u64,
     /// Last position.
     pub through: u64,
-    /// The content.
+    /// The sender's hash or items for the range.
     pub content: PartContent<T>,
 }
 
 /// The content of a range on one side.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PartContent<T> {
-    /// The sum of the marks of its items.
+    /// The sum of the hashes of the items in the range.
     Hash(u64),
     /// All items.
     Items(Vec<T>),
@@ -160,16 +162,16 @@ pub struct Reached {
     pub contiguous: u64,
 }
 
-/// A held row.
+/// A stored row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holding {
-    /// The row's position.
+    /// The hash of the row's key.
     pub place: u64,
     /// The dot of its write.
     pub dot: Dot,
 }
 
-/// A held row, and what it says.
+/// A stored row with its content hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     /// The row.
@@ -179,7 +181,7 @@ pub struct Content {
 }
 
 impl<T> Part<T> {
-    /// The same range with converted items.
+    /// Converts the items, keeping the range.
     pub(crate) fn map<U>(self, convert: impl Fn(T) -> U) -> Part<U> {
         let all = |items: Vec<T>| items.into_iter().map(convert).collect();
         let content = match self.content {
@@ -216,14 +218,14 @@ pub enum PullWhat {
 /// The row after which a pull of everything continues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
-    /// Table.
+    /// The table of the last row sent.
     pub table: Name,
-    /// Lifetime.
+    /// The lifetime of that table.
     pub lifetime: crate::entry::Lifetime,
-    /// Key.
+    /// The key of the last row sent.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
-    /// Owner.
+    /// The owner of the last row sent.
     pub owner: NodeId,
 }
 
@@ -232,29 +234,29 @@ pub struct Resume {
 pub struct Want {
     /// The writer.
     pub writer: Writer,
-    /// Excluded.
+    /// The exclusive start of the range.
     pub after: u64,
-    /// Included.
+    /// The inclusive end of the range.
     pub through: u64,
 }
 
-/// Part of the answer to a pull.
+/// Part of the response to a pull.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Chunk {
     /// The network.
     pub network: Name,
-    /// The pull's id.
+    /// The pull's ID.
     pub id: u64,
     /// Identifies the sender's copy of the network: if it changes, the chunks don't fit together.
     pub copy: u64,
-    /// Rows.
+    /// The rows in this chunk.
     pub batch: Batch,
     /// The progress completed by the chunks so far: through these sequences, the receiver now knows all
     /// that the sender knows of these writers.
     pub complete: Vec<Reached>,
     /// Whether the sender's copy is in sync.
     pub synced: bool,
-    /// Tombstones of the requested ranges may be purged: compare the held rows as well.
+    /// Tombstones of the requested ranges may be purged: compare the stored rows as well.
     pub purged: bool,
     /// The request for the rest; `None` at the end.
     pub more: Option<PullWhat>,
@@ -275,7 +277,7 @@ pub fn encode_push(network: &Name, span: Option<Span>, batch: &[u8]) -> Vec<u8> 
     bytes
 }
 
-/// The most bytes before the batch in [`encode_push`], for a network of this name.
+/// Maximum number of bytes before the batch in [`encode_push`], for a network of this name.
 pub fn push_overhead(network: &Name) -> usize {
     1 + 1 + 1 + network.as_str().len() + 1 + 2 * 16
 }
@@ -301,7 +303,7 @@ impl Message {
             | Self::Held { network, .. }
             | Self::Contents { network, .. }
             | Self::Gone { network, .. } => Some(network),
-            // A comparison of a network that this node is not attached to gets an answer of its own.
+            // A comparison of a network that this node is not attached to gets a response of its own.
             Self::Compare(_)
             | Self::Same(_)
             | Self::KeysWanted

@@ -1,4 +1,4 @@
-//! Messages counted by kind.
+//! Counts replication messages and their bytes by kind, for statistics.
 
 /// The kinds of messages that are counted, in the order of [`Message`](super::Message); the index is the
 /// second byte of each message. Evictions are too rare to count, and contents count as `Held`.
@@ -69,7 +69,7 @@ impl MessageKind {
 pub struct Tally {
     /// The number of messages.
     pub messages: u64,
-    /// Their encoded size, without the overhead of frames, packets or streams.
+    /// The total encoded size, without the overhead of frames, packets or streams.
     pub bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! A few nodes that follow a version in which packets prove their sender, and one of them that lies.
+//! Tests of sender authentication, with a few nodes of which one forges packets.
 
 use alloc::{boxed::Box, vec, vec::Vec};
 
@@ -84,7 +84,7 @@ fn acquainted() -> [Gossip; 2] {
     nodes
 }
 
-/// What node 1 sends for this frame.
+/// Returns the packets in which node 1 sends `frame`.
 fn said(one: &mut Gossip, now: Now, frame: &[u8]) -> Vec<Vec<u8>> {
     one.send(now, member(0).id, frame.into(), 0, true).unwrap();
     packets(outputs(one, now))
@@ -142,7 +142,7 @@ fn nobody_speaks_for_another_node() {
     let [mut zero, mut one] = acquainted();
     assert_eq!(received(&give(&mut zero, at(1), said(&mut one, at(1), b"a").remove(0))), [b"a"]);
     let later = member(1).generation.0 + 1000;
-    // Within the time in which old versions are still heard, and after it.
+    // During and after the grace period for old versions.
     for (now, version) in [(2, FIRST_VERSION), (3, 2), (40_000_000, 2), (40_000_001, LAST_VERSION)]
     {
         for frame in [(PLAIN, &b"forged"[..]), (Kind::Acked as u8, b"forged")] {
@@ -240,7 +240,7 @@ fn a_stranger_gets_no_answer_and_keeps_nobody_waiting() {
             matches!(told, Output::KeysWanted { addr: Some(_), .. } | Output::Packet { .. })
         })
     };
-    // All that is in clear is known to it: another sender, or another pass, in any version.
+    // The attacker knows the plaintext header, and changes the sender or the pass, in any version.
     for (at_byte, version) in [(38, LAST_VERSION), (37, LAST_VERSION), (38, PROVEN_SINCE)] {
         let mut forged = real.clone();
         (forged[0], forged[at_byte]) = (version, forged[at_byte] ^ 1);
