@@ -255,10 +255,10 @@ impl StreamTask {
         loop {
             match self.next_action(limits) {
                 WriteAction::Ack(count) => {
-                    writer.ack(count, Instant::now() + limits.message).await?
+                    writer.ack(count, Instant::now() + limits.message).await?;
                 }
                 WriteAction::Message(message) => {
-                    self.send(writer, &message, limits.message).await?
+                    self.send(writer, &message, limits.message).await?;
                 }
                 WriteAction::Close => {
                     // Retire the stream first, so that no message is given to a closing stream.

@@ -58,7 +58,7 @@ const INPUT_BATCH: usize = 256;
 const STREAM_BATCH: usize = 64 * 1024;
 
 /// The resources from which a [`Driver`] is built.
-pub(crate) struct DriverParts {
+pub(crate) struct Parts {
     pub(crate) node: Node,
     pub(crate) transport: Transport,
     pub(crate) inbox: Inbox,
@@ -110,18 +110,9 @@ enum Input {
 }
 
 impl Driver {
-    pub(crate) fn new(parts: DriverParts) -> Self {
-        let DriverParts {
-            node,
-            transport,
-            inbox,
-            disk,
-            clock,
-            commands,
-            events,
-            lock,
-            address_monitor,
-        } = parts;
+    pub(crate) fn new(parts: Parts) -> Self {
+        let Parts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor } =
+            parts;
         Self {
             node,
             transport,

@@ -18,7 +18,7 @@ use crate::{
     config::{Config, ConfigError},
     db::{NetDb, Shared},
     disk::{Disk, TransactionOutcome},
-    driver::{Driver, DriverParts},
+    driver::{Driver, Parts},
     entropy,
     events::EVENT_QUEUE_CAPACITY,
     identity_file,
@@ -131,17 +131,8 @@ impl NetDb {
         };
         let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
         let commands = receiver;
-        let parts = DriverParts {
-            node,
-            transport,
-            inbox,
-            disk,
-            clock,
-            commands,
-            events,
-            lock,
-            address_monitor,
-        };
+        let parts =
+            Parts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor };
         tokio::spawn(async move {
             Box::pin(Driver::new(parts).run()).await;
             drop(ended_sender);

@@ -14,7 +14,7 @@ use crate::{
     config::Config,
     identity::{ClusterId, Generation, Identity, NodeId},
     keyring::{KeyId, Keyring},
-    link::{DeliveryStatus, Kind, Links, Packed, Unconfirmed},
+    link::{Delivery, Kind, Links, Packed, Unconfirmed},
     membership::Membership,
     nodes::Seed,
     packet::{self, ClusterTag, PROVEN_SINCE},
@@ -544,8 +544,8 @@ impl Gossip {
         }
         while let Some(Unconfirmed { to, token, frame, status }) = self.links.poll_unconfirmed() {
             self.outputs.push_back(match status {
-                DeliveryStatus::Late => Output::Late { to, token, frame },
-                DeliveryStatus::Lost { was_late } => Output::Lost { to, token, frame, was_late },
+                Delivery::Late => Output::Late { to, token, frame },
+                Delivery::Lost { was_late } => Output::Lost { to, token, frame, was_late },
             });
         }
     }

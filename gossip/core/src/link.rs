@@ -116,12 +116,12 @@ pub(crate) struct Unconfirmed {
     pub(crate) to: NodeId,
     pub(crate) token: u64,
     pub(crate) frame: Arc<[u8]>,
-    pub(crate) status: DeliveryStatus,
+    pub(crate) status: Delivery,
 }
 
 /// The status of a frame that was not acknowledged in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DeliveryStatus {
+pub(crate) enum Delivery {
     /// The frame is still being retransmitted.
     Late,
     /// Retransmission has stopped.
@@ -358,7 +358,7 @@ impl Links {
         let queued = peer.push(item.clone(), &self.config);
         self.reindex(id);
         if late && queued {
-            self.report(id, item, DeliveryStatus::Late);
+            self.report(id, item, Delivery::Late);
         }
         queued
     }
@@ -466,10 +466,7 @@ impl Links {
             }
             if let Some(peer) = self.peers.get_mut(&id) {
                 let overdue = peer.expire(now.mono, &self.config);
-                overdue
-                    .late
-                    .into_iter()
-                    .for_each(|item| self.report(id, item, DeliveryStatus::Late));
+                overdue.late.into_iter().for_each(|item| self.report(id, item, Delivery::Late));
                 self.report_lost(id, overdue.lost);
             }
             self.reindex(id);
@@ -570,18 +567,13 @@ impl Links {
         for item in items {
             self.stats.frames_lost += 1;
             let was_late = item.reported_late;
-            self.report(to, item, DeliveryStatus::Lost { was_late });
+            self.report(to, item, Delivery::Lost { was_late });
         }
     }
 
     /// Reports a late or lost upper-layer frame. Membership updates are not reported, because they spread
     /// along several paths.
-    fn report(
-        &mut self,
-        to: NodeId,
-        Item { kind, frame, token, .. }: Item,
-        status: DeliveryStatus,
-    ) {
+    fn report(&mut self, to: NodeId, Item { kind, frame, token, .. }: Item, status: Delivery) {
         if kind == Kind::Acked {
             self.unconfirmed.push_back(Unconfirmed { to, token, frame, status });
         }

@@ -31,7 +31,7 @@ impl LateAcks {
 
     /// The latest time at which the acknowledged packet can have been sent, if its ack came late.
     ///
-    /// A slow peer acknowledges many packets with one ack for the highest. That packet may be forgotten
+    /// A slow peer acknowledges many packets with one ack. The highest of them may be forgotten
     /// already, but it left no later than those after it.
     pub(super) fn confirmed(&mut self, largest: u64) -> Option<Time> {
         self.0 = self.0.split_off(&largest);
