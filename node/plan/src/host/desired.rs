@@ -1,4 +1,5 @@
-//! Everything that a node wants of its kernel, for all drivers and networks.
+//! The desired kernel state of a host. Drivers contribute parts, the planner merges them, and the reconciler
+//! applies the result.
 
 use alloc::collections::BTreeSet;
 
@@ -12,21 +13,23 @@ use crate::{
     records::{Family, LinkName},
 };
 
-/// The wanted state. A copy shares its links and packet filters, so two plans are compared at the cost of what differs.
+/// The desired kernel state. Clones share their links and packet filters, so the cost of comparing two plans
+/// is proportional to their differences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Desired {
-    /// Namespaces and links.
+    /// The links of each namespace.
     pub links: links::Wanted,
-    /// Packet filters.
+    /// The packet filter of each namespace.
     pub firewalls: firewall::Wanted,
     /// Policy routing of the host's own namespace.
     pub policy: Option<Policy>,
-    /// Rules that fit all of this in with those of others. They are planned last, for the whole host.
+    /// Routing rules needed to coexist with the rules of other software. They are planned last, for the whole
+    /// host.
     pub routing: Routing,
 }
 
 impl Desired {
-    /// Merges what one driver wants for one network. Links are shared, not copied.
+    /// Merges in one driver's desired state for one network. Links are shared, not copied.
     pub fn absorb(&mut self, other: &Self) {
         for (place, links) in &other.links {
             self.links.update(place.clone(), |there| there.insert_all(links));
@@ -42,18 +45,18 @@ impl Desired {
         self.links.update(at, |links| links.insert(name, link));
     }
 
-    /// A link, to be changed.
+    /// Returns a mutable reference to a link, if it exists.
     pub fn link_mut(&mut self, at: &Netns, name: &LinkName) -> Option<&mut Link> {
         self.links.get_mut(at)?.get_mut(name)
     }
 
-    /// Merges more into the packet filter of a namespace.
+    /// Merges `more` into the packet filter of a namespace.
     pub fn add_firewall(&mut self, at: Netns, more: Firewall) {
         self.firewalls.update(at, |firewall| firewall.absorb(more));
     }
 
-    /// The IP versions in which packets pass between a network and the outside, or go on to another node. The host's
-    /// own links must forward them.
+    /// The IP versions for which the host's own links must enable forwarding, because packets pass between a
+    /// network and the outside, or on to another node.
     pub fn forwarded(&self) -> BTreeSet<Family> {
         let Some(host) = self.firewalls.get(&Netns::Host) else { return BTreeSet::new() };
         let open = host.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);

@@ -1,8 +1,8 @@
-//! Service ports in the mode `host`: the endpoint of this host that each of them leads to.
+//! Assigns service ports in `host` mode to the endpoints of this host.
 //!
-//! A host has each port once. Ports that an endpoint publishes by itself come first. Next, an endpoint keeps a port
-//! that it had, as long as it accepts new connections. Then the first endpoint by name gets the port. The others are
-//! told why they have none.
+//! Each host port forwards to one endpoint. Ports that an endpoint publishes directly take precedence. Next,
+//! an endpoint keeps its previous port while it accepts new connections. Otherwise the first endpoint by name
+//! gets the port. For the remaining endpoints, the reason is recorded.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -18,31 +18,31 @@ use crate::{
     tables::services::Services,
 };
 
-/// An endpoint of this host.
+/// A local endpoint that may be assigned host ports.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate<'a> {
-    /// Its name.
+    /// The endpoint's name, which breaks ties.
     pub name: &'a Name,
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
-    /// Its role in a service, if it is a backend.
+    /// The endpoint's service membership, if it is a backend.
     pub backend: Option<&'a Backend>,
-    /// Ports that it publishes by itself.
+    /// Ports that the endpoint publishes directly.
     pub published: &'a [Published],
-    /// The addresses at which ports of the host can reach it.
+    /// The addresses that host ports can forward to.
     pub reached: Result<&'a [IpNet], NoWay>,
 }
 
-/// Why no port of the host can lead to an endpoint.
+/// The reason why host ports can't forward to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoWay {
     /// The driver's endpoints are not reached through the host.
     #[error("the {0} driver does not support published ports")]
     Driver(Driver),
-    /// Nothing outside of its network may reach it.
+    /// The endpoint's network is internal.
     #[error("the endpoint's network is internal")]
     Internal,
-    /// Replies would leave by another endpoint of its sandbox.
+    /// Replies would leave through another endpoint of the same sandbox.
     #[error("the container's default route uses a different endpoint")]
     Elsewhere,
 }
@@ -50,48 +50,48 @@ pub enum NoWay {
 /// Why an endpoint does not have a port of its service.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// Another endpoint of this host has it.
+    /// Another local endpoint already publishes the port.
     #[error(
         "cannot publish {port} of service {service}: endpoint {to} on this host already publishes {by}"
     )]
     Taken {
-        /// The port.
+        /// The requested port.
         port: PublishedPort,
-        /// The service.
+        /// The service that publishes the port.
         service: Name,
         /// The other endpoint.
         to: Name,
         /// The other endpoint's port, which conflicts.
         by: Published,
     },
-    /// No port of the host can lead to it.
+    /// Host ports can't forward to the endpoint.
     #[error("cannot forward {port} of service {service} to this endpoint: {why}")]
     NoWay {
-        /// The port.
+        /// The requested port.
         port: PublishedPort,
-        /// The service.
+        /// The service that publishes the port.
         service: Name,
-        /// Why.
+        /// The reason why the endpoint is unreachable.
         why: NoWay,
     },
-    /// It has no address of the port's family.
+    /// The endpoint has no address of the port's family.
     #[error(
         "cannot forward {port} of service {service}: the endpoint has no address of the same IP version"
     )]
     Family {
-        /// The port.
+        /// The requested port.
         port: PublishedPort,
-        /// The service.
+        /// The service that publishes the port.
         service: Name,
     },
 }
 
-/// Which endpoint has which ports.
+/// The assignment of host ports to endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostPorts {
-    /// Ports of services, without those that an endpoint publishes by itself.
+    /// The service ports assigned to each endpoint, excluding ports that it publishes directly.
     pub given: BTreeMap<EndpointId, Vec<Published>>,
-    /// Why an endpoint lacks a port, for the first that it lacks.
+    /// The first failed assignment of each endpoint.
     pub denied: BTreeMap<EndpointId, Denied>,
 }
 
@@ -115,7 +115,7 @@ impl HostPorts {
         ports
     }
 
-    /// Assigns an endpoint the ports that it had before, or else the others.
+    /// Assigns an endpoint its previous ports if `had` is true, and its remaining ports otherwise.
     fn give(
         &mut self,
         services: &Services,
@@ -229,7 +229,7 @@ mod tests {
         assert_eq!(shown(&first), [(0, vec!["8080:80/tcp".into()])]);
         let told = first.denied[&EndpointId([1; 16])].to_string();
         assert!(told.contains("of service web: endpoint web-2 on this host"), "{told}");
-        // An endpoint that comes later takes nothing away.
+        // A new endpoint doesn't take over an assigned port.
         all[1] = one("web-1");
         let later = settle(&services, &all, &first);
         assert_eq!(shown(&later), shown(&first));

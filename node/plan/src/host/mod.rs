@@ -1,16 +1,17 @@
-//! The desired state of a host. Each module uses only those before it.
+//! Computes the desired state of a host from the replicated tables, without I/O. `planner` is the entry
+//! point. Each module uses only those listed before it.
 //!
-//! | module | what it owns |
+//! | module | purpose |
 //! | --- | --- |
 //! | `links` | namespaces, links and their entries |
-//! | `tunnels` | the ends of a host's tunnels |
+//! | `tunnels` | tunnel source and destination addresses |
 //! | `lb` | the backends of virtual addresses |
 //! | `firewall` | the packet filter |
 //! | `policy` | routing rules |
 //! | `publish` | published ports |
-//! | `host_ports` | ports of services on the hosts of their backends |
-//! | `desired` | everything that is wanted of a kernel |
-//! | `reconcile` | the steps from what a kernel has to that |
+//! | `host_ports` | service ports in `host` mode |
+//! | `desired` | the complete desired kernel state |
+//! | `reconcile` | the actions from the observed to the desired state |
 //! | `ipsec` | keys of encrypted overlays |
 //! | `paths` | tests of the tunnels to other hosts |
 //! | `overlay` | the overlay driver |

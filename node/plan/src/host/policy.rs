@@ -1,13 +1,12 @@
-//! Policy routing of a host: replies that are marked for the routing mesh leave by its link, whatever the host's
-//! other routes say.
+//! Policy routing, which sends marked routing mesh replies over the mesh link regardless of the host's other
+//! routes.
 //!
-//! For each IP version, a rule sends them to a routing table of ours. Its only route leads over the link to a gateway
-//! that doesn't exist. Frames for it leave with a hardware address that nobody has, and a chain of the packet filter
-//! writes the right one over it. Two more rules answer `rp_filter`, which only IPv4 has, when it asks by which link
-//! the source of a packet is reached.
+//! For each IP version, a rule selects our routing table, whose only route uses a dummy gateway on the mesh
+//! link. Frames leave with that gateway's dummy MAC address, which the packet filter replaces with the real
+//! one. For IPv4, two more rules satisfy the reverse path lookup of `rp_filter`.
 //!
-//! Our rules and routes are known by their protocol; those of others are never touched. `foreign.rs` fits ours in
-//! with them.
+//! Our rules and routes are identified by their protocol field, and others are never modified. `foreign.rs`
+//! orders our rules relative to those of other software.
 
 mod foreign;
 mod setup;
@@ -36,8 +35,8 @@ use crate::{
 
 /// Number of our routing table: "nn".
 pub const TABLE: u32 = 0x6e6e;
-/// Priority of the first of our rules, which the others follow: before the main table (32766), and before rules that
-/// others put right in front of it. It is lower where others have earlier ones.
+/// The default priority of our first rule. It precedes the main table (32766), and rules that other software
+/// puts just before that table. A lower value is used if foreign rules come earlier.
 pub const PRIORITY: u32 = 30_077;
 
 /// The main table (`RT_TABLE_MAIN`).
@@ -52,7 +51,7 @@ const GATEWAY: Mac = Mac([0x02, 0x4e, 0x4e, 0, 0, 0x4d]);
 /// The wanted policy routing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// The link that the routes lead over. It needs the entries of [`Policy::neighbours`].
+    /// The output interface of the routes. It needs the entries of [`Policy::neighbours`].
     pub link: LinkName,
     /// The IP versions in use.
     pub families: BTreeSet<Family>,
@@ -73,9 +72,9 @@ pub struct Rule {
     pub from: Option<LinkName>,
     /// The routing table that is looked up.
     pub table: u32,
-    /// The destinations that it is for.
+    /// The destination prefix to match.
     pub to: Option<IpNet>,
-    /// Routes with a prefix of up to this length don't count.
+    /// Ignores routes with a prefix of up to this length (`suppress_prefixlength`).
     pub suppress: Option<u8>,
 }
 
@@ -89,31 +88,31 @@ impl Rule {
 /// A route outside of the main table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TableRoute {
-    /// The table.
+    /// The routing table's number.
     pub table: u32,
-    /// The link.
+    /// The output interface.
     pub link: LinkName,
-    /// The route.
+    /// The destination, next hop and metric.
     pub route: Route,
 }
 
 /// Our present rules and routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Rules; the kernel accepts the same one several times.
+    /// The installed rules. The kernel allows duplicates.
     pub rules: Vec<Rule>,
-    /// Those that a rule of others with the same priority follows.
+    /// Our rules that precede a foreign rule of the same priority.
     pub ahead: BTreeSet<Rule>,
-    /// Routes.
+    /// The installed routes.
     pub routes: BTreeSet<TableRoute>,
 }
 
-/// A step towards the wanted state.
+/// A change to the kernel's policy routing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyChange {
     /// Adds a rule.
     AddRule(Rule),
-    /// Removes a rule once.
+    /// Removes one instance of a rule.
     RemoveRule(Rule),
     /// Adds a route.
     PutRoute(TableRoute),
@@ -135,7 +134,8 @@ impl Policy {
         let back = |family| rule(family, 0, mark::BACK, None, TABLE);
         let mut rules: Vec<Rule> = self.families.iter().copied().map(back).collect();
         if self.families.contains(&Family::V4) {
-            // The packet itself has the same mark, but comes by the link; the lookup of `rp_filter` does not.
+            // The packet's own route lookup has the same mark as the `rp_filter` lookup, but only the former
+            // has the mesh link as its input interface.
             let link = Some(self.link.clone());
             rules.push(rule(Family::V4, 1, mark::CAME, link, MAIN));
             rules.push(rule(Family::V4, 2, mark::CAME, None, TABLE));
@@ -158,8 +158,8 @@ fn gateway(family: Family) -> IpAddr {
     }
 }
 
-/// The steps to take, given the host's links. After them, another comparison gives none. The mesh has nothing before its
-/// link exists, is ours and is up: the kernel accepts no route before that.
+/// Returns the changes from the observed to the desired state. Mesh rules and routes are omitted until our
+/// mesh link exists and is up, because the kernel would reject the routes.
 pub fn plan(
     wanted: Option<&Policy>,
     routing: &Routing,
@@ -181,12 +181,13 @@ pub fn plan(
         }
         None => true,
     });
-    // Routes are added before the rules that lead to them, and removed after those.
+    // Add routes before the rules that select them, and remove routes after those rules.
     let mut changes: Vec<PolicyChange> =
         routes.difference(&seen.routes).cloned().map(PolicyChange::PutRoute).collect();
     changes.extend(left.into_iter().map(PolicyChange::AddRule));
     changes.extend(stale.into_iter().map(PolicyChange::RemoveRule));
-    // `ip rule del` takes the first match, which must not be our copy of the rule that is meant. So does our removal.
+    // `ip rule del` removes the first match, so our copy must not precede the original. Adding and then
+    // removing the copy moves it behind, because our removal also takes the first match.
     for copy in
         seen.ahead.iter().filter(|rule| rule.mask == u32::MAX && routing.rules.contains(rule))
     {

@@ -1,5 +1,6 @@
-//! A port of this host that leads to an endpoint, as users write it:
-//! `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]`. Both ports may be ranges `FIRST-LAST` of the same length.
+//! Port mappings from the host to an endpoint, written as
+//! `[ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]`. Both ports may be ranges `FIRST-LAST` of the same
+//! length.
 
 use alloc::string::{String, ToString};
 use core::{
@@ -16,7 +17,7 @@ use crate::{
     records::{LinkName, PortRange, PublishedPort, RangeError},
 };
 
-/// The most published ports of one endpoint. A range counts as one.
+/// Maximum number of published ports per endpoint. A range counts as one.
 pub const MAX_PUBLISHED: usize = 256;
 
 /// A published port.
@@ -25,31 +26,31 @@ pub const MAX_PUBLISHED: usize = 256;
 pub struct Published {
     /// The port on this host. `0.0.0.0` and `::` are all addresses of their family.
     pub front: Front,
-    /// The endpoint's port; of a range, the first.
+    /// The endpoint's port, or the first port of a range.
     pub to: u16,
 }
 
-/// Not a [`Published`].
+/// An error from parsing a [`Published`] port mapping.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// The text has another form.
+    /// The text doesn't have the expected syntax.
     #[error(
         "invalid port mapping {0:?}: expected [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]"
     )]
     Form(String),
-    /// No port has this number.
+    /// The port number is invalid.
     #[error("{0:?} is not a port number between 1 and 65535")]
     Port(String),
     /// The higher port comes first.
     #[error("invalid port range {0}: the first port is greater than the last")]
     Backwards(String),
-    /// Each port of a range leads to one of the endpoint.
+    /// The host range and the endpoint range differ in length.
     #[error("port ranges {0} and {1} must be the same size")]
     Lengths(PortRange, PortRange),
     /// A range exceeds a limit.
     #[error(transparent)]
     Range(#[from] RangeError),
-    /// Unknown, or without ports.
+    /// The protocol is unknown or has no ports.
     #[error("{0:?} is not a supported protocol: expected tcp, udp or sctp")]
     Protocol(String),
     /// Neither an address nor an interface.
@@ -144,12 +145,12 @@ impl From<PublishedPort> for Published {
 }
 
 impl Published {
-    /// Whether some packet would match both.
+    /// Whether the two mappings conflict, because a packet could match both.
     pub fn clashes(&self, other: &Self) -> bool {
         self.front.shares_number(&other.front) && overlap(&self.front.bind, &other.front.bind)
     }
 
-    /// One port of a range by itself; `None` if the number is outside.
+    /// Extracts the mapping of one port from a range, or returns `None` if the port is outside the range.
     pub fn single(&self, port: u16) -> Option<Self> {
         let offset = self.front.offset(port)?;
         let front = Front { port, count: 1, ..self.front.clone() };
@@ -184,8 +185,8 @@ impl Published {
     }
 }
 
-/// The published ports of an endpoint on disk. Earlier releases don't start with one in `published` that they can't
-/// parse, so those are in a field that they pass over.
+/// The disk format of an endpoint's published ports. Earlier releases fail to start if they can't parse an
+/// entry of `published`, so ranges and SCTP ports go in a separate field that they ignore.
 pub(crate) mod stored {
     use alloc::vec::Vec;
 

@@ -1,6 +1,6 @@
-//! Where the tunnels between hosts begin and end, for hosts with several addresses.
+//! Selects the source and destination addresses of tunnels between hosts that have several addresses.
 //!
-//! Tunnels take the addresses that gossip takes: the first at which the other node answers.
+//! Tunnels use the same address as gossip: the first one at which the other node responds.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{
@@ -10,26 +10,27 @@ use core::{
 
 use netdb_gossip_core::{address::may_name, identity::NodeId};
 
-/// The ends of a host's tunnels.
+/// The local and remote addresses of a host's tunnels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tunnels {
-    /// This host's address that all others can reach. Tunnels are of its IP version.
+    /// This host's primary address, which all other hosts can reach. It determines the IP version of tunnels.
     pub local: IpAddr,
-    /// Further addresses of this host.
+    /// This host's secondary addresses.
     pub further: Vec<IpAddr>,
-    /// Where other nodes answer, if that is a further address of theirs.
+    /// The address in use for each node that is reached at a secondary address.
     pub routes: BTreeMap<NodeId, IpAddr>,
-    /// From which address of this host packets to other hosts leave, where that is not `local`.
+    /// The source address for each destination, where it differs from `local`.
     pub sources: BTreeMap<IpAddr, IpAddr>,
 }
 
 impl Tunnels {
-    /// Those of a host with one address.
+    /// Creates the tunnel addresses of a host with a single address.
     pub const fn at(local: IpAddr) -> Self {
         Self { local, further: Vec::new(), routes: BTreeMap::new(), sources: BTreeMap::new() }
     }
 
-    /// The same host with another address, and other ways to others. `sources`: the source address of packets to each.
+    /// Updates the primary address and the routes to other nodes. `sources` maps each destination to its
+    /// source address.
     #[must_use]
     pub fn moved(
         self,
@@ -38,23 +39,25 @@ impl Tunnels {
         mut sources: BTreeMap<IpAddr, IpAddr>,
     ) -> Self {
         let mut moved = Self { local, routes, sources: BTreeMap::new(), ..self };
-        // A host that has not told its address in a private network is sent to by its first one, and has to answer from
-        // that: tunnels and their keys have the same two ends in both directions.
+        // Drop routes whose source address is not advertised. Peers then send to the primary address, and
+        // this host must reply from it, because tunnels and their keys use the same address pair in both
+        // directions.
         moved.routes.retain(|_, at| {
             let is_told = |from: &IpAddr| *from == local || moved.further.contains(from);
             sources.get(at).is_none_or(is_told)
         });
-        // If there is one source address for all, it is that.
+        // If the tunnel has a fixed source address, it applies to all destinations.
         sources.retain(|_, from| moved.source().is_unspecified() && moved.further.contains(from));
         Self { sources, ..moved }
     }
 
-    /// All addresses of this host, as they are told to others: older releases take the first of their IP version.
+    /// The addresses to advertise, with the primary first. Earlier releases use the first address of their IP
+    /// version.
     pub fn advertised(&self) -> Vec<IpAddr> {
         iter::once(self.local).chain(self.further.iter().copied()).collect()
     }
 
-    /// The end at another host, which tells these addresses.
+    /// Selects the tunnel destination for a node from the addresses that it advertises.
     pub fn to(&self, node: NodeId, told: &[IpAddr]) -> Option<IpAddr> {
         let is_usable = |at: &&IpAddr| self.reaches(at) && may_name(self.local, **at);
         let answers = self.routes.get(&node).filter(|at| told.contains(at)).filter(is_usable);
@@ -71,8 +74,8 @@ impl Tunnels {
         self.sources.get(&to).copied().unwrap_or(self.local)
     }
 
-    /// The source address that the tunnel of a network is made with. The kernel chooses one for each packet if there are
-    /// several; with IPv6 it can't say afterwards that it was told so.
+    /// The source address with which tunnels are created. With several IPv4 addresses it is unspecified, so
+    /// that the kernel chooses per packet. For IPv6, the kernel can't report that setting back.
     pub fn source(&self) -> IpAddr {
         let has_several = self.local.is_ipv4() && self.further.iter().any(IpAddr::is_ipv4);
         if has_several { Ipv4Addr::UNSPECIFIED.into() } else { self.local }

@@ -1,8 +1,8 @@
-//! The pure half of the bridge driver: a bridge in the host's own namespace for each network, which is the gateway of
-//! its endpoints.
+//! Planning for the bridge driver. Each network is a bridge in the host namespace, which acts as the gateway
+//! of its endpoints.
 //!
-//! It comes with the first endpoint and goes with the last. As on an overlay nothing is learnt: all forwarding
-//! entries are set by us.
+//! The bridge is created with the first endpoint and removed with the last. As on an overlay, MAC learning is
+//! off and all forwarding entries are static.
 
 #[cfg(test)]
 mod tests;
@@ -27,12 +27,12 @@ use crate::{
     records::{GATEWAY, LinkName, Mac, NetworkId, NetworkRecord},
 };
 
-/// The input from which the wanted state of one network follows.
+/// The inputs for planning one bridge network.
 #[derive(Clone, Debug)]
 pub struct Network<'a> {
-    /// Its id.
+    /// The network's ID.
     pub id: NetworkId,
-    /// Its definition.
+    /// The network's definition.
     pub record: &'a NetworkRecord,
     /// MTU of the host's uplink, in bytes.
     pub uplink_mtu: u32,
@@ -40,18 +40,18 @@ pub struct Network<'a> {
     pub filters_bridges: bool,
 }
 
-/// An endpoint of such a network.
+/// An endpoint on a bridge network.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// Its interface.
+    /// The interface in the sandbox.
     pub interface: Interface,
-    /// Ports of the host that lead to its container alone.
+    /// Host ports that forward only to this endpoint's container.
     pub published: Vec<Published>,
-    /// The addresses of the container that they lead to.
+    /// The container addresses that published ports forward to.
     pub reached: Vec<IpNet>,
-    /// Whether ports of the host that have several backends lead to it, too.
+    /// Whether the endpoint is also a backend of host ports that have several backends.
     pub shares_ports: bool,
-    /// Which connections through published ports it keeps; none if not set.
+    /// The connections through published ports that survive a conntrack flush. With `None`, all are flushed.
     pub kept: Option<Kept>,
 }
 
@@ -77,7 +77,7 @@ pub fn mtu(record: &NetworkRecord, uplink_mtu: u32) -> u32 {
     record.options.mtu.unwrap_or(uplink_mtu)
 }
 
-/// The wanted state of a network, without the links of its endpoints: see [`plug`].
+/// Returns the desired state of a network, excluding the links of its endpoints: see [`plug`].
 pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
     let mut desired = Desired::default();
     let Some(name) = bridge_name(network.id).filter(|_| !endpoints.is_empty()) else {
@@ -116,20 +116,22 @@ pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
 }
 
 impl Network<'_> {
-    /// Sandboxes of different overlays meet on the gateway.
+    /// Whether endpoints must be isolated from each other. Sandboxes of different overlays share the gateway
+    /// network.
     fn isolates(&self) -> bool {
         self.record.name.as_str() == GATEWAY
     }
 
-    /// With `br_netfilter`, the packet filter isolates the bridge ports that published ports lead to. The bridge would drop
-    /// connections from endpoints beside them.
+    /// Whether the packet filter isolates this endpoint instead of the bridge. With `br_netfilter`, the
+    /// bridge would drop connections from neighbouring endpoints to this endpoint's published ports.
     fn isolates_by_filter(&self, endpoint: &Endpoint) -> bool {
         self.filters_bridges && endpoint.is_led_to() && self.isolates()
     }
 }
 
-/// The bridge, with the gateways' addresses. Its hardware address follows from the network's id. Otherwise it would
-/// take one of its ports' addresses and change as ports come and go, while neighbours keep the old one.
+/// Builds the bridge link with the gateway addresses. The MAC address is derived from the network ID.
+/// Otherwise the bridge would adopt the address of a port, which changes as ports are added and removed,
+/// leaving neighbours with stale entries.
 fn bridge(network: &Network<'_>, publishes: bool) -> Link {
     let (record, mtu) = (network.record, mtu(network.record, network.uplink_mtu));
     let egress = u32::from(!record.options.internal);

@@ -75,12 +75,12 @@ fn the_bridge_is_the_gateway_and_every_station_is_told() {
     assert_eq!(firewall.bridges[&name].egress, Egress::Masqueraded);
     assert_eq!(firewall.published.len(), 2);
     let port = &host[&port_name(EndpointId([3; 16])).unwrap()];
-    // So an endpoint reaches itself through its published port.
+    // Hairpin mode lets an endpoint reach itself through its published port.
     assert_eq!(port.port_of, Some((name, Port { hairpin: true, ..Port::STATIC })));
     assert!(port.fdb_local.contains(&Mac([2, 0, 0, 0, 0, 3])));
     let end = &wanted[&Netns::Sandbox("/run/2".into())][&LinkName::new("eth0").unwrap()];
     let routes: Vec<_> = end.routes.iter().map(|route| route.via.unwrap().to_string()).collect();
-    // It has no IPv6 address, so it gets no IPv6 route.
+    // The endpoint has no IPv6 address, so it gets no IPv6 route.
     assert_eq!((routes, end.mtu), (vec!["172.18.0.1".to_string()], 1460));
 }
 

@@ -1,13 +1,14 @@
-//! Which names DNS can carry.
+//! Validation of names that must be resolvable in DNS.
 //!
-//! A [`Name`] may be one that it can't: nodes and tables have such names as well, and nobody looks those up. So names
-//! are checked where something gets a name that containers look up, and never where a row is read.
+//! Not every [`Name`] is a valid DNS name, because the type also names nodes and tables, which are never
+//! resolved. Names are therefore checked when they are assigned to something that containers look up, and
+//! never when a row is read.
 
 use alloc::string::{String, ToString};
 
 use netdb_gossip_core::identity::Name;
 
-/// The most bytes of a label (RFC 1035, section 2.3.4).
+/// Maximum length of a label in bytes (RFC 1035, section 2.3.4).
 const MAX_LABEL: usize = 63;
 
 /// Why containers can't look up a name.
@@ -26,7 +27,7 @@ pub enum DnsNameError {
     Long {
         /// The whole name.
         name: Name,
-        /// The label.
+        /// The label that is too long.
         label: String,
     },
 }
@@ -34,7 +35,7 @@ pub enum DnsNameError {
 /// Checks that containers can look up a name.
 ///
 /// # Errors
-/// The label that DNS can't carry.
+/// A label is empty or too long.
 pub fn check(name: &Name) -> Result<(), DnsNameError> {
     for label in name.as_str().split('.') {
         match label.len() {

@@ -1,4 +1,5 @@
-//! The host name of a container, which only that container can look up: it stands for a line in its `/etc/hosts`.
+//! Resolves a container's own host name. The name is visible only to that container, like an entry in its
+//! `/etc/hosts`.
 
 use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
@@ -8,20 +9,20 @@ use super::{Family, Verdict, View, view::before};
 /// A container's host name, and its addresses on its first network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hostname {
-    /// In lower case.
+    /// The host name, in lower case.
     pub name: String,
-    /// The addresses that it resolves to.
+    /// The addresses that the name resolves to.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Hostname {
-    /// Whether a name is this one, with or without our domain.
+    /// Whether `name` is this host name, with or without the cluster's domain.
     pub fn is(&self, name: &str, domain: &str) -> bool {
         name == self.name || before(name, domain) == Some(&self.name)
     }
 
-    /// As [`View::addresses`], for the container with this host name. The name goes before all others. Its first label
-    /// (`hostname -s`) counts where nothing else is called so.
+    /// Like [`View::addresses`], but the host name takes precedence over all other names. Its first label
+    /// (`hostname -s`) resolves only if nothing else has that name.
     pub fn addresses(
         &self,
         view: &View<'_>,

@@ -1,18 +1,18 @@
-//! The pure half of the DNS driver: what a name means to a sandbox, by the rows of its networks.
+//! Sans-IO name resolution for the DNS driver: answers a sandbox's queries from the rows of its networks.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | `zone` | the names of one network, updated row by row |
-//! | `zones` | the zones of all networks that a node takes part in |
-//! | `check` | which names can be looked up |
+//! | `zones` | the zones of all networks that a node has joined |
+//! | `check` | validation of DNS names |
 //! | `hostname` | a container's own host name |
-//! | `order` | the order in which a sandbox's networks are asked |
-//! | `search` | questions that a resolver's search list makes of our names |
-//! | `shadowed` | names of services that another service has in DNS |
-//! | `view` | what one sandbox sees: the zones of its networks, and which names never go to upstream resolvers |
+//! | `order` | the order in which a sandbox's networks are searched |
+//! | `search` | queries that a resolver derives from internal names with its search list |
+//! | `shadowed` | service names that resolve to another service |
+//! | `view` | lookups across the zones of one sandbox, and the decision to forward upstream |
 //!
-//! A zone is an index over rows and nothing else: the same rows give the same zone, in whatever order they came. It
-//! must never answer from a row that is gone, and never deny a name that exists.
+//! A zone is only an index over rows: the same rows produce the same zone in any order. A zone must never
+//! answer from a deleted row, and never deny a name that exists.
 
 mod check;
 mod hostname;
@@ -35,5 +35,6 @@ pub use view::{Seat, Verdict, View};
 pub use zone::{OwnerStatus, Part, Zone};
 pub use zones::Zones;
 
-/// The domain of our fully qualified names. Nobody has `.internal` in the public DNS (ICANN Board, 29 July 2024).
+/// The default domain of fully qualified names. `.internal` is reserved for private use (ICANN Board, 29 July
+/// 2024).
 pub const DEFAULT_DOMAIN: &str = "netnode.internal";

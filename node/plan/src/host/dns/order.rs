@@ -1,6 +1,6 @@
-//! The order in which the networks of a sandbox are asked for a name.
+//! The order in which a sandbox's networks are searched for a name.
 //!
-//! Must never depend on the order of attaching: a container engine chooses that anew at each start.
+//! The order must not depend on the order of attachment, which a container engine may change at each start.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;

@@ -1,19 +1,19 @@
-//! Keeps a resolver's search list from leading a name of ours to a stranger.
+//! Prevents a resolver's search list from resolving an internal name to an external host.
 //!
-//! After an answer without addresses for `db`, glibc asks for `db.corp.example`, whatever the response code was, and a
-//! wildcard there answers. So such a question gets no address either, if it follows at once. Must never hide an
-//! outside name from a sandbox that has not just asked for ours.
+//! After an empty response for `db`, glibc queries `db.corp.example` regardless of the response code, and a
+//! wildcard record there would match. Such a query therefore gets no address either if it follows
+//! immediately. External names must stay resolvable unless the sandbox has just queried the internal name.
 
 use alloc::{collections::BTreeMap, string::String};
 
 use super::{Family, Verdict, view::before};
 
-/// How long a search may take to get from one domain to the next.
+/// Maximum delay between two queries of the same search.
 const SEARCH_MS: u64 = 2_000;
-/// Searches of one sandbox that are remembered for each family; the oldest makes room.
+/// Maximum number of searches tracked per sandbox and address family. The oldest is evicted first.
 const MAX_SEARCHES: usize = 256;
 
-/// The names of ours for which one sandbox got no address lately: when, and with which verdict.
+/// The internal names for which a sandbox recently got no address, each with the time and the verdict.
 #[derive(Debug, Default)]
 pub struct Searches {
     v4: BTreeMap<String, (u64, Verdict)>,
@@ -23,14 +23,15 @@ pub struct Searches {
 /// The domains that a resolver appends to names, in lower case and without dots at their ends.
 #[derive(Clone, Copy, Debug)]
 pub struct SearchList<'a> {
-    /// The domain of our names.
+    /// The domain of internal names.
     pub own: &'a str,
     /// The host's search list.
     pub others: &'a [String],
 }
 
 impl Searches {
-    /// Handles the verdict of a [`View`](super::View) on a name, and returns the one that the sandbox gets.
+    /// Records the verdict of a [`View`](super::View) for a name, and returns the verdict to send to the
+    /// sandbox.
     pub fn handle(
         &mut self,
         now_ms: u64,

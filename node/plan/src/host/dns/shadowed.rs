@@ -1,7 +1,7 @@
-//! Names of services that DNS answers with another service: aliases that two have, and names that differ in case alone.
+//! Detects service names that resolve to another service: shared aliases, and names that differ only in case.
 //!
-//! Must agree with [`Zone`](super::Zone): a name goes before an alias, an alias to a service with backends first, and of
-//! equals the oldest service has it.
+//! The precedence must match [`Zone`](super::Zone): a name beats an alias, an alias prefers a service with
+//! backends, and the oldest service wins a tie.
 
 use alloc::{
     collections::BTreeMap,
@@ -14,10 +14,11 @@ use crate::{
     tables::services::Listed,
 };
 
-/// The services that lose a name or an alias, each with these and the services that have them in DNS.
+/// Maps a service to its shadowed names and aliases, each with the service that it resolves to instead.
 pub type Shadowed = BTreeMap<ServiceId, Vec<(String, ServiceId)>>;
 
-/// Finds them among all services of one network or more. Two with the very same name are a conflict of their claims.
+/// Finds the shadowed names among the services of one or more networks. Identical service names are excluded,
+/// because they are handled as conflicting claims.
 pub fn shadowed<'a>(
     services: impl IntoIterator<Item = (ServiceId, &'a Listed)>,
     is_empty: impl Fn(&ServiceRecord) -> bool,
@@ -78,7 +79,7 @@ mod tests {
         );
         let without_web = shadowed(all.iter(), |record| record.name.as_str() == "web");
         assert_eq!(without_web[&id(1)], [("db".into(), id(3)), ("www".into(), id(3))]);
-        // An existing pair goes on, each with its own backends and ports.
+        // Both services keep working, each with its own backends and ports.
         let younger = all.named(&"Web".parse().unwrap()).unwrap();
         assert!(younger.0 == id(2) && younger.1.conflicts.is_empty());
     }

@@ -1,4 +1,4 @@
-//! What a sandbox is answered, whatever the order of the rows.
+//! Tests of the DNS responses for a sandbox, which must not depend on the order of rows.
 
 use alloc::{
     format,
@@ -119,7 +119,7 @@ fn a_name_without_the_family_has_no_data() {
     assert_eq!(site.ask("api", Family::V6), (Verdict::NoData, vec![]));
 }
 
-/// Packets reach only the older one.
+/// Packets reach only the older endpoint.
 #[test]
 fn of_two_endpoints_with_one_address_the_older_is_found_by_name() {
     let mut site = Site::new();
@@ -140,7 +140,7 @@ fn a_service_is_its_address_or_its_backends() {
     put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), OwnerStatus::Up);
     put(&mut site.zone, B, 2, &backend("web.2", "10.0.0.3/24"), OwnerStatus::Up);
     let both = ["10.0.0.2", "10.0.0.3"];
-    // Without a row of its own, its name resolves to the backends.
+    // Without a service row, the service name resolves to the backends.
     assert_eq!(site.v4("web"), both);
     let id = ServiceId([1; 16]);
     site.zone.put_service(id, Some(&service(ServiceMode::Vip, &["10.0.0.9"], 5)));
@@ -183,7 +183,7 @@ fn only_backends_that_take_new_work_are_told_of_a_service() {
     }
     assert_eq!(site.v4("web"), ["10.0.0.5"]);
     assert_eq!(site.v4("tasks.web"), ["10.0.0.5"]);
-    // Each of them is still found by its own names.
+    // Each backend still resolves by its own names.
     assert_eq!(site.v4("web.2"), ["10.0.0.2"]);
     assert_eq!(site.v4("web.2.web"), ["10.0.0.2"]);
 }
@@ -255,7 +255,7 @@ fn the_order_is_another_one_each_time() {
         site.see(|view| view.addresses("web", Family::V4, random, &mut out));
         *first.entry(out[0]).or_insert(0) += 1;
     }
-    // A thousand each, within five standard deviations.
+    // Each address comes first about 1,000 times, within five standard deviations.
     assert!(
         first.len() == 4 && first.values().all(|count| (860..1_140).contains(count)),
         "{first:?}"
@@ -416,7 +416,7 @@ fn a_service_is_found_by_its_further_names() {
         assert_eq!(verdict, Verdict::Found, "{name}");
         assert_eq!(found, has, "{name}");
     }
-    // A service that is called so comes first.
+    // A service name takes precedence over an alias.
     let www = ServiceRecord { name: name("www"), ..service(ServiceMode::Vip, &["10.0.0.8"], 9) };
     site.zone.put_service(ServiceId([2; 16]), Some(&www));
     assert_eq!(site.ask("www", Family::V4).1, ["10.0.0.8"]);
@@ -466,7 +466,7 @@ fn a_further_name_of_two_services_leads_to_the_one_with_backends() {
     assert_eq!(site.v4("www"), ["10.0.0.8"]);
     put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), OwnerStatus::Up);
     assert_eq!(site.v4("www"), ["10.0.0.9"]);
-    // A sick backend keeps the name: its clients must not reach another program instead.
+    // An unhealthy backend keeps the name, so that its clients don't reach another application.
     let sick = Backend { health: Health::Unhealthy, ..Backend::new(name("old"), name("two")) };
     let sick = EndpointRecord { backend: Some(sick), ..endpoint("two", &["10.0.0.2/24"]) };
     put(&mut site.zone, A, 2, &sick, OwnerStatus::Up);

@@ -1,4 +1,4 @@
-//! What one sandbox can look up.
+//! Name lookups for one sandbox, across the zones of all its networks.
 
 use alloc::{format, string::String, vec::Vec};
 use core::net::IpAddr;
@@ -10,46 +10,47 @@ use super::{Family, Part, Zone, zone::BACKENDS};
 /// The outcome of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The name has what was asked for.
+    /// The name has records of the requested type.
     Found,
-    /// The name exists, but has nothing of that kind, at least not now.
+    /// The name exists, but currently has no records of the requested type.
     NoData,
-    /// The name would be ours, and doesn't exist.
+    /// The name is in our domain, but doesn't exist.
     NoName,
-    /// The name may exist: not all rows of the sandbox's networks are here yet.
+    /// The name may exist, because the sandbox's networks are still synchronising.
     Unsure,
-    /// The name is not ours: upstream resolvers answer.
+    /// The name is external, and is left to the upstream resolvers.
     NotOurs,
 }
 
 /// A network that the sandbox is on.
 #[derive(Clone, Copy, Debug)]
 pub struct Seat<'a> {
-    /// Its name, in lower case.
+    /// The network's name, in lower case.
     pub network: &'a str,
-    /// Its subnets: names of their addresses are found in its zone alone.
+    /// The network's subnets. Reverse lookups of their addresses use only this zone.
     pub subnets: &'a [IpNet],
-    /// Its names.
+    /// The network's DNS names.
     pub zone: &'a Zone,
-    /// Whether all its rows are here.
+    /// Whether all rows of the network have been received.
     pub synced: bool,
 }
 
-/// The names of all networks of a sandbox, and no others.
+/// The names visible to one sandbox, which are those of its networks.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// Its networks. The first one that has a name answers for it alone, even without addresses.
+    /// The sandbox's networks in lookup order. Only the first network that has a name answers for it, even if
+    /// it has no addresses for that name.
     pub seats: &'a [Seat<'a>],
-    /// The domain of our names, in lower case and without dots at its ends.
+    /// The domain of internal names, in lower case and without leading or trailing dots.
     pub domain: &'a str,
 }
 
 impl View<'_> {
-    /// Puts the addresses of a name into `out`, which is empty. Their order follows from `random`, but those on
-    /// suspected nodes come last.
+    /// Writes the addresses of a name to `out`, which must be empty. They are shuffled with the seed
+    /// `random`, but addresses on suspected nodes come last.
     ///
-    /// The name is in lower case without a trailing dot: that of a service, an endpoint or an alias, `tasks.SERVICE`
-    /// or `TASK.SERVICE`; then perhaps `.NETWORK`, then perhaps the domain.
+    /// `name` is in lower case without a trailing dot. It is a service, an endpoint, an alias,
+    /// `tasks.SERVICE` or `TASK.SERVICE`, followed by an optional `.NETWORK` and an optional domain.
     pub fn addresses(
         &self,
         name: &str,
@@ -95,7 +96,8 @@ impl View<'_> {
         }
     }
 
-    /// Explains an answer: everything behind a name on the network that answers.
+    /// Explains a response by listing the services and endpoints that match the name on the answering
+    /// network.
     pub fn parts(&self, name: &str) -> Vec<(String, Part)> {
         let short = self.within_domain(name).unwrap_or(name);
         let mut parts = Vec::new();
@@ -133,8 +135,8 @@ impl View<'_> {
         }
     }
 
-    /// The networks that may answer for a name. One where several services have it as an alias leaves it to a network
-    /// where it means one thing: that of the sandbox's own project.
+    /// The networks that may answer for a name. A network where several services share the name as an alias
+    /// is skipped if the name is unambiguous on another network, that of the sandbox's own project.
     fn asked_for(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
         let is_plain =
             move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_contested(name);
@@ -149,12 +151,13 @@ impl View<'_> {
         if name == self.domain { Some("") } else { before(name, self.domain) }
     }
 
-    /// Whether a network may still get a name that another one has, which must not answer in its place.
+    /// Whether `seat` is still synchronising and may yet receive a name that another network has. The other
+    /// network must not answer in its place.
     fn may_arrive(&self, seat: &Seat<'_>, name: &str) -> bool {
         !seat.synced && self.seats.iter().any(|other| other.zone.has_name(name))
     }
 
-    /// Whether an unknown name could be one of ours whose row has not come yet.
+    /// Whether an unknown name could be an internal name whose row has not arrived yet.
     fn may_be_ours(&self, name: &str) -> bool {
         let backends = name.strip_prefix(BACKENDS).is_some_and(|service| !service.contains('.'));
         let on_network = |seat: &Seat<'_>| before(name, seat.network).is_some();
@@ -171,8 +174,8 @@ pub(super) fn before<'n>(name: &'n str, end: &str) -> Option<&'n str> {
     name.strip_suffix(end)?.strip_suffix('.').filter(|rest| !rest.is_empty())
 }
 
-/// Pseudorandom numbers from a seed (splitmix64, Steele, Lea and Flood, OOPSLA 2014). Nobody is harmed if a client
-/// guesses the order of addresses.
+/// A seeded PRNG (splitmix64: Steele, Lea and Flood, OOPSLA 2014). The order of addresses need not be
+/// unpredictable.
 struct Random(u64);
 
 impl Random {
@@ -184,7 +187,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// The shuffle of Fisher and Yates.
+    /// Fisher-Yates shuffle.
     fn shuffle<T>(&mut self, all: &mut [T]) {
         for last in (1..all.len()).rev() {
             let choices = u64::try_from(last).unwrap_or(u64::MAX).saturating_add(1);

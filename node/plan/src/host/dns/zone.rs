@@ -1,4 +1,4 @@
-//! The names of one network.
+//! The DNS zone of one network: an index of its endpoint and service rows by name and by address.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -30,72 +30,72 @@ const OF_ENGINES: &str = "netnode.docker";
 /// The state of an endpoint's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnerStatus {
-    /// It is up, or restarts.
+    /// The node is up or restarting.
     Up,
-    /// It may have failed: its addresses come last.
+    /// The node may have failed, so its addresses are listed last.
     Suspected,
-    /// It has failed: its addresses are not answered, but its names are still ours.
+    /// The node has failed. Its addresses are omitted, but its names are still not forwarded upstream.
     Failed,
 }
 
-/// Something behind a name, and what it adds to the answer.
+/// A service or endpoint that matches a name, and its contribution to the response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// A service.
+    /// A matching service.
     Service {
-        /// Its name.
+        /// The service's name.
         name: Name,
-        /// Its id.
+        /// The service's ID.
         id: ServiceId,
-        /// Its virtual addresses; none if its name resolves to the backends.
+        /// The virtual addresses. Empty if the name resolves to the backends.
         vips: Vec<IpAddr>,
-        /// Whether it has the name, or else an older service has it.
+        /// False if an older service owns the name.
         has_name: bool,
     },
-    /// An endpoint.
+    /// A matching endpoint.
     Endpoint {
-        /// Its name.
+        /// The endpoint's name.
         name: Name,
-        /// Its node.
+        /// The node that hosts the endpoint.
         node: NodeId,
-        /// All its addresses.
+        /// The endpoint's addresses of both families.
         addresses: Vec<IpAddr>,
-        /// The state of its node.
+        /// The state of the endpoint's node.
         standing: OwnerStatus,
-        /// Whether it is found as a backend, or else by a name of its own.
+        /// Whether the endpoint matches as a service backend rather than by one of its own names.
         serves: bool,
-        /// Whether its addresses are in the answer.
+        /// Whether the response includes the endpoint's addresses.
         told: bool,
     },
 }
 
-/// An endpoint, as far as its names and addresses go.
+/// The fields of an endpoint row that DNS needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct EndpointNames {
     node: NodeId,
     name: Name,
     aliases: Vec<Name>,
     addresses: Vec<IpAddr>,
-    /// The service that it is a backend of, its name there, and whether it accepts new connections.
+    /// For a backend: the service name, the task name, and whether it accepts new connections.
     serves: Option<(Name, Name, bool)>,
     moves: u32,
     standing: OwnerStatus,
 }
 
-/// Why an endpoint is behind a name.
+/// The reason why an endpoint matches a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
-    /// The name is its own.
+    /// The name belongs to the endpoint.
     Itself,
-    /// The name is that of its service.
+    /// The name belongs to the endpoint's service.
     Serves,
 }
 
-/// Everything behind one name.
+/// The endpoints and services that match one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Meant {
     endpoints: BTreeMap<(EndpointId, Role), Arc<EndpointNames>>,
-    /// Services with this name, the oldest first: that one has it.
+    /// Services with this name, oldest first. The oldest owns the name.
     services: BTreeMap<(u64, ServiceId), Arc<ServiceRecord>>,
 }
 
@@ -103,13 +103,15 @@ struct Meant {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
     endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, Arc<EndpointNames>>>,
-    /// Aliases beside those in the rows of endpoints, by part. They count while the row of their node does.
+    /// Aliases stored outside the endpoint rows, by part number. They apply while the same node's endpoint
+    /// row is current.
     alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
     services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
     names: BTreeMap<String, Meant>,
-    /// Services by their further names, the oldest first. The first with backends has it, unless a service is called so.
+    /// Services by alias, oldest first. The first service with backends owns the alias, unless it is also a
+    /// service name.
     aliases: BTreeMap<String, BTreeSet<(u64, ServiceId)>>,
-    /// The endpoints and services with an address.
+    /// Reverse index from an address to the endpoints and services that claim it.
     holders: BTreeMap<IpAddr, BTreeSet<Holder>>,
 }
 
@@ -121,7 +123,7 @@ enum Holder {
 }
 
 impl Zone {
-    /// Applies the row of an endpoint; `None`: the row is gone.
+    /// Inserts or updates an endpoint row, or removes it if `row` is `None`.
     pub fn put_endpoint(
         &mut self,
         node: NodeId,
@@ -151,7 +153,7 @@ impl Zone {
         }
     }
 
-    /// Applies a row with a part of an endpoint's aliases; `None`: the row is gone.
+    /// Inserts or updates one part of an endpoint's aliases, or removes it if `row` is `None`.
     pub fn put_aliases(
         &mut self,
         (node, id): (NodeId, EndpointId),
@@ -174,7 +176,7 @@ impl Zone {
         }
     }
 
-    /// Applies the row of a service on this network; `None`: the row is gone.
+    /// Inserts or updates a service on this network, or removes it if `row` is `None`.
     pub fn put_service(&mut self, id: ServiceId, row: Option<&ServiceRecord>) {
         if let Some(before) = self.services.remove(&id) {
             for name in service_names(&before.name) {
@@ -204,12 +206,11 @@ impl Zone {
         self.services.insert(id, record);
     }
 
-    /// The row that counts for an endpoint, by the same rule as for the overlay's forwarding entries.
+    /// The authoritative row of an endpoint, chosen by the same rule as for the overlay's forwarding entries.
     fn current_row(&self, id: EndpointId) -> Option<&Arc<EndpointNames>> {
         latest(self.endpoints.get(&id)?, |held| held.moves).map(|(_, held)| held)
     }
 
-    /// All names of an endpoint.
     fn names_of(&self, id: EndpointId, held: &EndpointNames) -> BTreeSet<(String, Role)> {
         let parts = self.alias_parts.range((id, held.node, 0)..=(id, held.node, u8::MAX));
         held.names(parts.flat_map(|(_, part)| &part.aliases))
@@ -252,10 +253,10 @@ impl Zone {
         }
     }
 
-    /// Adds the addresses of a name: those on nodes that are up to `up`, those on suspected nodes to `late`. Returns
-    /// whether the name exists, even if only on failed nodes.
+    /// Appends the addresses of a name to `up`, or to `late` if their node is suspected. Returns whether the
+    /// name exists, even if only on failed nodes.
     ///
-    /// The name is in lower case and without the network's.
+    /// `name` is in lower case, without the network suffix.
     pub(super) fn addresses(
         &self,
         name: &str,
@@ -285,7 +286,7 @@ impl Zone {
         true
     }
 
-    /// The own name of the service that has this as a further name.
+    /// Resolves a service alias to the service's primary name.
     fn name_of_service(&self, name: &str) -> Option<String> {
         let (backends, alias) = match name.strip_prefix(BACKENDS) {
             Some(service) => (BACKENDS, service),
@@ -316,8 +317,8 @@ impl Zone {
         self.names.get(&lower(&service.name)).is_some_and(Meant::has_backends)
     }
 
-    /// Whether an endpoint has an address that it claims. If two claim one, packets reach only the winner: clients of
-    /// the other would talk to a stranger.
+    /// Whether an endpoint owns an address that it claims. In a conflict, packets reach only the winner, so
+    /// the loser's clients would connect to the wrong endpoint.
     fn has(&self, id: EndpointId, held: &EndpointNames, address: &IpAddr) -> bool {
         let rank = |id: EndpointId, held: &EndpointNames| {
             precedence((held.node, id), held.standing != OwnerStatus::Failed, held.moves)
@@ -331,7 +332,7 @@ impl Zone {
         self.holders.get(address).is_none_or(|holders| holders.iter().all(first))
     }
 
-    /// Everything behind a name, and what it adds to [`Zone::addresses`].
+    /// Lists the services and endpoints that match a name, with their contributions to [`Zone::addresses`].
     pub(super) fn parts(&self, name: &str) -> Vec<Part> {
         let own = self.name_of_service(name);
         let name = own.as_deref().unwrap_or(name);
@@ -379,7 +380,8 @@ impl Zone {
         self.names.contains_key(name) || self.name_of_service(name).is_some()
     }
 
-    /// Whether a name leads to endpoints, even if only on failed nodes, and is not an alias of several services.
+    /// Whether a name maps to endpoints, even if only on failed nodes, and is not an alias of several
+    /// services.
     pub fn has_endpoints(&self, name: &str) -> bool {
         let service = self.name_of_service(name);
         let meant = self.names.get(service.as_deref().unwrap_or(name));
@@ -405,13 +407,12 @@ impl Meant {
         self.endpoints.keys().any(|(_, role)| *role == Role::Serves)
     }
 
-    /// Whether one of its endpoints accepts new connections.
+    /// Whether any matching endpoint accepts new connections.
     fn any_ready(&self) -> bool {
         self.endpoints.values().any(|held| held.standing != OwnerStatus::Failed && held.is_ready())
     }
 
-    /// The service that has a name, if the name resolves to virtual addresses. That of its backends (`tasks.`) never
-    /// does.
+    /// The service that owns a name, if the name resolves to virtual addresses. A `tasks.` name never does.
     fn by_address(&self, name: &str) -> Option<&ServiceRecord> {
         let holder = self.services.values().find(|service| is_called(service, name));
         let yields =
@@ -422,7 +423,8 @@ impl Meant {
     }
 }
 
-/// Whether a service may outlast its backends for long. Without any, it leaves its names to containers that run.
+/// Whether a service may exist for a long time without backends. While it has none, running containers take
+/// precedence for its names.
 fn outlasts_backends(service: &ServiceRecord) -> bool {
     service.labels.contains_key(OF_ENGINES)
 }
@@ -448,19 +450,20 @@ impl EndpointNames {
         }
     }
 
-    /// Whether it accepts new connections. Only a backend can say that it does not.
+    /// Whether the endpoint accepts new connections. Always true unless it is a backend.
     fn is_ready(&self) -> bool {
         self.serves.as_ref().is_none_or(|(.., takes_new)| *takes_new)
     }
 
-    /// A backend that is not ready is found by a name of its own only if no ready endpoint shares that name.
+    /// Whether responses include this endpoint. A backend that is not ready resolves only by its own names,
+    /// and only if no ready endpoint shares the name.
     fn is_told_as(&self, role: Role, any_ready: bool) -> bool {
         self.is_ready() || (role == Role::Itself && !any_ready)
     }
 
-    /// All its names, if it has these aliases as well.
+    /// All names of the endpoint, including the additional `aliases`.
     fn names<'a>(&self, aliases: impl Iterator<Item = &'a Alias>) -> BTreeSet<(String, Role)> {
-        // By the name of its service it is found as long as it accepts new connections.
+        // The service name must resolve to this endpoint only while it accepts new connections.
         let is_services = |name: &String| {
             self.serves.as_ref().is_some_and(|(service, ..)| *name == lower(service))
         };
@@ -476,7 +479,7 @@ impl EndpointNames {
     }
 }
 
-/// The names of a service: its own, and that of its backends.
+/// The two names of a service: `tasks.SERVICE` and `SERVICE`.
 fn service_names(service: &Name) -> [String; 2] {
     let name = lower(service);
     [format!("{BACKENDS}{name}"), name]

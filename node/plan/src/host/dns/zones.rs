@@ -1,4 +1,4 @@
-//! The zones of all networks that a node takes part in.
+//! Dispatches row changes to the zones of all networks that a node has joined.
 
 use alloc::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +19,7 @@ pub struct Zones {
 }
 
 impl Zones {
-    /// Applies the row of an endpoint; `None`: the row is gone.
+    /// Inserts or updates an endpoint row, or removes it if `row` is `None`.
     pub fn put_endpoint(
         &mut self,
         network: NetworkId,
@@ -27,13 +27,13 @@ impl Zones {
         id: EndpointId,
         row: Option<(&EndpointRecord, OwnerStatus)>,
     ) {
-        // A row may go after its network was forgotten.
+        // A row may be deleted after its zone was dropped.
         if row.is_some() || self.zones.contains_key(&network) {
             self.zones.entry(network).or_default().put_endpoint(node, id, row);
         }
     }
 
-    /// Applies a row with a part of an endpoint's aliases; `None`: the row is gone.
+    /// Inserts or updates one part of an endpoint's aliases, or removes it if `row` is `None`.
     pub fn put_aliases(
         &mut self,
         network: NetworkId,
@@ -45,7 +45,7 @@ impl Zones {
         }
     }
 
-    /// Applies the row of a service; `None`: the row is gone.
+    /// Inserts or updates a service, or removes it if `row` is `None`.
     pub fn put_service(&mut self, id: ServiceId, row: Option<&ServiceRecord>) {
         let network = row.map(|record| record.network);
         if let Some(before) = self.of_services.remove(&id).filter(|on| Some(*on) != network)
@@ -59,7 +59,7 @@ impl Zones {
         }
     }
 
-    /// The zone of a network, if it ever had a name.
+    /// The zone of a network, or `None` if no name was ever added to it.
     pub fn get(&self, network: NetworkId) -> Option<&Zone> {
         self.zones.get(&network)
     }
@@ -69,7 +69,7 @@ impl Zones {
         self.zones.iter().map(|(network, zone)| (*network, zone))
     }
 
-    /// Drops the zones of all other networks.
+    /// Keeps only the zones of networks for which `stays` returns true.
     pub fn retain(&mut self, stays: impl Fn(NetworkId) -> bool) {
         self.zones.retain(|network, _| stays(*network));
     }

@@ -1,4 +1,4 @@
-//! Load balancing in our table: translates virtual addresses to those of backends.
+//! nftables rules for load balancing, which translate virtual addresses to backend addresses.
 //!
 //! | set or chain | purpose |
 //! | --- | --- |
@@ -10,9 +10,9 @@
 //! | `refuse-out`, `refuse-through` | reject packets for addresses without a backend |
 //! | `resets` | see `invalid.rs` |
 //!
-//! All protocols and ports are balanced alike, and ports stay as they are. There is a rule for each number of slots,
-//! and no more for ten thousand addresses than for one. A verdict map from addresses to chains would need one rule in
-//! all; but whenever an element of such a map changes, the kernel validates the whole map again.
+//! All protocols and ports are balanced alike, and ports are not translated. There is one rule per distinct
+//! slot count, regardless of the number of addresses. A verdict map from addresses to chains would need only
+//! one rule, but the kernel revalidates such a map in full whenever an element changes.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -93,7 +93,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
         let kind = Sets::Services(slots);
         table.sets.insert(kind.name(family), kind.empty(family));
     }
-    // There may be a hundred thousand, and a map is made faster of all at once than one by one.
+    // There may be 100,000 elements, and building a map in bulk is faster than inserting them individually.
     let mut all: BTreeMap<(Sets, Family), Added> = BTreeMap::new();
     for (vip, spread) in firewall.balances.values().flat_map(Balance::iter) {
         for (kind, key, value) in elements(vip, spread) {
@@ -117,8 +117,8 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     table.chains.extend([invalid::resets()]);
 }
 
-/// The edits that turn the balance wanted `before` into that wanted `now`, by looking only at what moved. `None` if
-/// anything else differs.
+/// Computes the load balancing edits from `before` to `now`, visiting only the addresses that changed.
+/// Returns `None` if anything else differs.
 pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     let balances = |firewall: &Firewall| !firewall.balances.values().all(Balance::is_empty);
     let apart = before.bridges != now.bridges
@@ -182,7 +182,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect_small())
 }
 
-/// The slots in a table that was read back: a virtual address, and the backend that a slot of it leads to.
+/// Extracts one (virtual address, backend) pair per slot from the kernel's table.
 pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return Vec::new() };
     let of = |family: Family| {
@@ -211,7 +211,7 @@ pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
     sets.flat_map(|(_, set)| set.elements.keys().filter_map(address)).collect()
 }
 
-/// All numbers of slots in use.
+/// The distinct slot counts in use, per address family.
 fn tiers(firewall: &Firewall) -> BTreeSet<(Family, usize)> {
     firewall.balances.values().flat_map(Balance::tiers).collect_small()
 }

@@ -1,12 +1,13 @@
-//! Bandwidth limits of a sandbox: packets beyond them are dropped, and TCP slows down.
+//! nftables rules for a sandbox's bandwidth limits. Excess packets are dropped, which makes TCP slow down.
 //!
 //! | chain | table | purpose |
 //! | --- | --- | --- |
-//! | `limits-in` | `inet` | sends what comes in by a limited link to the chain of its endpoint |
-//! | `leaves-LINK` | `netdev` | the same for what leaves by one |
-//! | `limit-LINK` | both | the token bucket of an endpoint, which its link on the gateway shares |
+//! | `limits-in` | `inet` | sends packets received on a limited link to the chain of its endpoint |
+//! | `leaves-LINK` | `netdev` | does the same for outgoing packets |
+//! | `limit-LINK` | both | the token bucket of an endpoint, shared with its gateway link |
 //!
-//! Egress packets are dropped at the link: in the `inet` table their sender would get `EPERM`.
+//! Egress packets are dropped at the link, because a drop in the `inet` table would return `EPERM` to the
+//! sender.
 
 use alloc::{collections::BTreeMap, format, string::String, vec, vec::Vec};
 
@@ -21,18 +22,18 @@ use crate::{host::links::SeenLink, records::LinkName};
 /// Limits of an endpoint, in bits per second; `None`: no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bandwidth {
-    /// For what its container receives.
+    /// Limit on the traffic that the container receives.
     pub ingress_bps: Option<u64>,
-    /// For what its container sends.
+    /// Limit on the traffic that the container sends.
     pub egress_bps: Option<u64>,
 }
 
 /// The limits of one endpoint, and the links that share them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limited {
-    /// Its limits.
+    /// The combined limits for all `links`.
     pub bandwidth: Bandwidth,
-    /// Its links in the sandbox.
+    /// The endpoint's links in the sandbox.
     pub links: Vec<LinkName>,
 }
 
@@ -43,7 +44,7 @@ impl Bandwidth {
     }
 }
 
-/// Adds the limits for what comes in to the `inet` table.
+/// Adds the ingress limits to the `inet` table.
 pub(super) fn render_ingress(firewall: &Firewall, table: &mut Table) {
     let mut rules = Vec::new();
     for (interface, Limited { bandwidth, links }) in &firewall.limits {
@@ -57,7 +58,7 @@ pub(super) fn render_ingress(firewall: &Firewall, table: &mut Table) {
     }
 }
 
-/// Adds the limits for what leaves to the `netdev` table, for the links that are `there`.
+/// Adds the egress limits to the `netdev` table, for links that exist.
 pub(super) fn render_egress(
     firewall: &Firewall,
     there: &BTreeMap<LinkName, SeenLink>,
@@ -74,7 +75,7 @@ pub(super) fn render_egress(
     }
 }
 
-/// Adds the chain that drops what is over a rate, and returns the jump there.
+/// Adds a chain that drops packets above a rate, and returns a jump to that chain.
 fn add_bucket(table: &mut Table, interface: &LinkName, bps: u64) -> Expr {
     let name: String = format!("limit-{interface}");
     let rule = vec![Expr::OverRate(bps.div_ceil(8)), Expr::Verdict(Verdict::Drop)];

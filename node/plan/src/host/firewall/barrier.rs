@@ -1,4 +1,5 @@
-//! The packets that a host has to accept, and the firewalls that can block them, as hosts describe both to each other.
+//! Descriptions of the traffic that a host must accept and of the firewalls that block it. Hosts exchange
+//! these for diagnostics.
 
 use alloc::string::String;
 use core::fmt;
@@ -7,39 +8,40 @@ use serde::{Deserialize, Serialize};
 
 use super::testing::Dropper;
 
-/// The most bytes of a name in a command.
+/// Maximum length in bytes of a name in a suggested command.
 const MAX_NAME: usize = 64;
-/// The most firewalls in a message of another host.
+/// Maximum number of firewalls in a message from another host.
 pub const MAX_BARRIERS: usize = 8;
 
 /// Packets that a host has to accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Opening {
-    /// To a UDP port.
+    /// Packets to a UDP port.
     Udp(u16),
-    /// To a TCP port.
+    /// Packets to a TCP port.
     Tcp(u16),
-    /// Protected by IPsec.
+    /// IPsec packets.
     Esp,
 }
 
-/// A firewall that drops packets, by the tool that manages it. The host with the firewall knows more: see [`Dropper`].
+/// A firewall that drops packets, identified by its management tool. [`Dropper`] is the more detailed local
+/// form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Barrier {
-    /// firewalld.
+    /// Rules managed by firewalld.
     Firewalld,
-    /// ufw.
+    /// Rules managed by ufw.
     Ufw,
-    /// Rules of `iptables`, or else of `ip6tables`.
+    /// Rules of `iptables` or `ip6tables`.
     Iptables {
-        /// Whether they are for IPv4.
+        /// True for `iptables`, false for `ip6tables`.
         v4: bool,
     },
     /// Rules of `nft`.
     Nft {
         /// The table, with its family.
         table: String,
-        /// The chain.
+        /// The chain that drops the packets.
         chain: String,
     },
 }
@@ -55,14 +57,14 @@ impl fmt::Display for Opening {
 }
 
 impl Barrier {
-    /// Whether its names can be part of a shell command.
+    /// Whether the table and chain names are safe to include in a shell command.
     pub fn is_sound(&self) -> bool {
         let Self::Nft { table, chain } = self else { return true };
         let table = table.split_once(' ');
         is_plain(chain) && table.is_some_and(|(family, name)| is_plain(family) && is_plain(name))
     }
 
-    /// The name that people know it by.
+    /// The firewall's name for display.
     pub fn name(&self) -> String {
         Dropper::from(self).name()
     }

@@ -1,9 +1,10 @@
-//! Compares our tables with the wanted ones, and lists the edits between.
+//! Computes the edits that turn our nftables tables into the desired tables.
 //!
-//! All edits of a namespace are one transaction: packets meet the old rules or the new ones, and nothing in between.
-//! Elements, sets, chains and rules are changed in place; a set whose fields change needs a new table.
+//! All edits in a namespace form one transaction, so packets see either the old or the new rules. Elements,
+//! sets, chains and rules are changed in place. Changing the fields of a set requires recreating the table.
 //!
-//! The chain [`USER`] is the administrator's. Its rules are never changed, and it stays as long as it has any.
+//! The chain [`USER`] belongs to the administrator. Its rules are never changed, and it is kept while it has
+//! any.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -41,14 +42,14 @@ pub enum Edit {
     AddElements(String, Elements),
     /// Removes elements from a set.
     RemoveElements(String, Elements),
-    /// Adds our rule to the chain that Docker's engine has for others, before the rule with this handle or as the last.
+    /// Inserts our accept rule into `DOCKER-USER`, before the rule with this handle or else at the end.
     AddPass(Scope, Option<u64>),
-    /// Removes a rule from that chain, by its handle.
+    /// Removes the rule with this handle from `DOCKER-USER`.
     RemovePass(Scope, u64),
 }
 
 impl Edit {
-    /// The number of elements that it adds or removes.
+    /// The number of set elements that this edit adds or removes.
     pub fn elements(&self) -> usize {
         match self {
             Self::AddElements(_, elements) | Self::RemoveElements(_, elements) => elements.len(),
@@ -57,7 +58,7 @@ impl Edit {
     }
 }
 
-/// The edits for one namespace, which has these links.
+/// Computes the edits for one namespace, given its observed firewall and links.
 pub fn edits(
     wanted: &Firewall,
     there: &SeenFirewall,
@@ -69,7 +70,8 @@ pub fn edits(
     let edits = |layer| (layer, of_table(wanted.remove(&layer), there.ours.get(&layer)));
     let edits: Edits =
         layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect_small();
-    // In a transaction of its own: a kernel that refuses it has our table all the same.
+    // Edit `DOCKER-USER` in a separate transaction, so that our table is installed even if the kernel rejects
+    // that edit.
     if edits.is_empty() && !pass.is_empty() {
         return [(Layer::Packets, pass)].into();
     }
@@ -107,7 +109,7 @@ fn of_table(wanted: Option<Table>, there: Option<&Table>) -> Vec<Edit> {
     }
 }
 
-/// Whether the table can be changed in place. One without chains may be dormant.
+/// Whether the table can be changed in place. A table without chains may be dormant, and is recreated.
 fn is_like(wanted: &Table, there: &Table) -> bool {
     let like =
         |(name, set): (&String, &Set)| there.sets.get(name).is_none_or(|there| set.is_like(there));
@@ -149,7 +151,7 @@ fn changed(wanted: Table, there: &Table) -> Vec<Edit> {
     edits
 }
 
-/// Adds the sets that are missing, and makes the elements of all what is wanted.
+/// Adds missing sets, and updates the elements of all sets.
 fn fill(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &Table) {
     for (name, Set { key, value, elements: mut new, .. }) in wanted {
         let mut gone = Elements::new();

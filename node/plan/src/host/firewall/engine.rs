@@ -1,16 +1,17 @@
-//! Docker's engine drops forwarded packets that its own rules don't know. For rules of others it has a chain that comes
-//! first, `DOCKER-USER`.
+//! Lets our traffic through Docker Engine's firewall, which drops forwarded packets that match none of its
+//! rules.
 //!
-//! Ours there accepts what our table has marked just before. It is one rule, whatever networks there are, and the last
-//! one: an administrator's own rules in that chain go before it. What comes from the engine's own networks or goes to
-//! them is not marked: who may reach which container there stays the engine's decision.
+//! Docker evaluates the chain `DOCKER-USER` first. We add one rule there, for all networks, which accepts
+//! packets that our table has just marked. The rule comes last, so that the administrator's rules take
+//! precedence. Traffic from or to Docker's own networks is not marked, so Docker still controls access to
+//! those containers.
 //!
 //! | chain or set | hook, priority | purpose |
 //! | --- | --- | --- |
 //! | `engine-mark` | forward, filter - 5 | marks packets of our networks |
-//! | `engine-unmark` | forward, filter + 4 | takes the mark off again |
+//! | `engine-unmark` | forward, filter + 4 | clears the mark |
 //! | `engine-ours` | – | links of our networks |
-//! | `engine-links` | – | links of the engine's |
+//! | `engine-links` | – | links of Docker's networks |
 
 use alloc::{collections::BTreeSet, vec, vec::Vec};
 
@@ -21,33 +22,33 @@ use super::{
 };
 use crate::{collect::CollectSmall, records::LinkName, wireguard};
 
-/// The table that the engine has for each IP version.
+/// The table that Docker uses for each IP version.
 pub const ENGINE_TABLE: &str = "filter";
-/// Its chain for rules of others.
+/// Docker's chain for third-party rules.
 pub const ENGINE_USER: &str = "DOCKER-USER";
-/// The comment of our rule there.
+/// The comment that identifies our rule in [`ENGINE_USER`].
 pub const ENGINE_COMMENT: &str = "netnode";
-/// The mark of packets that our rule accepts: a bit that marks of the routing mesh never have.
+/// The packet mark that our rule accepts. Routing mesh marks never use this bit.
 pub const ENGINE_PASS: u32 = 0x2000_0000;
 
 const LINKS: &str = "engine-links";
 const OURS: &str = "engine-ours";
-/// The beginning of the names of all chains that the engine has.
+/// The name prefix of all Docker chains.
 const CHAINS: &str = "DOCKER";
 
-/// The engine's chain for rules of others, as far as it concerns our rule.
+/// The position of our rule in `DOCKER-USER`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserChain {
     /// Handles of the rules with our comment.
     pub ours: Vec<u64>,
-    /// Whether nothing follows them but the `return` that the engine ends the chain with.
+    /// Whether our rule is last, apart from Docker's final `return` rule.
     pub is_last: bool,
-    /// The handle of that.
+    /// The handle of the final `return` rule.
     pub end: Option<u64>,
 }
 
 impl UserChain {
-    /// From the chain's rules, each with its handle and whether it has our comment.
+    /// Summarises the chain from its rules, each given with its handle and whether it has our comment.
     pub fn of(rules: &[(u64, bool, Rule)]) -> Self {
         let returns = |rule: &Rule| {
             let mut decides = rule.iter().filter(|expr| !matches!(expr, Expr::Aside(_)));
@@ -64,7 +65,7 @@ impl UserChain {
     }
 }
 
-/// Links of the engine's own networks: those that its rules name as outgoing.
+/// The links of Docker's networks, inferred from the output interfaces in its rules.
 fn links(others: &[Other]) -> BTreeSet<LinkName> {
     let chains = others.iter().flat_map(|other| &other.table.chains);
     let chains = chains.filter(|(name, _)| name.starts_with(CHAINS) && *name != ENGINE_USER);
@@ -72,7 +73,7 @@ fn links(others: &[Other]) -> BTreeSet<LinkName> {
     rules.filter_map(outgoing).collect_small()
 }
 
-/// The link that a rule names as outgoing.
+/// The output interface that a rule matches.
 fn outgoing(rule: &Rule) -> Option<LinkName> {
     let mut pairs = rule.iter().zip(rule.iter().skip(1));
     pairs.find_map(|pair| match pair {
@@ -84,7 +85,7 @@ fn outgoing(rule: &Rule) -> Option<LinkName> {
     })
 }
 
-/// The edits that put our rule into the engine's chains, or take it out where nothing of ours needs it.
+/// The edits that add our rule to `DOCKER-USER`, or remove it when it is no longer needed.
 pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
     let is_wanted = !passing(wanted).is_empty();
     let mut edits = Vec::new();
@@ -98,7 +99,7 @@ pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
     edits
 }
 
-/// Adds the marking to our table where there is an engine, and the check of VXLAN packets from the engine's containers.
+/// If Docker is present, adds the marking chains and the check of VXLAN packets from Docker's containers.
 pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
     if others.is_empty() {
         return;
@@ -135,7 +136,7 @@ pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
     table.chains.insert("engine-unmark".into(), forward(FILTER - 1, unmark));
 }
 
-/// Links whose packets the engine has to let pass.
+/// The links whose packets Docker's firewall must accept.
 fn passing(wanted: &Firewall) -> BTreeSet<LinkName> {
     let open = wanted.bridges.iter().filter(|(_, bridge)| bridge.egress == Egress::Masqueraded);
     let mesh = wanted.mesh.iter().map(|mesh| &mesh.link);

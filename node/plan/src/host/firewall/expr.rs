@@ -1,6 +1,7 @@
-//! Expressions of the kernel's `nf_tables`, as far as we write them.
+//! The subset of `nf_tables` expressions that netnode uses.
 //!
-//! They mirror what the kernel holds and not what `nft` prints, so that what was written equals what is read back.
+//! The types mirror the kernel's representation rather than `nft` syntax, so a rule compares equal when it is
+//! read back.
 
 use crate::records::Family;
 use alloc::{string::String, vec::Vec};
@@ -12,7 +13,7 @@ pub type Rule = Vec<Expr>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Register(pub u8);
 
-/// An expression.
+/// One match or action of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expr {
     /// Loads packet metadata.
@@ -27,24 +28,24 @@ pub enum Expr {
     Payload {
         /// The header that the offset counts from.
         base: Header,
-        /// The first byte.
+        /// The offset in bytes.
         offset: u32,
         /// The number of bytes.
         length: u32,
-        /// The register they go to.
+        /// The destination register.
         into: Register,
     },
-    /// Clears all bits of a register that are not set here.
+    /// Applies a bitwise AND mask to a register.
     Mask(Register, Vec<u8>),
     /// Sets these bits of a register.
     SetBits(Register, Vec<u8>),
     /// Compares the beginning of a register with these bytes.
     Compare {
-        /// The register.
+        /// The register to compare.
         from: Register,
-        /// Whether it matches if they are equal, or else if they differ.
+        /// True to match on equality, false to match on inequality.
         equal: bool,
-        /// The bytes.
+        /// The bytes to compare with.
         value: Vec<u8>,
     },
     /// Matches if the port in a register is in a range.
@@ -53,10 +54,10 @@ pub enum Expr {
         from: Register,
         /// The lowest port that matches.
         first: u16,
-        /// The highest.
+        /// The highest port that matches.
         last: u16,
     },
-    /// Matches if the key is in a set. Of a map it loads the value.
+    /// Matches if the key is in a set. For a map, also loads the value.
     Lookup {
         /// The set's name.
         set: String,
@@ -80,7 +81,7 @@ pub enum Expr {
     SnatV4(Register),
     /// Overwrites an address in the IPv4 header, and corrects all checksums.
     WriteV4 {
-        /// The first byte.
+        /// The offset in bytes.
         offset: u32,
         /// The register with the new address.
         from: Register,
@@ -91,28 +92,28 @@ pub enum Expr {
     Untracked,
     /// Gives a new TCP connection the timeout policy [`HALF_CLOSED`](super::HALF_CLOSED). The policy is created with the rule.
     KeepHalfClosed,
-    /// Decides about the packet.
+    /// Issues a verdict for the packet.
     Verdict(Verdict),
-    /// Counters and logs, which neither match nor decide.
+    /// A counter or log expression, which doesn't affect the verdict.
     Aside(String),
-    /// Drops the packet and tells its sender.
+    /// Drops the packet and notifies its sender.
     Reject(Refusal),
     /// Loads a random number.
     Random {
-        /// The number is below this.
+        /// The exclusive upper bound.
         modulus: u32,
-        /// The register it goes to.
+        /// The destination register.
         into: Register,
     },
     /// Replaces the bytes in a register with a number that is a hash of them (`jhash`).
     Hash {
-        /// The register.
+        /// The source and destination register.
         at: Register,
         /// The number of bytes.
         length: u32,
-        /// The number is below this.
+        /// The exclusive upper bound of the result.
         modulus: u32,
-        /// The same bytes and seed give the same number.
+        /// The hash seed. Equal input and seed produce the same result.
         seed: u32,
     },
     /// Loads constant bytes.
@@ -123,7 +124,7 @@ pub enum Expr {
     Write {
         /// The header that the offset counts from.
         base: Header,
-        /// The first byte.
+        /// The offset in bytes.
         offset: u32,
         /// The number of bytes.
         length: u32,
@@ -132,19 +133,19 @@ pub enum Expr {
         /// Whether to correct the checksum of TCP, UDP and `ICMPv6`, which covers addresses.
         summed: bool,
     },
-    /// Loads whether the packet's route leads through IPsec, one byte.
+    /// Loads one byte that indicates whether the packet's route uses IPsec.
     RouteSecured(Register),
     /// Loads the maximum segment size of TCP on the packet's route, 16 bits.
     RouteSegment(Register),
     /// Converts a 16-bit number to network byte order.
     ToNetwork(Register),
-    /// Lowers TCP's option "maximum segment size" to this. Matches packets with that option.
+    /// Clamps the TCP MSS option to the register's value. Matches packets that have the option.
     WriteSegment(Register),
     /// An expression that we never write, by its name.
     Other(String),
 }
 
-/// What [`Expr::Put`] sets.
+/// The property that [`Expr::Put`] sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// The packet's mark, 32 bits.
@@ -160,11 +161,11 @@ pub enum Target {
 /// How a packet is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// By a TCP reset.
+    /// Sends a TCP reset.
     Reset,
-    /// By ICMP, as port unreachable.
+    /// Sends an ICMP port unreachable error.
     Unreachable,
-    /// In a way that we never use.
+    /// A reject type that netnode never uses.
     Other,
 }
 
@@ -217,14 +218,14 @@ pub enum Header {
     Transport,
 }
 
-/// The fate of a packet.
+/// The action that a matching rule takes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Ends this base chain. Later chains may still drop the packet.
     Accept,
     /// Drops the packet.
     Drop,
-    /// Goes on with the next rule.
+    /// Continues with the next rule.
     Continue,
     /// Goes back to the chain that jumped here.
     Return,
@@ -238,7 +239,7 @@ pub enum Verdict {
 
 /// Bits of [`Ct::State`] (`NF_CT_STATE_BIT`).
 pub mod state {
-    /// Conntrack can't place the packet: it passes, but nothing about it is translated.
+    /// Conntrack can't associate the packet with a connection. The packet passes without NAT.
     pub const INVALID: u32 = 1;
     /// Packets were seen in both directions.
     pub const ESTABLISHED: u32 = 1 << 1;
@@ -252,7 +253,7 @@ pub mod state {
 
 /// Bits of [`Ct::Status`] (`IPS_*`).
 pub mod status {
-    /// Its destination was translated.
+    /// The connection's destination was translated.
     pub const DNAT: u32 = 1 << 5;
 }
 

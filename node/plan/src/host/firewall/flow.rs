@@ -1,5 +1,5 @@
-//! Conntrack entries. NAT rules see only the first packet of a connection: one that began before the rule was there
-//! stays untranslated for as long as somebody goes on sending.
+//! Conntrack entries. NAT rules see only the first packet of a connection, so a connection that predates a
+//! rule stays untranslated while it has traffic, unless its entry is flushed.
 
 use alloc::collections::BTreeSet;
 use core::net::{IpAddr, SocketAddr};
@@ -7,16 +7,16 @@ use core::net::{IpAddr, SocketAddr};
 use super::Protocol;
 use crate::host::lb::Balance;
 
-/// An entry. Protocols without ports have port 0.
+/// A conntrack entry. The ports are 0 for protocols without ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
     /// Protocol number.
     pub protocol: u8,
     /// Source of the first packet.
     pub from: IpAddr,
-    /// Its destination, before translation.
+    /// Destination before translation.
     pub front: SocketAddr,
-    /// Its destination, after translation.
+    /// Destination after translation.
     pub to: SocketAddr,
     /// Destination of replies.
     pub back: IpAddr,
@@ -25,18 +25,19 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Whether both ends have a state that would break without the entry.
+    /// Whether this is a TCP or SCTP connection that has had a reply, and would break without the entry.
     pub(super) fn is_connection(&self) -> bool {
         [Protocol::Tcp, Protocol::Sctp].map(Protocol::number).contains(&self.protocol)
             && self.is_answered
     }
 
-    /// Whether these balances keep it. The addresses in `gone` were balanced before.
+    /// Whether the entry is still valid under `balances`. `gone` holds the virtual addresses that were
+    /// removed.
     pub fn is_kept_by(&self, balances: &[Balance], gone: &BTreeSet<IpAddr>) -> bool {
         let (front, to) = (self.front.ip(), self.to.ip());
         let is_tcp = self.protocol == Protocol::Tcp.number();
         if front == to {
-            // From before the address was balanced.
+            // The flow is untranslated, so it may predate the virtual address.
             let is_balanced = balances.iter().any(|balance| balance.get(front).is_some());
             return self.is_connection() || !is_balanced;
         }

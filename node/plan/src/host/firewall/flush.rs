@@ -1,6 +1,8 @@
-//! Conntrack entries that contradict the published ports, and are flushed. A client that never pauses, as with UDP,
-//! would stay with an endpoint that is gone, or with none if it began before the port had a backend, and never reach
-//! the present one.
+//! Decides which conntrack entries to flush when published ports change.
+//!
+//! Without a flush, a client that sends continuously, for example over UDP, would never reach the current
+//! backend. It would stay pinned to a removed endpoint, or stay untranslated if it started before the port
+//! had a backend.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -10,39 +12,40 @@ use ipnet::IpNet;
 use super::{Bind, Egress, Firewall, Flow, Front, Protocol};
 use crate::{collect::CollectSmall, host::lb::Kept};
 
-/// A protocol number, a published port, the host address that it is bound to if it is, a backend of it, and the
-/// number of ports: 1 unless both begin a range.
+/// A port mapping: (protocol number, published port, bind address, backend, port count). The count is 1
+/// except for a range.
 pub type PortBackend = (u8, u16, Option<IpAddr>, SocketAddr, u16);
 
-/// Other nodes that published ports lead to.
+/// Backends of published ports on other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RemoteBackends {
-    /// Their subnets.
+    /// The subnets that contain these backends.
     pub subnets: BTreeSet<IpNet>,
     /// Backends whose connections are kept, though they may get no new ones. For connections to other addresses
     /// there, [`Firewall::endpoints`] decides.
     pub leads: BTreeSet<PortBackend>,
 }
 
-/// Which connections through published ports are kept. All others are flushed.
+/// A filter that selects the connections through published ports to keep. All others are flushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConntrackFlush {
-    /// Subnets of endpoints, past ones included.
+    /// Current and previous endpoint subnets.
     subnets: BTreeSet<IpNet>,
     endpoints: BTreeMap<IpAddr, Kept>,
     leads: BTreeSet<PortBackend>,
-    /// Those of them that are ranges, which can't be looked up by a port.
+    /// The mappings in `leads` that are ranges, and so can't be looked up by port.
     ranges: BTreeSet<PortBackend>,
-    /// Subnets whose endpoints leave with the host's address.
+    /// Subnets whose outbound traffic is masqueraded.
     masqueraded: BTreeSet<IpNet>,
     yielded: BTreeSet<Front>,
     attached: BTreeSet<IpAddr>,
-    /// Endpoints that have just gone. The next one with the address must not get answers to their connections.
+    /// Addresses of endpoints that were just removed. The next user of an address must not receive replies to
+    /// the old connections.
     gone: BTreeSet<IpAddr>,
 }
 
 impl ConntrackFlush {
-    /// Follows from what is wanted of a host's packet filter.
+    /// Builds the filter from a host's desired firewall.
     pub fn of(wanted: &Firewall) -> Self {
         let subnets = wanted.bridges.values().flat_map(|bridge| bridge.subnets.iter().copied());
         let subnets = subnets.chain(wanted.away.subnets.iter().copied());
@@ -70,14 +73,15 @@ impl ConntrackFlush {
         }
     }
 
-    /// The flush after rules were missing for a while: only connections that should be translated and are not.
+    /// Returns the flush to run after our rules were missing. It removes only connections that should be
+    /// translated but are not.
     pub fn untranslated(&self) -> Option<Self> {
         let is_needed = !self.leads.is_empty() || !self.masqueraded.is_empty();
         is_needed.then(|| Self { subnets: BTreeSet::new(), ..self.clone() })
     }
 
-    /// The flush after a change from `before`; `None` if there is nothing to flush. Past subnets count, and so do
-    /// connections that came before their port had a backend.
+    /// Returns the flush to run after a change from `before`, or `None` if none is needed. It also covers
+    /// previous subnets, and connections that started before their port had a backend.
     pub fn ends_of(&self, before: &Self) -> Option<Self> {
         // Both maps are sorted, so one pass over each is enough.
         let mut present = self.endpoints.iter();
@@ -95,7 +99,7 @@ impl ConntrackFlush {
         })
     }
 
-    /// Whether a connection is kept. `is_own` tells the host's own addresses.
+    /// Whether a connection is kept. `is_own` identifies the host's own addresses.
     pub fn keeps(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
         if self.gone.contains(&flow.from) {
             return false;
@@ -107,8 +111,8 @@ impl ConntrackFlush {
         flow.is_connection() || !(self.shows_own_address(flow, &is_own) || is_led())
     }
 
-    /// A connection to an endpoint is kept while the port leads there, or while the endpoint keeps its connections.
-    /// Any other connection is kept.
+    /// Whether a translated connection is kept. A connection to an endpoint is kept while the port forwards
+    /// there, or while the endpoint retains its connections. All other connections are kept.
     fn keeps_led(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let to = flow.to;
         let is_led = || self.leads_by(flow).any(|lead| lead == to);
@@ -123,7 +127,8 @@ impl ConntrackFlush {
         }
         let is_tcp = flow.protocol == Protocol::Tcp.number();
         match self.endpoints.get(&to.ip()) {
-            // UDP moves if the port now leads to another service, or to another port of the same endpoint.
+            // Flush UDP flows if the port now forwards to another service, or to another port of the same
+            // endpoint.
             Some(Kept::All) => {
                 let mut now = self.leads_by(flow);
                 is_tcp || !(is_own(flow.front.ip()) && now.any(|l| l.is_ipv4() == to.is_ipv4()))
@@ -133,7 +138,7 @@ impl ConntrackFlush {
         }
     }
 
-    /// Whether a flow came by UDP to a port that a program of the host has now.
+    /// Whether this is a UDP flow to a port that a host process has taken over.
     fn is_yielded(&self, flow: &Flow) -> bool {
         let at = flow.front.ip();
         let has_address = |front: &Front| match front.bind {
@@ -148,7 +153,7 @@ impl ConntrackFlush {
             && self.yielded.iter().any(|is| has_port(is) && has_address(is))
     }
 
-    /// The present backends of the port that a connection came to.
+    /// The current backends of a connection's destination port.
     fn leads_by(&self, flow: &Flow) -> impl Iterator<Item = SocketAddr> {
         let by = (flow.protocol, flow.front.port());
         let first = (by.0, by.1, None, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0), 0);
@@ -161,14 +166,13 @@ impl ConntrackFlush {
             });
             same.filter(|lead| lead.4 == 1).map(|lead| (lead.2, lead.3)).chain(within)
         };
-        // A port of one address goes before that of all.
+        // A port bound to a specific address takes precedence over a wildcard binding.
         let own = Some(flow.front.ip());
         let at = own.filter(|_| all().any(|(bound, _)| bound == own));
         all().filter(move |(bound, _)| *bound == at).map(|(_, to)| to)
     }
 
-    /// Whether a connection shows an endpoint's own address to the outside, because it began while there were no
-    /// rules.
+    /// Whether an outbound entry lacks SNAT, because it was created while the masquerade rule was missing.
     fn shows_own_address(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let to = flow.to.ip();
         let leaves = |subnet: &IpNet| subnet.contains(&flow.from) && !subnet.contains(&to);
@@ -210,7 +214,7 @@ mod tests {
         }
     }
 
-    /// On a host with the address 192.0.2.1.
+    /// Evaluates the filter for a host with the address 192.0.2.1.
     fn keeps(flush: &ConntrackFlush, flow: &Flow) -> bool {
         flush.keeps(flow, |address| address == IpAddr::from([192, 0, 2, 1]))
     }
@@ -230,10 +234,11 @@ mod tests {
         let ends = gone.ends_of(&before).unwrap();
         assert!(!keeps(&ends, &udp(ONE)) && !keeps(&ends, &tcp(ONE)));
         assert!(keeps(&ends, &udp(TWO)) && keeps(&ends, &udp("10.2.0.2:5353")));
-        // Its bridge may be gone as well.
+        // The endpoint's bridge may have been removed too.
         let ends = ConntrackFlush::default().ends_of(&before).unwrap();
         assert!(!keeps(&ends, &udp(ONE)) && keeps(&ends, &udp("10.2.0.2:5353")));
-        // An endpoint that doesn't answer keeps its TCP connections, and UDP while the port leads there.
+        // An unresponsive endpoint keeps its TCP connections, and its UDP flows while the port forwards to
+        // it.
         let silent = both(Kept::Connections);
         let ends = silent.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && keeps(&ends, &udp(ONE)));
@@ -248,7 +253,7 @@ mod tests {
         other.leads.insert((Protocol::Udp.number(), 53, None, ONE.parse().unwrap(), 1));
         let ends = other.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && keeps(&ends, &udp(ONE)));
-        // Unless the port now leads to another port of the same endpoint: UDP moves there.
+        // UDP flows are flushed if the port now forwards to another port of the same endpoint.
         let other = host(&[("10.1.0.2", Kept::All)], "10.1.0.2:53");
         let ends = other.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
@@ -276,7 +281,7 @@ mod tests {
         let out = flow(Protocol::Udp, "203.0.113.1:514", "203.0.113.1:514");
         let from = |last| Flow { from: [10, 1, 0, last].into(), ..out };
         assert!(!keeps(&ends, &from(2)) && keeps(&ends, &from(3)));
-        // A backend that is disabled loses its clients only.
+        // A disabled backend loses only its inbound connections.
         let disabled = ConntrackFlush { endpoints: BTreeMap::new(), ..before.clone() };
         assert!(keeps(&disabled.ends_of(&before).unwrap(), &from(2)));
     }

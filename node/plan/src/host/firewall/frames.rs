@@ -1,19 +1,20 @@
-//! Accepts VXLAN packets of an overlay only from the hosts that are on it: not from users and containers of these hosts, and
-//! not from other machines on the underlay.
+//! Anti-spoofing rules for VXLAN. An overlay's packets are accepted only from its hosts, and not from users
+//! or containers on those hosts, or from other machines on the underlay.
 //!
 //! | set or chain | hook, priority | purpose |
 //! | --- | --- | --- |
-//! | `frames` | – | the networks of this host, by VNI |
-//! | `frames-all` | – | the networks of the cluster |
-//! | `frames-v4`, `frames-v6` | – | the hosts of each |
-//! | `frames-in` | prerouting, raw + 5 | accepts packets of a network's hosts, and drops those of containers and strangers |
-//! | `frames-out` | output, raw + 5 | drops what this host sends and no tunnel does |
+//! | `frames` | – | the VNIs of this host's networks |
+//! | `frames-all` | – | all VNIs of the cluster |
+//! | `frames-v4`, `frames-v6` | – | the hosts of each VNI |
+//! | `frames-in` | prerouting, raw + 5 | accepts packets from a network's hosts, and drops those from containers and non-members |
+//! | `frames-out` | output, raw + 5 | drops local packets that no tunnel sent |
 //!
-//! The destination doesn't matter, because a host may have addresses that the others don't know.
+//! The destination is not checked, because a host may have addresses that its peers don't know.
 //!
-//! Packets of tunnels have no socket of a user, or one in a container. Only where the host itself is on a network its own
-//! sockets show. So tunnels send from ports that users can't have, and what comes from these passes as well. Tunnels of earlier
-//! releases have other ports, and stay. Those of others, such as Docker swarm's, have other VNIs.
+//! A genuine tunnel packet has either no user socket or a socket in a container, unless the host itself is
+//! attached to the network. To cover that case, tunnels send from privileged ports, and packets from those
+//! ports are accepted too. Tunnels created by earlier releases use other ports, and are kept. Tunnels of
+//! other software, such as Docker swarm, use other VNIs.
 
 use alloc::{borrow::Cow, collections::BTreeMap, format, string::String, vec, vec::Vec};
 
@@ -26,15 +27,17 @@ use super::{
 };
 use crate::host::links;
 
-/// The source ports of tunnels, which users can't bind. Some kernels use the last one, others stop before it.
+/// The source port range of tunnels, which unprivileged users can't bind. Some kernels treat the upper bound
+/// as exclusive.
 pub const SOURCE_PORTS: (u16, u16) = (768, 1023);
-/// The bits that these ports have in common.
+/// The mask of the bits that all [`SOURCE_PORTS`] share.
 pub const SOURCE_MASK: u16 = 0xff00;
 
 const FRAMES: &str = "frames";
 const ALL: &str = "frames-all";
 const ARRIVING: &str = "frames-in";
-/// How the names of engines' bridges begin. Unlike a list of names, these cover a bridge from the moment that it is created.
+/// Name prefixes of container engine bridges. Unlike a list of names, a prefix covers a bridge as soon as it
+/// is created.
 const ENGINE_PREFIXES: [&str; 4] = ["br-", "docker", "podman", "cni"];
 /// Offset of the VNI in a datagram: after the headers of UDP and the flags of VXLAN (RFC 7348, section 5).
 const VNI: u32 = 12;
@@ -77,8 +80,9 @@ fn is_forged() -> [Expr; 2] {
     [Expr::ReversePath(FIRST), equals(vec![0; 4])]
 }
 
-/// Drops VXLAN packets from a set of links with containers if they have one of the cluster's VNIs, or a source that is not
-/// routed there. The rules for hosts come between the two, because an engine's bridge may be the uplink too.
+/// Drops VXLAN packets from the container links in the set `links` if they carry a cluster VNI or fail the
+/// reverse path check. The rules that accept hosts go between these two checks, because an engine's bridge
+/// may also be the uplink.
 pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
     let Some(port) = firewall.vxlan_port else { return };
     table.sets.insert(ALL.into(), set_of(&firewall.vnis));
@@ -92,7 +96,8 @@ pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
     rules.push(drop(has_vni_in(ALL)));
 }
 
-/// Adds the hosts that the kernel's table already accepts to the wanted one. Their rows may not have arrived yet.
+/// Copies the hosts that the kernel already accepts into the desired table, because their rows may not have
+/// arrived yet.
 pub(super) fn keep_hosts(there: &Table, wanted: &mut Table) {
     for name in Family::BOTH.map(of_hosts) {
         if let (Some(there), Some(wanted)) = (there.sets.get(&name), wanted.sets.get_mut(&name))
@@ -104,8 +109,8 @@ pub(super) fn keep_hosts(there: &Table, wanted: &mut Table) {
 }
 
 impl Firewall {
-    /// This filter, with the hosts that the kernel's tunnels send to while not all hosts are known. The table that accepted
-    /// them may have been flushed.
+    /// While the host list is incomplete, returns this firewall extended with the destinations of the
+    /// kernel's tunnels. The table that accepted those hosts may have been flushed.
     pub fn with_tunnel_hosts(&self, seen: &links::Seen) -> Cow<'_, Self> {
         let mut firewall = Cow::Borrowed(self);
         let all = seen.values().filter(|_| self.lacks_hosts).flat_map(BTreeMap::values);
@@ -127,7 +132,7 @@ fn of_hosts(family: Family) -> String {
     }
 }
 
-/// A VNI as it is in a datagram, with the reserved byte behind it.
+/// Encodes a VNI as in the VXLAN header, followed by the reserved byte.
 fn key(vni: u32) -> Vec<u8> {
     (vni << 8).to_be_bytes().into()
 }
@@ -146,7 +151,7 @@ fn has_vni_in(set: &str) -> [Expr; 2] {
     [vni(FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
 }
 
-/// Drops frames that a program of this host has made.
+/// Drops VXLAN packets forged by a local process.
 fn sent(port: u16) -> Rule {
     let (first, _) = SOURCE_PORTS;
     let mut rule = for_port(port);
@@ -162,7 +167,7 @@ fn sent(port: u16) -> Rule {
     rule
 }
 
-/// Lets frames of hosts pass, and drops all others.
+/// Accepts a network's VXLAN packets from its hosts, and drops them from any other source.
 fn arriving(port: u16) -> Vec<Rule> {
     let from_host = |of: Family| {
         let vni = vni(after(FIRST, address_field(of)));

@@ -1,11 +1,12 @@
-//! Packets that conntrack can't place (`ct state invalid`), such as a segment that was delayed for long. The kernel
-//! lets them pass, but translates nothing about them.
+//! Handles packets that conntrack considers invalid (`ct state invalid`), such as a long-delayed segment. The
+//! kernel passes them without NAT.
 //!
 //! | chain | hook, priority | purpose |
 //! | --- | --- | --- |
 //! | `resets` | output, filter + 5 | drops the reset that would answer such a packet: this host doesn't know the untranslated addresses, and the reset would end a healthy connection |
 //!
-//! `forward` drops those of endpoints, which would show an endpoint's own address to the outside.
+//! The chain `forward` drops invalid packets from endpoints, which would otherwise leak the endpoint's
+//! address.
 
 use alloc::{string::String, vec, vec::Vec};
 
@@ -19,12 +20,12 @@ use super::{
 const FLAGS: u32 = 13;
 const RESET: u8 = 4;
 
-/// Matches these packets.
+/// Matches `ct state invalid`.
 pub(super) fn is_invalid() -> Vec<Expr> {
     ct_has(Ct::State, state::INVALID)
 }
 
-/// The chain for the host's table and for those of sandboxes.
+/// Builds the `resets` chain, which is used on the host and in sandboxes.
 pub(super) fn resets() -> (String, Chain) {
     let mut rule: Rule = is_invalid();
     rule.extend([protocol(FIRST), equals(vec![Protocol::Tcp.number()])]);

@@ -1,8 +1,8 @@
-//! Isolation of bridge ports that published ports lead to, on hosts with `br_netfilter`.
+//! Isolates the bridge ports of endpoints with published ports, on hosts with `br_netfilter`.
 //!
-//! There the kernel translates a packet while it is on the bridge. If the new destination is on the same bridge, the
-//! packet is bridged and not routed, and never passes between two isolated ports. So these ports lack that flag, and
-//! our `bridge` table isolates them instead.
+//! With `br_netfilter`, the kernel applies DNAT while a packet is on the bridge. If the new destination is on
+//! the same bridge, the packet is bridged rather than routed, and can't pass between two isolated ports.
+//! These ports therefore don't get the `isolated` flag, and our `bridge` table isolates them instead.
 //!
 //! | set or chain | hook, priority | purpose |
 //! | --- | --- | --- |
@@ -23,7 +23,7 @@ const FILTER: i32 = -195;
 /// `PACKET_HOST`: the frame was sent to the bridge's own address. Only a translation makes a bridge forward it.
 const TO_HOST: u8 = 0;
 
-/// The `bridge` table; `None` without such ports.
+/// Builds the `bridge` table, or returns `None` if `ports` is empty.
 pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
     if ports.is_empty() {
         return None;

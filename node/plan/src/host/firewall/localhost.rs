@@ -1,13 +1,15 @@
-//! Published ports at `::1`. Linux drops packets for that address that come in by a link, and has no setting against
-//! it as it has for 127.0.0.1 (`route_localnet`). An endpoint's reply is for `::1` as soon as its translation is
-//! undone.
+//! Makes published ports reachable at `::1`.
+//!
+//! After reverse NAT, an endpoint's reply is addressed to `::1`. Linux drops such packets when they arrive on
+//! a link, and has no IPv6 equivalent of `route_localnet`.
 //!
 //! | chain | hook, priority | purpose |
 //! | --- | --- | --- |
 //! | `localhost-back` | prerouting, dstnat + 5 | sends such replies to another address of this host |
 //! | `localhost-in` | input, srcnat + 5 | restores `::1` when they have arrived |
 //!
-//! Only replies can have `::1` at these hooks: the kernel drops all other packets that come in with it.
+//! Only replies can have the address `::1` at these hooks, because the kernel drops all packets that arrive
+//! with it.
 
 use alloc::{string::String, vec, vec::Vec};
 use core::net::{IpAddr, Ipv6Addr};
@@ -20,7 +22,7 @@ use super::{
 /// Offset of the destination address in an IPv6 header.
 const DESTINATION: u32 = 24;
 
-/// The chains. Replies are sent `by` this other address of the host.
+/// Builds both chains. Replies are temporarily addressed to `by`, another address of this host.
 pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
     let comes = || [known(Meta::InLink, BRIDGES), family(Family::V6)].concat();
     let lead_to = |to: Ipv6Addr| {

@@ -1,19 +1,19 @@
-//! The routing mesh in our tables: connections to a published port may go on to a backend on another node, by a link
-//! that all nodes have. They keep the client's address, and replies go back through the node that the client chose.
+//! nftables rules for the routing mesh, which forwards connections to published ports over a shared link to
+//! backends on other nodes. The client's address is preserved, and replies return through the entry node.
 //!
 //! | chain or map | hook, priority | purpose |
 //! | --- | --- | --- |
-//! | `guard` | prerouting, raw + 5 | a conntrack zone for each node, as a client that comes by two of them from one port has two connections (`mesh-zones`); drops what comes to this host's address on the link by another one |
-//! | `mesh-publish` | prerouting, dstnat - 5 | sends connections that came by the link to `publish`, before a port of the same number that somebody else of this host leads on |
-//! | `mesh-in` | prerouting, mangle + 5 | marks connections with the node that they came by (`mesh-marks`), and their replies with the same |
-//! | `mesh-out` | output, mangle + 5 | marks replies that this host sends itself, such as errors |
-//! | `mesh-own` | input, filter + 5 | rejects connections by the link to this host's own ports |
-//! | `forward` | filter + 5 | lowers TCP's maximum segment size to what fits the link; only connections to published ports go by it, and only these come by it |
-//! | `postrouting` | srcnat + 5 | masquerades what this host sends by the link, connections that are led back to the host they came from (`mesh-hosts-v4`, `mesh-hosts-v6`) and, if asked to, all to published ports |
-//! | `mesh-back` | egress of the link, in the `netdev` table | sends marked frames to the hardware address of their node (`mesh-macs`) |
+//! | `guard` | prerouting, raw + 5 | assigns a conntrack zone per entry node, because a client may use one source port with two nodes (`mesh-zones`); drops packets for this host's mesh address that arrive on other links |
+//! | `mesh-publish` | prerouting, dstnat - 5 | sends connections from the link to `publish`, before other software can translate the same port |
+//! | `mesh-in` | prerouting, mangle + 5 | marks connections and their replies with the entry node (`mesh-marks`) |
+//! | `mesh-out` | output, mangle + 5 | marks locally generated replies, such as errors |
+//! | `mesh-own` | input, filter + 5 | rejects connections from the link to this host's own ports |
+//! | `forward` | filter + 5 | clamps the TCP MSS to the link; allows only connections to published ports on the link, in both directions |
+//! | `postrouting` | srcnat + 5 | masquerades this host's own packets on the link, connections forwarded back to their source host (`mesh-hosts-v4`, `mesh-hosts-v6`) and, if configured, all connections to published ports |
+//! | `mesh-back` | egress of the link, in the `netdev` table | sends marked frames to the MAC address of their entry node (`mesh-macs`) |
 //!
-//! A frame's source hardware address tells the node that it comes from. A routing rule leads marked replies to the
-//! link: see [`crate::host::policy`].
+//! A frame's source MAC address identifies the entry node. A routing rule directs marked replies to the link:
+//! see [`crate::host::policy`].
 
 #[cfg(test)]
 mod tests;
@@ -47,26 +47,28 @@ const PUBLISH: &str = "mesh-publish";
 
 /// Just after the priority that `nft` calls `mangle` (`NF_IP_PRI_MANGLE`).
 const MANGLE: i32 = -145;
-/// Just before the priority that `nft` calls `dstnat` (`NF_IP_PRI_NAT_DST`), at which container engines lead ports on.
+/// Just before `dstnat` (`NF_IP_PRI_NAT_DST`), the priority at which container engines translate their
+/// published ports.
 const FIRST_NAT: i32 = -105;
 /// The priority that `nft` calls `filter` in a `netdev` table.
 const FRAMES: i32 = 0;
 /// `ARPHRD_ETHER`.
 const ETHERNET: u16 = 1;
-/// TCP's flag SYN.
+/// The TCP SYN flag.
 const SYN: u8 = 2;
 
-/// Packet marks. Other software has marks, too: only the upper 8 bits say that one is ours.
+/// Packet marks. Other software uses marks too, so the upper 8 bits identify ours.
 pub mod mark {
-    /// The bits that tell the kind of mark.
+    /// The bits that identify the kind of mark.
     pub const KIND: u32 = 0xff00_0000;
-    /// A reply that goes back by the mesh. The other bits are the number of its node.
+    /// A reply that returns through the mesh. The remaining bits hold the number of the entry node.
     pub const BACK: u32 = 0x4d00_0000;
-    /// A packet that came by the mesh, with a source address that is routed elsewhere.
+    /// A packet received from the mesh, whose source address is routed over another link.
     pub const CAME: u32 = 0x4e00_0000;
     /// A packet of a connection to an address that the host routes by source.
     pub const UPLINK: u32 = 0x8000_0000;
-    /// The bits of such a mark that tell which rules apply. Lower bits would match rules of others.
+    /// The bits of an [`UPLINK`] mark that select the routing rules. Lower bits would match the rules of
+    /// other software.
     pub const UPLINK_NUMBER: u32 = 0x1f00_0000;
 }
 
@@ -75,17 +77,18 @@ pub mod mark {
 pub struct Mesh {
     /// The link that connects the nodes.
     pub link: LinkName,
-    /// This node's addresses on it: nobody else may use the ports there, which lead to backends whatever address their
-    /// services are published at.
+    /// This node's addresses on the link. Only mesh peers may use them, because their ports forward to
+    /// backends regardless of a service's bind address.
     pub addresses: BTreeSet<IpAddr>,
-    /// Hardware addresses of the other nodes on the link, each with a number on this host, 1 to 0xffffff. Nodes whose
-    /// numbers have the same lower 16 bits share a conntrack zone: a client that comes by both from one port is mixed
-    /// up. Empty if this host's kernel can't send replies back ([`Hook::Egress`]).
+    /// Maps the MAC address of each other node to its number, from 1 to 0xffffff.
+    ///
+    /// Nodes whose numbers share the lower 16 bits share a conntrack zone, so connections through both from
+    /// the same client port collide. Empty if the kernel can't send replies back ([`Hook::Egress`]).
     pub nodes: BTreeMap<Mac, u32>,
-    /// Each address of another node's host with one of its addresses on the link. A host drops packets with its own
-    /// address as the source: if its request is led back to it, this node's address takes that place.
+    /// Pairs of (host address, mesh address) of the other nodes. A host drops packets with its own source
+    /// address, so a request that is forwarded back to its source host is masqueraded.
     pub hosts: BTreeSet<(IpAddr, IpAddr)>,
-    /// Whether connections to other nodes get this node's address. Their replies need no mark.
+    /// Whether connections to other nodes are masqueraded, in which case replies need no mark.
     pub masquerades: bool,
 }
 
@@ -146,7 +149,7 @@ impl Mesh {
         rule
     }
 
-    /// Comes after the rules that let connections pass to backends.
+    /// Drops new connections from the mesh. Must follow the rules that accept connections to backends.
     fn goes_no_further(&self) -> Rule {
         let new = ct_has(Ct::State, state::NEW);
         [self.came(), new, vec![Expr::Verdict(Verdict::Drop)]].concat()
@@ -168,8 +171,8 @@ impl Mesh {
         rule
     }
 
-    /// Has `rp_filter` look up the source with this mark: otherwise it drops packets whose sender is routed by
-    /// another link.
+    /// Sets the mark for the `rp_filter` lookup, which would otherwise drop packets whose source is routed
+    /// over another link.
     fn expected(&self) -> Rule {
         let mut rule = self.came();
         rule.extend(family(Family::V4));
@@ -179,8 +182,8 @@ impl Mesh {
         rule
     }
 
-    /// Lowers TCP's maximum segment size to what fits (`rt mtu`): the client's network may take larger packets than
-    /// the link.
+    /// Clamps the TCP MSS to the route (`rt mtu`), because the client's network may have a larger MTU than
+    /// the mesh link.
     fn fitting(&self) -> Rule {
         let mut rule = self.leaves();
         rule.push(protocol(FIRST));
@@ -238,12 +241,13 @@ impl Mesh {
     }
 }
 
-/// Whether a host takes connections at ports of its own on the link. After a reboot, or an earlier release, it does not.
+/// Whether the host's rules accept connections on its mesh ingress ports. False after a reboot, or if an
+/// earlier release wrote the rules.
 pub fn has_entrances(host: &SeenFirewall) -> bool {
     host.ours.get(&Layer::Packets).is_some_and(|table| table.chains.contains_key(PUBLISH))
 }
 
-/// Adds the mesh to the `inet` table, in which the chains for published ports are already.
+/// Adds the mesh rules to the `inet` table, which must already have the chains for published ports.
 pub(super) fn render(mesh: &Mesh, table: &mut Table) {
     let mut add = |name: &str, first: bool, rules: Vec<Rule>| {
         if let Some(chain) = table.chains.get_mut(name) {
@@ -260,7 +264,7 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
     let publish = [mesh.came(), to_this_host()].concat();
     let publish = chain(Kind::Nat, Hook::Prerouting, FIRST_NAT, vec![publish]);
     table.chains.insert(PUBLISH.into(), publish);
-    // As by a bridge, only replies and connections to published ports go out by the link.
+    // Treat the link like a bridge: only replies and connections to published ports are forwarded to it.
     if let Some(bridges) = table.sets.get_mut(BRIDGES) {
         bridges.elements.insert(link(&mesh.link), Vec::new());
     }
@@ -345,7 +349,8 @@ fn to_its_node() -> Rule {
     rule
 }
 
-/// Clears the mark, which has a meaning on this host alone: the link may lead to another of its namespaces.
+/// Clears the mark, which is meaningful only in the host namespace. The link may end in another namespace on
+/// this host.
 pub(super) fn unmarked() -> Rule {
     vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]
 }

@@ -1,15 +1,15 @@
-//! The packet filter that a node wants, and the nftables tables that implement it.
+//! The desired packet filter, and the nftables tables that implement it.
 //!
-//! Drivers describe what they want as a [`Firewall`]; [`Firewall::tables`] renders that as tables of `nf_tables`;
-//! [`edits`] compares them with what was read back. Ours are `inet netnode`, `netdev netnode` for the routing mesh and bandwidth limits,
-//! and `bridge netnode` (`isolation.rs`); no other table is changed, but for one rule in a chain that is
-//! there for such. `render.rs` lists the chains, their hooks and the reasons.
+//! Drivers describe their needs as a [`Firewall`], [`Firewall::tables`] renders it as nftables tables, and
+//! [`edits`] compares those with the kernel's. netnode owns `inet netnode`, `netdev netnode` (routing mesh
+//! and bandwidth limits) and `bridge netnode` (`isolation.rs`). The only change to any other table is one
+//! rule in `DOCKER-USER`. `render.rs` lists the chains with their hooks and purposes.
 //!
-//! Bridges and ports are elements of sets and maps: ten thousand of them need no more rules than one, and a change
-//! costs only what it changes.
+//! Bridges and ports are elements of sets and maps, so the number of rules doesn't grow with them, and
+//! updates are incremental.
 //!
-//! An accept in our table does not override a drop in another: [`testing`] finds such drops, and the rule that would
-//! let the traffic pass. Only Docker's engine gets that rule from us (`engine.rs`).
+//! An accept in our table does not override a drop in another. [`testing`] detects such drops and suggests a
+//! rule that allows the traffic. That rule is added automatically only for Docker (`engine.rs`).
 
 mod balance;
 mod bandwidth;
@@ -78,41 +78,42 @@ use crate::{
 /// The name of our tables.
 pub const TABLE: &str = "netnode";
 
-/// The administrator's chain in the host's table: forwarded packets come there first.
+/// The administrator's chain in the host's table. Forwarded packets traverse it first.
 pub const USER: &str = "user";
 
-/// The most ports of a range that is open at loopback addresses without being bound to one.
+/// Maximum size of a port range that is also published on loopback addresses without being bound to one.
 const MAX_AT_LOOPBACK: u16 = 256;
 
-/// The wanted packet filter of one namespace. An empty one needs no table.
+/// The desired packet filter of one namespace. An empty filter needs no table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Firewall {
-    /// Bridges with endpoints behind them. From anywhere else, other bridges included, only replies and connections
-    /// to published ports get there.
+    /// Bridges with endpoints. Only replies and connections to published ports are forwarded to them, even
+    /// from other bridges.
     pub bridges: BTreeMap<LinkName, Bridge>,
-    /// Those of them whose endpoints reach each other by published ports only.
+    /// The bridges whose endpoints can reach each other only through published ports.
     pub isolating: BTreeSet<LinkName>,
-    /// Ports of these that the packet filter isolates in place of the bridge.
+    /// The ports of `isolating` bridges that are isolated by the packet filter instead of the bridge.
     pub isolated_ports: BTreeSet<LinkName>,
     /// The addresses of all endpoints behind the bridges.
     pub attached: BTreeSet<IpAddr>,
     /// Marks for replies from addresses that the host routes by source.
     pub uplinks: Uplinks,
-    /// Links by which the host itself is on a network, each with the egress of that network. They are protected like
-    /// bridges: the host is a member there, and no router.
+    /// Links that attach the host itself to a network, each with that network's egress mode. They are
+    /// protected like bridges, because the host is a member of the network and not a router.
     pub own_links: BTreeMap<LinkName, Egress>,
     /// Published ports of this host, and their backends.
     pub published: BTreeMap<Front, Backs>,
-    /// Ports of services that a program of this host has: UDP clients move to that.
+    /// Service ports that a host process is listening on. UDP flows are flushed, so that clients reach that
+    /// process.
     pub yielded: BTreeSet<Front>,
-    /// An address of this host through which published ports answer at `::1`; `None` if none has a backend with IPv6.
+    /// A host address used to deliver replies to `::1`. `None` if no published port has an IPv6 backend.
     pub localhost_via: Option<Ipv6Addr>,
     /// Addresses of endpoints behind bridges, and which connections through published ports each keeps.
     pub endpoints: BTreeMap<IpAddr, Kept>,
-    /// Other nodes that ports lead to, and which connections to them are kept.
+    /// Backends of published ports on other nodes, and the connections to them that are kept.
     pub away: RemoteBackends,
-    /// UDP ports of tunnels, which are not tracked. Conntrack has no use for them: each direction has ports of its
-    /// own (RFC 7348, section 5), and the connections inside are none of the host's.
+    /// UDP ports of tunnels, which are exempt from conntrack. Tracking is useless, because each direction
+    /// uses different ports (RFC 7348, section 5) and the inner connections don't concern the host.
     pub tunnels: BTreeSet<u16>,
     /// The overlays of this host, by VNI, and the tunnel addresses of the other hosts on them.
     pub frames: BTreeMap<u32, BTreeSet<IpAddr>>,
@@ -130,7 +131,7 @@ pub struct Firewall {
     pub mesh: Option<Mesh>,
     /// Gateways that sandboxes send DNS queries to, and the resolver that answers in their place.
     pub names: BTreeMap<IpAddr, SocketAddr>,
-    /// The addresses of such a sandbox, each with the length of its subnet's prefix.
+    /// The addresses and prefix lengths of a sandbox whose DNS queries are redirected.
     pub own_addresses: BTreeSet<IpNet>,
     /// Bandwidth limits of the endpoints in a sandbox, by their interfaces.
     pub limits: BTreeMap<LinkName, Limited>,
@@ -152,34 +153,34 @@ pub struct Bridge {
 /// How endpoints reach destinations outside of their network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Egress {
-    /// Not at all, and nothing outside reaches them: the network is internal.
+    /// The network is internal, so traffic is blocked in both directions.
     #[default]
     Closed,
     /// Masqueraded, with the host's address.
     Masqueraded,
 }
 
-/// A published port of this host, or a range of ports that begins with it.
+/// The host side of a published port or port range.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Front {
-    /// The host addresses on which it is open.
+    /// The host addresses on which the port is open.
     pub bind: Bind,
     /// TCP, UDP or SCTP.
     pub protocol: Protocol,
-    /// The port.
+    /// The port number, or the first port of a range.
     pub port: u16,
     /// The number of ports: 1 unless it is a range.
     pub count: u16,
 }
 
 impl Front {
-    /// Whether it is more than one port.
+    /// Whether more than one port is published.
     pub fn is_range(&self) -> bool {
         self.count > 1
     }
 
-    /// Whether it is a long range on all addresses, which leaves out those of loopback. Programs listen there at random
-    /// ports, such as containerd and netnode's own resolver, and would lose their clients.
+    /// Whether this is a large range on all addresses, which excludes loopback. Processes such as containerd
+    /// and netnode's resolver listen on random loopback ports, and would otherwise lose their clients.
     pub fn skips_loopback(&self) -> bool {
         self.count > MAX_AT_LOOPBACK
             && match self.bind {
@@ -189,17 +190,17 @@ impl Front {
             }
     }
 
-    /// Its port numbers.
+    /// The published port numbers.
     pub fn numbers(&self) -> PortRange {
         PortRange { first: self.port, count: self.count }
     }
 
-    /// Whether both have a port of one protocol and number, at whatever address.
+    /// Whether the two overlap in protocol and port number, ignoring their bind addresses.
     pub fn shares_number(&self, other: &Self) -> bool {
         self.protocol == other.protocol && self.numbers().overlaps(other.numbers())
     }
 
-    /// How far a port is from its first; `None` if it is not among its numbers.
+    /// The offset of `port` within the range, or `None` if it is outside.
     pub fn offset(&self, port: u16) -> Option<u16> {
         port.checked_sub(self.port).filter(|offset| *offset < self.count)
     }
@@ -216,15 +217,15 @@ pub enum Bind {
     Any,
 }
 
-/// Backends of a published port, for each IP version. A new connection goes to a random slot, and a backend may have
-/// several. For a range, each backend has the port that the first one leads to.
+/// The backends of a published port. A new connection goes to a random slot, and a backend may occupy several
+/// slots. For a range, each entry holds the backend's first port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backs {
-    /// For IPv4.
+    /// The backend of each IPv4 slot.
     pub v4: Vec<SocketAddrV4>,
-    /// For IPv6.
+    /// The backend of each IPv6 slot.
     pub v6: Vec<SocketAddrV6>,
-    /// If set, the slot follows from a hash of the client's address with this seed.
+    /// If set, the slot is chosen by hashing the client's address with this seed.
     pub hash_seed: Option<u32>,
 }
 
@@ -235,7 +236,7 @@ impl Backs {
         v4.chain(self.v6.iter().copied().map(SocketAddr::V6))
     }
 
-    /// Takes the backends of another one for each IP version that has none.
+    /// Takes the backends of `other` for each IP version that has none.
     pub fn absorb(&mut self, other: Self) {
         if self.v4.is_empty() {
             self.v4 = other.v4;
@@ -248,13 +249,13 @@ impl Backs {
 }
 
 impl Firewall {
-    /// Whether nothing is wanted.
+    /// Whether no rules are needed.
     pub fn is_empty(&self) -> bool {
         self.is_optional() && self.names.is_empty() && self.frames.is_empty()
     }
 
-    /// Whether everything works without a packet filter, as far as it is wanted: the resolver can be reached without
-    /// redirected queries, and overlays go on without a guard.
+    /// Whether networking still works if this filter can't be installed. The resolver is reachable without
+    /// redirection, and overlays work without the anti-spoofing rules.
     pub fn is_optional(&self) -> bool {
         !self.guards()
             && !self.wireguard
@@ -263,7 +264,7 @@ impl Firewall {
             && self.balances.values().all(Balance::is_empty)
     }
 
-    /// Whether a port is on the link of the routing mesh, where other nodes hand connections to this one.
+    /// Whether a port is on the mesh link, where it receives connections forwarded by other nodes.
     pub fn is_entrance(&self, front: &Front) -> bool {
         match (&front.bind, &self.mesh) {
             (Bind::Address(at), Some(mesh)) => mesh.addresses.contains(at),
@@ -277,7 +278,7 @@ impl Firewall {
         to.map(|to| Family::of(to.ip())).collect_small()
     }
 
-    /// Whether there is anything that not everybody may reach.
+    /// Whether any bridge, link or port needs access control.
     fn guards(&self) -> bool {
         !self.bridges.is_empty()
             || !self.own_links.is_empty()
@@ -300,8 +301,8 @@ impl Firewall {
             .collect_small()
     }
 
-    /// Merges what another driver or network wants of the same namespace. If both define a bridge or port, the first
-    /// definition counts.
+    /// Merges in the filter of another driver or network for the same namespace. If both define a bridge or
+    /// port, the first definition wins.
     pub fn absorb(&mut self, mut other: Self) {
         for (name, bridge) in other.bridges {
             self.bridges.entry(name).or_insert(bridge);
@@ -341,8 +342,8 @@ impl Firewall {
     }
 }
 
-/// The wanted packet filter of each namespace that we manage. Where it is empty our table is removed; a namespace
-/// that is not listed is left as it is.
+/// The desired packet filter of each managed namespace. An empty filter removes our table. Unlisted
+/// namespaces are left unchanged.
 pub type Wanted = CowMap<Netns, Firewall>;
 
 /// The present packet filter of each namespace that could be read.
@@ -351,9 +352,9 @@ pub type Seen = BTreeMap<Netns, SeenFirewall>;
 /// The packet filter of a namespace, as read back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenFirewall {
-    /// Generation of the ruleset. The kernel refuses a change that was planned for another one.
+    /// Generation of the ruleset. The kernel rejects a change that was planned for a different generation.
     pub generation: u32,
-    /// Our tables.
+    /// The tables that netnode owns.
     pub ours: Tables,
     /// The tables of Docker's engine.
     pub others: Vec<Other>,

@@ -3,7 +3,7 @@
 use super::{Chain, Edit, Edits, Expr, Layer, SeenFirewall, Table, Verdict, next_generation};
 
 impl SeenFirewall {
-    /// Applies all edits; `None`, and nothing has changed, where the kernel would refuse.
+    /// Returns the state after all edits, or `None` if the kernel would reject the transaction.
     #[must_use]
     pub fn edited(&self, generation: u32, edits: &Edits) -> Option<Self> {
         let mut after = self.clone();

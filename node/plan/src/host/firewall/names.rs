@@ -1,18 +1,18 @@
-//! DNS queries to the gateway. Our table in a sandbox redirects them to the resolver in that sandbox.
+//! Redirects DNS queries for a gateway address to the resolver inside the sandbox.
 //!
 //! | map or chain | purpose |
 //! | --- | --- |
-//! | `names-v4`, `names-v6` | map port 53 of the gateways, UDP and TCP, to the resolver |
-//! | `names` | redirects what the sandbox sends there |
-//! | `names-routed` | translates queries of inner containers, which the sandbox would route there, to its own address |
-//! | `names-source`, `names-in` | give them a source on the loopback and the resolver's address, after routing |
-//! | `names-back` | gives answers the sandbox's address again, before connection tracking sees them |
+//! | `names-v4`, `names-v6` | map UDP and TCP port 53 of the gateways to the resolver |
+//! | `names` | redirects the sandbox's own queries |
+//! | `names-routed` | translates queries that the sandbox routes for nested containers to the sandbox's address |
+//! | `names-source`, `names-in` | rewrite routed queries to a loopback source and the resolver's address, after routing |
+//! | `names-back` | restores the sandbox's address in responses, before conntrack sees them |
 //!
-//! So the socket on which a query arrives still tells which sandbox it is from, and nothing has to listen on the
-//! gateway, which does not even exist on an overlay.
+//! The receiving socket therefore still identifies the sandbox, and nothing has to listen on the gateway,
+//! which doesn't exist on an overlay.
 //!
-//! Routed queries take that detour since Linux routes nothing between a link and the loopback without `route_localnet`,
-//! which would open all of the container's loopback to its neighbours.
+//! Routed queries need the extra steps because Linux doesn't route between a link and loopback without
+//! `route_localnet`, which would expose the container's loopback to its neighbours.
 
 use alloc::{collections::BTreeMap, string::String, vec, vec::Vec};
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -35,16 +35,16 @@ use crate::{
 const PORT: u16 = 53;
 /// The source of routed queries as the resolver sees them.
 pub const ROUTED_QUERIES: Ipv4Addr = Ipv4Addr::new(127, 110, 110, 53);
-/// The mark of their connections.
+/// The connection mark of routed queries.
 const ROUTED_MARK: u32 = 0x6e6e_0135;
 /// Offsets of the addresses in an IPv4 header.
 const SOURCE: u32 = 12;
 const DESTINATION: u32 = 16;
 
-/// The gateways of a network whose queries go to `at`, the resolver in a sandbox: only our own, and only those of the
-/// same IP version.
+/// Maps a network's gateways to `at`, the resolver in a sandbox. Includes only gateways that netnode provides
+/// and that have the resolver's IP version.
 pub fn routers(record: &NetworkRecord, at: SocketAddr) -> BTreeMap<IpAddr, SocketAddr> {
-    // The gateway of a macvlan is a machine on the wire, which may well answer itself.
+    // A macvlan gateway is a real machine, which may run its own DNS server.
     if record.driver.is_on_wire() {
         return BTreeMap::new();
     }

@@ -1,17 +1,18 @@
-//! Tables of Docker's engine, which filter forwarded packets.
+//! Docker Engine's filter tables as read from the kernel. `engine.rs` uses them to let our forwarded traffic
+//! through.
 
 use core::fmt;
 
 use super::{Table, UserChain};
 
-/// The engine's table for one IP version.
+/// Docker's filter table for one IP version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Other {
-    /// Its family.
+    /// The table's family.
     pub scope: Scope,
-    /// Its chains.
+    /// The table's chains.
     pub table: Table,
-    /// Its chain for rules of others.
+    /// The position of our rule in `DOCKER-USER`.
     pub user: UserChain,
 }
 

@@ -62,12 +62,12 @@ fn not_loopback(of: Family) -> Rule {
     }
 }
 
-/// Whether a range leads to other port numbers.
+/// Whether a range maps to different port numbers on the backend.
 pub(super) fn is_shifted(front: &Front, backs: &Backs) -> bool {
     front.is_range() && backs.iter().any(|to| to.port() != front.port)
 }
 
-/// The single ports of all shifted ranges, but for those that are published by themselves.
+/// Expands all shifted ranges into single ports, except for ports that are also published individually.
 pub(super) fn shifted(published: &BTreeMap<Front, Backs>) -> BTreeMap<Front, Backs> {
     let mut singles: BTreeMap<Front, Backs> = BTreeMap::new();
     for (front, backs) in published.iter().filter(|(front, backs)| is_shifted(front, backs)) {

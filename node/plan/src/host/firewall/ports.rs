@@ -1,4 +1,4 @@
-//! Published ports in our table: translates ports of this host to backends.
+//! DNAT rules that translate published host ports to their backends.
 //!
 //! | set or map | purpose |
 //! | --- | --- |
@@ -8,9 +8,9 @@
 //! | `link-ports-v4-N`, `link-ports-v4` | the same for ports on one link |
 //! | `ports-v4-N-hash-SEED` and so on | ports whose slot follows from the client's address |
 //!
-//! As with virtual addresses (`balance.rs`) there is a rule for each number of slots, and no more for ten thousand
-//! ports than for one. A port with one endpoint has one slot. A port without a backend has none, and is refused like
-//! a closed one. Ranges of ports are in `port_ranges.rs`.
+//! As for virtual addresses (`balance.rs`), there is one rule per distinct slot count, regardless of the
+//! number of ports. A port with one endpoint has one slot. A port without backends has no slots, and behaves
+//! like a closed port. `port_ranges.rs` handles ranges.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -34,13 +34,13 @@ use super::{
 enum Ports {
     /// Bound to one address.
     Address,
-    /// Bound to the link that traffic comes in by.
+    /// Bound to an input interface.
     Link,
-    /// Not bound.
+    /// Open on all addresses and interfaces.
     All,
 }
 
-/// In order of precedence.
+/// All kinds of binding, in order of precedence.
 const PORTS: [Ports; 3] = [Ports::Address, Ports::Link, Ports::All];
 
 impl Ports {
@@ -57,7 +57,7 @@ impl Ports {
         .into()
     }
 
-    /// Name of the set of ports that choose a slot alike.
+    /// Name of the set of ports that share a slot count and hash seed.
     fn tier(self, family: Family, Choice { slots, hash_seed }: Choice) -> String {
         match hash_seed {
             Some(seed) => format!("{}-{slots}-hash-{seed}", self.name(family)),
@@ -73,7 +73,7 @@ impl Ports {
         }
     }
 
-    /// A port as a key, if it has this kind of binding.
+    /// Encodes a port as a set key, if it has this kind of binding.
     fn key_of(self, family: Family, front: &Front) -> Option<Vec<u8>> {
         let bound = match (self, &front.bind) {
             (Self::Address, Bind::Address(bound)) if Family::of(*bound) == family => {
@@ -109,7 +109,7 @@ impl Choice {
 }
 
 impl Backs {
-    /// Backends of one IP version; `None` if all are of the other.
+    /// The backends of one IP version, or `None` if all backends have the other version.
     fn slots(&self, family: Family) -> Option<Vec<SocketAddr>> {
         let slots: Vec<SocketAddr> =
             self.iter().filter(|to| Family::of(to.ip()) == family).collect();

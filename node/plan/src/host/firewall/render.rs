@@ -1,26 +1,26 @@
-//! The `inet` table of a namespace.
+//! Renders a `Firewall` as the `inet` table of a namespace, and provides the expression builders for the
+//! sibling modules.
 //!
 //! | chain | hook, priority | purpose |
 //! | --- | --- | --- |
-//! | `guard` | prerouting, raw + 5 | keeps others from the host's loopback addresses, and tunnels out of conntrack |
-//! | `leaving` | output, raw + 5 | keeps tunnels out of conntrack |
-//! | `clear-in` | prerouting, raw + 5 | drops packets that should have come by IPsec and did not |
-//! | `clear-out` | output, raw + 5 | drops packets that should leave by IPsec and would not |
-//! | `prerouting` | prerouting, dstnat + 5 | sends connections to this host's addresses to `publish` |
-//! | `output` | output, dstnat + 5 | the same for connections from this host |
+//! | `guard` | prerouting, raw + 5 | blocks external access to loopback addresses, and exempts tunnels from conntrack |
+//! | `leaving` | output, raw + 5 | exempts tunnels from conntrack |
+//! | `clear-in` | prerouting, raw + 5 | drops incoming cleartext packets that require IPsec |
+//! | `clear-out` | output, raw + 5 | drops outgoing cleartext packets that require IPsec |
+//! | `prerouting` | prerouting, dstnat + 5 | sends connections for this host's addresses to `publish` |
+//! | `output` | output, dstnat + 5 | does the same for connections from this host |
 //! | `publish` | – | translates published ports |
-//! | `user` | – | an administrator's rules, which `forward` evaluates first |
-//! | `forward` | forward, filter + 5 | keeps networks apart, and ports closed that are not published |
-//! | `postrouting` | postrouting, srcnat + 5 | masquerades what leaves a network |
+//! | `user` | – | the administrator's rules, which `forward` evaluates first |
+//! | `forward` | forward, filter + 5 | isolates networks, and blocks unpublished ports |
+//! | `postrouting` | postrouting, srcnat + 5 | masquerades traffic that leaves a network |
 //!
-//! Other files have chains of their own: frames of overlays (`frames.rs`), load balancing (`balance.rs`), the routing
-//! mesh (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`), invalid packets (`invalid.rs`) and
-//! half-closed connections (`half_closed.rs`).
-//! `bandwidth.rs` has limits, `ports.rs` the backends of published ports, `uplinks.rs` marks for their replies, and
-//! `wireguard.rs` the guards of that link.
+//! Other files add rules for VXLAN packets (`frames.rs`), load balancing (`balance.rs`), the routing mesh
+//! (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`), invalid packets (`invalid.rs`),
+//! half-closed connections (`half_closed.rs`), rate limits (`bandwidth.rs`), published ports (`ports.rs`),
+//! reply marks (`uplinks.rs`) and WireGuard (`wireguard.rs`).
 //!
-//! Each chain comes just after the priority at which administrators have their own rules by custom: their address
-//! translation goes before ours.
+//! Each chain runs just after the conventional priority, so that the administrator's NAT rules take
+//! precedence.
 
 use alloc::{string::String, vec, vec::Vec};
 use core::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -56,7 +56,7 @@ pub(super) const SRCNAT: i32 = 105;
 pub(super) const FIRST: Register = Register(0);
 
 impl Firewall {
-    /// The `inet` table; `None` if nothing is wanted.
+    /// Renders the `inet` table, or returns `None` if no rules are needed.
     pub fn table(&self) -> Option<Table> {
         if self.is_empty() {
             return None;
@@ -114,8 +114,8 @@ impl Firewall {
         uplinks::render(&self.uplinks, table);
     }
 
-    /// Drops what lacks IPsec. The policies of IPsec do so, too, but only once they are there and until somebody
-    /// removes them.
+    /// Drops cleartext packets on ports that require IPsec. The IPsec policies do this too, but they may not
+    /// be installed yet, or may have been removed.
     fn render_seals(&self, table: &mut Table) {
         let rules = |secured: Expr| {
             let drop = [secured, equals(vec![0]), Expr::Verdict(Verdict::Drop)];
@@ -162,8 +162,8 @@ impl Firewall {
         self.tunnels.iter().copied().map(untracked).collect()
     }
 
-    /// Masquerades what leaves a network. The same goes for connections back into a network through its own published
-    /// port, and for the host's own from a loopback address: their replies must pass here.
+    /// Masquerades traffic that leaves a network. Hairpin connections through a published port and the host's
+    /// connections from loopback are masqueraded too, so that their replies pass through the host.
     fn postrouting(&self) -> Vec<Rule> {
         let mut loopback = family(Family::V4);
         loopback.extend(source(&LOOPBACK));
@@ -196,8 +196,8 @@ impl Firewall {
 const LOOPBACK: IpNet =
     IpNet::V4(ipnet::Ipv4Net::new_assert(core::net::Ipv4Addr::new(127, 0, 0, 0), 8));
 
-/// Keeps everybody but the host from its loopback addresses. Translation comes before the kernel's own check, so a
-/// port on 127.0.0.1 would be open to every neighbour on a link.
+/// Drops external packets for loopback addresses. DNAT runs before the kernel's own check, so a port
+/// published on 127.0.0.1 would otherwise be open to every neighbour.
 fn loopback_alone() -> Rule {
     let value = link_called(LOOPBACK_LINK);
     let mut rule =
@@ -370,23 +370,23 @@ pub(super) fn address(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// A protocol, as a key has it.
+/// Encodes a protocol as a padded field of a set key.
 pub(super) fn protocol_number(protocol: Protocol) -> Vec<u8> {
     vec![protocol.number(), 0, 0, 0]
 }
 
-/// A port, as a key has it.
+/// Encodes a port as a padded field of a set key.
 pub(super) fn port(port: u16) -> Vec<u8> {
     let [high, low] = port.to_be_bytes();
     vec![high, low, 0, 0]
 }
 
-/// A 32-bit number, as the kernel keeps marks.
+/// Encodes a 32-bit number in host byte order, like a mark.
 pub(super) fn number(number: usize) -> [u8; 4] {
     u32::try_from(number).unwrap_or(u32::MAX).to_ne_bytes()
 }
 
-/// An interface name, as rules compare it.
+/// Encodes an interface name, padded with zeros for comparison.
 pub(super) fn link(name: &LinkName) -> Vec<u8> {
     link_called(name.as_str())
 }

@@ -16,10 +16,10 @@ pub enum Layer {
     Bridges,
 }
 
-/// Those of our tables that exist.
+/// Our existing tables, by family.
 pub type Tables = BTreeMap<Layer, Table>;
 
-/// A table. Two are equal if no packet can tell them apart.
+/// An nftables table. Equal tables treat every packet identically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     /// Sets and maps, by name.
@@ -28,19 +28,19 @@ pub struct Table {
     pub chains: BTreeMap<String, Chain>,
 }
 
-/// A chain.
+/// A list of rules, optionally attached to a hook.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chain {
     /// The hook; `None` if the chain is only reached by jumps.
     pub base: Option<Base>,
-    /// Evaluated one after the other.
+    /// The rules, in evaluation order.
     pub rules: Vec<Rule>,
 }
 
 /// The hook of a base chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
-    /// Its type.
+    /// The chain type.
     pub kind: Kind,
     /// Where packets enter the chain.
     pub hook: Hook,
@@ -118,7 +118,7 @@ pub enum Field {
 }
 
 impl Field {
-    /// Its length with padding, in bytes.
+    /// The field's length in bytes, including padding.
     pub fn bytes(self) -> usize {
         match self {
             Self::V4 | Self::Protocol | Self::Port | Self::Mark => 4,
@@ -128,7 +128,7 @@ impl Field {
         }
     }
 
-    /// Its length without padding, in bytes: that of a key with this field alone.
+    /// The field's length in bytes without padding, as used in a single-field key.
     pub fn length(self) -> usize {
         match self {
             Self::Protocol => 1,
@@ -153,7 +153,7 @@ impl Set {
         Self { key: key.into(), value: value.into(), ..Self::default() }
     }
 
-    /// Whether elements of one set could be put into the other.
+    /// Whether both sets have the same key and value types.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         self.key == other.key && self.value == other.value
     }

@@ -1,4 +1,4 @@
-//! Carrying out a plan leaves nothing to do, and the edits are no larger than the change.
+//! Tests that firewall edits reach the desired state, and touch only the parts that changed.
 
 use alloc::{string::String, vec, vec::Vec};
 
@@ -122,7 +122,7 @@ fn ports_with_as_many_slots_share_a_rule() {
     more.published.insert(front(Bind::Any, 444), both());
     assert_eq!(rules(&more), one_slot_each + 1);
     assert!(settle(&mut model, &more).iter().all(|edit| matches!(edit, Edit::AddElements(..))));
-    // The set of ports with two slots goes with the last of them.
+    // The set of two-slot ports is removed with its last port.
     let edits = settle(&mut model, &firewall());
     assert!(edits.contains(&Edit::RemoveSet("ports-v4-2".into())), "{edits:?}");
 }
@@ -178,7 +178,7 @@ fn an_administrators_rules_are_never_touched_and_asked_first() {
         }
         assert_eq!(plan_filters(&wanted, &model.firewalls, &model.seen), []);
     };
-    // Our own chains come and go beside it.
+    // Adding and removing our chains leaves the user chain intact.
     let mut balance = Balance::default();
     balance.put("10.1.0.9".parse().unwrap(), Some(crate::host::lb::Spread::default()));
     let balances = [(NetworkId([1; 16]), balance)].into();
@@ -187,7 +187,7 @@ fn an_administrators_rules_are_never_touched_and_asked_first() {
     assert!(ours(&mut model).chains.contains_key("balance-in"));
     change(&mut model, &firewall());
     assert!(!ours(&mut model).chains.contains_key("balance-in"));
-    // It stays when nothing else is wanted.
+    // The user chain remains even when the firewall is empty.
     change(&mut model, &Firewall::default());
     let left = ours(&mut model);
     assert_eq!((left.chains.len(), left.sets.len()), (1, 0));
@@ -306,7 +306,7 @@ fn routers_are_asked_for_names_where_they_are_ours() {
     assert_eq!(settle(&mut model, &Firewall::default()), [Edit::RemoveTable]);
 }
 
-/// What Docker 20.10 has in its table, of which `user` is the chain for others.
+/// The filter table of Docker 20.10, with `user` as the rules of `DOCKER-USER`.
 fn engine(user: &[(u64, bool, Rule)]) -> Other {
     let drops = Base { kind: Kind::Filter, hook: Hook::Forward, priority: 0, drops: true };
     let to_docker0 = vec![
@@ -342,7 +342,7 @@ fn a_rule_in_dockers_chain_lets_our_networks_pass_and_goes_with_them() {
     let ours = || (7, true, vec![Expr::Other("match".into()), Expr::Verdict(Verdict::Accept)]);
     let (add, remove) = (|end| Edit::AddPass(Scope::Ip, end), Edit::RemovePass(Scope::Ip, 7));
     let firewall = firewall();
-    // Rules of the administrator stay before it, and the engine's own end after it.
+    // Our rule goes after the administrator's rules and before Docker's final `return`.
     assert_eq!(plan(&firewall, &[]), [add(None)]);
     assert_eq!(plan(&firewall, &[(1, false, drops()), (2, false, returns())]), [add(Some(2))]);
     assert_eq!(plan(&firewall, &[(1, false, drops()), ours(), (2, false, returns())]), []);

@@ -1,12 +1,13 @@
-//! Marks for connections to published ports at addresses that the host routes by source.
+//! Marks connections to published ports on host addresses that use source-based routing.
 //!
-//! A reply is routed while it still has the backend's address, so the host's rules for its own address miss it. It
-//! gets a mark that stands for the address, and [`crate::host::policy`] has the same rules for that mark.
+//! A reply is routed while it still has the backend's source address, so it misses the host's routing rules
+//! for the published address. The reply gets a mark that represents that address, and [`crate::host::policy`]
+//! duplicates the rules for the mark.
 //!
 //! | map or chain | hook, priority | purpose |
 //! | --- | --- | --- |
 //! | `uplinks-v4`, `uplinks-v6` | – | the mark of each such address |
-//! | `uplink-in` | prerouting, dstnat + 10 | sends replies of backends to `uplink-mark`, and for `rp_filter` requests |
+//! | `uplink-in` | prerouting, dstnat + 10 | sends replies of backends to `uplink-mark`, and also requests (for `rp_filter`) |
 //! | `uplink-out` | output, dstnat + 10 | the same for errors that this host sends to clients |
 //! | `uplink-mark` | – | sets the mark |
 //! | `uplink-unmark` | postrouting, filter + 5 | clears it: an uplink that is a tunnel would route its own packets by it |
@@ -34,14 +35,14 @@ use super::{
 const MARK: &str = "uplink-mark";
 const TRANSLATED: i32 = DSTNAT + 5;
 
-/// The connections that are marked.
+/// Selects the connections to mark for source-based routing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Uplinks {
     /// Addresses of the host that have routing rules of their own, each with its mark.
     pub marks: BTreeMap<IpAddr, u32>,
     /// The subnets of our links on the host.
     pub ours: BTreeSet<IpNet>,
-    /// The host's subnets without such an address, as those of Docker. Their clients are answered directly.
+    /// Host subnets without a marked address, such as Docker's. Replies to clients there are routed normally.
     pub direct: BTreeSet<IpNet>,
 }
 
@@ -82,7 +83,8 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
     table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
 }
 
-/// Has packets of translated connections marked, unless the routing mesh or an administrator has done so.
+/// Marks packets of translated connections, unless the routing mesh or the administrator has already marked
+/// them.
 fn published(way: u8, matches: Vec<Expr>) -> Rule {
     let mut rule = [ct_has(Ct::Status, status::DNAT), direction(way).into(), matches].concat();
     rule.extend([Expr::Meta(Meta::Mark, FIRST), equals(vec![0; 4])]);

@@ -1,13 +1,15 @@
-//! Guards of the WireGuard link. Its addresses count only on it, and a relay forwards nothing but packets between members.
+//! Protects the WireGuard link. WireGuard addresses are valid only on that link, and a relay forwards only
+//! packets between members.
 //!
 //! | chain | hook, priority | purpose |
 //! | --- | --- | --- |
-//! | `wireguard-in` | prerouting, raw + 5 | drops packets with its addresses that come by another link, and packets on it for other addresses |
-//! | `wireguard-out` | postrouting, filter + 5 | drops those that would leave by another link, in clear |
-//! | `wireguard-forward` | forward, filter + 5 | lets packets between members and published ports pass, and nothing else |
+//! | `wireguard-in` | prerouting, raw + 5 | drops WireGuard sources on other links, and other destinations on the WireGuard link |
+//! | `wireguard-out` | postrouting, filter + 5 | drops packets with WireGuard addresses that would leave another link in cleartext |
+//! | `wireguard-forward` | forward, filter + 5 | allows only packets between members, and connections to published ports |
 //!
-//! Connections through published ports are the exception: containers and the routing mesh see such addresses as those of
-//! their clients. So are ICMP errors, because routers of Amazon's EC2 send theirs from this range.
+//! Connections through published ports are exempt, because containers and the routing mesh see WireGuard
+//! addresses as client addresses. ICMP errors are also exempt, because Amazon EC2 routers send them from this
+//! range.
 
 use alloc::{vec, vec::Vec};
 

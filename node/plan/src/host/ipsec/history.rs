@@ -1,7 +1,8 @@
-//! Owners of tunnel addresses: the node that the IPsec keys of each address are shared with.
+//! Tracks which node owns each tunnel address, and therefore shares its IPsec keys.
 //!
-//! Gossip believes any member that says another one has moved. So the first node that got keys for an address keeps it
-//! while it is up, until it says itself that it is elsewhere, or gossip has said so for longer than a lie lasts.
+//! Gossip accepts any member's claim that another node has moved. The first node that got keys for an address
+//! therefore keeps the address while it is up, until it reports a move itself, or until gossip has reported
+//! the move for longer than a false claim can survive.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::IpAddr;
@@ -11,10 +12,11 @@ use netdb_gossip_core::identity::NodeId;
 use super::{Association, Members, Seen};
 use crate::collect::CollectSmall;
 
-/// How long others may say that a node has moved until it loses its address, in seconds. It corrects them in half of that.
+/// Seconds after which a move reported only by third parties is accepted. A node refutes a false report in
+/// half that time.
 pub const HEARSAY_S: u64 = 60;
 
-/// The owners of addresses, and keys that are due before their time. It begins empty at each start.
+/// The owners of tunnel addresses, and the keys that need early renewal. Not persisted across restarts.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     owners: BTreeMap<IpAddr, Owner>,
@@ -24,31 +26,32 @@ pub struct History {
 #[derive(Clone, Copy, Debug)]
 struct Owner {
     node: NodeId,
-    /// Another node had the address before, which may have seemed down or moved by this one's doing.
+    /// Whether the address had a previous owner, which this node may have falsely reported as down or moved.
     took_over: bool,
-    /// When gossip last agreed.
+    /// The last time at which gossip listed the node at this address.
     confirmed_s: u64,
     is_present: bool,
 }
 
 impl History {
-    /// Notes that keys for an address were given to a node, or taken from it.
+    /// Records that keys for an address were sent to or received from a node.
     pub fn note_keys(&mut self, node: NodeId, at: IpAddr, now_s: u64) {
         let took_over = self.owners.get(&at).is_some_and(|old| old.node != node || old.took_over);
         self.owners.insert(at, Owner { node, took_over, confirmed_s: now_s, is_present: true });
     }
 
-    /// Notes that a node itself says where it is.
+    /// Records the address that a node reports for itself, and releases its other addresses.
     pub fn note_own_word(&mut self, node: NodeId, at: IpAddr) {
         self.owners.retain(|address, owner| owner.node != node || *address == at);
     }
 
-    /// Notes that a copy of this host may have sent with the present keys: both would use the same nonces.
+    /// Schedules all current keys for renewal, because a clone of this host may have used them with the same
+    /// nonces.
     pub fn note_copy(&mut self, seen: &Seen) {
         self.copied = seen.associations.keys().copied().collect_small();
     }
 
-    /// Follows gossip, and forgets what no keys are left of.
+    /// Updates the owners from gossip, and drops entries that no longer have keys.
     pub fn review(&mut self, members: &Members, up: &BTreeSet<NodeId>, seen: &Seen, now_s: u64) {
         let ends: BTreeSet<IpAddr> =
             seen.associations.keys().flat_map(|of| [of.from, of.to]).collect_small();
@@ -63,7 +66,7 @@ impl History {
         }
     }
 
-    /// The node that had an address first, and keeps it whoever else claims it.
+    /// The original owner of an address, which keeps it despite competing claims.
     pub(super) fn first_owner(&self, at: IpAddr) -> Option<NodeId> {
         self.owners.get(&at).filter(|owner| owner.is_present && !owner.took_over).map(|o| o.node)
     }

@@ -1,4 +1,5 @@
-//! A sender's request for keys, and the receiver's answer. Both must travel encrypted.
+//! Key exchange messages: the sender's request and the receiver's response. Both must be sent over an
+//! encrypted channel.
 
 use alloc::vec::Vec;
 use core::{fmt, net::IpAddr};
@@ -12,23 +13,23 @@ use super::MAX_KEYS;
 /// The lowest SPI: those below are reserved (RFC 4303, section 2.1).
 pub const MIN_SPI: u32 = 256;
 
-/// A request for keys to send with.
+/// A request for outbound keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
     /// Source address of the packets, which is also the asking node's tunnel address.
     pub from: IpAddr,
-    /// SPI of the security association that it sends with by now.
+    /// The SPI that the requester currently sends with.
     pub uses: Option<u32>,
-    /// SPIs that it knows for packets from the node that is asked.
+    /// The requester's inbound SPIs for packets from the responder.
     pub knows: Vec<u32>,
 }
 
-/// New keys.
+/// The response to a key request, with a new security association.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// SPI of the new security association at the receiver.
     pub spi: u32,
-    /// Its key.
+    /// The key of the new security association.
     pub key: Key,
 }
 
@@ -61,17 +62,17 @@ impl Question {
 }
 
 impl Answer {
-    /// New keys out of random bytes.
+    /// Builds a response from random bytes, avoiding the reserved SPIs.
     pub fn of_random(spi: [u8; 4], key: [u8; 20]) -> Self {
         Self { spi: u32::from_ne_bytes(spi).max(MIN_SPI), key: Key(key) }
     }
 
-    /// Encodes the answer.
+    /// Encodes the response.
     pub fn encode(&self) -> Vec<u8> {
         records::encode(self)
     }
 
-    /// Decodes an answer.
+    /// Decodes a response.
     ///
     /// # Errors
     /// Malformed bytes, or a reserved SPI.

@@ -1,13 +1,13 @@
-//! The pure half of the IPsec driver: protects the packets of encrypted overlays between two hosts (RFC 4301).
+//! Planning for the IPsec driver, which protects encrypted overlays between each pair of hosts (RFC 4301).
 //!
-//! Encrypted overlays have a UDP port of their own, inside of IPsec. Policies require ESP in transport mode for all
-//! packets to that port, whatever their addresses, and the packet filter drops packets without it. Nothing leaves in
-//! clear and nothing is accepted in clear, with keys or without. What users of this host send to that port is dropped:
-//! their source ports are not those of tunnels.
+//! Encrypted overlays use a separate UDP port. Policies require transport mode ESP for all packets to that
+//! port, regardless of address, and the packet filter drops packets without ESP. Cleartext is never sent or
+//! accepted, even when keys are missing. Packets that local users send to that port are dropped, because they
+//! can't use the tunnels' source ports.
 //!
-//! The receiver makes the keys for each direction. A sender asks only the receiver for them, and names the keys that
-//! it already uses; the receiver forgets all others. So both ends have keys in common at every moment, whatever gets
-//! lost, and nobody but the kernel has to remember anything.
+//! In each direction, the receiver generates the keys. The sender requests keys only from the receiver and
+//! identifies the key in use, and the receiver deletes all others. Both ends therefore always share a key
+//! even if messages are lost, and only the kernel has to keep state.
 
 mod history;
 mod message;
@@ -31,16 +31,16 @@ use crate::{
     tables::Row,
 };
 
-/// Marks our policies and security associations among those of a host: "nn".
+/// The request ID that identifies our policies and security associations: "nn" in ASCII.
 pub const REQUEST_ID: u32 = 0x6e6e;
-/// Age at which keys are renewed, in seconds. It varies between hosts, so that they don't all renew at once. Keys
-/// stay in use while their receiver can't be asked.
+/// Age in seconds at which keys are renewed, with jitter so that hosts don't renew simultaneously. Keys stay
+/// in use while their receiver is unreachable.
 pub const RENEW_S: u64 = 60 * 60;
-/// How long keys are kept that no row asks for, in seconds: the row may be on its way.
+/// Grace period in seconds for keys without a matching row, which may still be propagating.
 pub const GRACE_S: u64 = 60;
-/// How long new keys are safe from the sender's next request, in seconds: requests may overtake each other.
+/// Seconds during which a request can't delete new keys, because requests may be reordered.
 const SETTLE_S: u64 = 10;
-/// The most keys that one sender has at a receiver: those in use, and new ones.
+/// Maximum number of keys, in use or new, that a receiver holds for one sender.
 const MAX_KEYS: usize = 8;
 
 /// Bytes that ESP adds around the encrypted part: 16 for its header and nonce, 16 to authenticate it (RFC 4303, RFC
@@ -48,60 +48,62 @@ const MAX_KEYS: usize = 8;
 const ESP: u32 = 16 + 16;
 /// Bytes of the ESP trailer. It is encrypted with the rest, which is padded to a multiple of four.
 const TRAILER: u32 = 2;
-/// Bytes that a packet of an encrypted overlay has less room for than one of a plain overlay, with an underlay of 1,500.
+/// Extra overhead in bytes of an encrypted overlay over a plain overlay, for an underlay MTU of 1,500.
 pub const OVERHEAD: u32 = ESP + TRAILER;
 /// Bytes of the headers in front of an inner IP packet that are encrypted with it: UDP, VXLAN, Ethernet.
 const HEADERS: u32 = 8 + 8 + 14;
 
-/// The wanted state while a node takes part in an encrypted overlay.
+/// The desired IPsec state of a node that is on an encrypted overlay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     /// The UDP port of the tunnels.
     pub port: u16,
     /// The ends of this node's tunnels.
     pub tunnels: Tunnels,
-    /// The nodes that take part.
+    /// The other nodes on encrypted overlays.
     pub peers: Peers,
-    /// All of them have announced themselves, and no other tunnel is left here: what is not needed may be removed.
+    /// Whether unused state may be removed, because all peers have announced themselves and no other tunnel
+    /// remains on this host.
     pub settled: bool,
 }
 
-/// The tunnel addresses that nodes claim, and whether each node is up. A dead netnode is not a dead host.
+/// The tunnel addresses that nodes claim, and whether each node is up. A host may keep forwarding while its
+/// daemon is down.
 pub type Peers = BTreeMap<(IpAddr, NodeId), bool>;
 
-/// The addresses from which members answer: no node gets keys for another host's address.
+/// The address at which each member responds. No node gets keys for another host's address.
 pub type Members = BTreeMap<NodeId, IpAddr>;
 
-/// Who sends the packets of a policy, as their source port tells.
+/// The senders that a policy matches, identified by source port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Senders {
-    /// Anybody.
+    /// Any source port.
     All,
-    /// Tunnels, whose ports no user can have.
+    /// Tunnels, which use privileged source ports.
     Tunnels,
-    /// Anybody else: their packets are dropped, not protected.
+    /// All other senders, whose packets are dropped instead of encrypted.
     Others,
 }
 
-/// Packets that have to be protected, or dropped.
+/// An IPsec policy, which selects packets to protect or drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Policy {
-    /// Who sends them.
+    /// The source ports to match.
     pub senders: Senders,
-    /// Whether this host sends them, or else receives them.
+    /// True for outbound packets, false for inbound packets.
     pub out: bool,
-    /// Their IP version.
+    /// The IP version to match.
     pub family: Family,
-    /// Their UDP destination port.
+    /// The UDP destination port to match.
     pub port: u16,
 }
 
-/// A security association: keys for what one host sends to another.
+/// A security association, which holds the key for one direction between two hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Association {
-    /// The sender.
+    /// The sender's address.
     pub from: IpAddr,
-    /// The receiver, which made the keys.
+    /// The address of the receiver, which generated the key.
     pub to: IpAddr,
     /// The security parameters index (SPI), by which the receiver tells its associations apart.
     pub spi: u32,
@@ -110,24 +112,24 @@ pub struct Association {
 /// The kernel's record of a security association.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Made {
-    /// When it was added, in seconds of the host's clock.
+    /// The creation time, in seconds of the host's clock.
     pub at_s: u64,
-    /// Its place in the order of additions: a clock may stand still, or go back.
+    /// A sequence number that gives the order of creation, even if the clock stops or goes back.
     pub nth: u32,
-    /// Whether packets have used it.
+    /// Whether any packet has used the association.
     pub used: bool,
 }
 
-/// Our present policies and associations.
+/// Our IPsec state as read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Policies.
+    /// The installed policies.
     pub policies: BTreeSet<Policy>,
-    /// Associations.
+    /// The installed security associations.
     pub associations: BTreeMap<Association, Made>,
 }
 
-/// A step towards the wanted state.
+/// A change to the kernel's IPsec state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IpsecChange {
     /// Adds a policy.
@@ -140,10 +142,10 @@ pub enum IpsecChange {
     Remove(Association),
 }
 
-/// The steps to take, and the nodes to ask.
+/// The kernel changes to apply and the key requests to send.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Steps on this host.
+    /// Changes to this host's kernel.
     pub changes: Vec<IpsecChange>,
     /// Nodes to ask for keys, by address.
     pub ask: BTreeMap<IpAddr, NodeId>,
@@ -151,7 +153,7 @@ pub struct Plan {
     pub apart: BTreeSet<IpAddr>,
 }
 
-/// The MTU inside of an encrypted overlay, where a plain one would have this.
+/// The MTU of an encrypted overlay, given the MTU of a plain overlay on the same underlay.
 pub fn mtu_of(plain: u32) -> u32 {
     let sealed = plain.saturating_add(HEADERS).saturating_sub(ESP) & !3;
     sealed.saturating_sub(HEADERS + TRAILER)
@@ -171,8 +173,8 @@ pub fn peers<'a>(
     others.filter_map(claim).collect()
 }
 
-/// Compares the wanted state with the present one. After these steps, and once all nodes that are asked have
-/// answered, another comparison gives none.
+/// Compares the desired state with the observed state. Once the changes are applied and all key requests are
+/// answered, the next plan is empty.
 pub fn plan(
     wanted: Option<&Wanted>,
     members: &Members,
@@ -199,7 +201,7 @@ pub fn plan(
     for ((at, node), _) in peers.iter().filter(|(claim, live)| **live && is_there(claim)) {
         let local = tunnels.from(*at);
         if wanted.is_disputed(*node, *at, members) && history.first_owner(*at).is_none() {
-            // Once for each address: the keys may be shared with the wrong one of the two.
+            // Remove the keys once per address, because they may be shared with the wrong claimant.
             if plan.apart.insert(*at) {
                 let both = seen.between(local, *at).chain(seen.between(*at, local));
                 plan.changes.extend(both.map(|(association, _)| IpsecChange::Remove(*association)));
@@ -226,8 +228,9 @@ pub fn plan(
 }
 
 impl Wanted {
-    /// Whether a member may have keys for an address, as sender or receiver: it answers there, and had the address first
-    /// or is the only live node of encrypted overlays there. Of two, one may want to read what is meant for the other.
+    /// Whether a member may hold keys for an address, as sender or receiver. It must respond at that address,
+    /// and be either the original owner or the only live peer there. A second claimant may be trying to
+    /// intercept traffic.
     pub fn is_owner(&self, node: NodeId, at: IpAddr, members: &Members, history: &History) -> bool {
         at != self.tunnels.local
             && members.get(&node) == Some(&at)
@@ -235,7 +238,7 @@ impl Wanted {
             && (history.first_owner(at) == Some(node) || !self.is_disputed(node, at, members))
     }
 
-    /// Whether another live node claims the address of this one, and answers there.
+    /// Whether another live node claims the same address and responds there.
     fn is_disputed(&self, node: NodeId, at: IpAddr, members: &Members) -> bool {
         self.claims(at)
             .any(|(other, live)| live && *other != node && members.get(other) == Some(&at))
@@ -250,7 +253,8 @@ impl Wanted {
     fn policies(&self) -> BTreeSet<Policy> {
         let (family, port) = (Family::of(self.tunnels.local), self.port);
         let policy = |senders, out| Policy { senders, out, family, port };
-        // Without the last one, frames that a user forged would leave in clear if the packet filter was flushed.
+        // Without the last policy, frames forged by a user would leave in cleartext after a flush of the
+        // packet filter.
         [(Senders::All, false), (Senders::Tunnels, true), (Senders::Others, true)]
             .map(|(senders, out)| policy(senders, out))
             .into()
@@ -265,14 +269,14 @@ impl Wanted {
 }
 
 impl Association {
-    /// A clock that was set back makes keys old, too.
+    /// Whether the key is due for renewal. Setting the clock back also ages keys.
     fn is_old(&self, made: Made, now_s: u64) -> bool {
         made.at_s.abs_diff(now_s) >= RENEW_S - u64::from(self.spi) % (RENEW_S / 4)
     }
 }
 
 impl Seen {
-    /// Applies steps as the kernel does, at this second of the host's clock.
+    /// Applies changes as the kernel would at time `now_s`.
     pub fn apply(&mut self, changes: &[IpsecChange], now_s: u64) {
         for change in changes {
             match change {
@@ -292,11 +296,11 @@ impl Seen {
     /// The step that adds a new association.
     pub fn add(&self, new: Association, key: Key) -> IpsecChange {
         let last = self.associations.values().map(|made| made.nth).max();
-        // The kernel takes 0 for none.
+        // The kernel treats 0 as unset.
         IpsecChange::Add(new, key, last.unwrap_or(0).saturating_add(1))
     }
 
-    /// The request of `local` to the node at another address.
+    /// Builds the key request from `local` to the node at `other`.
     pub fn question(&self, local: IpAddr, other: IpAddr) -> Question {
         Question {
             from: local,
@@ -305,15 +309,14 @@ impl Seen {
         }
     }
 
-    /// Whether `local` may make keys for the sender of a request. One that asks again and again has to wait until its
-    /// first keys are forgotten.
+    /// Whether `local` may generate another key for a requester. A node that sends repeated requests must
+    /// wait until its earlier keys are deleted.
     pub fn has_room(&self, local: IpAddr, question: &Question, now_s: u64) -> bool {
         let kept = self.between(question.from, local).count();
         kept.saturating_sub(self.forgotten(local, question, now_s).len()) < MAX_KEYS
     }
 
-    /// The keys that `local` forgets when it makes new ones for the sender of a request: all that the sender doesn't
-    /// use.
+    /// Lists the inbound keys to remove when `local` serves a request: those that the requester doesn't use.
     pub fn forgotten(&self, local: IpAddr, question: &Question, now_s: u64) -> Vec<IpsecChange> {
         let unused = self.between(question.from, local).filter(|(association, made)| {
             Some(association.spi) != question.uses && made.at_s.abs_diff(now_s) >= SETTLE_S
@@ -321,14 +324,14 @@ impl Seen {
         unused.map(|(association, _)| IpsecChange::Remove(*association)).collect()
     }
 
-    /// The keys with which `local` can no longer send to the asking node, since that doesn't know them: its host was
-    /// restarted, or they were removed there.
+    /// Lists the outbound keys to remove because the requester no longer has them, after a reboot or a
+    /// removal on its host.
     pub fn useless(&self, local: IpAddr, question: &Question) -> Vec<IpsecChange> {
         let sent = self.between(local, question.from).map(|(association, _)| *association);
         sent.filter(|sent| !question.knows.contains(&sent.spi)).map(IpsecChange::Remove).collect()
     }
 
-    /// The steps after which these addresses of this host send nothing.
+    /// Returns the changes that remove all outbound keys of the given local addresses.
     pub fn without_sending(&self, own: &[IpAddr]) -> Vec<IpsecChange> {
         let sent = self.associations.keys().filter(|association| own.contains(&association.from));
         sent.copied().map(IpsecChange::Remove).collect()
@@ -339,7 +342,7 @@ impl Seen {
         self.between(from, to).next().is_some()
     }
 
-    /// The steps of `local` when it gets new keys to send with: the old ones go once these are there.
+    /// Returns the changes that install a new outbound key and then remove the old keys.
     pub fn renewed(&self, local: IpAddr, other: IpAddr, answer: Answer) -> Vec<IpsecChange> {
         let new = Association { from: local, to: other, spi: answer.spi };
         let old = self.between(local, other).map(|(association, _)| *association);
@@ -347,8 +350,8 @@ impl Seen {
         core::iter::once(self.add(new, answer.key)).chain(old).collect()
     }
 
-    /// A receiver's keys from before the sender began to use its latest ones. They are removed, so that a loss of the
-    /// latest keys is noticed.
+    /// Removes older inbound keys once the sender uses the latest key, so that a loss of the latest key is
+    /// detected.
     fn superseded(&self, from: IpAddr, to: IpAddr) -> Vec<IpsecChange> {
         let latest = self.latest(from, to).filter(|(_, latest)| latest.used);
         let is_older = |made: Made| latest.is_some_and(|(_, latest)| made.nth < latest.nth);

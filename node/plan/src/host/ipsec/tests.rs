@@ -1,4 +1,4 @@
-//! Two hosts ask each other for keys, whatever gets lost, and packets always find keys that both have.
+//! Tests that two hosts always share a usable key, even if key exchange messages are lost.
 
 use alloc::vec;
 
@@ -73,12 +73,12 @@ fn keys_are_renewed_and_removed_with_their_peer() {
     assert_eq!(at(&wanted(true), 1_000 + RENEW_S - 901), Plan::default());
     let due = at(&wanted(true), 1_000 + RENEW_S);
     assert_eq!((due.ask.len(), due.apart.len(), due.changes.len()), (1, 0, 0));
-    // A dead netnode is not a dead host.
+    // A host may keep forwarding while its daemon is down.
     assert_eq!(at(&wanted(false), 1_000 + 2 * RENEW_S), Plan::default());
     let nobody = |settled| Wanted { peers: [].into(), settled, ..wanted(true) };
     assert_eq!(at(&nobody(true), 1_000 + GRACE_S - 1), Plan::default());
     assert_eq!(at(&nobody(true), 1_000 + GRACE_S).changes.len(), 2);
-    // After a start, the rows of other nodes are on their way.
+    // After a restart, the rows of other nodes have not arrived yet.
     assert_eq!(at(&nobody(false), 1_000 + GRACE_S), Plan::default());
 }
 
@@ -138,13 +138,13 @@ fn an_address_stays_with_its_first_owner_whatever_others_say() {
         assert_eq!(super::plan(Some(&both), members, &history, &seen, 1_100), Plan::default());
     }
     assert!(both.is_owner(ON_B, B, &disputed, &history));
-    // A real move counts at once by the node's own word, and else after a while.
+    // A move is accepted immediately if the node reports it, and otherwise after a delay.
     let mut said = history.clone();
     said.note_own_word(ON_B, moved[&ON_B]);
     assert!(both.is_owner(liar, B, &moved, &said));
     history.review(&moved, &up, &seen, 1_000 + 2 * HEARSAY_S);
     assert!(both.is_owner(liar, B, &moved, &history));
-    // If the first owner is there after all, the keys of the second end.
+    // If the original owner reappears, the second claimant's keys are removed.
     history.note_keys(liar, B, 1_200);
     history.review(&disputed, &up, &seen, 1_200);
     let ended = super::plan(Some(&both), &disputed, &history, &seen, 1_200);
@@ -176,7 +176,7 @@ fn messages_survive_their_bytes_and_wrong_ones_are_refused() {
     assert!(!alloc::format!("{answer:?}").contains('7'));
 }
 
-/// What may happen to a request for keys.
+/// The fate of a key request.
 #[derive(Clone, Copy, Debug)]
 enum Way {
     Done,
@@ -194,7 +194,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// One asks the other for keys, as their drivers do.
+    /// Runs one key exchange, as the drivers do.
     fn ask(&mut self, me: usize, way: Way) {
         let (you, at) = (1 - me, [A, B]);
         self.now_s += 1;

@@ -13,18 +13,19 @@ pub struct Spread {
     keeps: BTreeMap<IpAddr, Kept>,
 }
 
-/// Which of the traffic that a backend has already been given stays with it.
+/// The existing flows that stay pinned to a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kept {
-    /// Connections of TCP: a backend that does not answer now may do so again. Datagrams of UDP would go to it for ever.
+    /// Only TCP connections, because an unresponsive backend may recover. UDP flows would stay pinned to it
+    /// indefinitely.
     Connections,
-    /// All of it.
+    /// All flows.
     All,
 }
 
 impl Spread {
-    /// Slots by weight, and the traffic that stays where it is. A backend that had slots `before` keeps as many of them as
-    /// its weight allows.
+    /// Assigns slots by weight. A backend keeps as many of its slots from `before` as its weight allows.
+    /// `keeps` selects the existing flows to preserve.
     pub fn new(
         before: Option<&Self>,
         weights: &BTreeMap<IpAddr, u16>,
@@ -45,7 +46,7 @@ impl Spread {
         self.slots.iter().filter(|slot| **slot == to).count()
     }
 
-    /// Whether a connection, or a flow of datagrams, to a backend stays.
+    /// Whether an existing connection or datagram flow to a backend is preserved.
     pub fn keeps(&self, to: IpAddr, is_connection: bool) -> bool {
         match self.keeps.get(&to) {
             Some(Kept::All) => true,
@@ -54,7 +55,7 @@ impl Spread {
         }
     }
 
-    /// Whether some traffic that stayed before must end now.
+    /// Whether any flows that `before` preserved must now be flushed.
     fn ends_of(&self, before: &Self) -> bool {
         before.keeps.iter().any(|(at, kept)| self.keeps.get(at).is_none_or(|now| now < kept))
     }
@@ -64,7 +65,7 @@ impl Spread {
 #[derive(Clone, Default)]
 pub struct Balance {
     spreads: CowMap<IpAddr, Spread>,
-    /// How many addresses have so many slots. With 0 of them they have no backend.
+    /// The number of addresses per family and slot count. Addresses without a backend have 0 slots.
     tiers: BTreeMap<(Family, usize), usize>,
 }
 
@@ -77,7 +78,7 @@ impl PartialEq for Balance {
 impl Eq for Balance {}
 
 impl fmt::Debug for Balance {
-    /// There may be thousands.
+    /// Prints only the count, because there may be thousands of addresses.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Balance({} addresses)", self.len())
     }
@@ -107,12 +108,12 @@ impl Balance {
         self.spreads.iter().map(|(address, spread)| (*address, spread))
     }
 
-    /// The numbers of slots that there are.
+    /// The distinct non-zero slot counts, per address family.
     pub fn tiers(&self) -> impl Iterator<Item = (Family, usize)> {
         self.tiers.keys().copied().filter(|(_, slots)| *slots > 0)
     }
 
-    /// Gives an address these backends; `None` removes it.
+    /// Sets the backends of an address, or removes the address if `spread` is `None`.
     pub fn put(&mut self, address: IpAddr, spread: Option<Spread>) {
         let before = self.get(address);
         if before == spread.as_ref() {
@@ -136,14 +137,14 @@ impl Balance {
         }
     }
 
-    /// The addresses whose backends are not as they were `before`.
+    /// The addresses whose backends have changed since `before`.
     pub fn moved<'a>(&'a self, before: &'a Self) -> Vec<Moved<'a>> {
         let changes = self.spreads.differences(&before.spreads).into_iter();
         changes.map(|(address, old, new)| (*address, old, new)).collect()
     }
 
-    /// Whether some traffic that stayed `before` must end now: that of a backend that is gone, or of an address that came
-    /// or went.
+    /// Whether the change from `before` requires a conntrack flush, because a backend was removed or an
+    /// address was added or removed.
     pub fn ends_of(&self, before: &Self) -> bool {
         self.moved(before).iter().any(|(_, old, new)| match (old, new) {
             (Some(old), Some(new)) => new.ends_of(old),
@@ -151,13 +152,14 @@ impl Balance {
         })
     }
 
-    /// The addresses that were there `before`, and are no more.
+    /// The addresses that were removed since `before`.
     pub fn gone_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = IpAddr> {
         let gone = self.moved(before).into_iter().filter(|(_, _, new)| new.is_none());
         gone.map(|(address, ..)| address)
     }
 
-    /// Whether traffic for an address that was given to a backend stays there. That of other addresses is left alone.
+    /// Whether an existing flow from `address` to the backend `to` is preserved. Always true if `address` is
+    /// not balanced here.
     pub fn keeps(&self, address: IpAddr, to: IpAddr, is_connection: bool) -> bool {
         self.get(address).is_none_or(|spread| spread.keeps(to, is_connection))
     }

@@ -1,4 +1,4 @@
-//! Which backends get new connections.
+//! Decides which backends are eligible for new connections, and which existing flows each backend keeps.
 
 use core::fmt;
 
@@ -11,26 +11,27 @@ use crate::records::{Backend, BackendState, Health};
 /// The reason why a backend gets no new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Idle {
-    /// It only finishes what it has begun.
+    /// The backend only finishes its existing connections.
     Draining,
-    /// It was switched off.
+    /// The backend was disabled.
     Disabled,
-    /// Its health check fails.
+    /// The backend's health check fails.
     Unhealthy,
-    /// Its weight is 0.
+    /// The backend's weight is 0.
     NoWeight,
-    /// Its node failed.
+    /// The backend's node has failed.
     Failed,
-    /// Its node may have failed, and there are backends on other nodes.
+    /// The backend's node may have failed, and other nodes have backends.
     Suspected,
     /// The service prefers backends of the client's own node, and there are some.
     Elsewhere,
-    /// It has no address of that family.
+    /// The backend has no address of the required family.
     NoAddress,
 }
 
 impl Idle {
-    /// The reason that lies in a backend itself, or in the failure of its node.
+    /// The reason why a backend is ineligible, considering only its own state and whether its node has
+    /// failed.
     pub fn of(backend: &Backend, has_failed: bool) -> Option<Self> {
         own(if has_failed { OwnerState::Failed } else { OwnerState::Alive }, backend)
     }
@@ -51,17 +52,17 @@ impl fmt::Display for Idle {
     }
 }
 
-/// What one node has to know of all backends of a service to choose among them.
+/// A summary of all backends of a service, which a node needs to decide each backend's eligibility.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Choice {
-    /// Some backend is on a node that is not suspected.
+    /// Whether an eligible backend is on a node that is not suspected.
     sound: bool,
-    /// The service prefers backends of the node itself, and there are some.
+    /// This node, if the service prefers local backends and has one here.
     local: Option<NodeId>,
 }
 
 impl Choice {
-    /// Looks at all backends of a service. `here` is the node that chooses, if the service prefers backends there.
+    /// Summarises the backends of a service. `here` is the local node if the service prefers local backends.
     pub(super) fn among<'a>(
         all: impl Iterator<Item = (NodeId, OwnerState, &'a Backend)>,
         here: Option<NodeId>,
@@ -76,12 +77,12 @@ impl Choice {
         choice
     }
 
-    /// Whether clients on this node get its own backends only.
+    /// Whether clients on this node use only local backends.
     pub(super) fn stays_here(self) -> bool {
         self.local.is_some()
     }
 
-    /// The reason why one of them gets no new connections; `None` if it does.
+    /// The reason why a backend gets no new connections, or `None` if it is eligible.
     pub(super) fn idle(self, node: NodeId, state: OwnerState, backend: &Backend) -> Option<Idle> {
         own(state, backend).or_else(|| match state {
             OwnerState::Suspect if self.sound => Some(Idle::Suspected),
@@ -91,7 +92,7 @@ impl Choice {
     }
 }
 
-/// The reason that lies in the backend and its node, whatever others there are.
+/// The reason why a backend is ineligible regardless of the other backends.
 fn own(state: OwnerState, backend: &Backend) -> Option<Idle> {
     match (backend.state, backend.health) {
         (BackendState::Disabled, _) => Some(Idle::Disabled),
@@ -102,8 +103,8 @@ fn own(state: OwnerState, backend: &Backend) -> Option<Idle> {
     }
 }
 
-/// Which of its connections a backend keeps. Only one that was switched off loses all: a node that failed and a backend
-/// that does not answer may be back.
+/// The existing flows that a backend keeps. Only a disabled backend loses all of them, because a failed node
+/// or an unhealthy backend may recover.
 pub fn kept(state: OwnerState, backend: &Backend) -> Option<Kept> {
     match (backend.state, backend.health) {
         (BackendState::Disabled, _) => None,

@@ -1,16 +1,16 @@
-//! Load balancing: which backend gets a connection to a virtual address, by the rows of services and endpoints.
+//! Load balancing: derives the backends of each virtual address from the service and endpoint rows.
 //!
-//! A virtual address has *slots*, and each new connection goes to a random one. A backend has slots in proportion to its
-//! weight. The module `firewall` makes rules of them. They are kept up row by row: one backend more or less costs what
-//! its service has, however many others there are.
+//! A virtual address has *slots*, and each new connection goes to a random slot. A backend gets slots in
+//! proportion to its weight, and the `firewall` module turns slots into rules. Updates are incremental: the
+//! cost of adding or removing a backend depends only on the size of its service.
 //!
-//! | module | what it owns |
+//! | module | purpose |
 //! | --- | --- |
-//! | `balance` | the virtual addresses of one network, cheap to copy and to compare |
-//! | `chosen` | which backends get new connections, and why the others don't |
-//! | `remembered` | backends of other nodes from before a start |
-//! | `slots` | the number of slots for each weight |
-//! | `state` | the virtual addresses of all networks, kept up with the rows |
+//! | `balance` | the virtual addresses of one network, cheap to clone and compare |
+//! | `chosen` | the eligibility of backends for new connections |
+//! | `remembered` | remote backends recovered from the kernel after a restart |
+//! | `slots` | the conversion of weights to slots |
+//! | `state` | the virtual addresses of all networks, updated row by row |
 
 mod balance;
 mod chosen;

@@ -1,6 +1,7 @@
-//! Backends of other nodes from before a start: the kernel has them, and no row names them until those nodes are heard.
+//! Remote backends recovered from the kernel after a restart. They stay in use until the rows of their nodes
+//! arrive.
 //!
-//! Must never speak for a backend of this node, nor for one that a row describes.
+//! Recovered state must never override a local backend, or a backend that has a row.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::IpAddr;
@@ -8,20 +9,20 @@ use core::net::IpAddr;
 use super::Kept;
 use crate::records::Backend;
 
-/// The backends of a network's virtual addresses, as a packet filter had them.
+/// The backends of a network's virtual addresses, as read from the packet filter at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
-    /// By virtual address: the number of slots of each backend.
+    /// The slot count of each backend, by virtual address.
     slots: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>>,
-    /// Addresses of this node's endpoints: it knows itself whether they serve.
+    /// Addresses of local endpoints, which are ignored because their current state is known.
     own: BTreeSet<IpAddr>,
-    /// Their nodes don't answer.
+    /// Whether the backends' nodes are considered failed.
     failed: bool,
 }
 
 impl Remembered {
-    /// From virtual addresses, each with the backends of its slots. `own` are addresses of this node's endpoints from
-    /// before the start, those that have ended among them.
+    /// Takes one (virtual address, backend) pair per slot. `own` holds the addresses of local endpoints
+    /// before the restart, including those that have since terminated.
     pub fn new(slots: impl IntoIterator<Item = (IpAddr, IpAddr)>, own: BTreeSet<IpAddr>) -> Self {
         let mut all: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>> = BTreeMap::new();
         for (vip, to) in slots {
@@ -30,18 +31,18 @@ impl Remembered {
         Self { slots: all, own, failed: false }
     }
 
-    /// Whether there is any backend of another node.
+    /// Whether there are no remote backends.
     pub fn is_empty(&self) -> bool {
         self.slots.values().flat_map(BTreeMap::keys).all(|to| self.own.contains(to))
     }
 
-    /// Their nodes don't answer: they get no new connections, as those of all nodes that failed.
+    /// Treats the backends' nodes as failed, so that they get no new connections.
     pub(super) fn fail(&mut self) {
         self.failed = true;
     }
 
-    /// Adds the backends of a virtual address that no row describes, with the share that they had. If the client `stays_here`,
-    /// they only keep what they have.
+    /// Adds the recovered backends of `vip` that have no row, with their previous shares. If `stays_here` is
+    /// set, they only keep their existing flows.
     pub(super) fn add(
         &self,
         (vip, stays_here): (IpAddr, bool),

@@ -1,12 +1,12 @@
-//! The number of slots that each weight gives.
+//! Converts backend weights into load balancing slots.
 
 use alloc::{collections::BTreeMap, vec, vec::Vec};
 
-/// The most slots for shares that are exactly as the weights say. Where these would take more, there are so many slots, or
-/// twice as many as backends, and a share is off by less than a slot.
+/// Maximum number of slots used to represent weights exactly. Beyond it, weights are approximated to within
+/// one slot, using this many slots or twice the number of backends.
 pub const MAX_EXACT: usize = 256;
 
-/// The number of slots of each. Weights of 0 have none.
+/// Returns the slot count of each backend. A weight of 0 gets no slots.
 pub(crate) fn counts<T: Copy + Ord>(weights: &BTreeMap<T, usize>) -> BTreeMap<T, usize> {
     let some = weights.iter().filter(|(_, weight)| **weight > 0);
     let some: Vec<(T, usize)> = some.map(|(at, weight)| (*at, *weight)).collect();
@@ -18,17 +18,17 @@ pub(crate) fn counts<T: Copy + Ord>(weights: &BTreeMap<T, usize>) -> BTreeMap<T,
     largest_remainder(&some)
 }
 
-/// The method of Hamilton: whole parts first, and the rest to the largest remainders. Each gets one at least.
+/// Apportions slots by Hamilton's largest remainder method. Each backend gets at least one slot.
 fn largest_remainder<T: Copy + Ord>(weights: &[(T, usize)]) -> BTreeMap<T, usize> {
     let total = MAX_EXACT.max(weights.len().saturating_mul(2));
-    // One each, and the rest by weight.
+    // Reserve one slot per backend, and distribute the rest by weight.
     let rest = total.saturating_sub(weights.len());
     let sum: usize = weights.iter().map(|(_, weight)| weight).sum::<usize>().max(1);
     let mut by_remainder: Vec<(usize, T)> = Vec::with_capacity(weights.len());
     let mut counts = BTreeMap::new();
     let mut given = 0;
     for (at, weight) in weights {
-        // The part of a share beyond the slot that each has.
+        // Compute the part of the share beyond the reserved slot.
         let share = weight.saturating_mul(total);
         let over = share.saturating_sub(sum);
         let whole = (over / sum).min(rest);
@@ -54,7 +54,8 @@ fn gcd(mut one: usize, mut other: usize) -> usize {
     one
 }
 
-/// Shares out the slots. All keep those that they had before, as far as their counts allow: few connections move.
+/// Assigns the slots. Backends keep their previous slots as far as their counts allow, so that few
+/// connections move.
 pub(crate) fn give<T: Copy + Ord>(before: &[T], mut counts: BTreeMap<T, usize>) -> Vec<T> {
     let total = counts.values().sum();
     let mut slots = vec![None; total];

@@ -1,4 +1,4 @@
-//! Each network's virtual addresses with their backends, kept up with the rows of endpoints and services.
+//! Maintains the virtual addresses and backends of every network as endpoint and service rows change.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -47,14 +47,14 @@ struct Front {
 #[derive(Clone, Debug, Default)]
 struct Network {
     members: BTreeMap<EndpointId, BTreeMap<NodeId, Member>>,
-    /// The endpoints with an address: more than one only by mistake.
+    /// The endpoints that claim each address. More than one indicates a conflict.
     claimants: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
     /// The backends of each service.
     serving: BTreeMap<Name, BTreeSet<EndpointId>>,
-    /// Services by their name. Two may have the same; both go on working.
+    /// Services by name. If two services share a name, both keep working.
     fronts: BTreeMap<Name, BTreeSet<ServiceId>>,
     balance: Balance,
-    /// Backends of other nodes from before the start.
+    /// Remote backends recovered from the kernel at startup.
     remembered: Remembered,
 }
 
@@ -66,19 +66,19 @@ pub struct Balances {
     services: Services,
 }
 
-/// A virtual address and what its backends get.
+/// The distribution of a virtual address's connections, for diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explained {
-    /// The address.
+    /// The virtual address.
     pub vip: IpAddr,
-    /// Its backends, sorted by their names.
+    /// The backends, sorted by name.
     pub shares: Vec<Share>,
 }
 
-/// What one backend gets of the new connections.
+/// One backend's share of new connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// Its endpoint.
+    /// The endpoint's ID.
     pub id: EndpointId,
     /// The endpoint's name.
     pub endpoint: Name,
@@ -86,18 +86,18 @@ pub struct Share {
     pub node: NodeId,
     /// The state of the node.
     pub state: OwnerState,
-    /// The endpoint's part in the service.
+    /// The endpoint's service membership.
     pub backend: Backend,
-    /// The address that packets for it go to.
+    /// The address that connections are forwarded to.
     pub address: Option<IpAddr>,
-    /// Its number of slots, and that of all backends.
+    /// The backend's slot count, and the total slot count.
     pub slots: (usize, usize),
-    /// The reason why it has none.
+    /// The reason why the backend has no slots.
     pub idle: Option<Idle>,
 }
 
 impl Balances {
-    /// As this node sees them. There are none yet.
+    /// Creates an empty state for the local `node`.
     pub fn new(node: NodeId) -> Self {
         Self { node, networks: BTreeMap::new(), services: Services::default() }
     }
@@ -163,7 +163,7 @@ impl Balances {
         }
     }
 
-    /// Handles all services that there are now. That costs what has changed since the last time.
+    /// Replaces the set of services. The cost is proportional to the changes since the last call.
     pub fn put_services(&mut self, all: &Services) {
         let before = core::mem::replace(&mut self.services, all.clone());
         let changes = all.changes_since(&before);
@@ -192,18 +192,18 @@ impl Balances {
         }
     }
 
-    /// Takes the backends of other nodes from before the start: they count until [`Self::forget`].
+    /// Adds remote backends recovered from the kernel. They are used until [`Self::forget`] is called.
     pub fn remember(&mut self, network: NetworkId, remembered: Remembered) {
         self.networks.entry(network).or_default().remembered = remembered;
         self.settle_all(network);
     }
 
-    /// The nodes of remembered backends don't answer.
+    /// Treats the nodes of all recovered backends as failed.
     pub fn fail_remembered(&mut self) {
         self.change_remembered(Remembered::fail);
     }
 
-    /// From now on the rows alone say which backends there are.
+    /// Discards the recovered backends, so that only rows determine the backends.
     pub fn forget(&mut self) {
         self.change_remembered(|remembered| *remembered = Remembered::default());
     }
@@ -221,12 +221,12 @@ impl Balances {
         }
     }
 
-    /// Forgets the endpoints of all other networks.
+    /// Drops the networks that have no services and for which `stays` returns false.
     pub fn retain(&mut self, stays: impl Fn(NetworkId) -> bool) {
         self.networks.retain(|id, network| stays(*id) || !network.fronts.is_empty());
     }
 
-    /// What the backends of each of a service's addresses get, and why.
+    /// Reports each backend's share of a service's virtual addresses, and why any backend has none.
     pub fn explain(&self, service: ServiceId) -> Vec<Explained> {
         let Some(front) = self.front(service) else { return Vec::new() };
         let Some(on) = self.networks.get(&front.network) else { return Vec::new() };
@@ -266,7 +266,7 @@ impl Balances {
         }
     }
 
-    /// Chooses backends anew for the addresses of the services with this name.
+    /// Recomputes the backends of the services with this name.
     fn settle(&mut self, network: NetworkId, name: &Name) {
         let ids = self.networks.get(&network).and_then(|on| on.fronts.get(name));
         let fronts: Vec<Front> =
@@ -281,7 +281,8 @@ impl Balances {
     }
 }
 
-/// The part of a service that matters here; `None` if it has no virtual address, or an older service has it.
+/// Extracts the fields needed for balancing. Returns `None` if the service has no virtual address, or lost
+/// all of them to older services.
 fn front(listed: &Listed) -> Option<Front> {
     let record = &listed.record;
     let lost = |vip: &IpAddr| {
@@ -309,7 +310,7 @@ impl Member {
 }
 
 impl Network {
-    /// The row of an endpoint that holds: that of the node it moved to last.
+    /// The authoritative row of an endpoint, from the node that it last moved to.
     fn current(&self, id: EndpointId) -> Option<(NodeId, &Member)> {
         latest(self.members.get(&id)?, |member| member.moves)
     }
@@ -318,7 +319,8 @@ impl Network {
         self.current(id).map(|(node, member)| (node, member.clone()))
     }
 
-    /// Notes the addresses of an endpoint. The services of other endpoints that have one of them.
+    /// Updates an endpoint's address claims. Returns the services of other endpoints that claim an affected
+    /// address.
     fn claim(&mut self, id: EndpointId, before: &[IpAddr], after: &[IpAddr]) -> Vec<Name> {
         for address in before {
             if let Some(claimants) = self.claimants.get_mut(address) {
@@ -338,8 +340,8 @@ impl Network {
         others.filter_map(service).collect()
     }
 
-    /// The address that packets for a backend go to. Of two endpoints with the same address only the first gets any: those
-    /// for the other would reach the wrong one.
+    /// The address at which a backend receives traffic. An address lost in a conflict is skipped, because
+    /// packets would reach the winner instead.
     fn address(&self, place: Holder, member: &Member, family: Family) -> Option<IpAddr> {
         let rank = |place: Holder, member: &Member| {
             precedence(place, member.state != OwnerState::Failed, member.moves)

@@ -1,5 +1,5 @@
-//! A balance follows from the rows alone, whatever order they came in; each backend has its share of it; and what a
-//! change makes of a table is what the whole would be.
+//! Tests that load balancing is independent of row order, that shares match weights, and that incremental
+//! edits match a full rebuild.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -94,7 +94,7 @@ fn balances(rows: &[(u8, &EndpointRecord, OwnerState)], local: bool) -> Balances
     balances
 }
 
-/// Who gets what is new, by the last number of the address.
+/// The last address octets of the backends that get new connections.
 fn served(balances: &Balances) -> Vec<u8> {
     let balance = balances.of(NETWORK);
     let mut all: Vec<u8> = Vec::new();
@@ -113,7 +113,7 @@ fn served(balances: &Balances) -> Vec<u8> {
     all
 }
 
-/// What is sent to its address reaches the other.
+/// Packets for the lost address would reach the other endpoint.
 #[test]
 fn who_lost_its_address_to_another_endpoint_gets_nothing() {
     let (one, two) = (ready(1), ready(2));
@@ -192,8 +192,8 @@ fn it_is_told_why_one_gets_nothing() {
 }
 
 proptest! {
-    /// What this node knows of its own backends counts at once after a start, and of others what the kernel had, until a row
-    /// describes them. Own ones have numbers below 5.
+    /// After a restart, local backends use their current state, and remote backends use the kernel's state
+    /// until their rows arrive. Local backends have numbers below 5.
     #[test]
     fn after_a_start_own_backends_are_known_and_others_go_on(
         before in proptest::collection::btree_set(1..10_u8, 0..8),
@@ -223,7 +223,7 @@ proptest! {
         let expected: Vec<u8> = described.iter().copied().collect();
         let with_others: BTreeSet<u8> = described.iter().chain(&others).copied().collect();
         prop_assert_eq!(served(&all), with_others.into_iter().collect::<Vec<_>>());
-        // Their nodes don't answer: as those of any failed node, they keep connections and get no new ones.
+        // As on any failed node, the backends keep their connections but get no new ones.
         all.fail_remembered();
         prop_assert_eq!(&served(&all), &expected);
         let balance = all.of(NETWORK);
@@ -275,7 +275,7 @@ fn what_goes_on_is_less_and_less() {
     };
     assert!(!then(&[(a, Kept::All), (b, Kept::All)]));
     assert!(then(&[(a, Kept::Connections), (b, Kept::Connections)]) && then(&[(a, Kept::All)]));
-    // What is not balanced is nobody's business; what came for an address that came or went is looked at.
+    // Flows to other addresses are ignored. Flows to an added or removed virtual address are checked.
     let none_at_all = Balance::default();
     assert_eq!(keeps(&none_at_all, a), both);
     assert!(none_at_all.ends_of(&before) && before.ends_of(&none_at_all));
@@ -325,7 +325,7 @@ proptest! {
         prop_assert_eq!(counts.len(), some);
         prop_assert!(total <= MAX_EXACT.max(2 * some));
         for (at, count) in counts {
-            // So many slots would be right; each gets one at least, at the others' cost.
+            // The exact share. Each backend gets at least one slot, at the expense of the others.
             let right = all[&at] * total / sum;
             prop_assert!(count >= 1);
             prop_assert!(count <= right + 1, "{} for {}", count, right);
@@ -362,7 +362,7 @@ proptest! {
                 let backend = backend(1 + number % 2, u16::from(how));
                 let mut record = endpoint(number, Some(backend), u32::from(node));
                 if number == 5 {
-                    // By mistake.
+                    // Simulate an address conflict.
                     record.addresses = endpoint(4, None, 0).addresses;
                 }
                 let state = states[usize::from(how) % 4];
@@ -383,7 +383,7 @@ proptest! {
             let none = BTreeMap::new();
             prop_assert_eq!(crate::host::firewall::edits(&after, &seen, &none), Edits::new());
         }
-        // In another order, and all at once.
+        // Rebuild from scratch, in reverse order.
         let mut anew = Balances::new(HERE);
         for ((number, node), (record, state)) in rows.iter().rev() {
             let id = EndpointId([*number; 16]);

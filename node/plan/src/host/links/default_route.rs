@@ -1,4 +1,4 @@
-//! Default routes of sandboxes.
+//! Builds the default routes of sandboxes, with metrics that let them coexist with other default routes.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::IpAddr;
@@ -8,12 +8,12 @@ use ipnet::IpNet;
 use super::{Attached, Route};
 use crate::{collect::CollectSmall, records::NetworkRecord};
 
-/// The metric of our default routes for IPv4 in Docker's containers. Docker sets its own without a metric whenever the
-/// container joins one of its networks, and fails where such a route is. So the container gets out by Docker's network if
-/// it has one, and by ours if not.
+/// The metric of our IPv4 default route in Docker containers. Docker adds a default route without a metric
+/// whenever the container joins a Docker network, and fails if such a route exists. With this metric,
+/// Docker's route takes precedence and ours is the fallback.
 const METRIC_BESIDE_DOCKER: u32 = 512;
-/// The metric of our default routes for IPv6. Routes of one metric share the traffic, so ours comes before the
-/// kernel's default of 1024, which a route of the sandbox's own has. For IPv4 the newest route of a metric gets all
+/// The metric of our IPv6 default route. IPv6 routes with equal metrics share traffic, so this is below 1024,
+/// the default metric of the sandbox's own routes. In IPv4, the newest route with a given metric gets all
 /// traffic.
 const METRIC_V6: u32 = 512;
 

@@ -1,5 +1,5 @@
-//! Routes and addresses that the kernel adds by itself with an address or a link. It does so only once: when
-//! systemd-networkd or `ip route flush` has removed one, it is up to us to restore it.
+//! Routes and addresses that the kernel creates automatically with an address or a link. The kernel creates
+//! them only once, so netnode must restore any that systemd-networkd or `ip route flush` removes.
 
 use alloc::{vec, vec::Vec};
 use core::{
@@ -14,7 +14,7 @@ use crate::records::Mac;
 
 const MULTICAST: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0), 8);
 
-/// A route or an address of the kernel's making.
+/// A route or address that the kernel creates automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Implied {
     /// The route to the subnet of an address, in the main table.
@@ -23,7 +23,7 @@ pub enum Implied {
     Local(IpNet),
     /// The route to the broadcast address of an IPv4 address, in the local table.
     Broadcast(IpNet),
-    /// The route for IPv6 multicast, in the local table. Neighbour solicitations arrive by it.
+    /// The IPv6 multicast route in the local table, which is needed to receive neighbour solicitations.
     Multicast,
     /// The link-local address for a hardware address. Without one, no neighbour is solicited for forwarded packets.
     LinkLocal(Mac),
@@ -57,7 +57,7 @@ impl Implied {
         }
     }
 
-    /// The address that a route belongs to, if it is one.
+    /// The interface address that implies this route, if any.
     pub fn address(self) -> Option<IpNet> {
         match self {
             Self::Subnet(of) | Self::Local(of) | Self::Broadcast(of) => Some(of),
@@ -65,7 +65,7 @@ impl Implied {
         }
     }
 
-    /// Whether a wanted link needs it. Addresses of others are their affair.
+    /// Whether a desired link needs this entry. Entries for addresses added by other software are ignored.
     pub(crate) fn is_needed_by(self, link: &Link) -> bool {
         let is_link_local =
             |net: IpNet| matches!(net.addr(), IpAddr::V6(at) if at.is_unicast_link_local());

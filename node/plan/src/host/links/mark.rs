@@ -1,4 +1,5 @@
-//! The mark of our links: an alias that names the network and, if the link belongs to one, the endpoint.
+//! Ownership marks. netnode identifies its links by an interface alias that holds the network ID and, for an
+//! endpoint's link, the endpoint ID.
 
 use core::{fmt, str::FromStr};
 
@@ -7,16 +8,16 @@ use crate::records::{EndpointId, NetworkId};
 /// Prefix of our aliases.
 const PREFIX: &str = "netnode:";
 
-/// The owner of a link. Its text is the link's alias.
+/// The owner of a link. The `Display` form is stored as the link's alias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark {
-    /// The network.
+    /// The network that the link belongs to.
     pub network: NetworkId,
     /// The endpoint, if the link belongs to one.
     pub endpoint: Option<EndpointId>,
 }
 
-/// The alias is not ours.
+/// The error for an alias that netnode didn't write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the interface alias was not set by netnode")]
 pub struct NotAMark;
@@ -26,7 +27,7 @@ impl Mark {
     /// belongs to no network and is removed.
     pub const UNFINISHED: Self = Self { network: NetworkId([0; 16]), endpoint: None };
 
-    /// The mark of a link that a network has once.
+    /// The mark of a link that belongs to the network as a whole.
     pub fn network(network: NetworkId) -> Self {
         Self { network, endpoint: None }
     }

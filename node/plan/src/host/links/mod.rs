@@ -1,7 +1,8 @@
-//! The vocabulary for links, namespaces and their entries, both wanted and present.
+//! Types that describe the desired and observed state of namespaces, links and their entries.
 //!
-//! Every driver describes in it what it wants, [`reconcile`](super::reconcile) compares that with what was read back, and one applier
-//! carries out the difference. A link without our mark is never changed or removed.
+//! Drivers express their desired state in these types, [`reconcile`](super::reconcile) compares it with the
+//! kernel's state, and the daemon applies the difference. A link without our mark is never changed or
+//! removed.
 
 mod default_route;
 mod implied;
@@ -30,25 +31,26 @@ use crate::{
 /// The name of the loopback interface of every namespace.
 pub const LOOPBACK: &str = "lo";
 
-/// The names of bridges begin with this, so that one firewall rule covers them all, and none of Docker's.
+/// The name prefix of our bridges, which lets one firewall rule match all of them and none of Docker's.
 pub const BRIDGE_PREFIX: &str = "nn-br";
 
-/// Stands for the host's own namespace where the path of a sandbox's is expected.
+/// The sandbox path that denotes the host namespace.
 pub const HOST: &str = "host";
 
 /// A network namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Netns {
-    /// The host's own, in which netnode runs.
+    /// The host namespace, in which netnode runs.
     Host,
-    /// A network's, created by us, so that subnets of two networks may overlap.
+    /// A namespace that netnode creates for one network, so that the subnets of different networks may
+    /// overlap.
     Network(NetworkId),
-    /// A container's, by its path. It belongs to the container runtime.
+    /// A container's namespace, identified by its path and owned by the container runtime.
     Sandbox(String),
 }
 
 impl Netns {
-    /// The namespace at a sandbox's path; [`HOST`] is the host's own.
+    /// Converts a sandbox path to a namespace. [`HOST`] denotes the host namespace.
     pub fn of_sandbox(path: &str) -> Self {
         if path == HOST { Self::Host } else { Self::Sandbox(path.into()) }
     }
@@ -64,10 +66,10 @@ impl fmt::Display for Netns {
     }
 }
 
-/// Tells a network namespace from all others, past ones included.
+/// Uniquely identifies a network namespace, even among namespaces that no longer exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The host's boot id: after a reboot the kernel gives the same cookies again.
+    /// The host's boot ID, because the kernel reuses cookies after a reboot.
     pub boot: String,
     /// The kernel's cookie of the namespace (`SO_NETNS_COOKIE`).
     pub cookie: u64,
@@ -80,11 +82,11 @@ pub struct Attached {
     pub netns: String,
     /// Name of the interface in the sandbox.
     pub interface: LinkName,
-    /// Whether the sandbox's default route leads over this endpoint.
+    /// Whether this endpoint provides the sandbox's default route.
     pub default_route: bool,
     /// A container runtime moves the interface into the sandbox, and sets it up.
     pub handed_over: bool,
-    /// It is a Docker container, whose default route Docker changes at any time.
+    /// Whether the sandbox is a Docker container, whose default route Docker may change at any time.
     pub beside_docker: bool,
 }
 
@@ -100,13 +102,13 @@ pub(crate) fn is_waiting(handed_over: bool, netns: &str) -> bool {
     handed_over && netns == HOST
 }
 
-/// The kind of a link. It can't be changed: another kind needs another link.
+/// The type of a link. Changing it requires recreating the link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Connects its ports.
+    /// A Linux bridge.
     Bridge,
-    /// Tunnels to other hosts. The device learns nothing, answers ARP and ND from its neighbour entries, and has its
-    /// underlay in the host's namespace.
+    /// A VXLAN tunnel to other hosts. The device has learning disabled, answers ARP and ND from its neighbour
+    /// entries, and has its underlay in the host namespace.
     Vxlan {
         /// VXLAN network identifier.
         vni: u32,
@@ -114,7 +116,8 @@ pub enum Kind {
         port: u16,
         /// This host's tunnel address.
         local: IpAddr,
-        /// Whether it has to send from ports that users can't bind. New ones do, those of earlier releases don't.
+        /// Whether the tunnel must use privileged source ports. New tunnels do, but those created by earlier
+        /// releases don't.
         low_ports: bool,
     },
     /// The end of a veth pair that we create.
@@ -124,20 +127,20 @@ pub enum Kind {
         /// Name of the peer end.
         peer: LinkName,
     },
-    /// The peer end of a veth pair, which comes and goes with the other.
+    /// The peer end of a veth pair, which is created and removed with the other end.
     VethEnd,
     /// A macvlan device on a link of the host, with a hardware address of its own.
     Macvlan {
-        /// The link below it.
+        /// The parent interface.
         parent: LinkName,
         /// How macvlan devices on the same parent reach each other.
         mode: MacvlanMode,
     },
     /// An IEEE 802.1Q VLAN on a link of the same namespace.
     Vlan {
-        /// The link below it.
+        /// The parent interface.
         parent: LinkName,
-        /// 1 to 4094.
+        /// The VLAN ID, from 1 to 4094.
         id: u16,
     },
 }
@@ -146,14 +149,14 @@ pub enum Kind {
 #[allow(clippy::struct_excessive_bools, reason = "flags of the kernel, each on its own")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// Source addresses seen behind it are learnt, and may move here from another port.
+    /// Whether the bridge learns source addresses on this port, which may move them from another port.
     pub learning: bool,
-    /// Frames for unknown addresses go out here, too.
+    /// Whether frames for unknown addresses are flooded to this port.
     pub flood: bool,
     /// Nothing passes between two isolated ports.
     pub isolated: bool,
-    /// Frames may leave by the port that they came in by. Where `br_netfilter` is loaded, an endpoint's traffic to
-    /// itself through a published port takes that way.
+    /// Whether frames may leave through the port on which they arrived. With `br_netfilter`, an endpoint
+    /// needs this to reach its own published port.
     pub hairpin: bool,
 }
 
@@ -161,7 +164,8 @@ impl Port {
     /// The kernel's default.
     pub const LEARNING: Self =
         Self { learning: true, flood: true, isolated: false, hairpin: false };
-    /// Forwarding entries are set by us and none is learnt: right within one update, never by ageing.
+    /// Disables learning and flooding. Static forwarding entries are correct after one update, without
+    /// waiting for ageing.
     pub const STATIC: Self =
         Self { learning: false, flood: false, isolated: false, hairpin: false };
 }
@@ -214,35 +218,36 @@ pub enum Setting {
     McastSolicitV6,
 }
 
-/// A wanted link. It is always set up.
+/// The desired state of a link. The link is always brought up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its owner.
+    /// The network or endpoint that owns the link.
     pub mark: Mark,
-    /// Its kind.
+    /// The link type.
     pub kind: Kind,
-    /// Its hardware address; the kernel's choice if not set.
+    /// The MAC address, or `None` to let the kernel choose.
     pub mac: Option<Mac>,
-    /// Its MTU, in bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
-    /// The bridge that it is a port of, and the port's flags.
+    /// The link's master bridge, and its port flags.
     pub port_of: Option<(LinkName, Port)>,
-    /// Its addresses, each with the prefix length of its subnet.
+    /// The IP addresses, with their prefix lengths.
     pub addresses: BTreeSet<IpNet>,
-    /// Routes over it.
+    /// The routes that use this link.
     pub routes: BTreeSet<Route>,
     /// Kernel settings.
     pub settings: BTreeMap<Setting, u32>,
-    /// VXLAN forwarding entries: the tunnel address of the host behind which a hardware address is.
+    /// VXLAN forwarding entries, from a MAC address to the tunnel address of its host.
     pub fdb_remote: BTreeMap<Mac, IpAddr>,
     /// Bridge forwarding entries: hardware addresses behind this port.
     pub fdb_local: BTreeSet<Mac>,
     /// Neighbour entries.
     pub neighbours: BTreeMap<IpAddr, Mac>,
-    /// Forwarding and neighbour entries are not all known yet: present ones stay even if they are not listed.
+    /// Whether the forwarding and neighbour entries are still incomplete. If so, unlisted entries in the
+    /// kernel are kept.
     pub partial: bool,
-    /// A container runtime moves this end of a veth pair between namespaces, and sets it up. As long as the other end is
-    /// there, this one is neither missed nor removed.
+    /// Whether a container runtime moves and configures this end of a veth pair. While the other end exists,
+    /// this end is neither recreated nor removed.
     pub handed_over: bool,
 }
 
@@ -274,30 +279,30 @@ impl Link {
     }
 }
 
-/// A link as read back. Of foreign links only the name, the index and the state are filled in.
+/// A link as read from the kernel. For foreign links, only the name, index and state are filled in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenLink {
-    /// Its owner; `None` if the link is foreign.
+    /// The link's owner, or `None` if netnode doesn't manage the link.
     pub mark: Option<Mark>,
-    /// Its interface index.
+    /// The interface index.
     pub index: u32,
-    /// Its kind; `None` for kinds and variants that we never create.
+    /// The link type, or `None` for types and variants that netnode never creates.
     pub kind: Option<Kind>,
-    /// Whether it is up.
+    /// Whether the link is up.
     pub up: bool,
-    /// Its hardware address.
+    /// The MAC address.
     pub mac: Option<Mac>,
-    /// Its MTU, in bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
-    /// The bridge that it is a port of, and the port's flags.
+    /// The link's master bridge, and its port flags.
     pub port_of: Option<(LinkName, Port)>,
-    /// Its addresses, and whether each is ours.
+    /// The IP addresses, and whether netnode added each.
     pub addresses: BTreeMap<IpNet, bool>,
-    /// Our routes over it.
+    /// The routes that netnode added on this link.
     pub routes: BTreeSet<Route>,
-    /// Routes and addresses of the kernel's making that it should have, and lacks.
+    /// Kernel-generated routes and addresses that are missing.
     pub lost: BTreeSet<Implied>,
-    /// Settings that this kernel has.
+    /// The values of the settings that this kernel supports.
     pub settings: BTreeMap<Setting, u32>,
     /// VXLAN forwarding entries, and whether each is ours.
     pub fdb_remote: BTreeMap<Mac, (IpAddr, bool)>,
@@ -307,7 +312,7 @@ pub struct SeenLink {
     pub neighbours: BTreeMap<IpAddr, (Mac, bool)>,
 }
 
-/// The wanted links by name, for each namespace that we manage. A sandbox without links is one that we clean up.
+/// The desired links of each managed namespace. A sandbox that is listed without links is cleaned up.
 pub type Wanted = CowMap<Netns, Links>;
 
 /// The wanted links of one namespace.

@@ -13,24 +13,24 @@ use crate::{
 /// The interface of an endpoint in its sandbox, for any driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
-    /// The endpoint that its links are called by.
+    /// The endpoint ID from which link names are derived.
     pub id: EndpointId,
-    /// Its sandbox.
+    /// The sandbox, and the interface's name there.
     pub attached: Attached,
-    /// Its hardware address.
+    /// The MAC address.
     pub mac: Mac,
-    /// Its addresses.
+    /// The IP addresses, with their prefix lengths.
     pub addresses: Vec<IpNet>,
 }
 
 /// An endpoint to plug into a bridge.
 #[derive(Clone, Copy, Debug)]
 pub struct Plug<'a> {
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
-    /// Its interface.
+    /// The interface in the sandbox.
     pub interface: &'a Interface,
-    /// The bridge.
+    /// The name of the bridge.
     pub bridge: &'a LinkName,
     /// MTU, in bytes.
     pub mtu: u32,
@@ -46,7 +46,8 @@ pub fn port_name(endpoint: EndpointId) -> Option<LinkName> {
     LinkName::new(format!("p{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }
 
-/// The name that an interface has on the host until a container runtime takes it, and whenever it gives it back.
+/// The name of an interface while it is in the host namespace, before a container runtime takes it and after
+/// the runtime returns it.
 pub fn waiting_name(endpoint: EndpointId) -> Option<LinkName> {
     LinkName::new(format!("n{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }

@@ -1,7 +1,7 @@
-//! The pure half of the macvlan driver: endpoints with hardware addresses of their own on a link of the host.
+//! Planning for the macvlan driver, whose endpoints have their own MAC addresses on a host interface.
 //!
-//! A parent such as `eth0.41` that doesn't exist is created as a VLAN device on `eth0`, and goes with the last
-//! endpoint. One that exists belongs to somebody else and is only used.
+//! A missing parent such as `eth0.41` is created as a VLAN device on `eth0`, and removed with the last
+//! endpoint. A parent that already exists is used but never modified.
 
 #[cfg(test)]
 mod tests;
@@ -15,12 +15,12 @@ use crate::{
     records::{NetworkId, NetworkRecord, Parent},
 };
 
-/// The input from which the wanted state of one network follows.
+/// The inputs for planning one macvlan network.
 #[derive(Clone, Debug)]
 pub struct Network<'a> {
-    /// Its id.
+    /// The network's ID.
     pub id: NetworkId,
-    /// Its definition.
+    /// The network's definition.
     pub record: &'a NetworkRecord,
     /// Whether the host has a foreign link with the parent's name.
     pub parent_is_there: bool,
@@ -67,7 +67,7 @@ pub fn plug(
 ) -> Desired {
     let mut desired = Desired::default();
     let (Interface { id, attached, mac, addresses }, options) = (interface, &record.options);
-    // Nothing has to wait on the host for a container runtime: we plug the sandbox ourselves once it is there.
+    // No interface waits on the host for the runtime. The link is created in the sandbox once that exists.
     let Some(parent) = options.parent.as_ref().filter(|_| !attached.is_waiting()) else {
         return desired;
     };

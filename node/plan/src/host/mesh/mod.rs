@@ -1,13 +1,15 @@
-//! The routing mesh: a port that a service publishes is open on every node, and leads to backends on any.
+//! The routing mesh, which opens a service's published ports on every node and forwards them to backends on
+//! any node.
 //!
-//! The nodes are connected by an overlay network of their own, [`INGRESS`]. Each has an endpoint there, in its host's
-//! namespace, and publishes the total weight of its backends for each service. So a node that accepts a connection
-//! from outside needs to know nothing of the service's own network: it chooses by weight among its own backends and
-//! the other nodes, and the chosen node chooses among its backends. That is one hop, but for the moment in which a
-//! node has lost its last backend and the others have yet to hear of it: then it passes their connections on.
-//! If a service has a range of ports, both choices follow from the client's address, for all its ports: the connections
-//! of one client belong together, as in FTP.
-//! `numbers` has the ports by which the nodes reach each other's backends.
+//! Nodes are connected by a dedicated overlay, [`INGRESS`]. Each node has an endpoint there in its host
+//! namespace, and publishes the total weight of its backends for each service. The entry node therefore needs
+//! no knowledge of the service's network. It chooses by weight among its own backends and the other nodes,
+//! and the chosen node then picks one of its backends.
+//!
+//! A connection takes one hop, unless a node has just lost its last backend and its peers don't know yet.
+//! That node then forwards the connection again. If a service publishes a port range, both choices hash the
+//! client's address for all its ports, because a client's connections are related, as in FTP. The `numbers`
+//! module allocates the ports used between nodes.
 
 mod numbers;
 mod peers;
@@ -45,12 +47,12 @@ use crate::{
 pub use numbers::{ByNumber, IngressPorts, Target, choose, shares_number};
 pub use peers::{peers, published_by};
 
-/// Seeds for the hash of a client's address: on the node that it connects to, and on the one that is chosen there. With
-/// the same seed, a node would get just those clients that hash to some of its backends.
+/// Seeds for hashing the client's address on the entry node and on the backend's node. With equal seeds, the
+/// clients sent to a node would hash to only some of its backends.
 const FIRST_SEED: u32 = 1;
 const SECOND_SEED: u32 = 2;
 
-/// The network that connects the nodes. `None` if nobody has created it, or if another kind of network has the name.
+/// Finds the ingress network. Returns `None` if it doesn't exist, or if another kind of network has its name.
 pub fn network(catalog: &Catalog) -> Option<(NetworkId, &catalog::Listed)> {
     let claim = catalog::Claim::Name(Name::new(INGRESS).ok()?);
     let id = catalog.holder(&claim)?;
@@ -62,36 +64,36 @@ pub fn network(catalog: &Catalog) -> Option<(NetworkId, &catalog::Listed)> {
 /// A backend on this node.
 #[derive(Clone, Copy, Debug)]
 pub struct Own<'a> {
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
-    /// Its role in the service.
+    /// The endpoint's service membership.
     pub backend: &'a Backend,
-    /// The addresses at which its host reaches it.
+    /// The addresses at which the host can reach the backend.
     pub reached: Result<&'a [IpNet], NoWay>,
 }
 
 /// A node of the mesh, as the rows of [`INGRESS`] show it.
 #[derive(Clone, Debug)]
 pub struct Peer<'a> {
-    /// Its state.
+    /// The node's liveness.
     pub state: OwnerState,
-    /// Its endpoint there.
+    /// The node's endpoint on the ingress network.
     pub endpoint: &'a EndpointRecord,
-    /// The addresses of its host; none if it is of an earlier release.
+    /// The addresses of the node's host. Empty if the node runs an earlier release.
     pub host: &'a [IpAddr],
-    /// Weights of its backends, by service: those that the published port leads to.
+    /// The node's backend weights by service, for backends reached through the published port.
     pub shares: BTreeMap<ServiceId, MeshRecord>,
-    /// The same with the ports that lead there, as nodes announce them since there is [`ANNOUNCES`].
+    /// The node's backend weights and ingress ports by service, if it supports [`ANNOUNCES`].
     pub announced: BTreeMap<ServiceId, &'a IngressRecord>,
 }
 
 impl Peer<'_> {
-    /// Whether it sends connections to published ports alone, as earlier releases do.
+    /// Whether the node runs an earlier release, which forwards connections only to published ports.
     pub fn is_earlier(&self) -> bool {
         self.state != OwnerState::Failed && !self.announced.contains_key(&ANNOUNCES)
     }
 
-    /// The weight of its backends of a service, and the port that leads to them; `None` if none does.
+    /// The node's weight for a service and the port to forward to, or `None` if no port reaches its backends.
     fn entrance(
         &self,
         (service, record): (ServiceId, &ServiceRecord),
@@ -99,7 +101,7 @@ impl Peer<'_> {
         numbers: &ByNumber,
     ) -> Option<(MeshRecord, u16)> {
         if port.is_range() {
-            // Nodes of earlier releases announce nothing, and take the first port alone.
+            // Earlier releases announce no ports, and accept only the first port of a range.
             let announced = self.announced.get(&service)?;
             let (protocol, target) = (port.protocol, port.target);
             let takes =
@@ -112,7 +114,8 @@ impl Peer<'_> {
             if let Some(entrance) = announced.ports.iter().find(leads) {
                 return Some((announced.share, entrance.port));
             }
-            // It has yet to hear that the service has other ports. The published one leads there before and after.
+            // The peer may not have seen a change of the service's ports yet. The published port works both
+            // before and after.
             let is_past = |of: &IngressPort| {
                 let mut now = record.ports.iter();
                 !now.any(|now| (now.protocol, now.target) == (of.protocol, of.target))
@@ -128,7 +131,7 @@ impl Peer<'_> {
     }
 }
 
-/// The routing mesh as one node needs it.
+/// One node's forwarding state for the routing mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mesh {
     /// Published ports and their backends.
@@ -137,15 +140,16 @@ pub struct Mesh {
     pub peers: BTreeMap<Mac, u32>,
     /// Neighbour entries for the other nodes on the ingress network.
     pub neighbours: BTreeMap<IpAddr, Mac>,
-    /// Each address of another node's host with one of its addresses on that network.
+    /// Pairs of (host address, ingress network address) of the other nodes.
     pub hosts: BTreeSet<(IpAddr, IpAddr)>,
     /// Backends on other nodes whose connections are kept.
     pub leads: BTreeSet<PortBackend>,
-    /// Which connections to other addresses there are kept. The other node decides about them itself.
+    /// The connections to keep for other destinations on each peer. The peer decides itself when to end them.
     pub kept: BTreeMap<IpAddr, Kept>,
 }
 
-/// The ports that every node is to open, each with its service. If two services claim a port, one has it.
+/// The ports to open on every node, each with its service. A contested port is listed only for the winning
+/// service.
 pub fn open(
     services: &Services,
 ) -> impl Iterator<Item = (ServiceId, &ServiceRecord, PublishedPort)> {
@@ -175,15 +179,16 @@ pub fn is_for(record: &ServiceRecord, labels: &BTreeMap<String, String>) -> bool
 /// The rows that this node publishes for the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// For nodes of earlier releases. A service one of whose ports would lead them to another service has none.
+    /// Weights for nodes of earlier releases. A service is omitted if one of its ports would send those nodes
+    /// to another service.
     pub shares: BTreeMap<ServiceId, MeshRecord>,
-    /// For the others.
+    /// Weights and ingress ports, for nodes that support announcements.
     pub announced: BTreeMap<ServiceId, IngressRecord>,
-    /// The addresses of its host.
+    /// The addresses of this host.
     pub host: AddressesRecord,
 }
 
-/// The rows about the backends of a node that has chosen these ports.
+/// Builds the rows that advertise this node's backends and their ingress `ports`.
 pub fn rows(services: &Services, own: &[Own<'_>], ports: &IngressPorts) -> Rows {
     let mut shares = shares(services, own);
     let announce = |(id, share): (&ServiceId, &MeshRecord)| {
@@ -235,8 +240,8 @@ fn serving<'a>(
     own.iter().filter(of).filter_map(|own| Some((own.backend, own.reached.ok()?)))
 }
 
-/// Settles the backends of all ports. Ports in `closed` are not opened on this node, since another program has them;
-/// other nodes can still lead connections to its backends, by the ports in `entrances`.
+/// Computes the backends of all mesh ports. Ports in `closed` are not opened on this node, because another
+/// process uses them. Other nodes can still reach the local backends through the ports in `entrances`.
 pub fn settle(
     node: NodeId,
     services: &Services,
@@ -265,7 +270,8 @@ pub fn settle(
         let entrance = entrances.get(&Target::new(id, &port)).copied();
         for net in peers.get(&node).iter().flat_map(|peer| &peer.endpoint.addresses) {
             let fits = |(to, _): &(SocketAddr, usize)| to.is_ipv4() == net.addr().is_ipv4();
-            // Only a node that had backends has an entrance, and gets connections that it can't serve.
+            // Only a node that has had backends has an ingress port, and so receives connections that it
+            // can't serve.
             let passes_on = entrance.is_some() && !to_own.iter().any(fits);
             let to = if passes_on { &others } else { &to_own };
             let backs = backs(to.iter().copied().filter(fits), by_client.then_some(SECOND_SEED));
@@ -303,7 +309,8 @@ pub fn settle(
     mesh
 }
 
-/// Backends on other nodes whose connections are kept: as long as the node is up and has backends that serve.
+/// The remote backends whose existing connections are kept, because their node is up and still advertises the
+/// service.
 fn going_on<'a>(
     node: NodeId,
     (service, record): (ServiceId, &'a ServiceRecord),
@@ -316,7 +323,7 @@ fn going_on<'a>(
         let serves = shares.contains_key(&service) || announced.contains_key(&service);
         **id != node && peer.state != OwnerState::Failed && serves
     });
-    // Connections from before the node announced its ports came by the published port.
+    // Connections that predate the node's announcement used the published port.
     let led = numbers.leads(service, &port) || numbers.leads_there(service, &port, false);
     let before = led.then_some(port.published);
     let bound = port.bind.filter(|bind| !bind.is_unspecified());
@@ -333,8 +340,8 @@ fn going_on<'a>(
     })
 }
 
-/// Backends here whose connections are kept, though they may get no new ones: those of the service that has the port.
-/// `addresses` are this node's on the ingress network.
+/// The local backends whose existing connections are kept, even if they get no new ones: the backends of the
+/// service that owns the port. `addresses` are this node's addresses on the ingress network.
 pub fn going_on_here(
     services: &Services,
     own: &[Own<'_>],
@@ -369,8 +376,8 @@ pub fn going_on_here(
     leads
 }
 
-/// The other nodes that accept new connections to a service, by the `entrance` of each, with their weights. Suspected
-/// nodes count only if there is nothing else.
+/// The addresses and weights of the other nodes that accept new connections for a service. Suspected nodes
+/// are used only as a last resort.
 fn to_others(
     node: NodeId,
     peers: &BTreeMap<NodeId, Peer<'_>>,
@@ -413,7 +420,7 @@ fn backs(weights: impl Iterator<Item = (SocketAddr, usize)>, hash_seed: Option<u
     Backs { v4, v6, hash_seed }
 }
 
-/// A node's number: the last 24 bits of its address on the ingress network. No other node has it, and it stays as
+/// A node's number: the last 24 bits of its ingress network address. The number is unique, and stable for as
 /// long as connections may be marked with it.
 fn number(endpoint: &EndpointRecord) -> u32 {
     let last = |octets: &[u8]| match octets.last_chunk() {

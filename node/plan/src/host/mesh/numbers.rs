@@ -1,15 +1,16 @@
-//! The port numbers by which nodes hand each other connections.
+//! Allocates the ingress ports on which nodes forward connections to each other.
 //!
-//! A published port doesn't name a service: two services can publish one number at different addresses. So a node
-//! chooses, for each service and port of its backends here, a port of its address on the ingress network that leads to
-//! exactly these, and announces it. Once chosen a number stays, since other nodes may use it for a while after a change.
+//! A published port doesn't identify a service, because two services can publish the same number on different
+//! addresses. For each service and target port with local backends, a node therefore allocates and announces
+//! a port on its ingress network address. Allocations are stable, because other nodes may keep using a port
+//! for a while after a change.
 //!
-//! A range keeps its published numbers on the way, since a rule can't shift them. No other service has any of these, at
-//! whatever address. A node announces the first one, which tells the others that it takes the range.
+//! A range keeps its published numbers between nodes, because a rule can't shift them. No other service uses
+//! those numbers on any address. A node announces the first port to signal that it accepts the range.
 //!
-//! Earlier releases don't announce anything and send connections to the published port. Nodes of this release take them
-//! there as well, for the oldest service with that number. A node of an earlier release leads a number to the last service
-//! by id, and gets no connections to others from here.
+//! Earlier releases announce nothing, and forward to the published port. Current nodes accept such
+//! connections for the oldest service with that number. An earlier release maps a number to the service with
+//! the highest ID, so it is sent no connections for the other services.
 
 #[cfg(test)]
 mod tests;
@@ -30,17 +31,17 @@ use crate::{
     tables::services::Services,
 };
 
-/// The first of the numbers to choose from (RFC 6335, section 6: dynamic ports). Hardly anybody publishes them.
+/// The first dynamic port (RFC 6335, section 6). These ports are preferred, because they are rarely
+/// published.
 const FIRST: u16 = 49152;
-/// How many there are.
 const COUNT: u16 = u16::MAX - FIRST + 1;
-/// The lowest number that is chosen when ranges have all of those.
+/// The lowest port to allocate if published ranges cover all dynamic ports.
 const LOWEST: u16 = 1024;
 
-/// Backends of one service at one of their ports.
+/// The destination of an ingress port: one target port of a service's backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Target {
-    /// The service.
+    /// The service that the backends belong to.
     pub service: ServiceId,
     /// TCP or UDP.
     pub protocol: Protocol,
@@ -57,7 +58,7 @@ impl Target {
         Self { service, protocol: port.protocol, port: port.target, range }
     }
 
-    /// The place among the numbers where the search for a free one begins (FNV-1a).
+    /// The offset into the dynamic ports at which the search for a free port starts (an FNV-1a hash).
     fn begin(&self) -> u16 {
         let [high, low] = self.port.to_be_bytes();
         let bytes = self.service.0.into_iter().chain([self.protocol.number(), high, low]);
@@ -67,11 +68,11 @@ impl Target {
     }
 }
 
-/// The ports of a node's address on the ingress network, by where they lead.
+/// The port that a node has allocated on the ingress network for each target.
 pub type IngressPorts = BTreeMap<Target, u16>;
 
-/// Chooses a port for all backends of this node. Those from `before` stay as long as their service publishes them: the next
-/// backend may come soon. One that is free now is nobody else's at once.
+/// Allocates ingress ports for all local backends. Ports from `before` are kept while their service publishes
+/// them, because a new backend may start soon. A released port is not reused immediately.
 pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> IngressPorts {
     let (mut wanted, mut taken) = (BTreeSet::new(), BTreeSet::new());
     let (mut serves, mut ranges) = (BTreeMap::new(), Vec::new());
@@ -110,7 +111,8 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
         }
         let begin = target.begin();
         let (mut port, mut wraps) = (FIRST + begin, [FIRST, LOWEST].into_iter());
-        // Upwards, then from the first dynamic port, then from the lowest. A range is passed in one step.
+        // Search upwards, then wrap to the first dynamic port, then to the lowest port. Skip each range in
+        // one step.
         loop {
             let range = range_of(target.protocol, port);
             if range.is_none() && taken.insert((target.protocol, port)) {
@@ -125,7 +127,7 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
     chosen
 }
 
-/// The ports of one service among them.
+/// The ingress ports of one service.
 pub(super) fn of_service(ports: &IngressPorts, service: ServiceId) -> Vec<IngressPort> {
     let first = Target { service, protocol: Protocol::Tcp, port: 0, range: None };
     let of = ports.range(first..).take_while(|(target, _)| target.service == service);
@@ -137,8 +139,8 @@ pub(super) fn of_service(ports: &IngressPorts, service: ServiceId) -> Vec<Ingres
     of.map(row).collect()
 }
 
-/// The first port of a service that another one publishes as well, at other addresses, and which. `before` are those that
-/// it has already.
+/// Finds the first new port of a service that another service publishes on different addresses, and returns
+/// it with that service. `before` holds the service's existing ports.
 pub fn shares_number(
     services: &Services,
     id: ServiceId,
@@ -156,17 +158,17 @@ pub fn shares_number(
     shared.next()
 }
 
-/// Where each published port leads on the ingress network, by its number alone.
+/// Maps published port numbers to their targets on the ingress network, ignoring bind addresses.
 #[derive(Clone, Debug, Default)]
 pub struct ByNumber {
-    /// On nodes of this release.
+    /// The mapping on current nodes, where the oldest service wins.
     here: BTreeMap<(Protocol, u16), (u64, Target)>,
-    /// On nodes of earlier releases.
+    /// The mapping on nodes of earlier releases, where the highest service ID wins.
     earlier: BTreeMap<(Protocol, u16), Target>,
 }
 
 impl ByNumber {
-    /// Follows from all services.
+    /// Builds the mapping from all services.
     pub fn new(services: &Services) -> Self {
         let mut numbers = Self::default();
         for (id, record, port) in open(services) {
@@ -178,13 +180,13 @@ impl ByNumber {
         numbers
     }
 
-    /// Where a port leads on nodes of this release.
+    /// The target of a published port on current nodes.
     pub fn target(&self, port: &PublishedPort) -> Option<Target> {
         self.here.get(&(port.protocol, port.published)).map(|(_, target)| *target)
     }
 
-    /// Whether a service's port leads to its own backends on a node that has announced none for it. One that announces
-    /// others has just been upgraded: its kernel may still lead as before.
+    /// Whether a published port reaches `service` on a node that has announced no ingress port for it. A node
+    /// that `announces` other ports has just been upgraded, so its kernel may still have the old mapping.
     pub(super) fn leads_there(
         &self,
         service: ServiceId,
@@ -196,12 +198,12 @@ impl ByNumber {
         is_own && (!announces || self.leads(service, port))
     }
 
-    /// Whether a service's port leads to its own backends.
+    /// Whether a published port maps to `service` on current nodes.
     pub(super) fn leads(&self, service: ServiceId, port: &PublishedPort) -> bool {
         self.target(port) == Some(Target::new(service, port))
     }
 
-    /// The services with a port that leads to another service.
+    /// The services with a published port that maps to another service.
     pub(super) fn misled(&self, services: &Services) -> BTreeSet<ServiceId> {
         let elsewhere = open(services)
             .filter(|(id, _, port)| self.target(port).is_some_and(|target| target.service != *id));

@@ -1,4 +1,4 @@
-//! The nodes of the routing mesh, by the rows of its network.
+//! Reads the state of routing mesh peers from the rows of the ingress network.
 
 use alloc::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub fn published_by(rows: &tables::Rows, node: NodeId) -> Rows {
     }
 }
 
-/// The other nodes. Of its own, node `own` knows more than it said.
+/// All mesh nodes except `own`, whose local state is more current than its rows.
 pub fn peers(rows: &tables::Rows, own: NodeId) -> BTreeMap<NodeId, Peer<'_>> {
     let mut peers = BTreeMap::new();
     for ((node, _), endpoint, state) in rows.with_states().filter(|((node, _), ..)| *node != own) {

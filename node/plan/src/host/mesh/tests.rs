@@ -68,7 +68,7 @@ fn peer(endpoint: &EndpointRecord, weight: u32, state: OwnerState) -> Peer<'_> {
     Peer { state, endpoint, host: &[], shares: [(WEB, share)].into(), announced: BTreeMap::new() }
 }
 
-/// The mesh as the first node has it.
+/// Computes the mesh state of the first node.
 fn settled(
     services: &Services,
     own: &[Own<'_>],
@@ -181,7 +181,7 @@ fn external_traffic_may_stay_on_its_node() {
 fn connections_to_other_nodes_are_kept_while_those_have_backends() {
     let endpoints = [endpoint(2), endpoint(3), endpoint(4)];
     let mut peers: BTreeMap<NodeId, Peer<'_>> = BTreeMap::new();
-    // One that drains, one that failed, and one without backends.
+    // One node is draining, one has failed, and one has no backends.
     peers.insert(node(2), peer(&endpoints[0], 0, OwnerState::Alive));
     peers.insert(node(3), peer(&endpoints[1], 1, OwnerState::Failed));
     let idle = peer(&endpoints[2], 0, OwnerState::Alive);
@@ -290,7 +290,7 @@ fn a_range_leads_to_nodes_that_announce_it_by_the_address_of_the_client() {
     let endpoints = [endpoint(1), endpoint(2), endpoint(3)];
     let peers = (1..).zip(&endpoints).map(|(n, at)| (node(n), peer(at, 2, OwnerState::Alive)));
     let mut peers: BTreeMap<NodeId, Peer<'_>> = peers.collect();
-    // The third is of an earlier release.
+    // The third node runs an earlier release.
     peers.get_mut(&node(2)).unwrap().announced =
         rows.announced.iter().map(|(id, row)| (*id, row)).collect();
     let mesh = settle(node(1), &services, &backends.own(), &peers, &BTreeSet::new(), &entrances);

@@ -1,9 +1,11 @@
-//! Settles which endpoint has an address when rows disagree.
+//! Resolves conflicting claims to endpoints and addresses.
 //!
-//! An endpoint that moves has two rows for a moment, the old node's and the new one's: the higher move counter wins,
-//! then the higher node id. Two endpoints have one address only if the allocator was misled, by an old copy of a disk
-//! or by a host that came back after others took over its addresses. Then the endpoint of a live node wins over that
-//! of a failed node, and of two live ones the older wins. All of that is in the rows, so every node decides alike.
+//! A moving endpoint briefly has rows from both the old and the new node. The higher move counter wins, and
+//! then the higher node ID.
+//!
+//! Two endpoints share an address only if the allocator had stale state, from an old disk copy or from a host
+//! that returned after its addresses were taken over. An endpoint on a live node then beats one on a failed
+//! node, and otherwise the older endpoint wins. The decision depends only on the rows, so all nodes agree.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -23,13 +25,13 @@ use crate::{
 /// Something that only one endpoint can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Claim {
-    /// An address.
+    /// An IP address.
     Address(IpAddr),
     /// A hardware address.
     Mac(Mac),
     /// The endpoint itself, which two nodes took over at the same moment.
     Endpoint,
-    /// A name. Both work, and lookups return the addresses of both.
+    /// A name. Both endpoints keep working, and lookups return the addresses of both.
     Name,
 }
 
@@ -38,13 +40,13 @@ pub enum Claim {
 pub struct Clash {
     /// The address, endpoint or name that both claim.
     pub claim: Claim,
-    /// The endpoint that has it.
+    /// The endpoint whose claim succeeds.
     pub winner: Holder,
-    /// The endpoint that does without.
+    /// The endpoint whose claim fails.
     pub loser: Holder,
 }
 
-/// The outcome: which endpoint has what.
+/// The result of conflict resolution: the owner of each address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
     /// The endpoint that has an IP address.
@@ -84,7 +86,7 @@ impl Settled {
 /// Settles all claims. The outcome is the same on every node that has the same rows.
 pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
     let mut settled = Settled::default();
-    // First which node has an endpoint, then which endpoint has an address.
+    // First decide which node owns each endpoint, and then which endpoint owns each address.
     let mut places: BTreeMap<EndpointId, (NodeId, &Row<'_, EndpointRecord>)> = BTreeMap::new();
     for ((owner, id), row) in rows {
         let Some((other, there)) = places.get(id).copied() else {
@@ -116,8 +118,8 @@ pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
     settled
 }
 
-/// Endpoints that `node` had and that moved on, each with its present node. `own` are the move counters of the
-/// endpoints of `node`.
+/// The endpoints that have moved away from `node`, each with its new node. `own` holds the move counters of
+/// the endpoints on `node`.
 pub fn moved_away<'a>(
     rows: impl IntoIterator<Item = (&'a Holder, &'a EndpointRecord)>,
     node: NodeId,
@@ -137,7 +139,8 @@ pub(super) fn rank(place: Holder, row: &Row<'_, EndpointRecord>) -> Precedence {
     precedence(place, row.live, row.record.moves)
 }
 
-/// Gives something to a further claimant, or leaves it to its holder. Returns winner and loser if both are live.
+/// Assigns an address to a claimant, unless the current holder outranks it. Returns the winner and the loser
+/// if both are live.
 fn give<K: Ord>(
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
     holders: &mut BTreeMap<K, Holder>,

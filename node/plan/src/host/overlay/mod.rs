@@ -1,8 +1,9 @@
-//! The pure half of the overlay driver: what one node's kernel needs for one overlay network.
+//! Planning for the overlay driver: one node's desired kernel state for one overlay network.
 //!
-//! The network has a namespace of its own, with a bridge for this node's endpoints and a VXLAN device for those of
-//! other nodes (RFC 7348). Nothing is learnt and nothing is flooded: forwarding and neighbour entries follow from the
-//! rows of the endpoints. Rows of failed nodes count as well, since a dead netnode is not a dead host.
+//! Each network has its own namespace, with a bridge for local endpoints and a VXLAN device for remote
+//! endpoints (RFC 7348). Learning and flooding are off, and forwarding and neighbour entries are derived from
+//! the endpoint rows. Rows of failed nodes are included, because a host may keep forwarding while its daemon
+//! is down.
 
 mod clash;
 mod rivals;
@@ -44,29 +45,30 @@ use crate::{
 
 /// Bytes around an inner IP packet over IPv4: outer IPv4 20, UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348).
 pub const OVERHEAD_V4: u32 = 50;
-/// The same over IPv6, whose header has 40 bytes.
+/// Encapsulation overhead in bytes over IPv6, whose header has 40 bytes.
 pub const OVERHEAD_V6: u32 = 70;
 /// IANA's UDP port for VXLAN.
 pub const DEFAULT_PORT: u16 = 4789;
 
-/// Number of ARP requests and neighbour solicitations by an endpoint, and the time between two, in milliseconds. Its
-/// host answers them for all remote endpoints, at once or as soon as their row is here. With the kernel's default of
-/// a second, a client that connects a moment too early would wait that long. 60 ms are whole ticks at every rate that
-/// a kernel can be built for (100, 250, 300 and 1,000 Hz), so that the value is read back as it was written.
+/// The number of ARP requests or neighbour solicitations that an endpoint sends, and their interval.
+///
+/// The host answers for a remote endpoint as soon as its row has arrived. With the kernel's default interval,
+/// a client that connects slightly too early would wait a full second. 60 ms is a whole number of ticks at
+/// every kernel tick rate (100, 250, 300 and 1,000 Hz), so the value reads back unchanged.
 const MCAST_SOLICIT: u32 = 16;
 const RETRANS_TIME_MS: u32 = 60;
 
-/// The bridge of an overlay. It is alone in its namespace with the tunnel, so a plain name does.
+/// The name of an overlay's bridge. A fixed name suffices, because each overlay has its own namespace.
 pub const BRIDGE: &str = "br0";
 /// The VXLAN device of an overlay.
 pub const VXLAN: &str = "vxlan0";
 
-/// The input from which the wanted state of one network follows.
+/// The inputs for planning one overlay network.
 #[derive(Clone, Debug)]
 pub struct Network<'a> {
-    /// Its id.
+    /// The network's ID.
     pub id: NetworkId,
-    /// Its definition.
+    /// The network's definition.
     pub record: &'a NetworkRecord,
     /// This node.
     pub node: NodeId,
@@ -78,17 +80,18 @@ pub struct Network<'a> {
     pub sealed_port: u16,
     /// MTU of the underlay's route, in bytes.
     pub underlay_mtu: u32,
-    /// Nodes that take part.
+    /// The nodes on the network.
     pub peers: Vec<Row<'a, PeerRecord>>,
     /// All endpoints, including those of this node.
     pub endpoints: BTreeMap<(NodeId, EndpointId), Row<'a, EndpointRecord>>,
     /// Sandboxes of this node's endpoints.
     pub attached: BTreeMap<EndpointId, Attached>,
-    /// Whether the rows of all nodes are here: only then is an entry without a row stale.
+    /// Whether the rows of all nodes have arrived. Until then, a kernel entry without a row is not considered
+    /// stale.
     pub heard: bool,
 }
 
-/// The wanted state of a network, and what is wrong with its rows.
+/// The desired state of a network, and the conflicts and faults found in its rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// Namespaces, links and the host's packet filter.
@@ -97,7 +100,7 @@ pub struct Outcome {
     pub mtu: u32,
     /// Conflicts between endpoints or nodes.
     pub clashes: Vec<Clash>,
-    /// Addresses that endpoints of this node must do without.
+    /// Addresses that local endpoints have lost in conflicts.
     pub lost: Lost,
     /// Faults of the whole network or of single endpoints.
     pub faults: Vec<Fault>,
@@ -106,15 +109,15 @@ pub struct Outcome {
 /// Why a network or an endpoint doesn't work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// None is allocated yet.
+    /// No VNI has been allocated yet.
     #[error("no VNI has been allocated to the network yet")]
     NoVni,
-    /// Its node has no tunnel address of this node's IP version.
+    /// An endpoint's node has no tunnel address of this node's IP version.
     #[error(
         "endpoint {name} is unreachable: its host has no tunnel address of the same IP version as {local}"
     )]
     NoTunnel {
-        /// The endpoint.
+        /// The name of the unreachable endpoint.
         name: String,
         /// This node's tunnel address.
         local: IpAddr,
@@ -141,7 +144,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
         return outcome;
     };
     if network.attached.is_empty() {
-        // The last endpoint is gone, and with it the namespace and our interfaces in sandboxes.
+        // Without local endpoints, the namespace and our interfaces in sandboxes are removed.
         return outcome;
     }
     let mark = Mark::network(network.id);
@@ -149,8 +152,8 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     links.insert(bridge.clone(), inner_bridge(mark, outcome.mtu, network.node));
     let encrypted = network.record.options.encrypted;
     let port = if encrypted { network.sealed_port } else { network.port };
-    // What the host itself sends into its tunnel still has a socket of the host, as forged frames do. And IPsec tells
-    // tunnels from users by their ports alone.
+    // Privileged source ports distinguish tunnel packets from forged ones. IPsec has no other criterion, and
+    // the host's own overlay traffic has a host socket, just like a forged packet.
     let low_ports = encrypted || network.attached.values().any(|attached| attached.netns == HOST);
     let kind = Kind::Vxlan { vni, port, local: network.tunnels.source(), low_ports };
     // Without IPv6 on the device, the kernel keeps no IPv6 neighbours for it and answers no solicitations.
@@ -175,7 +178,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     outcome
 }
 
-/// The same with the links of all attached endpoints, in one step.
+/// Like [`desired`], but includes the links of all attached endpoints.
 pub fn desired_with_endpoints(network: &Network<'_>) -> Outcome {
     let mut outcome = desired(network);
     if outcome.faults.contains(&Fault::NoVni) {
@@ -191,7 +194,7 @@ pub fn desired_with_endpoints(network: &Network<'_>) -> Outcome {
     outcome
 }
 
-/// The links of one endpoint. It does without the addresses that it has `lost`.
+/// Returns the links of one endpoint, omitting the addresses that it has `lost`.
 pub fn plug(
     (network, record): (NetworkId, &NetworkRecord),
     mtu: u32,
@@ -221,7 +224,8 @@ pub fn plug(
     desired
 }
 
-/// The links by which the host itself takes part. One that waits for a container runtime has no address yet.
+/// The links that attach the host itself to the network. Links that wait for a container runtime are
+/// excluded, because they have no address yet.
 fn own_links(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
     let internal = network.record.options.internal;
     let egress = if internal { Egress::Closed } else { Egress::Masqueraded };
@@ -236,7 +240,7 @@ impl Network<'_> {
         others.filter_map(|row| Some((row, self.tunnels.to(row.owner, &row.record.tunnels)?)))
     }
 
-    /// How the tunnels to the other hosts that are up are tested, with this MTU in the network.
+    /// The parameters for testing the path to each live host, given the network's MTU.
     pub fn ways(&self, mtu: u32) -> impl Iterator<Item = (Path, Way)> {
         let (network, encrypted) = (self.id, self.record.options.encrypted);
         let plain = overhead(self.tunnels.local);
@@ -260,12 +264,13 @@ fn hosts(network: &Network<'_>) -> BTreeSet<IpAddr> {
     all.filter(|tunnel| network.tunnels.reaches(tunnel)).collect()
 }
 
-/// A link of the network's own namespace, which sends nothing by itself.
+/// Disables IPv6 and router advertisements, so that a link in the network's namespace originates no traffic.
 fn quiet(link: Link) -> Link {
     link.with(Setting::DisableV6, 1).with(Setting::AcceptRa, 0)
 }
 
-/// The bridge. There is no packet filter in its namespace, and calling one would cost every frame time.
+/// Builds the bridge with netfilter calls disabled. Its namespace has no packet filter, and the calls would
+/// slow down every frame.
 fn inner_bridge(mark: Mark, mtu: u32, node: NodeId) -> Link {
     // Test packets of other hosts are for the bridge itself.
     let link = Link { mac: Some(mac_of(node)), ..Link::new(mark, Kind::Bridge, mtu) };
@@ -275,7 +280,7 @@ fn inner_bridge(mark: Mark, mtu: u32, node: NodeId) -> Link {
         .with(Setting::BridgeFilterArp, 0)
 }
 
-/// The least MTU that any node's tunnels let through, and no more than was configured.
+/// The smallest tunnel MTU among all nodes, capped at the configured MTU.
 fn mtu(network: &Network<'_>) -> u32 {
     let own = mtu_over(network.tunnels.local, network.underlay_mtu);
     let plain = network.peers.iter().map(|row| row.record.mtu).fold(own, Ord::min);

@@ -1,4 +1,4 @@
-//! Conflicts between endpoints as users are told of them: with which endpoint, on which host, and what can be done.
+//! Describes endpoint conflicts to users: the other endpoint, its host, and the remedy.
 
 use alloc::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use crate::{
     tables::{Holder, Row},
 };
 
-/// Another live endpoint that claims the same as one of this node.
+/// A live endpoint whose claim conflicts with a local endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rival {
     /// The address, endpoint or name that both claim.
@@ -61,12 +61,12 @@ impl Rival {
     }
 }
 
-/// Stands for the name of a host that is not known.
+/// A placeholder for a host whose name is unknown.
 pub fn unnamed_host(node: NodeId) -> String {
     format!("host {node}")
 }
 
-/// Endpoints of `node` that lost something to another, each with one of the winners.
+/// The endpoints of `node` that lost a conflict, each with one of the winners.
 pub fn winners(
     node: NodeId,
     clashes: &[Clash],
@@ -81,8 +81,8 @@ pub fn winners(
     rivals.collect_small()
 }
 
-/// Endpoints of `node` that share their name with another live endpoint of the network, each with the oldest of
-/// those. Replicas of a service may have one name, and aliases are there to be shared.
+/// The endpoints of `node` that share their name with other live endpoints on the network, each with the
+/// oldest such endpoint. Aliases, and names shared by replicas of a service, are not conflicts.
 pub fn namesakes(
     node: NodeId,
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
@@ -116,7 +116,7 @@ fn is_replica(one: &EndpointRecord, other: &EndpointRecord) -> bool {
     })
 }
 
-/// A name as lookups compare it (RFC 4343).
+/// A name that compares case-insensitively, as in DNS (RFC 4343).
 #[derive(Clone, Copy, Debug)]
 struct NoCase<'a>(&'a str);
 

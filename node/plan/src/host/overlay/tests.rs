@@ -1,4 +1,4 @@
-//! The wanted state of an overlay network on one node, from the rows of all.
+//! Tests of one node's desired state for an overlay, given the rows of all nodes.
 
 use alloc::{collections::BTreeMap, string::ToString, vec, vec::Vec};
 use core::net::Ipv4Addr;
@@ -100,7 +100,7 @@ fn others_are_reached_by_tunnel_and_own_by_port() {
     let rows = [
         (ME, 1, true, endpoint(1, "192.0.2.1", 0)),
         (OTHER, 2, true, endpoint(2, "192.0.2.2", 0)),
-        // A dead netnode is not a dead host.
+        // A host may keep forwarding while its daemon is down.
         (THIRD, 3, false, endpoint(3, "192.0.2.3", 0)),
     ];
     let record = record();
@@ -132,7 +132,7 @@ fn the_hosts_own_links_are_protected() {
     assert_eq!(own_links(false, HOST, false), [(link.clone(), Egress::Masqueraded)].into());
     assert_eq!(own_links(true, HOST, false), [(link, Egress::Closed)].into());
     assert_eq!(own_links(false, "/run/1", false), BTreeMap::new());
-    // It only waits there for a container runtime.
+    // The interface is only waiting on the host for a container runtime.
     assert_eq!(own_links(false, HOST, true), BTreeMap::new());
 }
 
@@ -146,7 +146,7 @@ fn a_moved_endpoint_is_where_it_moved_to() {
         let rows = [mine.clone(), old.clone(), (new.0, new.1, live, new.3.clone())];
         let outcome = desired(&network(&record, &rows));
         let tunnels: Vec<_> = vxlan(&outcome).fdb_remote.values().collect();
-        // Also if the new node fails before the old one has deleted its row.
+        // The move holds even if the new node fails before the old node has deleted its row.
         assert_eq!(tunnels, [&"192.0.2.3".parse::<IpAddr>().unwrap()]);
         assert_eq!(outcome.clashes, []);
     }
@@ -314,7 +314,7 @@ fn endpoints_share_a_name_only_on_purpose() {
     none(called("api", Some("Web"), "a"), true, old);
     none(called("b", None, "api"), true, old);
     none(called("api", None, "a"), false, old);
-    // It moves, and its old node still has a row of it.
+    // The endpoint is moving, and its old node still has a row for it.
     none(called("api", None, "a"), true, new);
 }
 
@@ -337,8 +337,8 @@ fn the_loser_of_a_conflict_is_told_the_winner_and_its_host() {
 }
 
 proptest! {
-    /// The oldest of the live endpoints with one address has it on every node, whatever the node ids, the move counters
-    /// and the order of the rows. No interface of the others has it.
+    /// All nodes assign a contested address to the oldest live endpoint, regardless of node IDs, move
+    /// counters and row order. No other endpoint's interface gets the address.
     #[test]
     fn the_oldest_keeps_its_address(
         rows in prop::collection::btree_map(1u8..9, (1u8..5, 1u8..4, 0u64..4, 0u32..3, any::<bool>()), 1..9),

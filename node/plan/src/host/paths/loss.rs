@@ -1,6 +1,7 @@
-//! Measures the packet loss of a path that works: sends a series of test packets, and counts those that come back.
+//! Measures packet loss on a working path by sending a series of test packets and counting the echoes.
 //!
-//! The other host returns any test packet, in every release. The packets of one series differ in their size.
+//! The peer echoes any test packet, whichever release it runs. The packets of a series are distinguished by
+//! their sizes.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -13,18 +14,18 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 use super::{Frame, Packet, Path, Way, packet::SMALLEST};
 use crate::records::NetworkId;
 
-/// A series has this many batches of this many packets.
+/// The number of batches per series, and of packets per batch.
 const BATCHES: u16 = 10;
 const BATCH: u16 = 10;
-/// The time between two batches, and the longest round trip of the last one.
+/// The interval between batches, and the time to wait for the echoes of the last batch.
 const SPACING: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Less loss is not reported, in percent.
+/// The lowest loss that is reported.
 const THRESHOLD: u16 = 5;
-/// The most series that run at a time.
+/// Maximum number of concurrent series.
 const MAX_SERIES: usize = 16;
 
-/// The measurements of one host.
+/// The packet loss measurements that this host runs.
 #[derive(Debug)]
 pub struct LossTests {
     me: NodeId,
@@ -59,7 +60,7 @@ impl LossTests {
         }
     }
 
-    /// Forgets the paths that no longer exist, or that are tested by another network now.
+    /// Drops the paths that no longer exist, or that are now tested over a different network.
     pub fn handle_ways(&mut self, ways: &BTreeMap<Path, Way>) {
         self.series.retain(|path, it| ways.get(path).is_some_and(|way| way.network == it.network));
         let before = self.losses.len();
@@ -120,7 +121,8 @@ impl LossTests {
     fn conclude(&mut self, now: Time, path: Path) {
         let Some(series) = self.series.remove(&path) else { return };
         let (loss, before) = (series.loss_percent(), self.losses.get(&path).copied());
-        // The figure of a series varies by chance, and each change is an event of all endpoints.
+        // Apply hysteresis, because measurements are noisy and each change causes an event for every
+        // endpoint.
         if loss < before.map_or(THRESHOLD, |_| THRESHOLD / 2) {
             self.changed |= self.losses.remove(&path).is_some();
             return;
@@ -139,7 +141,7 @@ impl Series {
         Self { network, nonce, due, sent: 0, returned: BTreeSet::new() }
     }
 
-    /// Batches of which nothing came back don't count: the other host's netnode may have been restarting.
+    /// Ignores batches that were lost entirely, because the peer's daemon may have been restarting.
     fn loss_percent(&self) -> u16 {
         let batches: BTreeSet<u16> = self.returned.iter().map(|number| number / BATCH).collect();
         let sent = batches.len() * usize::from(BATCH);

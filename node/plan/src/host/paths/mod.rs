@@ -1,12 +1,12 @@
-//! Tests of the paths between hosts: whether packets get through the tunnels of overlays, in both directions.
+//! Path tests, which check that the overlay tunnels between hosts carry packets in both directions.
 //!
-//! Hosts that hear each other's gossip may still not get each other's tunnel packets: a firewall drops them, only
-//! smaller ones get through, or a network card writes wrong checksums. So each host sends [packets](Packet) through the
-//! tunnels to every other one that it shares an overlay with, and gets them back. If some don't come back, it asks by
-//! gossip what has arrived there. That tells the direction.
+//! Tunnels can fail even when gossip works: a firewall drops the packets, the path MTU is too small, or a
+//! network card writes bad checksums. Each host therefore sends [packets](Packet) through the tunnel to every
+//! host that shares an overlay with it, and that host echoes them. If echoes are missing, the sender asks
+//! over gossip which packets arrived, which reveals the failing direction.
 //!
-//! New paths are tested soon, one after the other; then one path is tested in each [`PERIOD`]. So what a host spends
-//! does not grow with the cluster.
+//! New paths are tested promptly, in sequence. After that, one path is tested per [`PERIOD`], so the cost per
+//! host does not grow with the cluster.
 
 mod loss;
 mod packet;
@@ -30,41 +30,41 @@ pub use trouble::{Advice, Arrived, Cause, End, Remedy, Side, Trouble, Troubles};
 
 use crate::{host::firewall::Barrier, records::NetworkId};
 
-/// Time between the starts of two tests that are due at once.
+/// The interval between the starts of tests that are due simultaneously.
 const SPACING: Duration = Duration::from_millis(50);
-/// How long two hosts may take to make their tunnels.
+/// The time allowed for both hosts to create their tunnels.
 const SETTLING: Duration = Duration::from_secs(1);
-/// How long packets may take to come back.
+/// The time to wait for echoes.
 const WAIT: Duration = Duration::from_millis(200);
-/// How often packets are sent before the other host is asked.
+/// The number of times that packets are sent before the peer is asked for a report.
 const ROUNDS: u32 = 3;
-/// How long the other host may take to answer, at most.
+/// The time to wait for the peer's report.
 const ANSWER: Duration = Duration::from_secs(4);
-/// In each such time one path is tested, and one of those that don't work.
+/// The interval between routine tests. Each interval tests one working path and one faulty path.
 pub const PERIOD: Duration = Duration::from_secs(10);
-/// Paths that are tested out of turn when one stops working: others may have the same trouble.
+/// The number of other paths that are tested early when a path fails, because they may have the same fault.
 const HURRIED: usize = 4;
-/// The most tests of other hosts that are remembered.
+/// Maximum number of peers' tests for which arrivals are recorded.
 const MAX_HEARD: usize = 1024;
-/// The most packets that are returned in a second.
+/// Rate limit for echoing test packets.
 const MAX_RETURNED: u32 = 500;
-/// The most sizes in a question.
+/// Maximum number of packet sizes in a report request.
 const MAX_SIZES: usize = 32;
-/// MTUs that are common between hosts, to find out which size gets through.
+/// Common underlay MTUs, which are probed to find the largest size that passes.
 const COMMON: [u16; 16] = [
     8951, 4000, 1492, 1480, 1476, 1460, 1450, 1440, 1430, 1420, 1412, 1400, 1380, 1350, 1300, 1280,
 ];
 
-/// The tunnels to another host: those of plain overlays, or those of encrypted ones.
+/// The tunnels to one host. Plain and encrypted overlays use separate paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Path {
-    /// The host's node.
+    /// The remote node.
     pub node: NodeId,
-    /// Whether they are protected by IPsec.
+    /// Whether the tunnels are protected by IPsec.
     pub encrypted: bool,
 }
 
-/// How a path is tested.
+/// The parameters for testing a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Way {
     /// An overlay that both hosts are on.
@@ -77,12 +77,12 @@ pub struct Way {
     pub overhead: u16,
 }
 
-/// Something to do.
+/// I/O that the caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send a frame through the tunnels of a network.
     Send(NetworkId, Frame),
-    /// Ask a node, and hand in its answer.
+    /// Send a request to the path's node, and pass the response to [`Paths::handle_answer`].
     Ask(Path, Vec<u8>),
 }
 
@@ -91,11 +91,11 @@ pub enum Output {
 pub struct Fault {
     /// The faults of both directions.
     pub troubles: Troubles,
-    /// The other host's end, as that host says.
+    /// The remote end of the path, as reported by that host.
     pub there: End,
 }
 
-/// A question about a test: which network, which test, which sizes.
+/// Asks the peer which packets of a test have arrived.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Question {
     network: NetworkId,
@@ -104,7 +104,8 @@ struct Question {
     sizes: Vec<u16>,
 }
 
-/// The answer: what arrived, and what keeps the rest out. An [`End`] follows it, which earlier releases pass over.
+/// The packets that arrived, and the firewall that blocks the rest. On the wire an [`End`] follows, which
+/// earlier releases ignore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Answer {
     arrived: Arrived,
@@ -114,7 +115,7 @@ struct Answer {
 #[derive(Clone, Debug)]
 struct Tested {
     way: Way,
-    /// When something is to be done next; if nothing is, when its last test ended.
+    /// The time of the next step or, for an idle path, the end of its last test.
     due: Time,
     running: Option<Running>,
     /// Faults that the last test found, until the next one confirms them.
@@ -126,45 +127,45 @@ struct Tested {
 struct Running {
     nonce: u64,
     sizes: Vec<u16>,
-    /// How often they were sent.
+    /// The number of times that the packets have been sent.
     rounds: u32,
     back: Arrived,
     asked: bool,
     answer: Option<(Arrived, End)>,
 }
 
-/// The tests of one host.
+/// The state machine for one host's path tests.
 ///
-/// After every call that takes `&mut self` the owner drains [`poll_output`](Self::poll_output), and then asks
-/// [`poll_timeout`](Self::poll_timeout) when to call [`handle_timeout`](Self::handle_timeout).
+/// After every call that takes `&mut self`, drain [`poll_output`](Self::poll_output), and then use
+/// [`poll_timeout`](Self::poll_timeout) to schedule [`handle_timeout`](Self::handle_timeout).
 #[derive(Debug)]
 pub struct Paths {
     me: NodeId,
     tested: BTreeMap<Path, Tested>,
     due: BTreeSet<(Time, Path)>,
-    /// Paths that wait for their turn, the one that was tested longest ago first: those that work, and the others.
+    /// The queues of working and of faulty paths that await a routine test, least recently tested first.
     idle: [BTreeSet<(Time, Path)>; 2],
-    /// When it is the turn of the next ones.
+    /// The time of the next routine tests.
     turn: Time,
-    /// The interval between two turns.
+    /// The interval between routine tests.
     period: Duration,
-    /// When the next test may start that is due at once.
+    /// The earliest start time for the next expedited test.
     slot: Time,
     /// Packets that arrived in tests of other hosts.
     heard: BTreeMap<(NodeId, u64), Arrived>,
-    /// These tests, the latest last.
+    /// The keys of `heard` in insertion order, for eviction.
     latest: VecDeque<(NodeId, u64)>,
-    /// The present second, and the packets that were returned in it.
+    /// The start of the one-second rate limit window, and the number of echoes sent in it.
     returned: (Time, u32),
     outputs: VecDeque<Output>,
     /// Paths that work, but whose last test had to repeat packets.
     retried: BTreeSet<Path>,
-    /// Whether [`Paths::faults`] changed since it was asked last.
+    /// Whether [`Paths::faults`] has changed since the last call of [`Paths::take_changed`].
     changed: bool,
 }
 
 impl Paths {
-    /// Without paths.
+    /// Creates the state machine for the local node `me`, with no paths.
     pub fn new(me: NodeId) -> Self {
         Self {
             me,
@@ -183,13 +184,13 @@ impl Paths {
         }
     }
 
-    /// The same with another interval between routine tests than [`PERIOD`].
+    /// Overrides the interval between routine tests, which defaults to [`PERIOD`].
     #[must_use]
     pub fn with_period(self, period: Duration) -> Self {
         Self { period, ..self }
     }
 
-    /// The next thing to do; `None` if there is nothing more.
+    /// Returns the next pending output, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -201,7 +202,7 @@ impl Paths {
         due.into_iter().chain(waits.then_some(self.turn)).min()
     }
 
-    /// Whether other paths work or don't since the last call.
+    /// Whether [`Self::faults`] has changed since the last call.
     pub fn take_changed(&mut self) -> bool {
         core::mem::take(&mut self.changed)
     }
@@ -216,7 +217,7 @@ impl Paths {
         self.tested.iter().filter_map(|(path, tested)| Some((*path, tested.fault.as_ref()?)))
     }
 
-    /// These paths are to be tested from now on.
+    /// Replaces the set of paths to test.
     pub fn handle_ways(&mut self, now: Time, ways: &BTreeMap<Path, Way>) {
         let gone: Vec<Path> =
             self.tested.keys().filter(|path| !ways.contains_key(path)).copied().collect();
@@ -227,7 +228,7 @@ impl Paths {
                 self.changed |= tested.fault.is_some();
             }
         }
-        // Each host begins with the next one after itself, or all would test the first one at the same time.
+        // Each host starts with its successor by ID, so that not all hosts test the same host simultaneously.
         let me = Path { node: self.me, encrypted: false };
         for (path, way) in ways.range(me..).chain(ways.range(..me)) {
             match self.tested.get_mut(path) {
@@ -244,7 +245,7 @@ impl Paths {
                     self.tested.insert(*path, tested);
                 }
             }
-            // The other host hears of this one a moment later.
+            // The peer may learn about this host slightly later.
             self.test_soon(now + SETTLING, *path);
         }
     }
@@ -258,7 +259,7 @@ impl Paths {
         }
     }
 
-    /// This host's own packets are no longer damaged, as far as it can help: tests again, and forgets that they were.
+    /// Clears outbound checksum faults and retests those paths, after this host has applied a fix.
     pub fn handle_mended(&mut self, now: Time) {
         let is_damaged = |fault: &Fault| fault.troubles.to == Some(Trouble::Damaged);
         let damaged: Vec<Path> =
@@ -271,7 +272,7 @@ impl Paths {
         }
     }
 
-    /// Does what is due. `random`: nobody can guess it, so no container can return packets in place of a host.
+    /// Runs the steps that are due. `random` must be unpredictable, so that containers can't forge echoes.
     pub fn handle_timeout(&mut self, now: Time, random: u64) {
         if self.turn <= now {
             self.turn = now + self.period;
@@ -320,8 +321,8 @@ impl Paths {
         }
     }
 
-    /// Handles the end of a test. Without a finding nothing is known: the other node is down, or of a release that
-    /// returns no packets.
+    /// Finishes a test. `found` is `None` if the test was inconclusive, because the peer is down or runs a
+    /// release that doesn't echo packets.
     fn conclude(&mut self, now: Time, path: Path, found: Option<Fault>) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         tested.running = None;
@@ -332,7 +333,7 @@ impl Paths {
             self.changed |= tested.fault.take().is_some();
             return self.rest(now, path);
         }
-        // Packets also get lost by chance, or while a host is starved.
+        // Require a second test to confirm, because packets are also lost by chance or on an overloaded host.
         let is_certain = found.troubles.are_like(had) || found.troubles.are_like(tested.suspected);
         tested.suspected = found.troubles;
         if !is_certain {
@@ -349,7 +350,7 @@ impl Paths {
         }
     }
 
-    /// Tests a few others soon, which may have the same trouble.
+    /// Expedites the tests of a few working paths, which may have the same fault.
     fn hurry(&mut self, now: Time) {
         let [working, _] = &self.idle;
         for (_, path) in working.iter().take(HURRIED).copied().collect::<Vec<_>>() {
@@ -373,7 +374,7 @@ impl Paths {
         self.due.insert((at, path));
     }
 
-    /// Lets a path wait for its turn.
+    /// Queues a path for its next routine test.
     fn rest(&mut self, now: Time, path: Path) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let before = core::mem::replace(&mut tested.due, now);
@@ -410,7 +411,7 @@ impl Paths {
             self.handle_return(now, packet, is_intact);
             return;
         }
-        // Containers of the network could send such packets as well, in anybody's name.
+        // Containers on the network could forge such packets with any sender ID.
         if !self.is_peer(from) {
             return;
         }
@@ -439,7 +440,7 @@ impl Paths {
                 continue;
             };
             running.back.note(packet.size, is_intact);
-            // After a question the other host sends them without having got any.
+            // After a report request, the peer sends echoes even for packets that it never received.
             let is_whole = running.sizes.iter().all(|size| running.back.intact.contains(size));
             if is_whole && !running.asked {
                 self.retried.extend((running.rounds > 1).then_some(path));
@@ -449,7 +450,7 @@ impl Paths {
         }
     }
 
-    /// What arrived of a test of another host.
+    /// Returns the arrival record for a peer's test, creating it if necessary.
     fn heard_of(&mut self, from: NodeId, nonce: u64) -> &mut Arrived {
         let test = (from, nonce);
         if !self.heard.contains_key(&test) {
@@ -463,14 +464,17 @@ impl Paths {
         self.heard.entry(test).or_default()
     }
 
-    /// The network that a question is about. Without a tunnel there, this host can say nothing.
+    /// The network that a report request refers to. This host can respond only if it has a tunnel on that
+    /// network.
     pub fn network_asked(question: &[u8]) -> Option<NetworkId> {
         records::decode::<Question>(question).ok().map(|question| question.network)
     }
 
-    /// Handles a question about a test of another host. Sends its packets once more in return, since what did not arrive
-    /// was not returned. Returns whether it is about encrypted tunnels, and whether something is missing: then the answer
-    /// should say what keeps it out here.
+    /// Handles a peer's report request, and sends echoes for all its packets, because lost packets were never
+    /// echoed.
+    ///
+    /// Returns whether the path is encrypted, and whether any packet is missing. If one is, the response
+    /// should identify the local firewall that blocks it.
     pub fn handle_question(
         &mut self,
         now: Time,
@@ -488,7 +492,7 @@ impl Paths {
         self.send(question.network, from, question.nonce, &sizes, true);
         let arrived = self.heard_of(from, question.nonce);
         let is_missing = question.sizes.iter().any(|size| !arrived.intact.contains(size));
-        // Something is wrong with this path, which concerns both hosts.
+        // The peer suspects a fault, so test the path from this side too.
         let is_news = |tested: &Tested| tested.fault.is_none() && tested.suspected.is_none();
         if self.tested.get(&path).is_some_and(is_news) {
             self.test_soon(now, path);
@@ -496,14 +500,15 @@ impl Paths {
         Some((question.encrypted, is_missing))
     }
 
-    /// The answer to such a question, a moment later: packets may be on their way.
+    /// Builds the response to a report request. Call this after a short delay, because packets may still be
+    /// in flight.
     pub fn answer(&mut self, from: NodeId, question: &[u8], end: &End) -> Vec<u8> {
         let Ok(question) = records::decode::<Question>(question) else { return Vec::new() };
         let arrived = self.heard_of(from, question.nonce).clone();
         records::encode_with(&Answer { arrived, barrier: end.barriers.first().cloned() }, end)
     }
 
-    /// Handles the answer of a node; `None` if it gave none.
+    /// Handles a peer's report, or `None` if the peer didn't respond.
     pub fn handle_answer(&mut self, now: Time, path: Path, answer: Option<&[u8]>) {
         let answer = answer.and_then(|bytes| records::decode_with::<Answer, End>(bytes).ok());
         let answer = answer.map(|(Answer { arrived, barrier }, end)| {
@@ -538,8 +543,8 @@ impl Arrived {
 }
 
 impl Tested {
-    /// Two small packets, of which one needs nothing from the network card, and the largest; between them more if large
-    /// ones got lost.
+    /// The packet sizes to test: two small packets, one of them without checksum offload, and one of the full
+    /// MTU. Intermediate sizes are added if large packets were lost.
     fn sizes(&self) -> Vec<u16> {
         let Way { mtu, overhead, .. } = self.way;
         let had = self.fault.as_ref().is_some_and(|fault| fault.troubles.is_narrow());

@@ -25,12 +25,12 @@ const ETHERNET: usize = 14;
 const IP: usize = 20;
 const UDP: usize = 8;
 const MAGIC: &[u8; 8] = b"netnodep";
-/// The smallest IP packet: all fields without zeros. Its checksum is not left to the network card.
+/// The size of an unpadded test packet. Packets of this size don't use checksum offload.
 pub(super) const SMALLEST: u16 = 61;
 
 const IPV4: [u8; 2] = [0x08, 0x00];
 const UDP_NUMBER: u8 = 17;
-/// Link-local addresses (RFC 3927): the packet ends at the bridge that it is for.
+/// Link-local addresses (RFC 3927), so that the packet goes no further than the destination bridge.
 const FROM: [u8; 4] = [169, 254, 77, 2];
 const TO: [u8; 4] = [169, 254, 77, 3];
 /// The port of netnode, so that people recognise the packets.
@@ -39,7 +39,7 @@ const PORT: [u8; 2] = 7940_u16.to_be_bytes();
 /// A frame with a test packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Its bytes.
+    /// The encoded Ethernet frame.
     pub bytes: Vec<u8>,
     /// Whether the network card has to finish the checksum that begins at [`SUM_FROM`].
     pub is_unfinished: bool,
@@ -48,17 +48,17 @@ pub struct Frame {
 /// A test packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// Whether it returns one, or else wants to be returned.
+    /// True for an echo, false for the original packet.
     pub is_back: bool,
-    /// The node that sent it.
+    /// The sending node.
     pub from: NodeId,
-    /// The test that it belongs to.
+    /// Identifies the test that the packet belongs to.
     pub nonce: u64,
-    /// Bytes of the IP packet.
+    /// The size of the IP packet in bytes.
     pub size: u16,
 }
 
-/// The hardware address by which test packets find a host's bridge.
+/// The MAC address of a node's overlay bridges, to which test packets are sent.
 pub fn mac_of(node: NodeId) -> Mac {
     let mut bytes = [0; 6];
     for (at, byte) in node.0.iter().enumerate() {
@@ -70,7 +70,7 @@ pub fn mac_of(node: NodeId) -> Mac {
 }
 
 impl Packet {
-    /// The frame to another node.
+    /// Encodes the packet as an Ethernet frame for the node `to`.
     pub fn encode(&self, to: NodeId) -> Frame {
         let size = self.size.max(SMALLEST);
         let of_udp = size.saturating_sub(20).to_be_bytes();
@@ -101,12 +101,13 @@ impl Packet {
         Frame { bytes: frame, is_unfinished }
     }
 
-    /// Reads a frame; `None` if it is no test packet. Also returns whether its checksum is right.
+    /// Decodes a frame, and reports whether its checksum is valid. Returns `None` if the frame is not a test
+    /// packet.
     pub fn decode(frame: &[u8]) -> Option<(Self, bool)> {
         let (ip, rest) = frame.get(ETHERNET..)?.split_at_checked(IP)?;
         let [0x45, _, high, low, ..] = ip else { return None };
         let size = u16::from_be_bytes([*high, *low]);
-        // Short frames are padded on their way.
+        // Short frames are padded in transit.
         let datagram = rest.get(..usize::from(size).checked_sub(IP)?)?;
         let (header, payload) = datagram.split_at_checked(UDP)?;
         let (magic, payload) = payload.split_first_chunk()?;
@@ -131,7 +132,7 @@ fn finish(frame: &mut [u8]) {
     }
 }
 
-/// The sum that the checksum of UDP begins with.
+/// The one's complement sum of the UDP pseudo-header.
 fn pseudo_header(of_udp: [u8; 2]) -> u16 {
     sum(&[FROM, TO, [0, UDP_NUMBER, 0, 0], [of_udp[0], of_udp[1], 0, 0]].concat(), 0)
 }

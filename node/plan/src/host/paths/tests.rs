@@ -12,7 +12,7 @@ const NETWORK: NetworkId = NetworkId([1; 16]);
 const OVERHEAD: u16 = 50;
 const MTU: u16 = 1450;
 
-/// What happens to a packet of this size between two hosts.
+/// Decides the fate of a packet from its sender, receiver and size.
 type Underlay = fn(usize, usize, u16) -> Fate;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -22,14 +22,14 @@ enum Fate {
     Damaged,
 }
 
-/// Hosts that all share a network, with the time that packets and requests take.
+/// Simulated hosts on one network, with latency for packets and requests.
 struct Net {
     hosts: Vec<Paths>,
     now: Time,
     underlay: Underlay,
-    /// Those that know nothing of tests.
+    /// Hosts whose release doesn't support path tests.
     old: BTreeSet<usize>,
-    /// Packets and questions that each host sent.
+    /// The number of packets and requests that each host sent.
     sent: Vec<(usize, usize)>,
 }
 
@@ -139,7 +139,7 @@ fn each_direction_shows_at_both_ends() {
             |from, to, _| if (from, to) == (0, 1) { Fate::Damaged } else { Fate::Arrives },
             Trouble::Damaged,
         ),
-        // The receiver's kernel drops what has a wrong checksum.
+        // The receiver's kernel drops packets with bad checksums.
         (
             |from, to, size| {
                 let is_offloaded = size > packet::SMALLEST + OVERHEAD;
@@ -181,12 +181,12 @@ fn nothing_is_said_of_a_host_that_returns_no_packets() {
     assert_eq!(net.found(0), []);
 }
 
-/// What the README of the tests says: a host's share does not grow with the cluster.
+/// Checks the documented guarantee that the cost per host is independent of the cluster size.
 #[test]
 fn what_tests_cost_a_host_does_not_grow_with_the_cluster() {
     let cost = |count: usize| {
         let mut net = Net::new(count, |_, _, _| Fate::Arrives);
-        // All new paths first.
+        // Let the initial tests of all paths finish.
         net.run(Duration::from_secs(5) + SPACING * u32::try_from(count).unwrap());
         net.sent.fill((0, 0));
         net.run(Duration::from_mins(10));

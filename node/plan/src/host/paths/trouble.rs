@@ -1,4 +1,4 @@
-//! Faults of a path, as far as the packets of a test show them.
+//! Diagnoses path faults from test results, and suggests fixes to the user.
 
 use alloc::{
     collections::BTreeSet,
@@ -20,32 +20,33 @@ use crate::{
 /// The packets of a test that arrived at one end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrived {
-    /// Sizes of those that arrived intact.
+    /// The sizes of the packets that arrived intact.
     pub intact: BTreeSet<u16>,
-    /// Whether some arrived with a wrong checksum.
+    /// Whether any packet arrived with a bad checksum.
     pub damaged: bool,
 }
 
-/// What a host knows of its own end of a path. One of an earlier release tells its first barrier alone.
+/// A host's description of its own end of a path. Earlier releases report only the first firewall.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
-    /// The packet filters that keep the packets out.
+    /// The firewalls that block the packets.
     pub barriers: Vec<Barrier>,
-    /// The host only suspects them. Earlier releases read rules in place of testing them.
+    /// Whether `barriers` is unconfirmed. Earlier releases read the rules instead of testing them.
     pub is_guess: bool,
-    /// The UDP port of its tunnels.
+    /// The UDP port of the host's tunnels.
     pub port: Option<u16>,
-    /// Its link to other hosts.
+    /// The host's underlay interface.
     pub link: Option<LinkName>,
 }
 
 impl End {
-    /// Whether it may be shown as part of a command, though another host said it.
+    /// Whether this untrusted description is safe to include in a suggested command.
     pub(super) fn is_sound(&self) -> bool {
         self.barriers.len() <= MAX_BARRIERS && self.barriers.iter().all(Barrier::is_sound)
     }
 
-    /// The link as a word of a command line; `LINK` if it is not known, or a shell would take it for something else.
+    /// The interface name for a command line, or the placeholder `LINK` if the name is unknown or not
+    /// shell-safe.
     fn link(&self) -> &str {
         let is_plain = |name: &&str| {
             let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
@@ -55,7 +56,7 @@ impl End {
     }
 }
 
-/// What is wrong with one direction of a path.
+/// A fault in one direction of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trouble {
     /// Nothing arrives.
@@ -66,7 +67,7 @@ pub enum Trouble {
     Narrow(u16),
 }
 
-/// What is wrong with the two directions of a path.
+/// The faults in both directions of a path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Troubles {
     /// From the other host to this one.
@@ -76,13 +77,14 @@ pub struct Troubles {
 }
 
 impl Trouble {
-    /// Judges a direction in which packets of these sizes were sent. The tunnel adds `overhead` bytes to each.
+    /// Diagnoses one direction from the packet sizes sent and received. The tunnel adds `overhead` bytes to
+    /// each packet.
     pub(super) fn of(sent: &[u16], arrived: &Arrived, overhead: u16) -> Option<Self> {
         let largest = sent.iter().max()?;
         match arrived.intact.last() {
             Some(most) if most >= largest => None,
             _ if arrived.damaged => Some(Self::Damaged),
-            // Only what needed nothing from the network card. Most receivers drop the rest before anybody sees it.
+            // Only the packet without checksum offload arrived. Most receivers silently drop bad checksums.
             Some(&SMALLEST) => Some(Self::Damaged),
             Some(most) => Some(Self::Narrow(most.saturating_add(overhead))),
             None => Some(Self::Silent),
@@ -100,7 +102,7 @@ impl Troubles {
         self == Self::default()
     }
 
-    /// Whether some packets don't get through at all, in one direction or both.
+    /// Whether at least one direction is blocked completely.
     pub fn cuts_off(self) -> bool {
         self.both().any(|trouble| trouble == Trouble::Silent)
     }
@@ -110,7 +112,7 @@ impl Troubles {
         self.both().any(|trouble| matches!(trouble, Trouble::Narrow(_)))
     }
 
-    /// Whether they have the same causes, though other sizes may pass.
+    /// Whether both have the same kinds of fault, ignoring the measured sizes.
     pub(super) fn are_like(self, other: Self) -> bool {
         let alike = |one: Option<Trouble>, other: Option<Trouble>| match (one, other) {
             (Some(one), Some(other)) => one.is_like(other),
@@ -123,8 +125,8 @@ impl Troubles {
         [self.from, self.to].into_iter().flatten()
     }
 
-    /// What people can do. `host` names the other host or several, `by` are the packets that the path consists of, `here`
-    /// and `there` its two ends.
+    /// Describes the faults and their fixes. `host` names the remote host or hosts, `by` is the traffic that
+    /// the path needs, and `here` and `there` are its ends.
     pub fn advice(self, host: &str, by: &[Opening], here: &End, there: &End) -> Vec<Advice> {
         if let Some((own, other)) = here.port.zip(there.port).filter(|(own, other)| own != other) {
             let setting =
@@ -180,7 +182,7 @@ impl Troubles {
     }
 }
 
-/// The advice for packets that don't arrive at this end: the rules for all of its filters at once.
+/// The advice for traffic that never reaches `end`, with one command line that opens all its firewalls.
 fn silent(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Advice {
     if end.barriers.is_empty() {
         let what = format!(
@@ -211,13 +213,13 @@ fn silent(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Ad
 /// Why packets don't get through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// The packet filter of one of the hosts drops them.
+    /// A firewall on one of the hosts drops the packets.
     Firewall,
-    /// Something between the hosts does.
+    /// A device between the hosts drops the packets.
     Between,
-    /// Large ones get lost.
+    /// Large packets are lost.
     Mtu,
-    /// They arrive with wrong checksums.
+    /// Packets arrive with bad checksums.
     Checksums,
     /// The hosts use different ports.
     Setting,
@@ -228,7 +230,7 @@ impl Cause {
     pub const ALL: [Self; 5] =
         [Self::Firewall, Self::Between, Self::Mtu, Self::Checksums, Self::Setting];
 
-    /// Its name.
+    /// A short lower-case identifier for the cause.
     pub fn name(self) -> &'static str {
         match self {
             Self::Firewall => "firewall",
@@ -240,34 +242,34 @@ impl Cause {
     }
 }
 
-/// Where something is to be done.
+/// The host on which to apply a fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// On this host.
     Here,
-    /// On the other one.
+    /// On the remote host.
     There,
-    /// On both.
+    /// On both hosts.
     Both,
 }
 
-/// A command that helps. `LINK` in it stands for the link of a host that has not told it.
+/// A command that fixes a fault. `LINK` is a placeholder for an interface that the host has not reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
-    /// Where to run it.
+    /// The host on which to run the command.
     pub at: Side,
-    /// The command.
+    /// The shell command line.
     pub command: String,
 }
 
-/// A fault in words, and what to do.
+/// A user-facing description of a fault and its fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advice {
-    /// Its cause.
+    /// The category of the fault.
     pub cause: Cause,
-    /// The fault.
+    /// The description of the fault.
     pub what: String,
-    /// What to do, if a command does it.
+    /// The command that fixes the fault, if there is one.
     pub remedy: Option<Remedy>,
 }
 

@@ -1,5 +1,5 @@
-//! Each container of this host: the links of its endpoints, and its packet filter. They are kept until the container is
-//! outdated. The host's own namespace counts as a container.
+//! Plans the links and the packet filter of each local container, and caches the result until the container's
+//! inputs change. The host namespace counts as a container.
 
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::mem;
@@ -21,15 +21,15 @@ use crate::{
 /// The plans of all containers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Containers {
-    /// Their links and packet filters.
+    /// The merged links and packet filters of all containers.
     pub(super) desired: Desired,
-    /// By sandbox.
+    /// Each container's contribution, by sandbox path.
     parts: BTreeMap<String, Part>,
-    /// The balance of each network, as the packet filters have it.
+    /// The load balancing state of each network that the packet filters currently contain.
     balances: BTreeMap<NetworkId, Balance>,
 }
 
-/// The share of one container in the plan.
+/// One container's contribution to the plan.
 #[derive(Clone, Debug, Default)]
 struct Part {
     links: Vec<(Netns, LinkName)>,
@@ -69,7 +69,7 @@ impl Containers {
 }
 
 impl Planner {
-    /// Plans the containers that are outdated, or have other ports in this plan than in the last.
+    /// Replans the containers that are outdated, or whose ports differ from the previous plan.
     pub(super) fn update_containers(&mut self, plan: &Plan) {
         let (before, now) = (&self.plan.ports.given, &plan.ports.given);
         let given = before.keys().chain(now.keys()).filter(|id| before.get(id) != now.get(id));
@@ -81,7 +81,7 @@ impl Planner {
         if all {
             containers = Containers::default();
         }
-        // First, since a link may have gone from one to another.
+        // Remove all of them first, because a link may have moved between containers.
         for sandbox in outdated {
             containers.remove(sandbox);
         }
@@ -98,7 +98,7 @@ impl Planner {
         self.containers = containers;
     }
 
-    /// Gives packet filters the balances that have changed.
+    /// Copies changed load balancing state into the containers' packet filters.
     fn update_balances(&self, containers: &mut Containers) {
         containers.balances.retain(|network, _| self.networks.contains_key(network));
         for network in self.networks.keys() {
@@ -159,8 +159,8 @@ impl Planner {
         }
     }
 
-    /// An endpoint's part of its container's packet filter: the services of its network, its bandwidth limits, and the
-    /// routers that are asked for names.
+    /// An endpoint's contribution to its container's packet filter: load balancing, bandwidth limits and DNS
+    /// redirection.
     fn firewall(&self, local: &Local) -> Firewall {
         let mut firewall =
             Firewall { lacks_timeouts: self.setup.lacks_timeouts, ..Firewall::default() };
@@ -169,7 +169,7 @@ impl Planner {
             let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());
             firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });
         }
-        // The host itself is not answered: it may have a resolver of its own at its bridges.
+        // Don't redirect the host's queries, because it may run its own resolver on its bridges.
         if let Some(at) = self.host.names_at.filter(|_| local.netns != HOST) {
             let networks = local.networks().filter_map(|network| self.catalog.get(network));
             firewall.names.extend(networks.flat_map(|listed| routers(&listed.record, at)));

@@ -1,8 +1,9 @@
-//! Egress of containers: the default route, the link on the host's gateway, and where ports of the host reach them.
+//! Plans each container's external connectivity: its default route, its link to the host's gateway network,
+//! and the addresses that published ports forward to.
 //!
-//! These belong to a container, and not to one of its endpoints. On disk its endpoints keep them: one has the default
-//! route, and that one has the link on the gateway as well if its network is an overlay. [`settle`] decides it anew
-//! whenever an endpoint comes or goes, so that both are stored in one step.
+//! These belong to the container, but are stored with its endpoints. One endpoint holds the default route
+//! and, on an overlay, the gateway link. [`settle`] reassigns them whenever an endpoint is added or removed,
+//! so that both changes are stored together.
 
 #[cfg(test)]
 mod tests;
@@ -31,12 +32,11 @@ use crate::{
     tables::catalog::Catalog,
 };
 
-/// Gives a container's default route and its link on the gateway to the endpoints that are to have them. `spare` are links
-/// that no endpoint has, each with the endpoint that had it. Returns those that are not needed: their addresses can be
-/// given back.
+/// Assigns a container's default route and gateway link to its endpoints. `spare` holds unassigned links,
+/// each with its previous endpoint. Returns the unused links, whose addresses can be released.
 ///
-/// Of the endpoints that lead out, the one with the highest priority has the default route; of equals the one that has it
-/// already, then the first by the name of its interface.
+/// Among the endpoints with external connectivity, the highest priority gets the default route. Ties go to
+/// the current holder, and then to the first interface name.
 pub fn settle(
     locals: &mut Locals,
     sandbox: &str,
@@ -59,7 +59,7 @@ pub fn settle(
     let mut links: Vec<(bool, EndpointId, EgressLink)> = Vec::new();
     for id in there {
         let Some(local) = locals.get_mut(&id) else { continue };
-        // That of the present default route comes first: connections go through it.
+        // Prefer the link of the current default route, because connections are using it.
         links.extend(local.egress_link.take().map(|link| (!local.default_route, id, link)));
         local.default_route = leading.is_some_and(|(leading, _)| leading == id);
     }
@@ -74,13 +74,13 @@ pub fn settle(
     links.map(|(_, link)| link).collect()
 }
 
-/// Whether a container's default route leads over this endpoint, which is on an overlay and has no link on the gateway yet.
+/// Whether this overlay endpoint provides the default route but has no gateway link yet.
 pub fn lacks_link(local: &Local, catalog: &Catalog) -> bool {
     local.default_route && local.egress_link.is_none() && is_on_overlay(local, catalog)
 }
 
-/// A port that an endpoint publishes by itself, and that can't lead to its container; with the reason, if it is not that
-/// there is no address of the port's family.
+/// Finds a port that an endpoint publishes directly but that can't be forwarded to its container. The reason
+/// is `None` if the container has no address of the port's family.
 pub fn unreached(
     locals: &Locals,
     catalog: &Catalog,
@@ -97,7 +97,7 @@ pub fn unreached(
     })
 }
 
-/// All endpoints of the containers that ports of the host may lead to.
+/// All endpoints of the containers that may have published ports.
 pub(super) fn with_ports(locals: &Locals) -> Locals {
     let sandboxes = locals.values().filter(|local| local.may_have_ports());
     let sandboxes: BTreeSet<&str> = sandboxes.map(|local| &*local.netns).collect();
@@ -112,14 +112,15 @@ fn in_sandbox<'a>(
     there.map(|(id, local)| (*id, local))
 }
 
-/// The place of an endpoint among those that could have the default route; `None` if it can't.
+/// An endpoint's rank as a candidate for the default route, where the lowest wins. `None` if it is
+/// ineligible.
 fn turn(local: &Local, catalog: &Catalog) -> Option<(bool, Reverse<i32>, bool, LinkName)> {
     let record = catalog.get(local.network).map(|listed| &listed.record);
-    // A container runtime sets the routes of the interfaces that it takes. A macvlan it leaves to us.
+    // A container runtime configures the routes of the interfaces that it takes over, except for macvlan.
     let is_ours = !local.handed_over || record.is_some_and(|on| on.driver.is_on_wire());
     let leads_out = match record {
         Some(record) => is_ours && !record.options.internal,
-        // Its network was removed, or is not known yet.
+        // The network was removed, or is not known yet.
         None => local.default_route,
     };
     leads_out.then(|| {
@@ -128,7 +129,8 @@ fn turn(local: &Local, catalog: &Catalog) -> Option<(bool, Reverse<i32>, bool, L
     })
 }
 
-/// Whether only a link on the gateway leads out of its network. One whose network is not known keeps what it has.
+/// Whether the endpoint needs a gateway link for external connectivity. If its network is unknown, the
+/// endpoint keeps its current state.
 fn is_on_overlay(local: &Local, catalog: &Catalog) -> bool {
     match catalog.get(local.network).map(|listed| &listed.record) {
         Some(record) => record.driver.is_tunnelled() && !record.options.internal,
@@ -136,18 +138,18 @@ fn is_on_overlay(local: &Local, catalog: &Catalog) -> bool {
     }
 }
 
-/// The interface that ports of the host lead to: the one that the container's default route leads over, so that answers
-/// take the way back that requests came.
+/// The interface that published ports forward to. It carries the container's default route, so that replies
+/// take the same path as requests.
 #[derive(Clone, Debug)]
 struct Exit {
     of: EndpointId,
     on: NetworkId,
     addresses: Vec<IpNet>,
-    /// Another endpoint that has the default route of the IP version which this one's network lacks.
+    /// The endpoint that provides the default route for the IP version that this interface lacks.
     second: Option<EndpointId>,
 }
 
-/// The exits of some containers of a host.
+/// The egress interfaces of a set of local containers.
 #[derive(Clone, Debug)]
 pub(super) struct Exits<'a> {
     /// All endpoints of these containers.
@@ -185,10 +187,10 @@ impl<'a> Exits<'a> {
         exits
     }
 
-    /// The addresses at which ports of the host reach an endpoint's container.
+    /// The addresses at which host ports reach an endpoint's container.
     ///
     /// # Errors
-    /// They don't.
+    /// Host ports can't forward to the container.
     pub(super) fn reached<'b>(
         &'b self,
         local: &'b Local,
@@ -203,8 +205,8 @@ impl<'a> Exits<'a> {
         }
     }
 
-    /// An endpoint's part in a network of the bridge driver, if it is on that: its own, or the gateway's. `ports` are
-    /// those of services that were given to endpoints, and `is_led_to` tells those that the routing mesh leads to.
+    /// Describes an endpoint's attachment to a bridge network, which is either its own network or the
+    /// gateway. `ports` holds the assigned service ports, and `is_led_to` identifies routing mesh backends.
     pub(super) fn on_bridge(
         &self,
         network: NetworkId,
@@ -230,7 +232,7 @@ impl<'a> Exits<'a> {
             }
         };
         let own = [(id, local)];
-        // Ports lead to a container by one of its interfaces.
+        // All published ports of a container forward to one of its interfaces.
         let exit = self.of.get(&*local.netns);
         let of = match exit {
             None => &own[..],
@@ -251,7 +253,7 @@ impl<'a> Exits<'a> {
         })
     }
 
-    /// Ports that endpoints publish by themselves, and that can't lead to their containers.
+    /// The ports that endpoints publish directly but that can't be forwarded to their containers.
     fn lost(&self) -> impl Iterator<Item = (EndpointId, &'a Published)> {
         let all = self.containers.iter().filter_map(|(path, of)| Some((of, self.of.get(path)?)));
         all.flat_map(|(of, exit)| {
@@ -264,7 +266,8 @@ impl<'a> Exits<'a> {
 }
 
 impl Planner {
-    /// Where the network of a container's default route lacks an IP version, the next one has the default route for that.
+    /// If the network of a container's default route lacks an IP version, adds a default route for that
+    /// version on the next best network.
     pub(super) fn plan_second_routes(&self, exits: &Exits<'_>, wanted: &mut Desired) {
         for there in exits.containers.values() {
             let Some((_, leading)) = there.iter().find(|(_, local)| local.default_route) else {
@@ -285,7 +288,8 @@ impl Planner {
         }
     }
 
-    /// Tells the endpoints whose containers don't get out, or are not reached by all ports.
+    /// Records faults for endpoints whose containers lack external connectivity or have an unreachable
+    /// published port.
     pub(super) fn plan_egress(&self, exits: &Exits<'_>, plan: &mut Plan) {
         for (id, port) in exits.lost() {
             let why = format!(
@@ -313,8 +317,8 @@ fn is_on_bridge(local: &Local, catalog: &Catalog) -> bool {
     catalog.get(local.network).is_some_and(|listed| listed.record.driver.is_routed())
 }
 
-/// Of a container whose default route leads over `addresses` of one IP version alone: the endpoint that leads out in the
-/// other one, and whether that is IPv4.
+/// If the default route's `addresses` cover only one IP version, returns the endpoint to use for the other
+/// version, and whether that version is IPv4.
 fn second<'a>(
     there: &[(EndpointId, &'a Local)],
     addresses: &[IpNet],
@@ -336,7 +340,7 @@ fn second<'a>(
     first.map(|(_, id, local)| (id, local, is_v4))
 }
 
-/// The connections that a container with these endpoints keeps. One that serves nothing keeps all.
+/// The existing connections that a container keeps. A container without backends keeps all of them.
 fn kept_by(endpoints: &[(EndpointId, &Local)]) -> Option<Kept> {
     let backends = endpoints.iter().filter_map(|(_, local)| local.backend.as_ref());
     let publishes = endpoints.iter().any(|(_, l)| l.backend.is_none() && !l.published.is_empty());

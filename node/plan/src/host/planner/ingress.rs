@@ -1,4 +1,5 @@
-//! This node's part in the routing mesh: its link on the network where nodes meet, and where published ports lead.
+//! Adds the routing mesh to a host's plan: the link on the ingress network, and the backends of published
+//! ports.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,7 @@ use crate::{
     tables::{Rows, catalog::Catalog, services::Services},
 };
 
-/// How much the backends of this host weigh, of each service that has ports in the mesh.
+/// The total weight of the local backends of each service with mesh ports.
 pub fn shares(
     services: &Services,
     catalog: &Catalog,
@@ -36,7 +37,7 @@ pub fn shares(
     mesh::shares(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)))
 }
 
-/// What the other nodes are told of this host's backends, of each service that has ports in the mesh.
+/// The rows that advertise the local backends of each service with mesh ports.
 pub fn mesh_rows(
     services: &Services,
     catalog: &Catalog,
@@ -46,7 +47,7 @@ pub fn mesh_rows(
     mesh::rows(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)), entrances)
 }
 
-/// The endpoints of this host that serve.
+/// The local endpoints that are service backends.
 fn own<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
     let own = exits.locals.values().filter_map(|local| {
         let listed = catalog.get(local.network)?;
@@ -57,7 +58,7 @@ fn own<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
 }
 
 impl Planner {
-    /// Leads the ports of the mesh to backends here and to other nodes.
+    /// Plans the forwarding of mesh ports to local backends and to other nodes.
     pub(super) fn plan_ingress(&self, exits: &Exits<'_>, plan: &mut Plan) {
         let own = own(&self.catalog, exits);
         let (ingress, network) = mesh::network(&self.catalog).unzip();
@@ -66,7 +67,7 @@ impl Planner {
         let none = Rows::default();
         let rows = ingress.and_then(|id| self.tables.of(id)).unwrap_or(&none);
         let mut peers: BTreeMap<NodeId, Peer<'_>> = BTreeMap::new();
-        // Without an endpoint there, nobody is reached by it.
+        // Peers are reachable only if this node has an endpoint on the ingress network.
         if let Some(endpoint) = records.values().next() {
             peers = mesh::peers(rows, self.host.node);
             for (node, peer) in &mut peers {
@@ -91,14 +92,15 @@ impl Planner {
             return wanted
                 .add_firewall(Netns::Host, Firewall { published, away, ..Firewall::default() });
         };
-        // What comes with the address of the node that led it here needs no other way back.
+        // Masqueraded connections carry the entry node's address, so their replies need no policy routing.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
         let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect_small();
         let policy = Policy { link: local.interface.clone(), families };
         if let Some(link) = wanted.link_mut(&Netns::Host, &local.interface) {
             link.settings.extend(settings(local));
             link.neighbours.extend(policy.neighbours());
-            // The kernel would ask for them by an address that it needs a second or two to have.
+            // Use static entries, because the kernel's source address for solicitations takes a second or two
+            // to become usable.
             link.neighbours.extend(mesh.neighbours);
         }
         wanted.policy = (!masquerades).then_some(policy);
@@ -119,7 +121,7 @@ impl Planner {
         wanted.add_firewall(Netns::Host, firewall);
     }
 
-    /// Notes ports that nodes of earlier releases lead to other services.
+    /// Records the ports that nodes of earlier releases forward to the wrong service.
     fn note_misled(&self, peers: &BTreeMap<NodeId, Peer<'_>>, plan: &mut Plan) {
         let earlier = peers.iter().filter(|(_, peer)| peer.is_earlier());
         plan.mesh.earlier = earlier.map(|(node, _)| *node).collect_small();
@@ -135,12 +137,14 @@ impl Planner {
     }
 }
 
-/// Clients anywhere come by the link, and the host's own by 127.0.0.1 are answered by it.
+/// The sysctls of the mesh link, which carries traffic from arbitrary client addresses and replies to local
+/// clients on 127.0.0.1.
 fn settings(local: &Local) -> impl Iterator<Item = (Setting, u32)> {
     let v6 = local.addresses.iter().any(|net| net.addr().is_ipv6());
     let v4 = [
         (Setting::Forwarding, 1),
-        // Loose, which overrides a strict filter of the host: a connection that is passed on leaves by the same link.
+        // Loose mode overrides a strict host setting. A connection that is forwarded again leaves on the same
+        // link.
         (Setting::RpFilter, 2),
         (Setting::SrcValidMark, 1),
         (Setting::RouteLocalnet, 1),

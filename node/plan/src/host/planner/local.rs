@@ -1,4 +1,4 @@
-//! An endpoint of this host, as its disk keeps it.
+//! The persistent state of a local endpoint, and the checks for conflicts between local endpoints.
 
 use alloc::{format, string::String, vec::Vec};
 use core::net::IpAddr;
@@ -20,77 +20,78 @@ use crate::{
 /// One endpoint of this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Local {
-    /// The network that it is on.
+    /// The network that the endpoint is attached to.
     pub network: NetworkId,
-    /// Its name there.
+    /// The endpoint's name on that network.
     pub name: Name,
-    /// Further names.
+    /// Additional DNS names.
     #[serde(flatten)]
     pub aliases: Aliases,
-    /// The path that leads to the sandbox's namespace, or [`HOST`](crate::host::links::HOST).
+    /// The path of the sandbox's namespace, or [`HOST`](crate::host::links::HOST).
     #[serde(rename = "sandbox")]
     pub netns: String,
-    /// Which namespace that is: after a start the path may lead to another one. None if the kernel can't tell.
+    /// The namespace's identity, because the path may refer to another namespace after a restart. `None` if
+    /// the kernel doesn't provide one.
     #[serde(default)]
     pub namespace: Option<Identity>,
-    /// The name of its interface in the sandbox.
+    /// The interface name in the sandbox.
     pub interface: LinkName,
-    /// Its addresses, each with the length of its subnet's prefix.
+    /// The IP addresses, with their prefix lengths.
     pub addresses: Vec<IpNet>,
-    /// Its hardware address.
+    /// The MAC address.
     pub mac: Mac,
-    /// The sandbox's default route leads over it.
+    /// Whether this endpoint provides the sandbox's default route.
     pub default_route: bool,
-    /// Of a sandbox's endpoints that lead out, the one with the highest priority has the default route.
+    /// Among a sandbox's endpoints with external connectivity, the highest priority gets the default route.
     #[serde(default)]
     pub gw_priority: i32,
-    /// How often it moved from one node to another.
+    /// The number of times that the endpoint has moved between nodes.
     pub moves: u32,
-    /// Ports of the host that lead to it.
+    /// The host ports that forward to this endpoint.
     #[serde(flatten, with = "crate::host::publish::stored")]
     pub published: Vec<Published>,
-    /// On an overlay with the default route: its interface on the host's gateway.
+    /// The interface on the host's gateway network, for an overlay endpoint with the default route.
     #[serde(default, rename = "way_out")]
     pub egress_link: Option<EgressLink>,
-    /// The service that it serves, and how.
+    /// The endpoint's service membership, if it is a backend.
     #[serde(default)]
     pub backend: Option<Backend>,
-    /// Until when connections may end while it is draining: seconds since the Unix epoch.
+    /// The deadline for draining connections, in seconds since the Unix epoch.
     #[serde(default)]
     pub drained_s: Option<u64>,
-    /// The resolver file of its sandbox, if it was asked for.
+    /// The `resolv.conf` written for the sandbox, if one was requested.
     #[serde(default)]
     pub resolv_conf: Option<ResolvConf>,
-    /// The id that its creator has for it.
+    /// An identifier chosen by the client that created the endpoint.
     #[serde(default)]
     pub key: Option<String>,
     /// A container runtime moves its interface into the sandbox, names it, and sets addresses and routes. Until then the
     /// sandbox is [`HOST`](crate::host::links::HOST).
     #[serde(default)]
     pub handed_over: bool,
-    /// Its sandbox is a Docker container, which may be on networks of Docker's own as well.
+    /// Whether the sandbox is a Docker container, which may also be on Docker's own networks.
     #[serde(default)]
     pub beside_docker: bool,
-    /// Those of its addresses that the user requested.
+    /// The addresses that the user requested explicitly.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fixed: Vec<IpAddr>,
-    /// Limits for what its sandbox sends and receives by it.
+    /// Rate limits for the endpoint's traffic.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub bandwidth: Bandwidth,
 }
 
-/// A sandbox's interface on the host's gateway, by which it gets out of the cluster.
+/// A sandbox's interface on the host's gateway network, which carries traffic out of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EgressLink {
     /// The gateway's network.
     pub network: NetworkId,
     /// The name of the interface in the sandbox.
     pub interface: LinkName,
-    /// Its addresses.
+    /// The IP addresses on the gateway network.
     pub addresses: Vec<IpNet>,
-    /// Its hardware address.
+    /// The MAC address.
     pub mac: Mac,
-    /// The id by which its links are called, if it was first another endpoint's: that of this one.
+    /// The original endpoint's ID, if the link was inherited. Link names are still derived from that ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<EndpointId>,
 }
@@ -98,55 +99,55 @@ pub struct EgressLink {
 /// A `resolv.conf` that was written for a sandbox, and what is needed to undo that.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolvConf {
-    /// Its path on the host.
+    /// The file's path on the host.
     pub path: String,
-    /// Its text before; `None`: there was no file.
+    /// The original contents, or `None` if the file didn't exist.
     pub before: Option<String>,
-    /// The inode of that file: another one at the path is somebody else's, whatever is in it. The device has another
-    /// number after each boot.
+    /// The file's inode. A different inode at the path is not our file, regardless of its contents. The
+    /// device number is not stored, because it changes with each boot.
     #[serde(default)]
     pub inode: Option<u64>,
-    /// Its text from then on.
+    /// The contents that netnode wrote.
     pub after: String,
 }
 
-/// Another endpoint of this host has what one more would claim.
+/// A resource that a new endpoint needs is used by another local endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Taken {
-    /// A port.
+    /// A host port is already published.
     #[error("cannot publish {port}: endpoint {to} on this host already publishes {by}")]
     Published {
-        /// The port.
+        /// The requested port mapping.
         port: Published,
-        /// The endpoint that has it.
+        /// The endpoint that publishes the port.
         to: Name,
-        /// How that is published.
+        /// The existing port mapping.
         by: Published,
     },
-    /// The name of an interface in the sandbox.
+    /// The interface name is in use in the sandbox.
     #[error(
         "interface name {interface} is already used by endpoint {with} in that network namespace"
     )]
     Interface {
-        /// The interface.
+        /// The requested interface name.
         interface: LinkName,
-        /// The endpoint that has it.
+        /// The endpoint that uses the interface name.
         with: Name,
     },
-    /// The name on the network.
+    /// The endpoint name is in use on the network.
     #[error("endpoint {name} already exists on this host in that network (ID {id})")]
     Name {
-        /// The name.
+        /// The requested name.
         name: Name,
-        /// The endpoint that has it.
+        /// The endpoint that uses the name.
         id: EndpointId,
     },
-    /// The id of its creator.
+    /// The client's identifier is in use.
     #[error("key {key} is already used by endpoint {with}")]
     Key {
-        /// The id.
+        /// The requested identifier.
         key: String,
-        /// The endpoint that has it.
+        /// The endpoint that uses the identifier.
         with: Name,
     },
 }
@@ -155,14 +156,14 @@ pub enum Taken {
 pub type Locals = CowMap<EndpointId, Local>;
 
 impl EgressLink {
-    /// Its addresses, each with the gateway's network.
+    /// The link's addresses, each paired with the gateway network's ID.
     pub fn all_addresses(&self) -> impl Iterator<Item = (NetworkId, IpNet)> {
         self.addresses.iter().map(|net| (self.network, *net))
     }
 }
 
 impl Local {
-    /// An endpoint without any option.
+    /// Creates an endpoint with default options.
     pub fn new(
         network: NetworkId,
         name: Name,
@@ -196,38 +197,38 @@ impl Local {
         }
     }
 
-    /// Whether its interface waits on the host for a container runtime.
+    /// Whether the interface is still in the host namespace, waiting for a container runtime.
     pub fn is_waiting(&self) -> bool {
         is_waiting(self.handed_over, &self.netns)
     }
 
-    /// The networks that it is on: its own, and the gateway's.
+    /// The endpoint's own network, and the gateway network if it has a link there.
     pub fn networks(&self) -> impl Iterator<Item = NetworkId> {
         [self.network].into_iter().chain(self.egress_link.iter().map(|out| out.network))
     }
 
-    /// Whether it is on a network, be it the gateway's.
+    /// Whether `network` is one of [`Self::networks`].
     pub fn is_on(&self, network: NetworkId) -> bool {
         self.networks().any(|on| on == network)
     }
 
-    /// Whether it has an address on its own network.
+    /// Whether the endpoint has `address` on its own network.
     pub fn has_address(&self, address: IpAddr) -> bool {
         self.addresses.iter().any(|net| net.addr() == address)
     }
 
-    /// The interfaces that it has in its sandbox.
+    /// The endpoint's interfaces in the sandbox, including the gateway link.
     pub fn interfaces(&self) -> impl Iterator<Item = &LinkName> {
         [&self.interface].into_iter().chain(self.egress_link.iter().map(|out| &out.interface))
     }
 
-    /// All its addresses, each with its network.
+    /// All addresses of the endpoint and its gateway link, each with its network.
     pub fn all_addresses(&self) -> impl Iterator<Item = (NetworkId, IpNet)> {
         let own = self.addresses.iter().map(|net| (self.network, *net));
         own.chain(self.egress_link.iter().flat_map(EgressLink::all_addresses))
     }
 
-    /// Whether it can be beside another one, which has also been `given` ports of services.
+    /// Checks for conflicts with another endpoint, whose assigned service ports are `given`.
     pub(super) fn check_beside(
         &self,
         (id, other): (EndpointId, &Self),
@@ -255,7 +256,8 @@ impl Local {
         Ok(())
     }
 
-    /// How the user gives it a new address on the network of this name. `is_attached`: it has to be detached first.
+    /// Instructions for the user to get this endpoint a new address on `network`. With `is_attached`, they
+    /// include detaching it first.
     pub fn how_to_reattach(&self, network: &Name, is_attached: bool) -> String {
         let name = &self.name;
         if self.handed_over {
@@ -273,7 +275,7 @@ impl Local {
         )
     }
 
-    /// Its place on its own network.
+    /// Describes how the endpoint is attached to its sandbox.
     pub fn attached(&self) -> Attached {
         Attached {
             netns: self.netns.clone(),
@@ -284,13 +286,12 @@ impl Local {
         }
     }
 
-    /// Whether ports of the host may lead to it.
+    /// Whether host ports may forward to this endpoint.
     pub(super) fn may_have_ports(&self) -> bool {
         self.backend.is_some() || !self.published.is_empty()
     }
 
-    /// Its row for the other nodes: this host takes tunnelled packets at `tunnels`, of up to `mtu`
-    /// bytes.
+    /// Builds the row to publish for this endpoint, given this host's tunnel addresses and tunnel MTU.
     pub fn record(&self, tunnels: &[IpAddr], mtu: u32) -> EndpointRecord {
         EndpointRecord {
             network: self.network,

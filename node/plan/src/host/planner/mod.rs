@@ -1,23 +1,23 @@
-//! From the tables, the endpoints of this host and what the host is like to what it is to have: links, packet filter and
-//! routing of its kernel, published ports, and what is wrong with its endpoints.
+//! The planner, which computes a host's desired state from the tables, the local endpoints and the host's
+//! configuration. A plan covers links, packet filters, routing, published ports and endpoint faults.
 //!
-//! | module | what it owns |
+//! | module | purpose |
 //! | --- | --- |
-//! | `local` | an endpoint of this host, as its disk keeps it |
-//! | `egress` | the default route of each container, and where ports of the host reach it |
-//! | `networks` | what the endpoints of a network share, and conflicts with endpoints elsewhere |
+//! | `local` | the persistent state of a local endpoint |
+//! | `egress` | each container's default route, and the addresses that host ports forward to |
+//! | `networks` | the state shared by a network's endpoints, and conflicts with remote endpoints |
 //! | `containers` | the links and the packet filter of each container |
-//! | `outdated` | the networks and containers that have to be planned again |
-//! | `own_rows` | rows of this host that differ from what it has |
-//! | `ports` | ports of this host that services publish |
+//! | `outdated` | the networks and containers that need replanning |
+//! | `own_rows` | published rows that differ from the local state |
+//! | `ports` | host ports that services publish |
 //! | `ingress` | the routing mesh |
-//! | `setup` | fitting in with the host's routing rules |
+//! | `setup` | coexistence with the host's routing rules |
 //!
-//! A plan follows from the inputs and from the plan before it, which matters only where something is given to one of
-//! several with an equal claim: it stays where it is. Nothing here asks the host; what has to be observed is an input.
+//! A plan depends on the inputs and on the previous plan, which only breaks ties in favour of the existing
+//! assignment. The planner performs no I/O, so every observation of the host is an input.
 //!
-//! Only networks and containers whose inputs changed are planned again. The rest is shared with the plan before, so the
-//! reconciler sees what changed without comparing it.
+//! Only networks and containers whose inputs have changed are replanned. The rest is shared with the previous
+//! plan, so the reconciler can skip it without comparing.
 
 mod containers;
 mod egress;
@@ -72,78 +72,81 @@ use crate::{
     tables::{RowChange, Tables, catalog::Catalog, services::Services},
 };
 
-/// With more endpoints changed at once, planning their networks again is quicker than looking for rivals of each.
+/// If more endpoints change in one update, replanning their networks is faster than checking each endpoint
+/// for conflicts.
 const MAX_SEARCHES: usize = 64;
 
-/// What the host is like, apart from what is made for endpoints.
+/// The host's configuration, excluding anything created for endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// The node that runs on it.
+    /// The local node's ID.
     pub node: NodeId,
     /// UDP port of overlays.
     pub vxlan_port: u16,
     /// UDP port of encrypted overlays.
     pub sealed_port: u16,
-    /// The address in each sandbox that questions to gateways for names are led to, if they are.
+    /// The resolver address in each sandbox to which DNS queries for gateways are redirected, if redirection
+    /// is enabled.
     pub names_at: Option<SocketAddr>,
     /// The node's labels.
     pub labels: BTreeMap<String, String>,
-    /// The ends of its tunnels.
+    /// The host's tunnel addresses.
     pub tunnels: Tunnels,
-    /// MTU on the way to other nodes, in bytes.
+    /// The MTU of the path to other nodes, in bytes.
     pub uplink_mtu: u32,
     /// Links of the host that are not ours, each with its MTU in bytes.
     pub links: BTreeMap<LinkName, u32>,
-    /// What people call the hosts of other nodes.
+    /// The display names of the other hosts.
     pub names: BTreeMap<NodeId, String>,
 }
 
 impl Host {
-    /// Bytes of an inner IP packet that its tunnels let through.
+    /// The largest inner IP packet that the host's tunnels carry, in bytes.
     pub fn tunnel_mtu(&self) -> u32 {
         overlay::mtu_over(self.tunnels.local, self.uplink_mtu)
     }
 }
 
-/// How an endpoint is doing on this host.
+/// The status of a local endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The kernel is as it should be.
+    /// The kernel matches the desired state.
     Ready,
-    /// Not yet, and why.
+    /// The endpoint is not ready yet, for the given reason.
     Pending(String),
-    /// Another endpoint has what it claims, and which.
+    /// The endpoint conflicts with another endpoint, which the message names.
     Conflict(String),
-    /// It can't be, and what to do.
+    /// The endpoint can't be set up. The message suggests a fix.
     Error(String),
 }
 
-/// What this host is to have.
+/// The desired state of this host, and the problems found while planning it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// In its kernel.
+    /// The desired kernel state.
     pub desired: Arc<Desired>,
-    /// What stands in the way of an endpoint.
+    /// The status of each endpoint that has a problem.
     pub faults: BTreeMap<EndpointId, State>,
-    /// MTU of each network that has one of its own here, in bytes.
+    /// The MTU in bytes of each network that has an MTU on this host.
     pub mtus: BTreeMap<NetworkId, u32>,
-    /// Endpoints of this host that went on at another node.
+    /// Local endpoints that have moved away, each with its new node.
     pub moved: BTreeMap<EndpointId, NodeId>,
-    /// Endpoints of other hosts that claim what an endpoint here claims, or have its name.
+    /// The remote endpoints that conflict with each local endpoint, including by name.
     pub rivals: BTreeMap<EndpointId, Vec<Rival>>,
-    /// Ports of services that lead to endpoints here.
+    /// The service ports assigned to local endpoints.
     pub ports: HostPorts,
     /// Ports of the routing mesh.
     pub mesh: MeshPorts,
-    /// Encrypted overlays, each with the nodes that keys are needed with.
+    /// The IPsec peers of each encrypted overlay.
     pub sealed: BTreeMap<NetworkId, ipsec::Peers>,
     /// How the tunnels to other hosts are tested.
     pub ways: BTreeMap<Path, Way>,
-    /// How its links fit in with routing rules of others.
+    /// The routing rules and marks needed to coexist with foreign routing rules.
     pub fit: Arc<Fit>,
 }
 
-/// Plans for one host. Inputs change what the next plan follows from.
+/// The incremental planner of one host. Supply inputs with the `handle_*` methods, and then call
+/// [`Planner::plan`].
 #[derive(Clone, Debug)]
 pub struct Planner {
     host: Host,
@@ -153,11 +156,11 @@ pub struct Planner {
     catalog: Arc<Catalog>,
     services: Arc<Services>,
     balances: Balances,
-    /// The other nodes have said what they have: what no row backs is stale.
+    /// Whether the rows of the other nodes have arrived, so that kernel entries without a row are stale.
     heard: bool,
-    /// Sandboxes that something of ours may still be in.
+    /// Sandboxes that an endpoint has left, and that may still need cleanup.
     left: BTreeSet<String>,
-    /// Hosts that packets don't get to, or don't come from.
+    /// Hosts whose tunnel traffic is blocked in at least one direction.
     cut_off: BTreeSet<NodeId>,
     /// Sandboxes that can't have a link on the gateway, and why.
     shut_in: BTreeMap<String, String>,
@@ -165,12 +168,12 @@ pub struct Planner {
     containers: Containers,
     outdated: Outdated,
     plan: Plan,
-    /// Another plan may follow from what changed since the last one.
+    /// Whether an input has changed in a way that may affect the plan.
     stale: bool,
 }
 
 impl Planner {
-    /// A planner on a host that starts with these endpoints.
+    /// Creates a planner with the endpoints that exist at startup.
     pub fn new(host: Host, locals: Arc<Locals>) -> Self {
         // A host that had nothing attached has nothing stale.
         let heard = locals.is_empty();
@@ -198,10 +201,10 @@ impl Planner {
         }
     }
 
-    /// Whether an endpoint can be here beside these. What two can't have goes to the first.
+    /// Checks that an endpoint can coexist with `locals`. Existing endpoints win any conflict.
     ///
     /// # Errors
-    /// Another one has what it claims.
+    /// Another endpoint uses the same port, interface name, name or key.
     pub fn check(&self, locals: &Locals, id: EndpointId, local: &Local) -> Result<(), Taken> {
         let others = locals.iter().filter(|(other, _)| **other != id);
         let is_renamed = locals.get(&id).is_none_or(|known| known.name != local.name);
@@ -212,28 +215,28 @@ impl Planner {
         Ok(())
     }
 
-    /// Whether the others have said what they have.
+    /// Whether the rows of the other nodes have arrived.
     pub fn is_heard(&self) -> bool {
         self.heard
     }
 
-    /// The rows of the networks are these from now on.
+    /// Replaces the rows of all networks with a new snapshot.
     pub fn handle_tables(&mut self, tables: &Tables) {
         for change in tables.changes_since(&self.tables) {
             self.handle_change(change);
         }
-        // They are equal: sharing them makes the next comparison cheap.
+        // The tables are now equal, but sharing their storage makes the next comparison cheap.
         self.tables = tables.clone();
     }
 
-    /// Takes a row that changed. Whether it makes a difference.
+    /// Applies one row change. Returns whether the tables changed.
     pub fn handle_change(&mut self, change: RowChange) -> bool {
         let mut matters = !matches!(change, RowChange::Aliases(..));
         if let RowChange::Endpoint(network, place, row) = &change {
             let row = row.as_ref().map(|held| (&*held.record, held.state));
             let seen = row.map(|(record, state)| (record, seen_as(&self.cut_off, place.0, state)));
             self.balances.put_endpoint(*network, place.0, place.1, seen);
-            // Its own endpoints this host knows without their rows, but for what they serve.
+            // Local endpoints are planned without their rows, which matter only for backends.
             let before = self.tables.of(*network).and_then(|rows| rows.endpoint(*place));
             let serves = [before, row].into_iter().flatten().any(|(row, _)| row.backend.is_some());
             matters = place.0 != self.host.node || serves;
@@ -249,7 +252,8 @@ impl Planner {
         changed
     }
 
-    /// Packets don't get to these hosts, or don't come from them. New connections prefer backends on others.
+    /// Sets the hosts whose tunnel traffic is blocked in either direction. New connections prefer backends on
+    /// other hosts.
     pub fn handle_cut_off(&mut self, nodes: BTreeSet<NodeId>) {
         let before = core::mem::replace(&mut self.cut_off, nodes);
         let changed: BTreeSet<NodeId> =
@@ -267,13 +271,13 @@ impl Planner {
         self.stale = true;
     }
 
-    /// These sandboxes can't have a link on the gateway, and why.
+    /// Sets the sandboxes that can't get a gateway link, each with the reason.
     pub fn handle_shut_in(&mut self, sandboxes: BTreeMap<String, String>) {
         self.stale |= self.shut_in != sandboxes;
         self.shut_in = sandboxes;
     }
 
-    /// The networks are these from now on.
+    /// Replaces the network definitions.
     pub fn handle_catalog(&mut self, catalog: Arc<Catalog>) {
         if Arc::ptr_eq(&self.catalog, &catalog) {
             return;
@@ -282,7 +286,7 @@ impl Planner {
             if listed != self.catalog.get(network) {
                 self.outdated.note_containers_on(network, &self.locals);
             }
-            // A conflict names the other network.
+            // Replan a displaced network too, because its conflict message names the other network.
             if listed != self.catalog.get(network) || catalog.displaced(network).is_some() {
                 self.outdated.networks.insert(network);
             }
@@ -291,7 +295,7 @@ impl Planner {
         self.stale = true;
     }
 
-    /// The services are these from now on.
+    /// Replaces the service definitions.
     pub fn handle_services(&mut self, services: Arc<Services>) {
         if Arc::ptr_eq(&self.services, &services) {
             return;
@@ -301,7 +305,7 @@ impl Planner {
         self.stale = true;
     }
 
-    /// The endpoints of this host are these from now on.
+    /// Replaces the set of local endpoints.
     pub fn handle_locals(&mut self, locals: Arc<Locals>) {
         let before = Arc::clone(&self.locals);
         let changes = locals.differences(&before);
@@ -324,19 +328,20 @@ impl Planner {
         self.stale = true;
     }
 
-    /// The host is like this from now on.
+    /// Replaces the host's configuration.
     pub fn handle_host(&mut self, host: Host) {
         self.outdated.all |= self.host != host;
         self.stale |= self.host != host;
         self.host = host;
     }
 
-    /// Before the first plan: where the other nodes handed connections to the backends of this host when it last ran.
+    /// Restores the mesh ingress ports of the previous run. Call this before the first plan.
     pub fn handle_entrances(&mut self, entrances: IngressPorts) {
         self.plan.mesh.entrances = entrances;
     }
 
-    /// The kernel has these backends from before the start: those of other nodes go on until one of these is heard.
+    /// Restores the backends found in the kernel at startup. Remote backends stay in use until another node's
+    /// rows arrive.
     pub fn handle_remembered(&mut self, all: BTreeMap<NetworkId, Remembered>) {
         for (network, remembered) in all {
             self.balances.remember(network, remembered);
@@ -344,19 +349,19 @@ impl Planner {
         }
     }
 
-    /// No other node answers: they count as failed.
+    /// Treats the restored remote backends as failed, because no other node responds.
     pub fn handle_alone(&mut self) {
         self.balances.fail_remembered();
         self.stale = true;
     }
 
-    /// Another node is up, or there is none: its rows are here.
+    /// Discards the restored backends, once another node's rows have arrived or there is no other node.
     pub fn handle_met(&mut self) {
         self.balances.forget();
         self.stale = true;
     }
 
-    /// The others have said what they have.
+    /// Records that the rows of the other nodes have arrived.
     pub fn handle_heard(&mut self) {
         if !self.heard {
             self.outdated.networks.extend(self.networks.keys());
@@ -365,19 +370,19 @@ impl Planner {
         self.heard = true;
     }
 
-    /// The kernel is as the last plan wants it: nothing is left in sandboxes that had no endpoints in that plan.
+    /// Records that the kernel matches the last plan, so sandboxes without endpoints in that plan are now
+    /// clean.
     pub fn handle_settled(&mut self) {
         self.stale |= !self.left.is_empty();
         self.left.retain(|sandbox| self.outdated.containers.contains(sandbox));
     }
 
-    /// Whether another plan may follow from what changed since the last one. Ports that could not be had are tried again
-    /// with every plan.
+    /// Whether replanning may produce a different plan. Unavailable ports are retried with every plan.
     pub fn is_stale(&self) -> bool {
         self.stale || !self.ports_to_try().is_empty()
     }
 
-    /// Plans again. `busy` are those of [`Planner::ports_to_try`] that can't be had.
+    /// Computes a new plan. `busy` lists the unavailable ports among [`Planner::ports_to_try`].
     pub fn plan(&mut self, busy: &Busy) -> &Plan {
         let mut plan = Plan::default();
         let with_ports = with_ports(&self.locals);
@@ -398,7 +403,7 @@ impl Planner {
         }
         let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
         let yielded = in_use.map(|(port, _)| port.front.clone()).collect_small();
-        // Always listed, so that stale rules go.
+        // Always list the host namespace, so that stale rules are removed.
         wanted.add_firewall(Netns::Host, Firewall { yielded, ..Firewall::default() });
         plan.desired = Arc::new(wanted);
         self.add_networks(&mut plan);
@@ -413,7 +418,7 @@ impl Planner {
         &self.plan
     }
 
-    /// The host as it was described last.
+    /// The host's current configuration.
     pub fn host(&self) -> &Host {
         &self.host
     }
@@ -423,7 +428,7 @@ impl Planner {
         &self.locals
     }
 
-    /// The networks.
+    /// The current network definitions.
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.catalog
     }
@@ -433,7 +438,7 @@ impl Planner {
         &self.tables
     }
 
-    /// Sandboxes that something of ours may still be in.
+    /// Sandboxes that an endpoint has left, and that may still need cleanup.
     pub fn left(&self) -> &BTreeSet<String> {
         &self.left
     }
@@ -448,7 +453,7 @@ impl Planner {
         services.into_iter().map(|id| (id, self.balances.explain(id))).collect()
     }
 
-    /// Endpoints that share their name with one of another host, and the text for people about it.
+    /// The local endpoints that share their name with a remote endpoint, each with a message for the user.
     pub fn namesakes(&self) -> BTreeMap<EndpointId, String> {
         let named =
             |of: &Vec<Rival>| of.iter().find(|r| r.claim == Claim::Name).map(|r| self.describe(r));
@@ -456,7 +461,7 @@ impl Planner {
     }
 }
 
-/// The state of a node for choosing among hosts. One that is up and in `cut_off` is like one that may have failed.
+/// A node's effective state for backend selection. A live node in `cut_off` is treated as suspected.
 pub fn seen_as(cut_off: &BTreeSet<NodeId>, node: NodeId, state: OwnerState) -> OwnerState {
     let is_sound = matches!(state, OwnerState::Alive | OwnerState::Restarting);
     if is_sound && cut_off.contains(&node) { OwnerState::Suspect } else { state }

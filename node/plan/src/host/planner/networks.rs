@@ -1,7 +1,8 @@
-//! Each network that an endpoint of this host is on: what its endpoints here share, and endpoints elsewhere that are in
-//! conflict with them.
+//! Plans each network with a local endpoint: the state that its endpoints share, and their conflicts with
+//! remote endpoints.
 //!
-//! That takes all rows of the network, so it is kept until one of them changes, or an endpoint here that is in conflict.
+//! Planning reads all rows of the network, so the result is cached until a row or a conflicting local
+//! endpoint changes.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -27,21 +28,21 @@ use crate::{
     tables::{Holder, Row, Rows},
 };
 
-/// MTU of a link that is not there yet: that of Ethernet.
+/// The MTU assumed for a link that doesn't exist yet.
 pub const ETHERNET_MTU: u32 = 1500;
 
 /// The plan of one network, without the links of its endpoints.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NetworkPlan {
     desired: Desired,
-    /// In bytes.
+    /// The network's MTU in bytes.
     mtu: Option<u32>,
-    /// Whether we make links for its endpoints.
+    /// Whether netnode creates links for the network's endpoints.
     has_links: bool,
     pub(super) lost: Lost,
-    /// Of single endpoints.
+    /// Faults of individual endpoints.
     faults: BTreeMap<EndpointId, State>,
-    /// Of all its endpoints.
+    /// A fault that affects all endpoints of the network.
     fault: Option<State>,
     rivals: BTreeMap<EndpointId, Vec<Rival>>,
     moved: BTreeMap<EndpointId, NodeId>,
@@ -50,14 +51,14 @@ pub(super) struct NetworkPlan {
 }
 
 impl NetworkPlan {
-    /// The MTU of its endpoints' links in bytes, if they have any.
+    /// The MTU of the endpoints' links in bytes, or `None` if they have no links.
     pub(super) fn link_mtu(&self) -> Option<u32> {
         self.mtu.filter(|_| self.has_links)
     }
 }
 
 impl Planner {
-    /// Plans the networks that are new here or outdated, and notes the containers that this concerns.
+    /// Plans new and outdated networks, and marks the affected containers as outdated.
     pub(super) fn update_networks(&mut self) {
         let mut used = BTreeSet::new();
         used.extend(self.locals.values().flat_map(Local::networks));
@@ -94,7 +95,7 @@ impl Planner {
             }
             plan.rivals.extend(network.rivals.clone());
             plan.moved.extend(&network.moved);
-            // Of several networks that two hosts share, the first will do.
+            // If two hosts share several networks, testing the first is enough.
             for (path, way) in &network.ways {
                 plan.ways.entry(*path).or_insert(*way);
             }
@@ -102,8 +103,8 @@ impl Planner {
         }
     }
 
-    /// Whether an endpoint among these of this host claims what another one claims, here or elsewhere. If not, it comes
-    /// and goes without a change to the plan of its network.
+    /// Whether a local endpoint conflicts with any other endpoint, local or remote. If not, adding or
+    /// removing it leaves the network's plan unchanged.
     pub(super) fn is_contested(&self, locals: &Locals, id: EndpointId, local: &Local) -> bool {
         let claims = |name: &Name, mac: Mac, addresses: &[ipnet::IpNet]| {
             mac == local.mac
@@ -160,7 +161,8 @@ impl Planner {
         own.map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
     }
 
-    /// The rows of a network's endpoints. This host knows its own without them: their rows come a moment later.
+    /// The endpoint rows of a network. Local endpoints are taken from `own`, because their published rows lag
+    /// behind.
     fn endpoints_on<'a>(
         &'a self,
         network: NetworkId,
@@ -211,7 +213,7 @@ impl Planner {
         }
     }
 
-    /// A network of the bridge driver; `None` if it is another.
+    /// The inputs for the bridge driver, or `None` if the network uses another driver.
     pub(super) fn bridge(&self, id: NetworkId) -> Option<bridge::Network<'_>> {
         let record = &self.catalog.get(id)?.record;
         let (uplink_mtu, filters_bridges) = (self.host.uplink_mtu, self.setup.filters_bridges);
@@ -238,7 +240,7 @@ impl Planner {
         (plan.mtu, plan.has_links) = (Some(macvlan::mtu(record, parent_mtu)), true);
     }
 
-    /// MTU of a macvlan's parent, or of the link below a VLAN that is still to be made.
+    /// The MTU of a macvlan's parent or, if that is a VLAN yet to be created, of the underlying link.
     fn parent_mtu(&self, record: &NetworkRecord) -> u32 {
         let Some(Parent { name, vlan }) = &record.options.parent else { return ETHERNET_MTU };
         let links = &self.host.links;
@@ -246,7 +248,7 @@ impl Planner {
         links.get(name).or_else(below).copied().unwrap_or(ETHERNET_MTU)
     }
 
-    /// Notes endpoints of other hosts that have what endpoints here claim, or their name.
+    /// Records the remote endpoints that conflict with local endpoints, including by name.
     fn note_rivals(
         &self,
         clashes: &[Clash],
@@ -268,7 +270,7 @@ impl Planner {
         }
     }
 
-    /// The text for people about a conflict.
+    /// Describes a conflict for the user.
     pub fn describe(&self, rival: &Rival) -> String {
         match self.host.names.get(&rival.node) {
             Some(host) => rival.describe(host),
@@ -276,7 +278,7 @@ impl Planner {
         }
     }
 
-    /// Endpoints of this host that another node has by now.
+    /// The local endpoints that have moved to another node.
     fn moved(&self, network: NetworkId) -> BTreeMap<EndpointId, NodeId> {
         let own = self.on(network).filter(|(_, local)| local.network == network);
         let own = own.map(|(id, local)| (id, local.moves)).collect();
@@ -285,7 +287,8 @@ impl Planner {
     }
 }
 
-/// Leaves a VNI to the network that has it. Containers keep their interfaces, and reach those of this host.
+/// Removes the tunnel of a network that lost its VNI to another network. Containers keep their interfaces,
+/// and can still reach local containers.
 fn remove_tunnel(network: NetworkId, wanted: &mut Desired) {
     if let Some(links) = wanted.links.get_mut(&Netns::Network(network)) {
         *links = links.filtered(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));

@@ -7,10 +7,10 @@ use crate::records::{EndpointId, NetworkId};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outdated {
-    /// Every network and every container.
+    /// Whether every network and container needs replanning.
     pub(super) all: bool,
     pub(super) networks: BTreeSet<NetworkId>,
-    /// By their sandboxes. One without endpoints leaves the plan.
+    /// Sandbox paths. A container without endpoints is removed from the plan.
     pub(super) containers: BTreeSet<String>,
 }
 

@@ -1,4 +1,5 @@
-//! Rows of this host that differ from what it has: a write was refused, or something ended between two steps.
+//! Finds this host's published rows that differ from its local state, after a rejected write or an
+//! interrupted operation. The daemon rewrites those rows.
 
 use alloc::collections::BTreeSet;
 use core::net::IpAddr;
@@ -11,20 +12,20 @@ use crate::{
     tables::{Rows, catalog::Scope},
 };
 
-/// A row of this host.
+/// Identifies rows that this host publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnRow {
-    /// Those of an endpoint: its own, and those with its aliases.
+    /// An endpoint's row and its alias rows.
     Endpoint(NetworkId, EndpointId),
-    /// That says that it takes part in a network.
+    /// The row that announces this host's membership of a network.
     Peer(NetworkId),
-    /// Those about its backends in the routing mesh, on this network.
+    /// The rows that advertise this host's routing mesh backends on this network.
     Shares(NetworkId),
 }
 
 impl Planner {
-    /// The rows of this host that are missing, outdated, or about something that it has no more. It takes tunnelled packets
-    /// at `tunnels`. Costs what this host has, however many others there are.
+    /// Returns this host's missing, outdated and orphaned rows, given its tunnel addresses. The cost doesn't
+    /// depend on the number of other hosts.
     pub fn differing_rows(&self, tunnels: &[IpAddr]) -> BTreeSet<OwnRow> {
         let (me, mtu) = (self.host.node, self.host.tunnel_mtu());
         let is_shared = |network| {

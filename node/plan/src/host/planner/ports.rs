@@ -1,4 +1,5 @@
-//! Ports of this host that services publish: which endpoint has each, and which ports of the routing mesh are open.
+//! Plans the host ports that services publish: assigns `host` mode ports to endpoints, and decides which
+//! routing mesh ports to open.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -19,45 +20,46 @@ use crate::{
     records::{EndpointId, PublishMode, PublishedPort, ServiceId},
 };
 
-/// Ports that this host can't have at the moment, and why.
+/// The ports that are currently unavailable on this host, each with the reason.
 pub type Busy = BTreeMap<Published, Hindrance>;
 
-/// Why a host can't have a port.
+/// The reason why a port is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hindrance {
-    /// It doesn't have the port's address. Another host may have it, and it may move here at any time.
+    /// The host lacks the port's bind address. The address may be on another host, and may move here at any
+    /// time.
     NoAddress {
-        /// Whether nobody would have the port then.
+        /// Whether the port would be free if the address moved here.
         is_free: bool,
     },
-    /// Another process listens there, by the error of the attempt.
+    /// Another process listens on the port. Holds the error from the attempt to bind it.
     InUse(String),
 }
 
 /// The ports of the routing mesh on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshPorts {
-    /// Open here.
+    /// The ports that are open on this host.
     pub open: BTreeSet<PublishedPort>,
-    /// Not open, and why.
+    /// The ports that could not be opened, each with the reason.
     pub closed: BTreeMap<PublishedPort, String>,
-    /// At an address that this host doesn't have. They open as soon as it comes.
+    /// Ports bound to an address that this host lacks. They open as soon as the address appears.
     pub absent: BTreeSet<PublishedPort>,
-    /// For nodes with other labels, or at an address of theirs.
+    /// Ports restricted to other nodes, by label or bind address.
     pub elsewhere: BTreeSet<PublishedPort>,
-    /// Endpoints of this host that some lead to.
+    /// The local endpoints that are backends of a mesh port.
     pub led_to: BTreeSet<EndpointId>,
-    /// Where the other nodes hand connections to the backends of this host.
+    /// The ingress ports on which other nodes reach the local backends.
     pub entrances: IngressPorts,
-    /// Nodes that hand connections to the published port alone.
+    /// Nodes of earlier releases, which forward only to published ports.
     pub earlier: BTreeSet<NodeId>,
-    /// Ports that they lead to another service, and which.
+    /// The ports that `earlier` nodes forward to the wrong service, each with that service.
     pub misled: BTreeMap<PublishedPort, ServiceId>,
 }
 
 impl Planner {
-    /// Ports that the next plan would like to have and the last one had not: whether another process has them has to be
-    /// found out first.
+    /// The ports that the next plan needs and the last plan lacked. The caller must first check whether
+    /// another process uses them.
     pub fn ports_to_try(&self) -> BTreeSet<Published> {
         let given = &self.plan.ports.given;
         let serving = self.locals.values().filter_map(|local| local.backend.as_ref());
@@ -74,7 +76,8 @@ impl Planner {
         of_host.chain(of_mesh.map(|(.., port)| port.into())).collect_small()
     }
 
-    /// Handles that another process listens on a port that the last plan has, by itself or in a range: that is to be tried again.
+    /// Records that another process listens on a port of the last plan. The port, or the range that contains
+    /// it, will be checked again.
     pub fn handle_port_in_use(&mut self, port: &Published) {
         let has = |had: &Published| had.single(port.front.port).as_ref() == Some(port);
         self.plan.mesh.open.retain(|open| !has(&Published::from(*open)));
@@ -86,7 +89,7 @@ impl Planner {
         }
     }
 
-    /// Gives endpoints the ports that their services publish on each host that has a backend.
+    /// Assigns `host` mode service ports to local backends.
     pub(super) fn plan_host_ports(&self, busy: &Busy, exits: &Exits<'_>, plan: &mut Plan) {
         let mut all = BTreeMap::new();
         for (id, local) in exits.locals {
@@ -119,7 +122,7 @@ impl Planner {
         plan.ports = ports;
     }
 
-    /// Opens the ports of the routing mesh, as far as nothing else of this host has them.
+    /// Opens the routing mesh ports that are not otherwise in use on this host.
     pub(super) fn plan_mesh_ports(&self, busy: &Busy, exits: &Exits<'_>, plan: &mut Plan) {
         let mut ports = MeshPorts::default();
         for (_, service, port) in mesh::open(&self.services) {
@@ -152,7 +155,7 @@ impl Planner {
     }
 }
 
-/// The endpoint or process of this host that has a port of the mesh already.
+/// Describes the local endpoint or process that already uses a mesh port, if any.
 fn holder(port: &PublishedPort, locals: &Locals, busy: &Busy, plan: &Plan) -> Option<String> {
     let wanted = Published::from(*port);
     let mut given = locals.iter().flat_map(|(id, local)| {

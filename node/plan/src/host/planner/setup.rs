@@ -1,4 +1,4 @@
-//! Fits a plan in with the host's own routing rules.
+//! The last planning step, which adapts a plan to the host's own routing rules and kernel features.
 
 use alloc::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl Planner {
-    /// The host is set up like this from now on.
+    /// Replaces the host's observed network setup.
     pub fn handle_setup(&mut self, setup: HostSetup) {
         self.outdated.all |= self.setup.filters_bridges != setup.filters_bridges
             || self.setup.lacks_timeouts != setup.lacks_timeouts;
@@ -23,12 +23,12 @@ impl Planner {
         self.setup = Arc::new(setup);
     }
 
-    /// The host's setup as it was described last.
+    /// The host's most recently observed network setup.
     pub fn setup(&self) -> &Arc<HostSetup> {
         &self.setup
     }
 
-    /// Comes last, when all links are planned.
+    /// Adds the host-wide routing and firewall settings. Must run after all links are planned.
     pub(super) fn plan_setup(&self, plan: &mut Plan) {
         let wanted = Arc::make_mut(&mut plan.desired);
         let links = wanted.links.get(&Netns::Host).into_iter().flat_map(Links::values);

@@ -1,4 +1,4 @@
-//! A plan follows from what is there, however that came about.
+//! Tests that a plan depends on the current inputs, and not on their history.
 
 mod incremental;
 
@@ -92,7 +92,7 @@ fn planner() -> Planner {
     planner
 }
 
-/// An endpoint here, of a sandbox of its own.
+/// A local endpoint in its own sandbox.
 fn local(network: NetworkId, n: u8) -> Local {
     let subnet = if network == WEB { "10.0.0" } else { "10.0.1" };
     Local {
@@ -126,7 +126,7 @@ fn record(network: NetworkId, node: u8, n: u8, address: u8, moves: u32) -> Endpo
     }
 }
 
-/// Something that happens.
+/// A change to the planner's inputs.
 #[derive(Clone, Debug)]
 enum Step {
     Endpoint { network: NetworkId, node: u8, n: u8, row: Option<(u8, u32, OwnerState)> },
@@ -153,7 +153,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 impl Step {
-    /// What it is about: a later step about the same replaces it.
+    /// The object that this step changes. A later step with the same key replaces this step.
     fn place(&self) -> (u8, NetworkId, u8, u8) {
         match self {
             Self::Endpoint { network, node, n, .. } => (0, *network, *node, *n),
@@ -196,8 +196,8 @@ impl Step {
 /// The share of each backend of a virtual address.
 type Shares = BTreeMap<(Netns, IpAddr), BTreeMap<IpAddr, usize>>;
 
-/// A plan without what depends on its history: which of several equal slots a backend has, and ports of the mesh that wait
-/// for another one.
+/// A plan without its history-dependent parts: the order of slots, and ingress ports that are reserved for
+/// future backends.
 fn comparable(planner: &mut Planner) -> (Plan, Shares) {
     let mut plan = planner.plan(&Busy::new()).clone();
     let mut shares = Shares::new();
@@ -218,7 +218,7 @@ fn comparable(planner: &mut Planner) -> (Plan, Shares) {
 }
 
 proptest! {
-    /// Step by step with a plan after each, or all at once in another order.
+    /// Compares planning after every step with planning once after applying the steps in another order.
     #[test]
     fn a_plan_follows_from_what_is_there(steps in steps()) {
         let mut slow = planner();
@@ -232,7 +232,8 @@ proptest! {
         let mut quick = planner();
         last.values().rev().for_each(|step| step.happen(&mut quick));
         quick.handle_settled();
-        // A port of the host stays with the endpoint that had it: with one candidate there is nothing to remember.
+        // A host port stays with its previous endpoint, so it is independent of history only with a single
+        // candidate.
         let serving = quick.locals().values().filter(|l| l.backend.is_some() && l.network == WEB);
         if serving.count() > 1 {
             for planner in [&mut slow, &mut quick] {
@@ -245,7 +246,7 @@ proptest! {
 }
 
 proptest! {
-    /// The kernel is told what changed, and becomes what a look at everything would make of it.
+    /// Incremental reconciliation produces the same kernel state as a full comparison.
     #[test]
     fn a_change_is_compared_by_itself(steps in steps()) {
         let (mut planner, mut before) = (planner(), links::Wanted::new());
@@ -295,7 +296,7 @@ fn a_port_of_another_process_is_not_taken() {
     assert!(plan.ports.given.values().all(Vec::is_empty), "{:?}", plan.ports);
     assert!(matches!(&plan.faults[&id(2)], State::Conflict(why) if why.contains("in use")));
     assert_eq!((plan.mesh.open.len(), plan.mesh.closed.len()), (0, 1));
-    // Once it is free, the next plan has it.
+    // Once the port is free, the next plan publishes it.
     assert_eq!(planner.ports_to_try().len(), 2);
     assert_eq!(planner.plan(&Busy::new()).faults, BTreeMap::new());
 }
@@ -404,7 +405,7 @@ fn publish(planner: &mut Planner, row: OwnRow) {
 }
 
 proptest! {
-    /// Whatever got lost or is left over: once the rows that differ are written, none does.
+    /// Rewriting the differing rows repairs all missing and orphaned rows.
     #[test]
     fn rows_of_this_host_become_what_it_has(
         steps in steps(),
@@ -444,6 +445,6 @@ fn weights_in_the_mesh_are_compared_where_this_host_takes_part() {
         publish(&mut planner, row);
     }
     assert_eq!(planner.differing_rows(&tunnels), BTreeSet::new());
-    // It has moved to another address.
+    // The host has moved to another address.
     assert_eq!(planner.differing_rows(&[[192, 0, 2, 9].into()]).len(), 4);
 }

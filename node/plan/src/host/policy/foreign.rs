@@ -1,11 +1,11 @@
-//! Routing rules of others, and the rules of ours that keep networks working beside them.
+//! Keeps our networks working alongside the routing rules of other software.
 //!
-//! A rule before the main table, as VPNs have it, also takes packets for our links. So rules for our subnets and for
-//! the routing mesh come right before the first one. They have no fixed place, since `ip rule add` and wg-quick put
-//! theirs before all others.
+//! A rule before the main table, as VPNs install, also captures packets for our links. Rules for our subnets
+//! and the routing mesh are therefore placed just before the first foreign rule. Their priority can't be
+//! fixed, because `ip rule add` and wg-quick insert new rules before all others.
 //!
-//! A rule for one of the host's addresses as the source is repeated for the mark that replies from published ports at
-//! that address have.
+//! A rule that matches a host address as the source is duplicated for the mark on replies from ports
+//! published at that address.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use crate::{
 const LOCAL: u32 = 255;
 /// Priority of the kernel's rule for the main table.
 const MAIN_PRIORITY: u32 = 32_766;
-/// Priorities that the rules of the routing mesh take.
+/// The number of consecutive priorities that the routing mesh rules occupy.
 const ROOM: u32 = 3;
 /// The lowest bit of [`mark::UPLINK_NUMBER`].
 const SHIFT: u32 = mark::UPLINK_NUMBER.trailing_zeros();
@@ -41,17 +41,17 @@ pub struct ForeignRule {
     pub family: Family,
     /// Rules with lower priorities come first.
     pub priority: u32,
-    /// The sources that it is for.
+    /// The source prefix to match.
     pub from: Option<IpNet>,
-    /// The destinations that it is for.
+    /// The destination prefix to match.
     pub to: Option<IpNet>,
-    /// Whether it has further conditions, such as a mark or a user.
+    /// Whether the rule has additional selectors, such as a mark or a user.
     pub is_selective: bool,
-    /// Whether it is `prohibit`, `unreachable` or `blackhole`, and has no table.
+    /// Whether the action is `prohibit`, `unreachable` or `blackhole` instead of a table lookup.
     pub refuses: bool,
-    /// The table.
+    /// The routing table to look up.
     pub table: u32,
-    /// Routes with a prefix of up to this length don't count.
+    /// Ignores routes with a prefix of up to this length (`suppress_prefixlength`).
     pub suppress: Option<u8>,
 }
 
@@ -70,7 +70,8 @@ impl ForeignRule {
         }
     }
 
-    /// Whether a refusing rule is about clients of containers. Others are kill switches, for the host's own packets.
+    /// Whether a rejecting rule bans clients of containers. Other rejecting rules are kill switches for the
+    /// host's own packets.
     fn bans(&self, setup: &HostSetup, ours: &BTreeSet<IpNet>) -> bool {
         let is_ours = |net: IpNet| ours.iter().any(|own| own.contains(&net) || net.contains(own));
         let is_hosts = |net| setup.addresses.iter().any(|own| IpNet::from(own.addr()) == net);
@@ -83,7 +84,7 @@ impl ForeignRule {
     }
 }
 
-/// The routing that is wanted because of rules of others. Empty on a host without any.
+/// The routing adjustments that foreign rules require. Empty on a host without foreign rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routing {
     /// Priority of the first rule of the routing mesh, in place of [`PRIORITY`].
@@ -92,23 +93,24 @@ pub struct Routing {
     pub rules: Vec<Rule>,
 }
 
-/// How our links fit in with a host's rules.
+/// The rules and marks that adapt our links to a host's routing rules, and the cases that can't be handled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fit {
-    /// Our rules.
+    /// The routing rules to install.
     pub routing: Routing,
-    /// The marks that they need.
+    /// The packet marks that those rules match.
     pub uplinks: Uplinks,
-    /// Rules for all packets that leave no room for ours in front, each with the first priority that would.
+    /// Catch-all rules that leave no room for our rules before them, each with the lowest priority that
+    /// would.
     pub too_early: Vec<(ForeignRule, u32)>,
-    /// Rules that ban clients, and that ours would come before. There are none of ours for their IP version.
+    /// Rules that ban clients, and that our rules would bypass. No rules are added for their IP version.
     pub bans: Vec<ForeignRule>,
-    /// Addresses with rules of their own for which no mark is left.
+    /// Source-routed addresses that got no mark, because all marks are in use.
     pub unmarked: Vec<IpAddr>,
 }
 
 impl Fit {
-    /// For a host on which our links have these subnets.
+    /// Computes the rules for a host on which our links have the subnets `ours`.
     pub fn new(setup: &HostSetup, ours: &BTreeSet<IpNet>) -> Self {
         let mut fit = Self::default();
         let families: BTreeSet<Family> =
@@ -129,7 +131,7 @@ impl Fit {
 
     fn add(&mut self, setup: &HostSetup, ours: &BTreeSet<IpNet>, family: Family) {
         let all = || setup.rules.iter().filter(|rule| rule.family == family);
-        // Ours stay behind the local table, which has the addresses of gateways.
+        // Our rules must follow the local table, which holds the gateway addresses.
         let local = all().find(|rule| rule.table == LOCAL && rule.is_for_all());
         let local = local.map_or(0, |rule| rule.priority);
         let lowest = local.saturating_add(1);
@@ -151,7 +153,7 @@ impl Fit {
         self.too_early.extend(early.map(|rule| ((*rule).clone(), free)));
         self.repeat(setup, &theirs, priority.saturating_add(1));
         if self.uplinks.marks.keys().any(|at| Family::of(*at) == family) {
-            // Specific routes of the main table still count, but not the two halves that stand for a default route.
+            // Use specific routes of the main table, but not the two /1 routes that emulate a default route.
             let main = Rule { suppress: Some(1), ..Rule::new(family, priority, MAIN) };
             self.routing.rules.push(Rule {
                 mark: mark::UPLINK,
@@ -161,7 +163,8 @@ impl Fit {
         }
     }
 
-    /// Repeats the rules for the host's addresses, from a priority on. Addresses with equal rules share a mark.
+    /// Duplicates the source rules of the host's addresses as mark rules, at priority `lowest` or later.
+    /// Addresses with equal rules share a mark.
     fn repeat(&mut self, setup: &HostSetup, theirs: &[&ForeignRule], lowest: u32) {
         let mut known: BTreeMap<Vec<Rule>, u32> = BTreeMap::new();
         let mut free = (0..=mark::UPLINK_NUMBER >> SHIFT).map(|nth| mark::UPLINK | nth << SHIFT);

@@ -1,4 +1,4 @@
-//! A host's own network setup, as far as plans have to fit in with it.
+//! The parts of a host's existing network setup that affect planning.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
@@ -10,7 +10,7 @@ use crate::{
     wireguard::CLUSTER_RANGE,
 };
 
-/// Settings of a host that others have made.
+/// The host's network settings that netnode doesn't manage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostSetup {
     /// Addresses of links that are not ours, each with its prefix length.
@@ -29,7 +29,7 @@ impl HostSetup {
         self.addresses.iter().any(|net| net.trunc() == CLUSTER_RANGE.into())
     }
 
-    /// The addresses that the other nodes of the routing mesh are told.
+    /// The host addresses to advertise to the other routing mesh nodes.
     pub fn record(&self) -> AddressesRecord {
         let addresses = self.addresses.iter().map(IpNet::addr).take(MAX_HOST_ADDRESSES);
         AddressesRecord { addresses: addresses.collect() }

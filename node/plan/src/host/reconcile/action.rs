@@ -1,4 +1,4 @@
-//! One step towards the wanted kernel state. Each may be repeated without harm.
+//! The actions that the reconciler applies to the kernel. Each action is safe to repeat.
 
 use alloc::{boxed::Box, collections::BTreeSet, vec::Vec};
 use core::{fmt, net::IpAddr};
@@ -16,7 +16,7 @@ use crate::{
     records::{LinkName, Mac, NetworkId},
 };
 
-/// A step towards the wanted state.
+/// One change to the kernel's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Creates a network's namespace.
@@ -25,32 +25,32 @@ pub enum Action {
     RemoveNamespace(NetworkId),
     /// Creates a link, still down, with its hardware address and MTU. [`Action::Change`] sets the rest.
     AddLink {
-        /// The namespace.
+        /// The namespace in which to create the link.
         at: Netns,
         /// The link's name.
         name: LinkName,
-        /// Its kind, and the properties it is created with.
+        /// The link's type and initial properties.
         link: Box<Link>,
     },
     /// Removes a link.
     RemoveLink {
-        /// The namespace.
+        /// The link's namespace.
         at: Netns,
         /// The link's name.
         name: LinkName,
     },
     /// Changes one property or entry of a link.
     Change {
-        /// The namespace.
+        /// The link's namespace.
         at: Netns,
         /// The link's name.
         name: LinkName,
-        /// The change.
+        /// The change to apply.
         change: LinkChange,
     },
     /// Changes our nftables tables in one transaction.
     Filter {
-        /// The namespace.
+        /// The namespace of the tables.
         at: Netns,
         /// The ruleset generation that the edits were planned for.
         generation: u32,
@@ -59,19 +59,19 @@ pub enum Action {
     },
     /// Changes the host's policy routing.
     Policy(policy::PolicyChange),
-    /// Flushes conntrack entries of virtual addresses that lead to a backend which their balance no longer keeps, or
-    /// to none.
+    /// Flushes the conntrack entries of virtual addresses that are untranslated, or whose backend no longer
+    /// keeps its flows.
     EndFlows {
-        /// The namespace.
+        /// The namespace whose entries are flushed.
         at: Netns,
-        /// The balance of each network.
+        /// The load balancing state of each network.
         balances: Vec<Balance>,
         /// Addresses that are no longer balanced.
         gone: BTreeSet<IpAddr>,
     },
     /// Flushes conntrack entries that contradict the host's published ports.
     FlushConntrack {
-        /// The namespace.
+        /// The namespace whose entries are flushed.
         at: Netns,
         /// Decides which entries stay.
         flush: ConntrackFlush,
@@ -89,7 +89,7 @@ impl Action {
         }
     }
 
-    /// Whether it removes a forwarding or neighbour entry.
+    /// Whether the action removes a forwarding or neighbour entry.
     pub fn is_removal(&self) -> bool {
         let Self::Change { change, .. } = self else { return false };
         matches!(
@@ -100,7 +100,7 @@ impl Action {
         )
     }
 
-    /// Whether it concerns a forwarding or neighbour entry, here or in the neighbour caches of others.
+    /// Whether the action affects a forwarding or neighbour entry, locally or in the caches of neighbours.
     pub fn is_entry(&self) -> bool {
         let Self::Change { change, .. } = self else { return false };
         matches!(
@@ -141,15 +141,15 @@ impl fmt::Display for Action {
 /// A change to a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkChange {
-    /// Its alias, which carries the mark.
+    /// Sets the alias, which holds the ownership mark.
     Mark(Mark),
     /// A kernel setting. Skipped if the kernel lacks it.
     Setting(Setting, u32),
-    /// Its MTU, in bytes.
+    /// Sets the MTU in bytes.
     Mtu(u32),
-    /// Its hardware address.
+    /// Sets the MAC address.
     Mac(Mac),
-    /// The bridge that it is a port of; `None` detaches it.
+    /// Sets the master bridge, or detaches the link if `None`.
     PortOf(Option<LinkName>),
     /// Flags of the bridge port.
     Port(Port),
@@ -159,7 +159,7 @@ pub enum LinkChange {
     AddAddress(IpNet),
     /// Removes an address.
     RemoveAddress(IpNet),
-    /// Adds a route or an address again that the kernel had made.
+    /// Restores a kernel-generated route or address.
     Restore(Implied),
     /// Adds a route.
     PutRoute(Route),
@@ -169,7 +169,8 @@ pub enum LinkChange {
     PutFdbRemote(Mac, IpAddr),
     /// Removes the VXLAN forwarding entry of a hardware address.
     RemoveFdbRemote(Mac),
-    /// Sets the bridge's forwarding entry of a hardware address to this port, also if it was at another.
+    /// Points the bridge's forwarding entry for a MAC address to this port, moving it from another port if
+    /// necessary.
     PutFdbLocal(Mac),
     /// Removes the bridge's forwarding entry of a hardware address.
     RemoveFdbLocal(Mac),

@@ -1,8 +1,9 @@
-//! Gratuitous ARP and unsolicited neighbour advertisements. When an address gets another hardware address, neighbours
-//! keep the old one for up to a minute, and what they send until then is lost.
+//! Gratuitous ARP and unsolicited neighbour advertisements. When an IP address moves to another MAC address,
+//! neighbours would otherwise send to the old one for up to a minute.
 //!
-//! An interface announces its own addresses, and its bridge floods that to all other ports: Linux reports a conflict when
-//! it hears of its own address. Those of endpoints elsewhere the bridge announces.
+//! A local interface announces its own addresses, and the bridge floods the announcement to all other ports.
+//! The interface must not receive it, because Linux would report an address conflict. The bridge announces
+//! the addresses of remote endpoints.
 
 use alloc::{borrow::Cow, collections::BTreeMap, vec::Vec};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -36,7 +37,7 @@ pub enum ArpForm {
     Reply,
 }
 
-/// A wanted link beside its present state.
+/// A link's namespace, name, desired state and observed state.
 pub(super) type Kept<'a> = (&'a Netns, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
 
 /// The announcements that these changes make necessary.
@@ -55,7 +56,7 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
     if by_link.is_empty() {
         return actions;
     }
-    // On a new bridge nobody has a stale entry: the sandboxes are plugged in with it or later.
+    // A new bridge has no neighbours with stale entries, because sandboxes are attached with it or later.
     let bridges =
         kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
     let bridges: BTreeMap<_, _> =
@@ -94,7 +95,7 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
                     continue;
                 };
                 let own = own(link, changes);
-                // A correction would turn a permanent entry into one that the host learns.
+                // A correction would turn a permanent entry into a dynamic one.
                 let learnt = own.iter().filter(|(address, _)| !fixed.contains_key(address));
                 for (address, mac) in learnt.filter(|_| **bridge_at == Netns::Host) {
                     tell(bridge_at, bridge, LinkChange::CorrectNeighbour(*address, *mac));

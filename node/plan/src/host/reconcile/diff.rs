@@ -1,7 +1,8 @@
-//! Compares the wanted links with the present ones, and lists the steps between.
+//! Computes the actions that turn the observed links into the desired links.
 //!
-//! Stale links are removed first, since they may hold a name or VNI that is wanted. Then missing links are created.
-//! Then each link is corrected, additions before removals, so that no packet meets a gap.
+//! Stale links are removed first, because they may hold a name or VNI that is needed. Missing links are
+//! created next. Finally each link is updated, with additions before removals so that traffic is not
+//! interrupted.
 
 use alloc::{
     borrow::Cow,
@@ -17,16 +18,16 @@ use crate::{
     records::LinkName,
 };
 
-/// Steps to take, and what can't be done.
+/// The result of comparing the desired and observed links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Steps, in this order.
+    /// The actions to apply, in order.
     pub actions: Vec<Action>,
-    /// Links that can't be had, and why.
+    /// The reasons why some links can't be created.
     pub obstacles: Vec<Obstacle>,
 }
 
-/// Why a link can't be had.
+/// The reason why a link can't be created.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// A foreign link has the name.
@@ -34,17 +35,17 @@ pub enum Obstacle {
         "interface {name} already exists in {at} and is not managed by netnode; rename or remove the interface"
     )]
     Foreign {
-        /// The namespace.
+        /// The namespace of the foreign link.
         at: Netns,
-        /// The name.
+        /// The conflicting interface name.
         name: LinkName,
     },
-    /// The container runtime has removed it.
+    /// The container runtime has removed the sandbox.
     #[error("network namespace {0} no longer exists")]
     SandboxGone(alloc::string::String),
 }
 
-/// The steps from `seen` to `wanted`. After them, another comparison gives none.
+/// Returns the actions that turn `seen` into `wanted`. Once they are applied, the next plan has no actions.
 pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
     let mut plan = Plan::default();
     let obstacles = obstacles(wanted, seen);
@@ -91,7 +92,7 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
         let change = |change| Action::Change { at: (*at).clone(), name: (*name).clone(), change };
         plan.actions.extend(entries(link, there).into_iter().map(change));
     }
-    // Last, when there are entries for what the neighbours will send.
+    // Announce last, so that the entries for the neighbours' traffic already exist.
     plan.actions.extend(announce::plan(&kept, &plan.actions));
     loopbacks(&mut plan.actions, wanted, seen);
     for place in seen.keys().filter(|place| !wanted.contains_key(*place)) {
@@ -125,7 +126,7 @@ fn obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
 struct Both<'a> {
     wanted: &'a Wanted,
     seen: &'a Seen,
-    /// For the peer end of each veth pair, the end that is created and brings it along.
+    /// Maps the peer end of each veth pair to the end that creates the pair.
     makers: BTreeMap<End<'a>, End<'a>>,
     /// Marks of links that a container runtime moves: they may be in any namespace.
     handed_over: BTreeSet<Mark>,
@@ -158,7 +159,8 @@ impl<'a> Both<'a> {
         self.seen.get(at)?.get(name)
     }
 
-    /// The present link if it stays: ours, wanted, of the wanted kind, and with its peer end.
+    /// Returns the observed link if it can be kept: it is ours, still desired, of the right type, and has its
+    /// veth peer.
     fn kept(&self, end: End<'_>) -> Option<&'a SeenLink> {
         let (at, name) = end;
         let link = self.wanted.get(at)?.get(name)?;
@@ -174,7 +176,8 @@ impl<'a> Both<'a> {
                 let maker = self.makers.get(&end).and_then(|maker| self.seen(*maker));
                 maker.is_some_and(is_veth)
             }
-            // Better than needed is good enough, and a tunnel that is made anew loses packets.
+            // Accept privileged source ports even if they aren't required, because recreating a tunnel loses
+            // packets.
             (
                 Kind::Vxlan { vni, port, local, low_ports: false },
                 Some(Kind::Vxlan { vni: v, port: p, local: l, .. }),
@@ -186,7 +189,7 @@ impl<'a> Both<'a> {
         (alike && is_whose).then_some(there)
     }
 
-    /// Removes links of ours that are not wanted, or differ in what can't be changed.
+    /// Removes our links that are no longer desired, or that differ in an immutable property.
     fn remove_links(&self, actions: &mut Vec<Action>) {
         for (at, links) in self.seen {
             let wanted = self.wanted.get(at);
@@ -217,13 +220,13 @@ fn rank(kind: &Kind) -> u8 {
     }
 }
 
-/// Properties of a link that must be right before it carries anything.
+/// The changes to properties that must be correct before a link carries traffic.
 fn nature(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let mut changes = Vec::new();
     if there.mark != Some(link.mark) {
         changes.push(LinkChange::Mark(link.mark));
     }
-    // Before the link is up, or it could accept a router advertisement.
+    // Apply settings before the link is up, or it could accept a router advertisement.
     let new = there.settings.is_empty() && !there.up;
     for (setting, value) in &link.settings {
         // A setting that the kernel lacks was not read back, and can't be set.
@@ -254,7 +257,7 @@ fn nature(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     changes
 }
 
-/// Addresses, routes, forwarding entries and neighbour entries of a link.
+/// The changes to a link's addresses, routes, forwarding entries and neighbour entries.
 fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let mut changes = Vec::new();
     // The kernel drops entries when IPv6 is switched on or off, or the bridge changes: they are set again.
@@ -273,7 +276,7 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
             changes.push(LinkChange::RemoveAddress(*address));
         }
     }
-    // Before our routes, whose gateways are reached by these.
+    // Restore the kernel's routes first, because our routes need them to reach their gateways.
     let lost = there.lost.iter().filter(|lost| lost.is_needed_by(link));
     changes.extend(lost.copied().map(LinkChange::Restore));
     changes.extend(link.routes.difference(&there.routes).cloned().map(LinkChange::PutRoute));
@@ -313,7 +316,7 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     changes
 }
 
-/// Walks two maps side by side, by key.
+/// Iterates over the union of two maps' keys in order, with the value from each map.
 fn beside<'a, K: Ord, A, B>(
     one: &'a BTreeMap<K, A>,
     other: &'a BTreeMap<K, B>,

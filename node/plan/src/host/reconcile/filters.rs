@@ -1,4 +1,4 @@
-//! The steps to the wanted packet filters.
+//! Computes one nftables transaction for each namespace whose packet filter differs from the desired state.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -8,8 +8,8 @@ use crate::host::{
     links,
 };
 
-/// The steps to take, given the links of each namespace. After them, another comparison gives none. A namespace that
-/// can't be read doesn't exist yet, or no longer.
+/// Returns the actions that turn `seen` into `wanted`, given the links of each namespace. Namespaces that
+/// couldn't be read are skipped, because they don't currently exist.
 pub fn plan_filters(wanted: &Wanted, seen: &Seen, links: &links::Seen) -> Vec<Action> {
     let mut actions = Vec::new();
     let none = BTreeMap::new();

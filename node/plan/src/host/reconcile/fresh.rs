@@ -2,9 +2,10 @@
 
 use crate::host::links::{Kind, Link, SeenLink};
 
-/// What [`AddLink`](super::Action::AddLink) sets. Everything else is still to be set, the alias included.
+/// The state of a link after [`AddLink`](super::Action::AddLink). All other properties, including the alias,
+/// are still unset.
 pub(super) fn fresh(link: &Link) -> SeenLink {
-    // The peer end of a veth pair is created by its name alone.
+    // Only the name of a veth peer is specified at creation.
     let told = link.kind != Kind::VethEnd;
     SeenLink {
         kind: Some(link.kind.clone()),

@@ -1,4 +1,5 @@
-//! From what is wanted and what a kernel has to the steps between, and a model of a kernel that takes them.
+//! Compares the desired and observed kernel state, and lists the actions for the daemon to apply. [`Model`]
+//! simulates the effect of those actions.
 
 mod action;
 mod announce;

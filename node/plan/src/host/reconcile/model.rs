@@ -1,5 +1,5 @@
-//! A simulated kernel made of maps. It does with each step what the real one would: for tests, for the simulator, and
-//! to know the state after a few steps without reading all of it again.
+//! An in-memory model of the kernel. Tests and the simulator use it in place of a real kernel, and the daemon
+//! uses it to predict the effect of actions without rereading all state.
 
 use alloc::vec::Vec;
 
@@ -31,15 +31,16 @@ pub struct Model {
 pub struct Refused(pub Action);
 
 impl Model {
-    /// A kernel with these links. New links get indexes that none of them has.
+    /// Creates a model with the given links. New links get indexes that don't collide with theirs.
     pub fn of(seen: Seen) -> Self {
         Self { seen, next_index: 1 << 31, ..Self::default() }
     }
 
-    /// Carries out one step.
+    /// Applies one action.
     ///
     /// # Errors
-    /// What the kernel would refuse: names that are taken, links and namespaces that don't exist.
+    /// The kernel would reject the action, for example because a name is in use or a link or namespace
+    /// doesn't exist.
     #[allow(clippy::result_large_err, reason = "a refusal ends a test, and shows the action")]
     pub fn apply(&mut self, action: &Action) -> Result<(), Refused> {
         self.step(action).ok_or_else(|| Refused(action.clone()))
@@ -134,7 +135,8 @@ impl Model {
         }
     }
 
-    /// Removes what goes with a link: its routes, and before Linux 6.16 chains of the `netdev` table.
+    /// Removes the state that the kernel deletes with a link: its routes and, before Linux 6.16, its `netdev`
+    /// chains.
     fn release(&mut self, at: &Netns, name: &LinkName) {
         if *at == Netns::Host {
             self.policy.routes.retain(|route| route.link != *name);
@@ -182,7 +184,7 @@ fn apply_change(link: &mut SeenLink, change: &LinkChange) {
             link.neighbours.insert(*address, (*mac, true));
         }
         LinkChange::RemoveNeighbour(address) => drop(link.neighbours.remove(address)),
-        // Neighbour caches of others, and what the host learnt by itself, are not modelled.
+        // The caches of neighbours and the host's dynamic entries are not modelled.
         LinkChange::CorrectNeighbour(..) | LinkChange::Announce(..) => {}
     }
 }

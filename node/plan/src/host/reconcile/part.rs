@@ -1,5 +1,5 @@
-//! The part of a comparison that a change is about: on a host with hundreds of endpoints, one more costs what it costs
-//! on any other.
+//! Incremental reconciliation. Only the links affected by a change are compared, so adding an endpoint stays
+//! cheap on a host with hundreds of endpoints.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +9,8 @@ use crate::{
     records::LinkName,
 };
 
-/// The links that are wanted otherwise than before, and those that are planned together with them: all of their
-/// sandboxes, both ends of each endpoint, and their bridges.
+/// The links whose desired state has changed, and the links that must be planned with them: all links in the
+/// same sandboxes, both ends of each endpoint, and their bridges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     wanted: Wanted,
@@ -19,7 +19,7 @@ pub struct Part {
 }
 
 impl Part {
-    /// What a change of the wanted links is about.
+    /// Collects the links affected by the change from `before` to `now`.
     pub fn new(before: &Wanted, now: &Wanted) -> Self {
         let (mut names, mut marks) = changed(before, now);
         let is_sandbox = |at: &Netns| matches!(at, Netns::Sandbox(_));
@@ -49,14 +49,16 @@ impl Part {
         Self { wanted: names.iter().filter_map(of).collect(), names, marks }
     }
 
-    /// The same steps as for all links, if all others are as they are wanted.
+    /// Returns the same actions as a full comparison, provided that all other links are already in the
+    /// desired state.
     pub fn plan(&self, seen: &Seen) -> Plan {
         let of = |(at, names): (&Netns, &BTreeSet<LinkName>)| {
             let links = seen.get(at)?;
             if !matches!(at, Netns::Sandbox(_)) {
                 return Some((at.clone(), some(links, names)));
             }
-            // It may have been read anew. What else of ours is there a container runtime has moved.
+            // The sandbox may have been reread. Any other link of ours in it was moved there by a container
+            // runtime.
             let is_of = |link: &SeenLink| link.mark.is_none_or(|mark| self.marks.contains(&mark));
             let links = links.iter().filter(|(_, link)| is_of(link));
             Some((at.clone(), links.map(|(name, link)| (name.clone(), link.clone())).collect()))
@@ -65,7 +67,8 @@ impl Part {
     }
 }
 
-/// The links that differ and their marks, the namespaces that these links lead to, and those that come or go.
+/// Collects the changed links with their marks, the namespaces of their veth peers, and any added or removed
+/// namespaces.
 fn changed(before: &Wanted, now: &Wanted) -> (BTreeMap<Netns, BTreeSet<LinkName>>, BTreeSet<Mark>) {
     let mut names: BTreeMap<Netns, BTreeSet<LinkName>> = BTreeMap::new();
     let mut marks = BTreeSet::new();

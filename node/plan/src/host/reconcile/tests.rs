@@ -82,7 +82,7 @@ fn missing_links_are_created_and_unwanted_ones_removed() {
     left.remove(&Netns::Network(NETWORK));
     left.insert(sandbox(), Links::new());
     settle(&mut model, &left);
-    // Loopback stays up; nothing else of it is left.
+    // Loopback stays up, and everything else is removed.
     let mut empty = self::model();
     empty.seen.get_mut(&sandbox()).unwrap().get_mut(&name("lo")).unwrap().up = true;
     assert_eq!(model.seen, empty.seen);
@@ -138,7 +138,7 @@ fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
     on_host.insert(Netns::Host, Links::from([(waiting.clone(), end)]));
     let mut model = model();
     settle(&mut model, &on_host);
-    // The runtime has it, and sets it up under another name. Nothing changes until that is told.
+    // The runtime takes the link and renames it. Nothing changes until the runtime reports that.
     let mut link = model.seen.get_mut(&Netns::Host).unwrap().remove(&waiting).unwrap();
     (link.up, link.settings) = (true, BTreeMap::new());
     link.addresses.insert("10.0.0.3/24".parse().unwrap(), false);
@@ -147,7 +147,7 @@ fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
     let mut in_sandbox = wanted();
     let end = in_sandbox.get_mut(&sandbox()).unwrap().get_mut(&name("eth0")).unwrap();
     (end.handed_over, end.routes) = (true, BTreeSet::new());
-    // Another one comes into that sandbox meanwhile.
+    // Meanwhile, another endpoint joins that sandbox.
     let mut more = on_host.clone();
     let mark = Mark::endpoint(NETWORK, EndpointId([4; 16]));
     let kind = Kind::Veth { peer_at: sandbox(), peer: name("eth1") };
@@ -159,7 +159,7 @@ fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
     assert!(!steps.actions.iter().any(|step| matches!(step, Action::RemoveLink { .. })));
     let changes = settle(&mut model, &in_sandbox);
     assert!(changes.iter().all(|step| matches!(step, Action::Change { .. })), "{changes:?}");
-    // The sandbox is cleaned up while the runtime takes it back.
+    // The sandbox is cleaned up while the runtime moves the link back.
     on_host.insert(sandbox(), Links::new());
     assert_eq!(settle(&mut model, &on_host), []);
     on_host.remove(&network);

@@ -1,4 +1,4 @@
-//! The `netdev` table exists as long as its link, and one more node is one more element.
+//! Tests that the `netdev` table exists only with its link, and that adding a node only adds set elements.
 
 use alloc::vec;
 

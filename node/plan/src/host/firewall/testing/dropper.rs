@@ -1,4 +1,5 @@
-//! The firewall that dropped a test packet, and the commands that open it in the terms of its tool.
+//! Identifies the firewall that dropped a test packet, and builds commands for that firewall's tool to allow
+//! the traffic.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
@@ -11,7 +12,8 @@ use crate::{
     wireguard::{CLUSTER_RANGE, LINK},
 };
 
-/// The names of our bridges, the routing mesh and the WireGuard link begin with this. Bridges of earlier releases don't.
+/// The name prefix of our bridges, the mesh link and the WireGuard link. Bridges created by earlier releases
+/// lack it.
 const LINK_PREFIX: &str = "nn-";
 
 /// The place where a packet was dropped.
@@ -19,44 +21,44 @@ const LINK_PREFIX: &str = "nn-";
 pub struct Dropper {
     /// The owner of the rule.
     pub tool: Tool,
-    /// The hook.
+    /// The netfilter hook at which the packet was dropped.
     pub hook: Hook,
 }
 
 /// The owner of a firewall rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tool {
-    /// firewalld.
+    /// A rule managed by firewalld.
     Firewalld {
         /// The zone of an incoming packet.
         zone: Option<String>,
     },
-    /// ufw.
+    /// A rule managed by ufw.
     Ufw,
     /// `iptables` or `ip6tables`.
     Iptables {
         /// Whether the table is for IPv4.
         v4: bool,
-        /// Whether it belongs to `iptables-legacy`.
+        /// Whether the table belongs to `iptables-legacy`.
         is_legacy: bool,
-        /// The table.
+        /// The table that dropped the packet.
         table: String,
     },
-    /// `nft`.
+    /// A plain nftables rule.
     Nft {
         /// The table, with its family.
         table: String,
-        /// The chain.
+        /// The chain that dropped the packet.
         chain: String,
     },
     /// The administrator, in a chain that exists to restrict containers. Such a drop is intended.
     User {
-        /// The chain.
+        /// The chain that dropped the packet.
         chain: String,
     },
-    /// netnode.
+    /// A rule in netnode's own table.
     Netnode {
-        /// The chain.
+        /// The chain that dropped the packet.
         chain: String,
     },
 }
@@ -88,7 +90,7 @@ impl Dropper {
         barrier.is_sound().then_some(barrier)
     }
 
-    /// The name that people know it by.
+    /// The firewall's name for display.
     pub fn name(&self) -> String {
         match &self.tool {
             Tool::Firewalld { .. } => "firewalld".into(),
@@ -108,7 +110,8 @@ impl Dropper {
         matches!(self.tool, Tool::Firewalld { .. } | Tool::Ufw)
     }
 
-    /// The command that accepts packets for this host. `is_inside`: on the WireGuard link alone, if the tool can say so.
+    /// Returns the command that allows inbound traffic. With `is_inside`, the rule is limited to the
+    /// WireGuard link if the tool supports that.
     pub fn open_port(&self, opening: Opening, is_inside: bool) -> Option<String> {
         self.barrier()?;
         let (protocol, port) = match opening {
@@ -128,7 +131,7 @@ impl Dropper {
                     "firewall-cmd {zone}--add-{what} && firewall-cmd --permanent {zone}--add-{what}"
                 )
             }
-            // In front of rules that deny.
+            // Prepend the rule, so that it precedes any deny rules.
             (Tool::Ufw, Some(port)) if !is_inside => format!("ufw prepend allow {port}/{protocol}"),
             (Tool::Ufw, Some(port)) => {
                 format!("ufw prepend allow {}proto {protocol} to any port {port}", on("in on"))
@@ -145,8 +148,8 @@ impl Dropper {
         })
     }
 
-    /// The command that forwards the traffic of all our links, present and future. Our own table still limits that traffic.
-    /// `links` are the present ones, of which those of earlier releases need rules of their own.
+    /// Returns the command that allows forwarding on all our current and future links. Our own table still
+    /// restricts that traffic. Any of the current `links` that an earlier release named gets separate rules.
     pub fn open_forwarding(&self, links: &BTreeSet<LinkName>) -> Option<String> {
         self.barrier().filter(|_| self.hook == Hook::Forward)?;
         let earlier = links.iter().map(LinkName::as_str);

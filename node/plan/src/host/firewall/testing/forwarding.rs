@@ -1,7 +1,7 @@
-//! The packets that stand for the forwarded traffic of a host, and what their outcomes mean.
+//! Selects test packets that represent a host's forwarded traffic, and interprets their outcomes.
 //!
-//! Traffic counts as blocked only if none of its packets pass. A firewall that allows some destinations or ports is taken to
-//! be configured so on purpose.
+//! Traffic counts as blocked only if none of its packets pass. A firewall that allows only some destinations
+//! or ports is assumed to do so deliberately.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use crate::{
     wireguard,
 };
 
-/// The most published ports that are tested for one link, and that are searched for them.
+/// Maximum number of published ports tested per link, and maximum number scanned to find them.
 const PORTS_OF_LINK: usize = 4;
 const SEARCHED_PORTS: usize = 4096;
 /// Ports that nearly every container connects to.
@@ -27,9 +27,9 @@ const RELAYED: [Ipv4Addr; 2] = [Ipv4Addr::new(244, 0, 0, 2), Ipv4Addr::new(244, 
 /// A machine outside of this host, with the route to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its address.
+    /// The machine's address.
     pub address: IpAddr,
-    /// The link that leads there.
+    /// The output interface of the route.
     pub link: LinkName,
     /// This host's address on that route.
     pub own: IpAddr,
@@ -46,12 +46,12 @@ pub enum Traffic {
     Relay,
 }
 
-/// A firewall drops a kind of traffic of one of our links.
+/// A kind of traffic that a firewall blocks on one of our links.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Blocked {
-    /// The firewall.
+    /// The firewall that drops the traffic.
     pub dropper: Dropper,
-    /// The traffic.
+    /// The kind of traffic that is dropped.
     pub traffic: Traffic,
     /// A bridge, the link of the routing mesh, or the WireGuard link.
     pub link: LinkName,
@@ -65,7 +65,7 @@ struct Group {
     link: LinkName,
     traffic: Traffic,
     family: Family,
-    /// Whether the packets come from the link, or else go to it.
+    /// True for packets from the link, false for packets to it.
     is_from: bool,
 }
 

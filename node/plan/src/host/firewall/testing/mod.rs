@@ -1,12 +1,14 @@
-//! Tests of the host's other firewalls with packets. An accept in our table doesn't override a drop in another one, and
-//! rules can't be evaluated reliably from outside. So the kernel evaluates them, and reports where each packet ended.
+//! Probes the host's other firewalls with test packets.
 //!
-//! | module | what it owns |
+//! An accept in our table doesn't override a drop in another table, and foreign rules can't be evaluated
+//! reliably in user space. The kernel therefore evaluates them, and traces each packet.
+//!
+//! | module | purpose |
 //! | --- | --- |
 //! | `packet` | test packets, and the temporary table that traces them and keeps them from leaving the host |
 //! | `trace` | the outcome of a packet, from the kernel's trace |
 //! | `dropper` | the firewall that dropped a packet, and the commands that open it |
-//! | `forwarding` | the packets that stand for the forwarded traffic of a host, and what their outcomes mean |
+//! | `forwarding` | test packets for forwarded traffic, and their interpretation |
 
 mod dropper;
 mod forwarding;

@@ -31,7 +31,7 @@ use crate::{
 
 /// The name of the temporary `inet` table.
 pub const TEST_TABLE: &str = "netnode-test";
-/// The most packets in one test.
+/// Maximum number of packets in one test.
 pub const MAX_PACKETS: usize = 512;
 
 pub(super) const START: &str = "start";
@@ -49,7 +49,7 @@ const DISCARD: u16 = 9;
 /// The offset of the nonce in the transport header, and the length of that header.
 const NONCE_AT: u32 = 24;
 const LENGTH: u8 = 32;
-/// If the table disappears during a test, a packet ends at the next router.
+/// The TTL. If the table disappears during a test, the next router discards the packet.
 const HOPS: u8 = 2;
 /// Priorities outside of those that firewalls use. Connection tracking confirms connections at `i32::MAX`.
 const EARLIEST: i32 = i32::MIN + 1;
@@ -64,9 +64,9 @@ pub struct TestPacket {
     pub client: IpAddr,
     /// The address and port that the client connects to, of the same IP version.
     pub server: SocketAddr,
-    /// The protocol.
+    /// The transport protocol.
     pub transport: Transport,
-    /// The packet's part in the connection.
+    /// The packet's role in the connection.
     pub kind: PacketKind,
 }
 
@@ -81,14 +81,14 @@ pub enum Transport {
     Esp = 50,
 }
 
-/// The part of a test packet in its connection.
+/// The role of a test packet in its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PacketKind {
     /// The client's first packet.
     First,
-    /// The same to a published port, translated to this backend.
+    /// The first packet to a published port, translated to this backend.
     Published(SocketAddr),
-    /// The same after IPsec has decrypted it. Our own table would drop such a packet that arrives in clear.
+    /// The first packet after IPsec decryption. Our own table would drop it if it arrived in cleartext.
     Decrypted,
     /// The server's reply by UDP. The connection has to be entered into connection tracking first.
     Reply,
@@ -100,7 +100,7 @@ impl TestPacket {
         SocketAddr::new(self.client, FIRST_PORT.saturating_add(number))
     }
 
-    /// The IP packet.
+    /// Encodes the packet, starting with the IP header.
     pub fn encode(&self, number: u16, nonce: [u8; 8]) -> Vec<u8> {
         let (client, server) = (self.client_end(number), self.server);
         let (from, to) =
@@ -122,7 +122,7 @@ impl TestPacket {
             [ports, rest, nonce.into()].concat()
         };
         let sum = checksum(&[pseudo_header, segment(to.port(), [0; 2])].concat());
-        // UDP takes zero for a missing checksum (RFC 768).
+        // In UDP, zero means that there is no checksum (RFC 768).
         let sum = if sum == [0; 2] { [0xff; 2] } else { sum };
         let port = if self.kind == PacketKind::Decrypted { DISCARD } else { to.port() };
         let [high, low] = number.to_be_bytes();

@@ -1,4 +1,5 @@
-//! Outcomes of traces, and the tests that a host needs. `node/tests/dataplane/firewall_tests.rs` has the real kernel.
+//! Tests of trace interpretation and packet selection. `node/tests/dataplane/firewall_tests.rs` uses a real
+//! kernel.
 
 use alloc::{collections::BTreeSet, string::String, vec::Vec};
 

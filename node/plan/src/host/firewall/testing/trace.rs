@@ -16,9 +16,9 @@ use crate::{
 pub struct TraceEvent {
     /// The table's family.
     pub scope: Scope,
-    /// The table.
+    /// The table's name.
     pub table: String,
-    /// The chain.
+    /// The chain's name.
     pub chain: String,
     /// The chain that the rule jumps to.
     pub target: Option<String>,
@@ -35,18 +35,19 @@ pub struct LegacyTables {
     pub has_ufw: bool,
 }
 
-/// The end of a test packet.
+/// The fate of a test packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A program of this host would have received it.
+    /// The packet would have been delivered to a local process.
     Delivered,
-    /// It would have left by a link.
+    /// The packet would have been sent on a link.
     Forwarded,
-    /// A firewall dropped it.
+    /// A firewall dropped the packet.
     Dropped(Dropper),
-    /// The kernel didn't route it: a route is missing, forwarding is off, or `rp_filter` refused its source.
+    /// The kernel didn't route the packet: a route is missing, forwarding is off, or `rp_filter` rejected the
+    /// source.
     Unrouted,
-    /// The trace doesn't show its end.
+    /// The trace is inconclusive.
     Unknown,
 }
 
@@ -75,7 +76,7 @@ impl Outcome {
         tool.map_or(Self::Unknown, |tool| Self::Dropped(Dropper { tool, hook }))
     }
 
-    /// Whether no firewall is in the packet's way.
+    /// Whether the packet passed all firewalls.
     pub fn has_passed(&self) -> bool {
         matches!(self, Self::Delivered | Self::Forwarded)
     }
@@ -127,7 +128,7 @@ fn zone(chain: &str) -> Option<&str> {
 }
 
 impl LegacyTables {
-    /// The likely cause of a packet that ended at a hook without a trace.
+    /// The tool that probably dropped a packet whose trace stops at a hook without a verdict.
     fn tool(&self, hook: &Hook, family: Family, events: &[TraceEvent]) -> Option<Tool> {
         let tables: &[&str] = match hook {
             Hook::Input | Hook::Forward => &["filter", "mangle"],

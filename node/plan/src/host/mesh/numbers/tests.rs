@@ -1,4 +1,5 @@
-//! A connection to a published port gets to a backend of that service, whatever else has the same number.
+//! Tests that a connection to a published port reaches the right service, even if other services use the same
+//! number.
 
 use alloc::{format, string::String, vec};
 use core::net::{IpAddr, SocketAddr};
@@ -55,7 +56,7 @@ fn service(n: u8, created_us: u64, ports: Ports) -> ServiceRecord {
 /// A host with backends of these services.
 struct Host {
     n: u8,
-    /// It hands connections to published ports alone.
+    /// Whether the host runs an earlier release, which forwards only to published ports.
     is_earlier: bool,
     backends: Vec<(u8, Backend, [IpNet; 2])>,
     endpoint: EndpointRecord,
@@ -92,7 +93,7 @@ impl Host {
         own.map(|(_, backend, at)| Own { network: NET, backend, reached: Ok(at) }).collect()
     }
 
-    /// The rows that it publishes.
+    /// Updates the rows that the host publishes.
     fn say(&mut self, services: &Services) {
         let entrances = choose(services, &self.own(), &self.entrances);
         let mut said = rows(services, &self.own(), &entrances);
@@ -102,21 +103,21 @@ impl Host {
         (self.entrances, self.rows) = (entrances, said);
     }
 
-    /// As the others see it.
+    /// The host as its peers see it.
     fn peer(&self) -> Peer<'_> {
         let announced = self.rows.announced.iter().map(|(id, row)| (*id, row)).collect();
         let (state, shares) = (OwnerState::Alive, self.rows.shares.clone());
         Peer { state, endpoint: &self.endpoint, host: &[], shares, announced }
     }
 
-    /// The published ports of its kernel, from the rows of all hosts.
+    /// Computes the host's port forwarding from the rows of all hosts.
     fn settle(&self, services: &Services, hosts: &[Self]) -> Mesh {
         let peers = hosts.iter().map(|host| (node(host.n), host.peer())).collect();
         let own = self.own();
         let mut mesh =
             settle(node(self.n), services, &own, &peers, &BTreeSet::new(), &self.entrances);
         if self.is_earlier {
-            // There the last service with a number has it, and nothing else leads anywhere.
+            // Earlier releases map a number to the last service that uses it, and have no ingress ports.
             let addresses = || self.endpoint.addresses.iter().map(IpNet::addr);
             let is_own = |front: &Front| addresses().any(|at| front.bind == Bind::Address(at));
             mesh.published.retain(|front, _| !is_own(front));
@@ -156,7 +157,7 @@ fn backs(mesh: &Mesh, bind: Bind, port: u16) -> Vec<SocketAddr> {
     mesh.published.get(&front).map(|backs| backs.iter().collect()).unwrap_or_default()
 }
 
-/// The backends that a connection can get to that was handed there: service and port.
+/// The (service, port) pairs that a connection forwarded to `to` can reach.
 fn reached(meshes: &[Mesh], to: SocketAddr) -> Vec<(u8, u16)> {
     let host = |n: u8| usize::from(n - 1);
     let ends = match to.ip() {
@@ -198,7 +199,7 @@ fn cluster(hosts: &[(bool, BTreeSet<u8>)], services: &Services) -> Vec<Host> {
 }
 
 proptest! {
-    /// Beside hosts of earlier releases, too.
+    /// The cluster may include hosts of earlier releases.
     #[test]
     fn a_connection_gets_to_its_own_service(ports in ports(), hosts in hosts()) {
         let services = all_services(&ports);
@@ -210,7 +211,8 @@ proptest! {
             let is_served = hosts.iter().any(|host| !host.is_earlier && serves(host));
             for (host, mesh) in hosts.iter().zip(&meshes) {
                 if host.is_earlier {
-                    // It hands connections to the published port of hosts that have a share.
+                    // An earlier release forwards to the published port of each host that advertises a
+                    // weight.
                     let others = hosts.iter().filter(|other| !other.is_earlier && other.n != host.n);
                     for other in others.filter(|other| other.rows.shares.contains_key(&service)) {
                         let to = SocketAddr::new([10, 255, 0, other.n].into(), port.published);
@@ -232,7 +234,7 @@ proptest! {
         }
     }
 
-    /// Nodes that have not heard of a change yet hand connections to the right service, or to none.
+    /// Nodes that have not seen a change yet forward connections to the right service, or to none.
     #[test]
     fn a_late_node_meets_no_other_service(
         before in ports(), now in ports(), there in hosts(), then in hosts(),
@@ -251,7 +253,7 @@ proptest! {
         let meshes: Vec<Mesh> = new.iter().map(|host| host.settle(&now, &new)).collect();
         for (service, _, port) in open(&before) {
             for to in late.iter().flat_map(|mesh| first(mesh, &port, true)) {
-                // Its own backends it knows at once.
+                // A node sees changes to its own backends immediately.
                 if to.ip().is_ipv4() && to.port() >= FIRST && port.bind.is_none_or(|b| b.is_ipv4()) {
                     let own = (service.0[0], port.target);
                     prop_assert!(reached(&meshes, to).iter().all(|end| *end == own));
@@ -273,16 +275,16 @@ fn a_number_stays_and_is_not_given_again_at_once() {
         port,
         range: None,
     });
-    // Another one had the number that would be the first choice.
+    // Another target already has the preferred port.
     let before: IngressPorts = [(other, first[&one])].into();
     let now = choose(&services, &host.own(), &before);
     assert_eq!(now[&other], first[&one]);
     assert_ne!(now[&one], first[&one]);
-    // Without a backend it waits for the next one, and goes with its service.
+    // The port stays allocated without backends, and is released with its service.
     let empty = Host::new(1, false, &[]);
     assert_eq!(choose(&services, &empty.own(), &now), now);
     assert_eq!(choose(&Services::default(), &empty.own(), &now), IngressPorts::new());
-    // Nobody's published port is taken.
+    // Published ports are never allocated.
     let published = all_services(&[vec![(0, first[&one], 8000)]]);
     assert_ne!(choose(&published, &host.own(), &first)[&one], first[&one]);
 }
@@ -309,7 +311,7 @@ fn a_port_leads_on_while_other_hosts_have_yet_to_hear_of_its_new_target() {
         to.into_iter().flat_map(|to| reached(&meshes, to)).collect::<Vec<_>>()
     };
     assert_eq!(reached_by(&hosts, &before), [(1, 8000)]);
-    // Its kernel is changed before it says so.
+    // The host updates its kernel before it announces the change.
     let entrances = choose(&now, &hosts[1].own(), &hosts[1].entrances);
     hosts[1].entrances = entrances;
     assert_eq!(reached_by(&hosts, &now), [(1, 8001)]);

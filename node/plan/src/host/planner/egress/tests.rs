@@ -1,4 +1,4 @@
-//! Containers that join and leave networks of each kind, in random order, and what is planned for them then.
+//! Tests of egress planning for containers that join and leave networks of each kind in random order.
 
 use alloc::{format, string::ToString, sync::Arc, vec};
 
@@ -110,7 +110,7 @@ fn detach(locals: &mut Locals, n: u8, catalog: &Catalog) {
     settle(locals, &gone.netns, catalog, links.map(|link| (id(n), link)));
 }
 
-/// Default routes in a sandbox, by what is planned for the kernel.
+/// Counts the default routes planned for a sandbox.
 fn default_routes(planner: &mut Planner, sandbox: &str, is_v4: bool) -> usize {
     let plan = planner.plan(&Busy::new());
     let links = plan.desired.links.get(&Netns::Sandbox(sandbox.to_string()));
@@ -138,7 +138,8 @@ fn planner(catalog: &Catalog) -> Planner {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
-    /// Whatever came and went, in whatever order: a container has one default route while a network of it leads out.
+    /// After any sequence of changes, a container has exactly one default route if any of its networks has
+    /// external connectivity.
     #[test]
     fn a_container_has_one_default_route_while_there_is_one_to_have(
         steps in proptest::collection::vec(
@@ -213,7 +214,7 @@ fn ports_lead_to_a_container_whichever_network_has_the_default_route() {
     assert_eq!(led(&locals), [(8081, on_bridge.clone()), (8083, on_bridge)]);
     detach(&mut locals, 3, &catalog);
     assert_eq!(led(&locals), [(8081, "10.9.0.103:80".into())]);
-    // Answers would leave by the macvlan's own gateway.
+    // Replies would leave through the macvlan's own gateway.
     attach(&mut locals, 5, local(5, 5, 0, 9), &catalog);
     let (of, port, why) = unreached(&locals, &catalog).unwrap();
     assert_eq!((of, port.to_string(), why), (id(1), "8081:80/tcp".into(), Some(NoWay::Elsewhere)));
