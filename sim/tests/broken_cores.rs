@@ -86,7 +86,7 @@ const OTHERS: [Break; 10] = [
     Break {
         what: "names: an endpoint keeps its old names",
         file: "node/plan/src/host/dns/zone.rs",
-        rule: "            self.forget_endpoint(id, &before);",
+        rule: "            self.unindex_endpoint(id, &before);",
         broken: "            let _ = before;",
         shows: "names",
     },

@@ -108,7 +108,7 @@ impl HostPorts {
         for had in [true, false] {
             for (_, id) in &by_name {
                 if let Some(candidate) = all.get(id) {
-                    ports.give(services, all, before, (*id, candidate), had);
+                    ports.assign(services, all, before, (*id, candidate), had);
                 }
             }
         }
@@ -116,7 +116,7 @@ impl HostPorts {
     }
 
     /// Assigns an endpoint its previous ports if `had` is true, and its remaining ports otherwise.
-    fn give(
+    fn assign(
         &mut self,
         services: &Services,
         all: &BTreeMap<EndpointId, Candidate<'_>>,
@@ -196,19 +196,20 @@ mod tests {
         Services::new([(ServiceId([1; 16]), record)])
     }
 
-    struct One(Name, Backend, Vec<Published>, Vec<IpNet>, Option<NoWay>);
+    struct TestEndpoint(Name, Backend, Vec<Published>, Vec<IpNet>, Option<NoWay>);
 
-    fn one(text: &str) -> One {
+    fn one(text: &str) -> TestEndpoint {
         let backend = Backend::new(name("web"), name(text));
-        One(name(text), backend, vec![], vec!["172.18.0.2/16".parse().unwrap()], None)
+        TestEndpoint(name(text), backend, vec![], vec!["172.18.0.2/16".parse().unwrap()], None)
     }
 
-    fn settle(services: &Services, all: &[One], before: &HostPorts) -> HostPorts {
-        let candidates = (0..).zip(all).map(|(n, One(name, backend, published, at, no_way))| {
-            let reached = no_way.map_or(Ok(&at[..]), Err);
-            let backend = Some(backend);
-            (EndpointId([n; 16]), Candidate { name, network: NET, backend, published, reached })
-        });
+    fn settle(services: &Services, all: &[TestEndpoint], before: &HostPorts) -> HostPorts {
+        let candidates =
+            (0..).zip(all).map(|(n, TestEndpoint(name, backend, published, at, no_way))| {
+                let reached = no_way.map_or(Ok(&at[..]), Err);
+                let backend = Some(backend);
+                (EndpointId([n; 16]), Candidate { name, network: NET, backend, published, reached })
+            });
         HostPorts::settle(services, &candidates.collect(), before)
     }
 
@@ -227,8 +228,8 @@ mod tests {
         let mut all = [one("web-2"), one("web-3")];
         let first = settle(&services, &all, &HostPorts::default());
         assert_eq!(shown(&first), [(0, vec!["8080:80/tcp".into()])]);
-        let told = first.denied[&EndpointId([1; 16])].to_string();
-        assert!(told.contains("of service web: endpoint web-2 on this host"), "{told}");
+        let message = first.denied[&EndpointId([1; 16])].to_string();
+        assert!(message.contains("of service web: endpoint web-2 on this host"), "{message}");
         // A new endpoint doesn't take over an assigned port.
         all[1] = one("web-1");
         let later = settle(&services, &all, &first);
@@ -246,10 +247,11 @@ mod tests {
         all[1].2.push("192.0.2.1:8080:90".parse().unwrap());
         let ports = settle(&services, &all, &HostPorts::default());
         assert!(ports.given.is_empty());
-        let told = ports.denied[&EndpointId([0; 16])].to_string();
+        let message = ports.denied[&EndpointId([0; 16])].to_string();
         assert!(
-            told.ends_with("endpoint web-2 on this host already publishes 192.0.2.1:8080:90/tcp"),
-            "{told}"
+            message
+                .ends_with("endpoint web-2 on this host already publishes 192.0.2.1:8080:90/tcp"),
+            "{message}"
         );
     }
 
@@ -257,7 +259,7 @@ mod tests {
     fn unreachable_endpoints_are_told() {
         let v6 = port(8080, PublishMode::Host, Some("::"));
         let mut all = [one("web-1")];
-        let denied = |ports: &[PublishedPort], all: &[One]| {
+        let denied = |ports: &[PublishedPort], all: &[TestEndpoint]| {
             let ports = settle(&services(ports), all, &HostPorts::default());
             assert!(ports.given.is_empty());
             ports.denied[&EndpointId([0; 16])].to_string()

@@ -43,8 +43,8 @@ impl Tunnels {
         // this host must reply from it, because tunnels and their keys use the same address pair in both
         // directions.
         moved.routes.retain(|_, at| {
-            let is_told = |from: &IpAddr| *from == local || moved.further.contains(from);
-            sources.get(at).is_none_or(is_told)
+            let is_advertised = |from: &IpAddr| *from == local || moved.further.contains(from);
+            sources.get(at).is_none_or(is_advertised)
         });
         // If the tunnel has a fixed source address, it applies to all destinations.
         sources.retain(|_, from| moved.source().is_unspecified() && moved.further.contains(from));
@@ -58,10 +58,10 @@ impl Tunnels {
     }
 
     /// Selects the tunnel destination for a node from the addresses that it advertises.
-    pub fn to(&self, node: NodeId, told: &[IpAddr]) -> Option<IpAddr> {
+    pub fn to(&self, node: NodeId, advertised: &[IpAddr]) -> Option<IpAddr> {
         let is_usable = |at: &&IpAddr| self.reaches(at) && may_name(self.local, **at);
-        let answers = self.routes.get(&node).filter(|at| told.contains(at)).filter(is_usable);
-        answers.or_else(|| told.iter().find(is_usable)).copied()
+        let answers = self.routes.get(&node).filter(|at| advertised.contains(at)).filter(is_usable);
+        answers.or_else(|| advertised.iter().find(is_usable)).copied()
     }
 
     /// Whether an address is of the IP version of the tunnels.

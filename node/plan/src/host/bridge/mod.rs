@@ -56,7 +56,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    fn is_led_to(&self) -> bool {
+    fn has_published_ports(&self) -> bool {
         self.shares_ports || !self.published.is_empty()
     }
 
@@ -83,7 +83,7 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
     let Some(name) = bridge_name(network.id).filter(|_| !endpoints.is_empty()) else {
         return desired;
     };
-    let publishes = endpoints.iter().any(|endpoint| endpoint.is_led_to());
+    let publishes = endpoints.iter().any(|endpoint| endpoint.has_published_ports());
     let mut link = bridge(network, publishes);
     if network.isolates() {
         // Otherwise a container could claim the address of another network's container by ARP or neighbour discovery.
@@ -102,7 +102,7 @@ pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
         return desired;
     };
     let isolated = network.isolates() && !network.isolates_by_filter(endpoint);
-    let port = Port { isolated, hairpin: endpoint.is_led_to(), ..Port::STATIC };
+    let port = Port { isolated, hairpin: endpoint.has_published_ports(), ..Port::STATIC };
     let (mtu, v6) = (mtu(record, network.uplink_mtu), record.has_v6());
     let plug = Plug { network: network.id, interface, bridge: &bridge, mtu, v6, port };
     let (made, mut end) = plug.ends();
@@ -125,7 +125,7 @@ impl Network<'_> {
     /// Whether the packet filter isolates this endpoint instead of the bridge. With `br_netfilter`, the
     /// bridge would drop connections from neighbouring endpoints to this endpoint's published ports.
     fn isolates_by_filter(&self, endpoint: &Endpoint) -> bool {
-        self.filters_bridges && endpoint.is_led_to() && self.isolates()
+        self.filters_bridges && endpoint.has_published_ports() && self.isolates()
     }
 }
 
@@ -173,7 +173,7 @@ fn firewall(
         firewall.isolating.insert(name.clone());
     }
     firewall.bridges.insert(name, firewall::Bridge { subnets, egress });
-    for endpoint in endpoints.iter().filter(|endpoint| endpoint.is_led_to()) {
+    for endpoint in endpoints.iter().filter(|endpoint| endpoint.has_published_ports()) {
         let ports = endpoint.published.iter();
         firewall.published.extend(ports.filter_map(|port| port.lead_to(&endpoint.reached)));
         if network.isolates_by_filter(endpoint) {

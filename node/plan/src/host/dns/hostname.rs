@@ -4,7 +4,7 @@
 use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
 
-use super::{Family, Verdict, View, view::before};
+use super::{Family, Verdict, View, view::strip_domain};
 
 /// A container's host name, and its addresses on its first network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct Hostname {
 impl Hostname {
     /// Whether `name` is this host name, with or without the cluster's domain.
     pub fn is(&self, name: &str, domain: &str) -> bool {
-        name == self.name || before(name, domain) == Some(&self.name)
+        name == self.name || strip_domain(name, domain) == Some(&self.name)
     }
 
     /// Like [`View::addresses`], but the host name takes precedence over all other names. Its first label
@@ -30,7 +30,7 @@ impl Hostname {
         random: u64,
         out: &mut Vec<IpAddr>,
     ) -> Verdict {
-        let short = before(name, view.domain).unwrap_or(name);
+        let short = strip_domain(name, view.domain).unwrap_or(name);
         if !self.is(name, view.domain) {
             let verdict = view.addresses(name, family, random, out);
             let is_free = matches!(verdict, Verdict::NoName | Verdict::NotOurs);

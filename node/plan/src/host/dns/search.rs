@@ -6,10 +6,10 @@
 
 use alloc::{collections::BTreeMap, string::String};
 
-use super::{Family, Verdict, view::before};
+use super::{Family, Verdict, view::strip_domain};
 
 /// Maximum delay between two queries of the same search.
-const SEARCH_MS: u64 = 2_000;
+const SEARCH_TIMEOUT_MS: u64 = 2_000;
 /// Maximum number of searches tracked per sandbox and address family. The oldest is evicted first.
 const MAX_SEARCHES: usize = 256;
 
@@ -40,7 +40,7 @@ impl Searches {
         verdict: Verdict,
     ) -> Verdict {
         let names = if family == Family::V4 { &mut self.v4 } else { &mut self.v6 };
-        let short = before(name, list.own).unwrap_or(name);
+        let short = strip_domain(name, list.own).unwrap_or(name);
         if matches!(verdict, Verdict::NoData | Verdict::Unsure) {
             if let Some(known) = names.get_mut(short) {
                 *known = (now_ms, verdict);
@@ -57,8 +57,9 @@ impl Searches {
         if verdict != Verdict::NotOurs {
             return verdict;
         }
-        let mut begun = list.others.iter().filter_map(|domain| names.get(before(name, domain)?));
-        let running = begun.find(|(at_ms, _)| now_ms.saturating_sub(*at_ms) < SEARCH_MS);
+        let mut begun =
+            list.others.iter().filter_map(|domain| names.get(strip_domain(name, domain)?));
+        let running = begun.find(|(at_ms, _)| now_ms.saturating_sub(*at_ms) < SEARCH_TIMEOUT_MS);
         running.map_or(verdict, |(_, verdict)| *verdict)
     }
 }
@@ -83,7 +84,7 @@ mod tests {
             (1, "db.corp.example", V4, NotOurs, NoData),
             (1, "db.corp.example", V6, NotOurs, NotOurs),
             (1, "db.other.example", V4, NotOurs, NotOurs),
-            (SEARCH_MS, "db.corp.example", V4, NotOurs, NotOurs),
+            (SEARCH_TIMEOUT_MS, "db.corp.example", V4, NotOurs, NotOurs),
             (5_000, "db", V4, Unsure, Unsure),
             (5_001, "db.corp.example", V4, NotOurs, Unsure),
             (5_002, "db", V4, Found, Found),

@@ -5,7 +5,7 @@ use core::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::{Family, Part, Zone, zone::BACKENDS};
+use super::{Family, Part, Zone, zone::TASKS_PREFIX};
 
 /// The outcome of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,9 +60,9 @@ impl View<'_> {
     ) -> Verdict {
         let short = self.within_domain(name);
         let (mut late, mut known) = (Vec::new(), false);
-        for seat in self.asked_for(short.unwrap_or(name)) {
+        for seat in self.candidate_networks(short.unwrap_or(name)) {
             known |= seat.zone.addresses(short.unwrap_or(name), family, out, &mut late);
-            if let Some(own) = before(short.unwrap_or(name), seat.network) {
+            if let Some(own) = strip_domain(short.unwrap_or(name), seat.network) {
                 known |= seat.zone.addresses(own, family, out, &mut late);
             }
             if known {
@@ -101,8 +101,8 @@ impl View<'_> {
     pub fn parts(&self, name: &str) -> Vec<(String, Part)> {
         let short = self.within_domain(name).unwrap_or(name);
         let mut parts = Vec::new();
-        for seat in self.asked_for(short) {
-            let names = [Some(short), before(short, seat.network)];
+        for seat in self.candidate_networks(short) {
+            let names = [Some(short), strip_domain(short, seat.network)];
             let found = names.into_iter().flatten().flat_map(|name| seat.zone.parts(name));
             parts.extend(found.map(|part| (String::from(seat.network), part)));
             if !parts.is_empty() || self.may_arrive(seat, short) {
@@ -137,7 +137,7 @@ impl View<'_> {
 
     /// The networks that may answer for a name. A network where several services share the name as an alias
     /// is skipped if the name is unambiguous on another network, that of the sandbox's own project.
-    fn asked_for(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
+    fn candidate_networks(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
         let is_plain =
             move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_contested(name);
         let is_only = self.seats.len() == 1;
@@ -148,7 +148,7 @@ impl View<'_> {
 
     /// The part of a name before our domain.
     fn within_domain<'n>(&self, name: &'n str) -> Option<&'n str> {
-        if name == self.domain { Some("") } else { before(name, self.domain) }
+        if name == self.domain { Some("") } else { strip_domain(name, self.domain) }
     }
 
     /// Whether `seat` is still synchronising and may yet receive a name that another network has. The other
@@ -159,8 +159,9 @@ impl View<'_> {
 
     /// Whether an unknown name could be an internal name whose row has not arrived yet.
     fn may_be_ours(&self, name: &str) -> bool {
-        let backends = name.strip_prefix(BACKENDS).is_some_and(|service| !service.contains('.'));
-        let on_network = |seat: &Seat<'_>| before(name, seat.network).is_some();
+        let backends =
+            name.strip_prefix(TASKS_PREFIX).is_some_and(|service| !service.contains('.'));
+        let on_network = |seat: &Seat<'_>| strip_domain(name, seat.network).is_some();
         let services = || name.match_indices('.').filter_map(|(dot, _)| name.get(dot + 1..));
         let tasks = |seat: &Seat<'_>| services().any(|service| seat.zone.has_service(service));
         !name.contains('.')
@@ -170,7 +171,7 @@ impl View<'_> {
 }
 
 /// The part of a name before `.end`.
-pub(super) fn before<'n>(name: &'n str, end: &str) -> Option<&'n str> {
+pub(super) fn strip_domain<'n>(name: &'n str, end: &str) -> Option<&'n str> {
     name.strip_suffix(end)?.strip_suffix('.').filter(|rest| !rest.is_empty())
 }
 

@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// Prefix of the name that resolves to the backends of a service, as in Docker's swarm mode.
-pub(super) const BACKENDS: &str = "tasks.";
+pub(super) const TASKS_PREFIX: &str = "tasks.";
 /// The label of services that Docker's plugin keeps while their containers are stopped.
-const OF_ENGINES: &str = "netnode.docker";
+const DOCKER_LABEL: &str = "netnode.docker";
 
 /// The state of an endpoint's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,14 +86,14 @@ struct EndpointNames {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
     /// The name belongs to the endpoint.
-    Itself,
+    OwnName,
     /// The name belongs to the endpoint's service.
-    Serves,
+    ServiceName,
 }
 
 /// The endpoints and services that match one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Meant {
+struct NameEntry {
     endpoints: BTreeMap<(EndpointId, Role), Arc<EndpointNames>>,
     /// Services with this name, oldest first. The oldest owns the name.
     services: BTreeMap<(u64, ServiceId), Arc<ServiceRecord>>,
@@ -107,7 +107,7 @@ pub struct Zone {
     /// row is current.
     alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
     services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
-    names: BTreeMap<String, Meant>,
+    names: BTreeMap<String, NameEntry>,
     /// Services by alias, oldest first. The first service with backends owns the alias, unless it is also a
     /// service name.
     aliases: BTreeMap<String, BTreeSet<(u64, ServiceId)>>,
@@ -146,10 +146,10 @@ impl Zone {
             return;
         }
         if let Some(before) = before {
-            self.forget_endpoint(id, &before);
+            self.unindex_endpoint(id, &before);
         }
         if let Some(after) = after {
-            self.learn_endpoint(id, &after);
+            self.index_endpoint(id, &after);
         }
     }
 
@@ -165,14 +165,14 @@ impl Zone {
         }
         let held = self.current_row(id).filter(|held| held.node == node).cloned();
         if let Some(held) = &held {
-            self.forget_endpoint(id, held);
+            self.unindex_endpoint(id, held);
         }
         match row {
             Some(row) => self.alias_parts.insert((id, node, part), row),
             None => self.alias_parts.remove(&(id, node, part)),
         };
         if let Some(held) = &held {
-            self.learn_endpoint(id, held);
+            self.index_endpoint(id, held);
         }
     }
 
@@ -180,7 +180,9 @@ impl Zone {
     pub fn put_service(&mut self, id: ServiceId, row: Option<&ServiceRecord>) {
         if let Some(before) = self.services.remove(&id) {
             for name in service_names(&before.name) {
-                self.narrow(&name, |meant| drop(meant.services.remove(&(before.created_us, id))));
+                self.shrink_entry(&name, |entry| {
+                    entry.services.remove(&(before.created_us, id));
+                });
             }
             for alias in before.aliases().map(str::to_ascii_lowercase) {
                 let services = self.aliases.entry(alias.clone()).or_default();
@@ -194,8 +196,8 @@ impl Zone {
         let Some(record) = row else { return };
         let record = Arc::new(record.clone());
         for name in service_names(&record.name) {
-            let meant = self.names.entry(name).or_default();
-            meant.services.insert((record.created_us, id), Arc::clone(&record));
+            let entry = self.names.entry(name).or_default();
+            entry.services.insert((record.created_us, id), Arc::clone(&record));
         }
         for alias in record.aliases().map(str::to_ascii_lowercase) {
             self.aliases.entry(alias).or_default().insert((record.created_us, id));
@@ -216,27 +218,27 @@ impl Zone {
         held.names(parts.flat_map(|(_, part)| &part.aliases))
     }
 
-    fn learn_endpoint(&mut self, id: EndpointId, held: &Arc<EndpointNames>) {
+    fn index_endpoint(&mut self, id: EndpointId, held: &Arc<EndpointNames>) {
         for (name, role) in self.names_of(id, held) {
-            let meant = self.names.entry(name).or_default();
-            meant.endpoints.insert((id, role), Arc::clone(held));
+            let entry = self.names.entry(name).or_default();
+            entry.endpoints.insert((id, role), Arc::clone(held));
         }
         for address in &held.addresses {
             self.holders.entry(*address).or_default().insert(Holder::Endpoint(id));
         }
     }
 
-    fn forget_endpoint(&mut self, id: EndpointId, held: &EndpointNames) {
+    fn unindex_endpoint(&mut self, id: EndpointId, held: &EndpointNames) {
         for (name, role) in self.names_of(id, held) {
-            self.narrow(&name, |meant| drop(meant.endpoints.remove(&(id, role))));
+            self.shrink_entry(&name, |entry| drop(entry.endpoints.remove(&(id, role))));
         }
         self.drop_holder(Holder::Endpoint(id), &held.addresses);
     }
 
-    fn narrow(&mut self, name: &str, narrow: impl FnOnce(&mut Meant)) {
-        if let Some(meant) = self.names.get_mut(name) {
-            narrow(meant);
-            if *meant == Meant::default() {
+    fn shrink_entry(&mut self, name: &str, shrink: impl FnOnce(&mut NameEntry)) {
+        if let Some(entry) = self.names.get_mut(name) {
+            shrink(entry);
+            if *entry == NameEntry::default() {
                 self.names.remove(name);
             }
         }
@@ -264,21 +266,21 @@ impl Zone {
         up: &mut Vec<IpAddr>,
         late: &mut Vec<IpAddr>,
     ) -> bool {
-        let own = self.name_of_service(name);
+        let own = self.resolve_service_alias(name);
         let name = own.as_deref().unwrap_or(name);
-        let Some(meant) = self.names.get(name) else { return false };
-        if let Some(service) = meant.by_address(name) {
+        let Some(entry) = self.names.get(name) else { return false };
+        if let Some(service) = entry.vip_service(name) {
             up.extend(service.vips.iter().filter(|vip| family.has(vip)));
             return true;
         }
-        let any_ready = meant.any_ready();
-        for ((id, role), held) in &meant.endpoints {
+        let any_ready = entry.any_ready();
+        for ((id, role), held) in &entry.endpoints {
             let out = match held.standing {
                 OwnerStatus::Up => &mut *up,
                 OwnerStatus::Suspected => &mut *late,
                 OwnerStatus::Failed => continue,
             };
-            if held.is_told_as(*role, any_ready) {
+            if held.is_in_response(*role, any_ready) {
                 let own = held.addresses.iter().filter(|address| self.has(*id, held, address));
                 out.extend(own.filter(|address| family.has(address)));
             }
@@ -287,20 +289,20 @@ impl Zone {
     }
 
     /// Resolves a service alias to the service's primary name.
-    fn name_of_service(&self, name: &str) -> Option<String> {
-        let (backends, alias) = match name.strip_prefix(BACKENDS) {
-            Some(service) => (BACKENDS, service),
+    fn resolve_service_alias(&self, name: &str) -> Option<String> {
+        let (backends, alias) = match name.strip_prefix(TASKS_PREFIX) {
+            Some(service) => (TASKS_PREFIX, service),
             None => ("", name),
         };
         let claimants = self.aliases.get(alias)?;
-        if self.names.get(alias).is_some_and(|meant| !meant.services.is_empty()) {
+        if self.names.get(alias).is_some_and(|entry| !entry.services.is_empty()) {
             return None;
         }
         let mut services = claimants.iter().filter_map(|(_, id)| self.services.get(id));
         let oldest = services.clone().next()?;
         let service = services.find(|service| claimants.len() > 1 && self.has_backends(service));
         let service = service.unwrap_or(oldest);
-        let yields = self.names.get(alias).is_some_and(Meant::has_endpoints)
+        let yields = self.names.get(alias).is_some_and(NameEntry::has_endpoints)
             && outlasts_backends(service)
             && !self.has_backends(service);
         (!yields).then(|| format!("{backends}{}", lower(&service.name)))
@@ -308,13 +310,13 @@ impl Zone {
 
     /// Whether several services have this alias, as Compose projects on a shared network do.
     pub(super) fn is_contested(&self, name: &str) -> bool {
-        let alias = name.strip_prefix(BACKENDS).unwrap_or(name);
+        let alias = name.strip_prefix(TASKS_PREFIX).unwrap_or(name);
         self.aliases.get(alias).is_some_and(|claimants| claimants.len() > 1)
     }
 
     /// Whether a service has backends, whatever their state.
     fn has_backends(&self, service: &ServiceRecord) -> bool {
-        self.names.get(&lower(&service.name)).is_some_and(Meant::has_backends)
+        self.names.get(&lower(&service.name)).is_some_and(NameEntry::has_backends)
     }
 
     /// Whether an endpoint owns an address that it claims. In a conflict, packets reach only the winner, so
@@ -334,11 +336,11 @@ impl Zone {
 
     /// Lists the services and endpoints that match a name, with their contributions to [`Zone::addresses`].
     pub(super) fn parts(&self, name: &str) -> Vec<Part> {
-        let own = self.name_of_service(name);
+        let own = self.resolve_service_alias(name);
         let name = own.as_deref().unwrap_or(name);
-        let Some(meant) = self.names.get(name) else { return Vec::new() };
-        let (by_address, any_ready) = (meant.by_address(name), meant.any_ready());
-        let mut services = meant.services.iter().filter(|(_, s)| is_called(s, name)).peekable();
+        let Some(entry) = self.names.get(name) else { return Vec::new() };
+        let (vip_service, any_ready) = (entry.vip_service(name), entry.any_ready());
+        let mut services = entry.services.iter().filter(|(_, s)| is_named(s, name)).peekable();
         let holder = services.peek().map(|((_, id), _)| *id);
         let service = |((_, id), service): (&(u64, ServiceId), &Arc<ServiceRecord>)| {
             let (name, vips) = (service.name.clone(), service.vips.clone());
@@ -350,12 +352,12 @@ impl Zone {
                 node: held.node,
                 addresses: held.addresses.clone(),
                 standing: held.standing,
-                serves: *role == Role::Serves,
-                told: by_address.is_none()
+                serves: *role == Role::ServiceName,
+                told: vip_service.is_none()
                     && held.standing != OwnerStatus::Failed
-                    && held.is_told_as(*role, any_ready),
+                    && held.is_in_response(*role, any_ready),
             };
-        services.map(service).chain(meant.endpoints.iter().map(endpoint)).collect()
+        services.map(service).chain(entry.endpoints.iter().map(endpoint)).collect()
     }
 
     /// Adds the names of an address on this network to `out`.
@@ -377,15 +379,15 @@ impl Zone {
 
     /// Whether a name exists, even if only on failed nodes.
     pub(super) fn has_name(&self, name: &str) -> bool {
-        self.names.contains_key(name) || self.name_of_service(name).is_some()
+        self.names.contains_key(name) || self.resolve_service_alias(name).is_some()
     }
 
     /// Whether a name maps to endpoints, even if only on failed nodes, and is not an alias of several
     /// services.
     pub fn has_endpoints(&self, name: &str) -> bool {
-        let service = self.name_of_service(name);
-        let meant = self.names.get(service.as_deref().unwrap_or(name));
-        meant.is_some_and(Meant::has_endpoints) && !self.is_contested(name)
+        let service = self.resolve_service_alias(name);
+        let entry = self.names.get(service.as_deref().unwrap_or(name));
+        entry.is_some_and(NameEntry::has_endpoints) && !self.is_contested(name)
     }
 
     /// Whether there is a service of this name, or backends of it.
@@ -394,17 +396,17 @@ impl Zone {
             || self
                 .names
                 .get(name)
-                .is_some_and(|meant| !meant.services.is_empty() || meant.has_backends())
+                .is_some_and(|entry| !entry.services.is_empty() || entry.has_backends())
     }
 }
 
-impl Meant {
+impl NameEntry {
     fn has_endpoints(&self) -> bool {
         !self.endpoints.is_empty()
     }
 
     fn has_backends(&self) -> bool {
-        self.endpoints.keys().any(|(_, role)| *role == Role::Serves)
+        self.endpoints.keys().any(|(_, role)| *role == Role::ServiceName)
     }
 
     /// Whether any matching endpoint accepts new connections.
@@ -413,8 +415,8 @@ impl Meant {
     }
 
     /// The service that owns a name, if the name resolves to virtual addresses. A `tasks.` name never does.
-    fn by_address(&self, name: &str) -> Option<&ServiceRecord> {
-        let holder = self.services.values().find(|service| is_called(service, name));
+    fn vip_service(&self, name: &str) -> Option<&ServiceRecord> {
+        let holder = self.services.values().find(|service| is_named(service, name));
         let yields =
             |service| outlasts_backends(service) && self.has_endpoints() && !self.has_backends();
         holder
@@ -426,10 +428,10 @@ impl Meant {
 /// Whether a service may exist for a long time without backends. While it has none, running containers take
 /// precedence for its names.
 fn outlasts_backends(service: &ServiceRecord) -> bool {
-    service.labels.contains_key(OF_ENGINES)
+    service.labels.contains_key(DOCKER_LABEL)
 }
 
-fn is_called(service: &ServiceRecord, name: &str) -> bool {
+fn is_named(service: &ServiceRecord, name: &str) -> bool {
     service.name.as_str().eq_ignore_ascii_case(name)
 }
 
@@ -457,8 +459,8 @@ impl EndpointNames {
 
     /// Whether responses include this endpoint. A backend that is not ready resolves only by its own names,
     /// and only if no ready endpoint shares the name.
-    fn is_told_as(&self, role: Role, any_ready: bool) -> bool {
-        self.is_ready() || (role == Role::Itself && !any_ready)
+    fn is_in_response(&self, role: Role, any_ready: bool) -> bool {
+        self.is_ready() || (role == Role::OwnName && !any_ready)
     }
 
     /// All names of the endpoint, including the additional `aliases`.
@@ -470,10 +472,10 @@ impl EndpointNames {
         let own = [&self.name].into_iter().chain(&self.aliases).map(lower);
         let own = own.chain(aliases.map(|alias| alias.as_str().to_ascii_lowercase()));
         let own = own.filter(|name| !is_services(name));
-        let mut names: BTreeSet<_> = own.map(|name| (name, Role::Itself)).collect_small();
+        let mut names: BTreeSet<_> = own.map(|name| (name, Role::OwnName)).collect_small();
         if let Some((service, task, _)) = &self.serves {
-            names.extend(service_names(service).map(|name| (name, Role::Serves)));
-            names.insert((format!("{}.{}", lower(task), lower(service)), Role::Itself));
+            names.extend(service_names(service).map(|name| (name, Role::ServiceName)));
+            names.insert((format!("{}.{}", lower(task), lower(service)), Role::OwnName));
         }
         names
     }
@@ -482,7 +484,7 @@ impl EndpointNames {
 /// The two names of a service: `tasks.SERVICE` and `SERVICE`.
 fn service_names(service: &Name) -> [String; 2] {
     let name = lower(service);
-    [format!("{BACKENDS}{name}"), name]
+    [format!("{TASKS_PREFIX}{name}"), name]
 }
 
 fn lower(name: &Name) -> String {

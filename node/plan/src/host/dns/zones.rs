@@ -15,7 +15,7 @@ use crate::records::{
 #[derive(Clone, Debug, Default)]
 pub struct Zones {
     zones: BTreeMap<NetworkId, Zone>,
-    of_services: BTreeMap<ServiceId, NetworkId>,
+    service_networks: BTreeMap<ServiceId, NetworkId>,
 }
 
 impl Zones {
@@ -48,14 +48,14 @@ impl Zones {
     /// Inserts or updates a service, or removes it if `row` is `None`.
     pub fn put_service(&mut self, id: ServiceId, row: Option<&ServiceRecord>) {
         let network = row.map(|record| record.network);
-        if let Some(before) = self.of_services.remove(&id).filter(|on| Some(*on) != network)
+        if let Some(before) = self.service_networks.remove(&id).filter(|on| Some(*on) != network)
             && let Some(zone) = self.zones.get_mut(&before)
         {
             zone.put_service(id, None);
         }
         if let Some(network) = network {
             self.zones.entry(network).or_default().put_service(id, row);
-            self.of_services.insert(id, network);
+            self.service_networks.insert(id, network);
         }
     }
 

@@ -27,8 +27,8 @@ use super::{
     Chain, Edit, Edits, Elements, Expr, Family, Field, Firewall, Hook, Kind, Layer, Refusal,
     Register, Rule, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
-        DSTNAT, FILTER, FIRST, address, address_field, after, chain, equals, family, load, number,
-        protocol,
+        DSTNAT, FILTER, FIRST, address, address_field, chain, equals, family, load, number,
+        protocol, register_after,
     },
 };
 use crate::{
@@ -39,14 +39,14 @@ use crate::{
 
 /// The sets used for balancing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Sets {
+enum SetKind {
     /// Addresses with this number of slots.
     Services(usize),
     Backends,
     Unserved,
 }
 
-impl Sets {
+impl SetKind {
     fn name(self, family: Family) -> String {
         let family = suffix(family);
         match self {
@@ -77,24 +77,24 @@ fn chain_name(family: Family) -> String {
 }
 
 /// Keys and values for one set.
-type Added = Vec<(Vec<u8>, Vec<u8>)>;
+type ElementList = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Adds load balancing to a table.
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     let tiers = tiers(firewall);
     for family in Family::BOTH {
-        for kind in [Sets::Backends, Sets::Unserved] {
+        for kind in [SetKind::Backends, SetKind::Unserved] {
             table.sets.insert(kind.name(family), kind.empty(family));
         }
         let rules = rules(&tiers, family);
         table.chains.insert(chain_name(family), Chain { base: None, rules });
     }
     for (family, slots) in tiers {
-        let kind = Sets::Services(slots);
+        let kind = SetKind::Services(slots);
         table.sets.insert(kind.name(family), kind.empty(family));
     }
     // There may be 100,000 elements, and building a map in bulk is faster than inserting them individually.
-    let mut all: BTreeMap<(Sets, Family), Added> = BTreeMap::new();
+    let mut all: BTreeMap<(SetKind, Family), ElementList> = BTreeMap::new();
     for (vip, spread) in firewall.balances.values().flat_map(Balance::iter) {
         for (kind, key, value) in elements(vip, spread) {
             all.entry((kind, Family::of(vip))).or_default().push((key, value));
@@ -105,7 +105,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
             set.elements = elements.into_iter().collect();
         }
     }
-    let balance: Vec<Rule> = Family::BOTH.map(go_on).into();
+    let balance: Vec<Rule> = Family::BOTH.map(goto_family_chain).into();
     let refuse: Vec<Rule> = Family::BOTH.map(refuse).into_iter().flatten().collect();
     let chains = [
         ("balance-in", chain(Kind::Nat, Hook::Prerouting, DSTNAT, balance.clone())),
@@ -121,7 +121,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
 /// Returns `None` if anything else differs.
 pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     let balances = |firewall: &Firewall| !firewall.balances.values().all(Balance::is_empty);
-    let apart = before.bridges != now.bridges
+    let needs_full_diff = before.bridges != now.bridges
         || before.own_links != now.own_links
         || before.published != now.published
         || before.tunnels != now.tunnels
@@ -138,11 +138,11 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || !balances(before)
         || !balances(now)
         || !before.balances.keys().eq(now.balances.keys());
-    if apart {
+    if needs_full_diff {
         return None;
     }
     // Elements to remove and to add.
-    let mut changes: BTreeMap<(Sets, Family), (Elements, Elements)> = BTreeMap::new();
+    let mut changes: BTreeMap<(SetKind, Family), (Elements, Elements)> = BTreeMap::new();
     for (network, balance) in &now.balances {
         let others = || now.balances.iter().chain(&before.balances).filter(|(n, _)| *n != network);
         for (vip, old, new) in balance.moved(before.balances.get(network)?) {
@@ -165,20 +165,23 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     let (old, new) = (tiers(before), tiers(now));
     let mut edits = Vec::new();
     for (family, slots) in new.difference(&old).copied() {
-        let kind = Sets::Services(slots);
+        let kind = SetKind::Services(slots);
         edits.push(Edit::AddSet(kind.name(family), kind.empty(family)));
     }
-    for ((kind, family), (gone, come)) in changes {
+    for ((kind, family), (gone, added)) in changes {
         // Removals first: a key must be free before it can get another value.
         edits.push(Edit::RemoveElements(kind.name(family), gone));
-        edits.push(Edit::AddElements(kind.name(family), come));
+        edits.push(Edit::AddElements(kind.name(family), added));
     }
     // The kernel refuses an empty list.
     edits.retain(|edit| edit.elements() > 0 || matches!(edit, Edit::AddSet(..)));
-    let anew: BTreeSet<Family> = old.symmetric_difference(&new).map(|(of, _)| *of).collect_small();
-    edits.extend(anew.into_iter().map(|of| Edit::SetRules(chain_name(of), rules(&new, of))));
+    let changed_families: BTreeSet<Family> =
+        old.symmetric_difference(&new).map(|(of, _)| *of).collect_small();
+    edits.extend(
+        changed_families.into_iter().map(|of| Edit::SetRules(chain_name(of), rules(&new, of))),
+    );
     let stale = old.difference(&new).copied();
-    edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(Sets::Services(slots).name(of))));
+    edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(SetKind::Services(slots).name(of))));
     Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect_small())
 }
 
@@ -186,16 +189,16 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
 pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return Vec::new() };
     let of = |family: Family| {
-        let elements = table.sets.get(&Sets::Backends.name(family)).map(|set| &set.elements);
+        let elements = table.sets.get(&SetKind::Backends.name(family)).map(|set| &set.elements);
         elements.into_iter().flatten().filter_map(move |(key, to)| {
             // The number of the slot comes after the address.
-            Some((read(family, key.get(..to.len())?)?, read(family, to)?))
+            Some((decode_address(family, key.get(..to.len())?)?, decode_address(family, to)?))
         })
     };
     Family::BOTH.into_iter().flat_map(of).collect()
 }
 
-fn read(family: Family, bytes: &[u8]) -> Option<IpAddr> {
+fn decode_address(family: Family, bytes: &[u8]) -> Option<IpAddr> {
     match family {
         Family::V4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
         Family::V6 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
@@ -205,9 +208,10 @@ fn read(family: Family, bytes: &[u8]) -> Option<IpAddr> {
 /// The virtual addresses in a table that was read back.
 pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return BTreeSet::new() };
-    let is_one = |name: &str| name.starts_with("services-") || name.starts_with("unserved-");
-    let sets = table.sets.iter().filter(|(name, _)| is_one(name));
-    let address = |key: &Vec<u8>| Family::BOTH.into_iter().find_map(|family| read(family, key));
+    let is_vip_set = |name: &str| name.starts_with("services-") || name.starts_with("unserved-");
+    let sets = table.sets.iter().filter(|(name, _)| is_vip_set(name));
+    let address =
+        |key: &Vec<u8>| Family::BOTH.into_iter().find_map(|family| decode_address(family, key));
     sets.flat_map(|(_, set)| set.elements.keys().filter_map(address)).collect()
 }
 
@@ -217,40 +221,40 @@ fn tiers(firewall: &Firewall) -> BTreeSet<(Family, usize)> {
 }
 
 /// The set elements of a virtual address.
-fn elements(vip: IpAddr, spread: &Spread) -> Vec<(Sets, Vec<u8>, Vec<u8>)> {
+fn elements(vip: IpAddr, spread: &Spread) -> Vec<(SetKind, Vec<u8>, Vec<u8>)> {
     let slots = spread.slots();
     if slots.is_empty() {
-        return vec![(Sets::Unserved, address(vip), Vec::new())];
+        return vec![(SetKind::Unserved, address(vip), Vec::new())];
     }
     let service = address(vip);
     let backend = |(slot, to): (usize, &IpAddr)| {
-        (Sets::Backends, [service.as_slice(), &number(slot)].concat(), address(*to))
+        (SetKind::Backends, [service.as_slice(), &number(slot)].concat(), address(*to))
     };
     let backends = slots.iter().enumerate().map(backend);
-    let service = (Sets::Services(slots.len()), service.clone(), Vec::new());
+    let service = (SetKind::Services(slots.len()), service.clone(), Vec::new());
     core::iter::once(service).chain(backends).collect()
 }
 
-fn go_on(of: Family) -> Rule {
+fn goto_family_chain(of: Family) -> Rule {
     [family(of), vec![Expr::Verdict(Verdict::Goto(chain_name(of)))]].concat()
 }
 
 fn rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
     let tiers = tiers.iter().filter(|(family, _)| *family == of);
-    tiers.map(|(_, slots)| spread(of, *slots)).collect()
+    tiers.map(|(_, slots)| dnat_rule(of, *slots)).collect()
 }
 
 /// `ip daddr @services-v4-N dnat ip to ip daddr . numgen random mod N map @backends-v4`
-fn spread(of: Family, slots: usize) -> Rule {
+fn dnat_rule(of: Family, slots: usize) -> Rule {
     let at = address_field(of);
-    let slot: Register = after(FIRST, at);
+    let slot: Register = register_after(FIRST, at);
     let modulus = u32::try_from(slots).unwrap_or(u32::MAX);
     vec![
         load(at, FIRST),
-        Expr::Lookup { set: Sets::Services(slots).name(of), key: FIRST, into: None },
+        Expr::Lookup { set: SetKind::Services(slots).name(of), key: FIRST, into: None },
         load(at, FIRST),
         Expr::Random { modulus, into: slot },
-        Expr::Lookup { set: Sets::Backends.name(of), key: FIRST, into: Some(FIRST) },
+        Expr::Lookup { set: SetKind::Backends.name(of), key: FIRST, into: Some(FIRST) },
         Expr::Dnat { family: of, address: FIRST, port: None },
     ]
 }
@@ -259,7 +263,7 @@ fn spread(of: Family, slots: usize) -> Rule {
 fn refuse(of: Family) -> [Rule; 2] {
     let mut unserved = family(of);
     unserved.push(load(address_field(of), FIRST));
-    unserved.push(Expr::Lookup { set: Sets::Unserved.name(of), key: FIRST, into: None });
+    unserved.push(Expr::Lookup { set: SetKind::Unserved.name(of), key: FIRST, into: None });
     let mut tcp = unserved.clone();
     tcp.push(protocol(FIRST));
     tcp.push(equals(vec![Protocol::Tcp.number()]));

@@ -61,7 +61,8 @@ impl Barrier {
     pub fn is_sound(&self) -> bool {
         let Self::Nft { table, chain } = self else { return true };
         let table = table.split_once(' ');
-        is_plain(chain) && table.is_some_and(|(family, name)| is_plain(family) && is_plain(name))
+        is_shell_safe(chain)
+            && table.is_some_and(|(family, name)| is_shell_safe(family) && is_shell_safe(name))
     }
 
     /// The firewall's name for display.
@@ -76,7 +77,7 @@ impl Barrier {
 }
 
 /// Whether a shell and the firewall tools take a name as one ordinary word.
-pub(super) fn is_plain(name: &str) -> bool {
+pub(super) fn is_shell_safe(name: &str) -> bool {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
     name.len() <= MAX_NAME && !name.starts_with('-') && name.chars().all(fits)
 }

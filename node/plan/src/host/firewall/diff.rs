@@ -67,7 +67,7 @@ pub fn edits(
     let pass = engine::edits(wanted, &there.others);
     let mut wanted = tables(wanted, there, links);
     let layers: BTreeSet<Layer> = wanted.keys().chain(there.ours.keys()).copied().collect_small();
-    let edits = |layer| (layer, of_table(wanted.remove(&layer), there.ours.get(&layer)));
+    let edits = |layer| (layer, table_edits(wanted.remove(&layer), there.ours.get(&layer)));
     let edits: Edits =
         layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect_small();
     // Edit `DOCKER-USER` in a separate transaction, so that our table is installed even if the kernel rejects
@@ -90,34 +90,38 @@ fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, Se
 }
 
 /// Takes the wanted table by value: it may have a hundred thousand elements, which are not copied.
-fn of_table(wanted: Option<Table>, there: Option<&Table>) -> Vec<Edit> {
-    let has_theirs = |there: &Table| there.chains.get(USER).is_some_and(|c| !c.rules.is_empty());
+fn table_edits(wanted: Option<Table>, there: Option<&Table>) -> Vec<Edit> {
+    let has_user_rules =
+        |there: &Table| there.chains.get(USER).is_some_and(|c| !c.rules.is_empty());
     match (wanted, there) {
         (None, None) => Vec::new(),
-        (None, Some(there)) if has_theirs(there) => {
+        (None, Some(there)) if has_user_rules(there) => {
             let chains = [(USER.into(), Chain::default())].into();
-            changed(Table { chains, ..Table::default() }, there)
+            in_place_edits(Table { chains, ..Table::default() }, there)
         }
         (None, Some(_)) => [Edit::RemoveTable].into(),
-        (Some(wanted), Some(there)) if is_like(&wanted, there) => changed(wanted, there),
+        (Some(wanted), Some(there)) if is_compatible(&wanted, there) => {
+            in_place_edits(wanted, there)
+        }
         (Some(wanted), there) => {
             let mut edits: Vec<Edit> = there.map(|_| Edit::RemoveTable).into_iter().collect();
             edits.push(Edit::AddTable);
-            edits.extend(changed(wanted, &Table::default()));
+            edits.extend(in_place_edits(wanted, &Table::default()));
             edits
         }
     }
 }
 
 /// Whether the table can be changed in place. A table without chains may be dormant, and is recreated.
-fn is_like(wanted: &Table, there: &Table) -> bool {
-    let like =
-        |(name, set): (&String, &Set)| there.sets.get(name).is_none_or(|there| set.is_like(there));
+fn is_compatible(wanted: &Table, there: &Table) -> bool {
+    let like = |(name, set): (&String, &Set)| {
+        there.sets.get(name).is_none_or(|there| set.is_compatible(there))
+    };
     !there.chains.is_empty() && wanted.sets.iter().all(like)
 }
 
 /// The edits that turn one table into another.
-fn changed(wanted: Table, there: &Table) -> Vec<Edit> {
+fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
     let Table { sets, chains } = wanted;
     let mut edits = Vec::new();
     // A chain can't move to another hook: it is created again.
@@ -135,7 +139,7 @@ fn changed(wanted: Table, there: &Table) -> Vec<Edit> {
     edits.extend(new.map(|(name, chain)| Edit::AddChain(name.clone(), chain.base.clone())));
     let stale_sets = there.sets.keys().filter(|name| !sets.contains_key(*name));
     let stale_sets: Vec<&String> = stale_sets.collect();
-    fill(&mut edits, sets, there);
+    add_set_edits(&mut edits, sets, there);
     for (name, chain) in chains.iter().filter(|(name, _)| *name != USER) {
         let rules = there.chains.get(name).filter(|_| stays(name)).map(|chain| &chain.rules);
         if rules.map_or(!chain.rules.is_empty(), |rules| *rules != chain.rules) {
@@ -152,7 +156,7 @@ fn changed(wanted: Table, there: &Table) -> Vec<Edit> {
 }
 
 /// Adds missing sets, and updates the elements of all sets.
-fn fill(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &Table) {
+fn add_set_edits(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &Table) {
     for (name, Set { key, value, elements: mut new, .. }) in wanted {
         let mut gone = Elements::new();
         if let Some(Set { elements: there, .. }) = there.sets.get(&name) {

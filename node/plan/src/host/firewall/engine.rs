@@ -18,7 +18,7 @@ use alloc::{collections::BTreeSet, vec, vec::Vec};
 use super::{
     Chain, Edit, Egress, Expr, Field, Firewall, Hook, Kind, Meta, Other, Rule, Set, Table, Target,
     Verdict, frames,
-    render::{FILTER, FIRST, chain, known, link},
+    render::{FILTER, FIRST, chain, link, meta_in_set},
 };
 use crate::{collect::CollectSmall, records::LinkName, wireguard};
 
@@ -31,10 +31,10 @@ pub const ENGINE_COMMENT: &str = "netnode";
 /// The packet mark that our rule accepts. Routing mesh marks never use this bit.
 pub const ENGINE_PASS: u32 = 0x2000_0000;
 
-const LINKS: &str = "engine-links";
-const OURS: &str = "engine-ours";
+const ENGINE_LINKS_SET: &str = "engine-links";
+const OWN_LINKS_SET: &str = "engine-ours";
 /// The name prefix of all Docker chains.
-const CHAINS: &str = "DOCKER";
+const CHAIN_PREFIX: &str = "DOCKER";
 
 /// The position of our rule in `DOCKER-USER`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,15 +66,15 @@ impl UserChain {
 }
 
 /// The links of Docker's networks, inferred from the output interfaces in its rules.
-fn links(others: &[Other]) -> BTreeSet<LinkName> {
+fn engine_links(others: &[Other]) -> BTreeSet<LinkName> {
     let chains = others.iter().flat_map(|other| &other.table.chains);
-    let chains = chains.filter(|(name, _)| name.starts_with(CHAINS) && *name != ENGINE_USER);
+    let chains = chains.filter(|(name, _)| name.starts_with(CHAIN_PREFIX) && *name != ENGINE_USER);
     let rules = chains.flat_map(|(_, chain)| &chain.rules);
-    rules.filter_map(outgoing).collect_small()
+    rules.filter_map(output_link).collect_small()
 }
 
 /// The output interface that a rule matches.
-fn outgoing(rule: &Rule) -> Option<LinkName> {
+fn output_link(rule: &Rule) -> Option<LinkName> {
     let mut pairs = rule.iter().zip(rule.iter().skip(1));
     pairs.find_map(|pair| match pair {
         (Expr::Meta(Meta::OutLink, _), Expr::Compare { equal: true, value, .. }) => {
@@ -87,7 +87,7 @@ fn outgoing(rule: &Rule) -> Option<LinkName> {
 
 /// The edits that add our rule to `DOCKER-USER`, or remove it when it is no longer needed.
 pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
-    let is_wanted = !passing(wanted).is_empty();
+    let is_wanted = !allowed_links(wanted).is_empty();
     let mut edits = Vec::new();
     for &Other { scope, ref user, .. } in others {
         if is_wanted && user.is_last && user.ours.len() == 1 {
@@ -108,21 +108,24 @@ pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
         let elements = names.iter().map(|name| (link(name), Vec::new())).collect_small();
         Set { elements, ..Set::new(&[Field::Link], &[]) }
     };
-    let ours = passing(wanted);
+    let ours = allowed_links(wanted);
     if ours.is_empty() && wanted.frames.is_empty() {
         return;
     }
-    table.sets.insert(LINKS.into(), set(&links(others)));
-    frames::guard_links(wanted, LINKS, table);
+    table.sets.insert(ENGINE_LINKS_SET.into(), set(&engine_links(others)));
+    frames::guard_links(wanted, ENGINE_LINKS_SET, table);
     if ours.is_empty() {
         return;
     }
-    table.sets.insert(OURS.into(), set(&ours));
+    table.sets.insert(OWN_LINKS_SET.into(), set(&ours));
     let bits = ENGINE_PASS.to_ne_bytes();
     let marked =
         |change| vec![Expr::Meta(Meta::Mark, FIRST), change, Expr::Put(Target::Mark, FIRST)];
-    let of_engine = |meta| [known(meta, LINKS), vec![Expr::Verdict(Verdict::Accept)]].concat();
-    let of_ours = |meta| [known(meta, OURS), marked(Expr::SetBits(FIRST, bits.into()))].concat();
+    let of_engine =
+        |meta| [meta_in_set(meta, ENGINE_LINKS_SET), vec![Expr::Verdict(Verdict::Accept)]].concat();
+    let of_ours = |meta| {
+        [meta_in_set(meta, OWN_LINKS_SET), marked(Expr::SetBits(FIRST, bits.into()))].concat()
+    };
     let mark = vec![
         of_engine(Meta::InLink),
         of_engine(Meta::OutLink),
@@ -137,7 +140,7 @@ pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
 }
 
 /// The links whose packets Docker's firewall must accept.
-fn passing(wanted: &Firewall) -> BTreeSet<LinkName> {
+fn allowed_links(wanted: &Firewall) -> BTreeSet<LinkName> {
     let open = wanted.bridges.iter().filter(|(_, bridge)| bridge.egress == Egress::Masqueraded);
     let mesh = wanted.mesh.iter().map(|mesh| &mesh.link);
     let wireguard = LinkName::new(wireguard::LINK).ok().filter(|_| wanted.wireguard);

@@ -85,11 +85,11 @@ impl ConntrackFlush {
     pub fn ends_of(&self, before: &Self) -> Option<Self> {
         // Both maps are sorted, so one pass over each is enough.
         let mut present = self.endpoints.iter();
-        let falls = |(at, kept): (&IpAddr, &Kept)| {
+        let keeps_less = |(at, kept): (&IpAddr, &Kept)| {
             present.find(|(address, _)| *address == at).is_none_or(|(_, now)| now < kept)
         };
         let gone = &before.attached - &self.attached;
-        let ends = before.endpoints.iter().any(falls)
+        let ends = before.endpoints.iter().any(keeps_less)
             || !gone.is_empty()
             || before.leads != self.leads
             || !self.yielded.is_subset(&before.yielded);
@@ -105,24 +105,24 @@ impl ConntrackFlush {
             return false;
         }
         if flow.front.ip() != flow.to.ip() {
-            return self.keeps_led(flow, is_own);
+            return self.keeps_translated(flow, is_own);
         }
-        let is_led = || self.leads_by(flow).next().is_some() && is_own(flow.front.ip());
-        flow.is_connection() || !(self.shows_own_address(flow, &is_own) || is_led())
+        let is_forwarded = || self.backends_for(flow).next().is_some() && is_own(flow.front.ip());
+        flow.is_connection() || !(self.lacks_snat(flow, &is_own) || is_forwarded())
     }
 
     /// Whether a translated connection is kept. A connection to an endpoint is kept while the port forwards
     /// there, or while the endpoint retains its connections. All other connections are kept.
-    fn keeps_led(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
+    fn keeps_translated(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let to = flow.to;
-        let is_led = || self.leads_by(flow).any(|lead| lead == to);
+        let is_forwarded = || self.backends_for(flow).any(|lead| lead == to);
         if !self.subnets.iter().any(|subnet| subnet.contains(&to.ip())) {
             return true;
         }
         if self.is_yielded(flow) && is_own(flow.front.ip()) {
             return false;
         }
-        if is_led() {
+        if is_forwarded() {
             return true;
         }
         let is_tcp = flow.protocol == Protocol::Tcp.number();
@@ -130,7 +130,7 @@ impl ConntrackFlush {
             // Flush UDP flows if the port now forwards to another service, or to another port of the same
             // endpoint.
             Some(Kept::All) => {
-                let mut now = self.leads_by(flow);
+                let mut now = self.backends_for(flow);
                 is_tcp || !(is_own(flow.front.ip()) && now.any(|l| l.is_ipv4() == to.is_ipv4()))
             }
             Some(Kept::Connections) => is_tcp,
@@ -154,7 +154,7 @@ impl ConntrackFlush {
     }
 
     /// The current backends of a connection's destination port.
-    fn leads_by(&self, flow: &Flow) -> impl Iterator<Item = SocketAddr> {
+    fn backends_for(&self, flow: &Flow) -> impl Iterator<Item = SocketAddr> {
         let by = (flow.protocol, flow.front.port());
         let first = (by.0, by.1, None, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0), 0);
         let all = move || {
@@ -173,7 +173,7 @@ impl ConntrackFlush {
     }
 
     /// Whether an outbound entry lacks SNAT, because it was created while the masquerade rule was missing.
-    fn shows_own_address(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
+    fn lacks_snat(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let to = flow.to.ip();
         let leaves = |subnet: &IpNet| subnet.contains(&flow.from) && !subnet.contains(&to);
         flow.from == flow.back

@@ -21,8 +21,8 @@ use alloc::{borrow::Cow, collections::BTreeMap, format, string::String, vec, vec
 use super::{
     Expr, Family, Field, Firewall, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
     render::{
-        BRIDGES, FIRST, RAW, address, address_field, after, chain, equals, family, for_port, known,
-        sender,
+        BRIDGES, FIRST, RAW, address, address_field, chain, equals, family, match_udp_port,
+        meta_in_set, register_after, sender,
     },
 };
 use crate::host::links;
@@ -33,44 +33,48 @@ pub const SOURCE_PORTS: (u16, u16) = (768, 1023);
 /// The mask of the bits that all [`SOURCE_PORTS`] share.
 pub const SOURCE_MASK: u16 = 0xff00;
 
-const FRAMES: &str = "frames";
-const ALL: &str = "frames-all";
-const ARRIVING: &str = "frames-in";
+const LOCAL_VNIS_SET: &str = "frames";
+const CLUSTER_VNIS_SET: &str = "frames-all";
+const INBOUND_CHAIN: &str = "frames-in";
 /// Name prefixes of container engine bridges. Unlike a list of names, a prefix covers a bridge as soon as it
 /// is created.
 const ENGINE_PREFIXES: [&str; 4] = ["br-", "docker", "podman", "cni"];
 /// Offset of the VNI in a datagram: after the headers of UDP and the flags of VXLAN (RFC 7348, section 5).
-const VNI: u32 = 12;
+const VNI_OFFSET: u32 = 12;
 
 /// Adds sets and chains to a table.
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
-    table.sets.insert(FRAMES.into(), set_of(firewall.frames.keys()));
+    table.sets.insert(LOCAL_VNIS_SET.into(), vni_set(firewall.frames.keys()));
     let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
     let ports = || firewall.tunnels.iter().copied();
-    table.chains.insert("frames-out".into(), filter(Hook::Output, ports().map(sent).collect()));
+    table.chains.insert(
+        "frames-out".into(),
+        filter(Hook::Output, ports().map(drop_local_forgeries).collect()),
+    );
     for family in Family::BOTH {
         let mut set = Set::new(&[address_field(family), Field::Mark], &[]);
         for (vni, hosts) in &firewall.frames {
             let hosts = hosts.iter().filter(|host| Family::of(**host) == family);
             set.elements.extend(hosts.map(|host| ([address(*host), key(*vni)].concat(), vec![])));
         }
-        table.sets.insert(of_hosts(family), set);
+        table.sets.insert(hosts_set_name(family), set);
     }
-    let rules = ports().flat_map(arriving).collect();
-    table.chains.insert(ARRIVING.into(), filter(Hook::Prerouting, rules));
+    let rules = ports().flat_map(inbound_rules).collect();
+    table.chains.insert(INBOUND_CHAIN.into(), filter(Hook::Prerouting, rules));
 }
 
 /// Checks the VXLAN packets that come from this host's own bridges, and the source of those from bridges of container engines.
 pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
-    if firewall.guards() {
+    if firewall.needs_guards() {
         guard_links(firewall, BRIDGES, table);
     }
-    let (Some(port), Some(chain)) = (firewall.vxlan_port, table.chains.get_mut(ARRIVING)) else {
+    let (Some(port), Some(chain)) = (firewall.vxlan_port, table.chains.get_mut(INBOUND_CHAIN))
+    else {
         return;
     };
     let forged = ENGINE_PREFIXES.map(|prefix| {
         let is_engines = vec![Expr::Meta(Meta::InLink, FIRST), equals(prefix.into())];
-        [is_engines, for_port(port), is_forged().into(), vec![Expr::Verdict(Verdict::Drop)]]
+        [is_engines, match_udp_port(port), is_forged().into(), vec![Expr::Verdict(Verdict::Drop)]]
             .concat()
     });
     chain.rules.splice(..0, forged);
@@ -85,23 +89,23 @@ fn is_forged() -> [Expr; 2] {
 /// may also be the uplink.
 pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
     let Some(port) = firewall.vxlan_port else { return };
-    table.sets.insert(ALL.into(), set_of(&firewall.vnis));
+    table.sets.insert(CLUSTER_VNIS_SET.into(), vni_set(&firewall.vnis));
     let drop = |matches: [Expr; 2]| {
         let verdict = vec![Expr::Verdict(Verdict::Drop)];
-        [for_port(port), known(Meta::InLink, links), matches.into(), verdict].concat()
+        [match_udp_port(port), meta_in_set(Meta::InLink, links), matches.into(), verdict].concat()
     };
     let empty = || chain(Kind::Filter, Hook::Prerouting, RAW, Vec::new());
-    let rules = &mut table.chains.entry(ARRIVING.into()).or_insert_with(empty).rules;
+    let rules = &mut table.chains.entry(INBOUND_CHAIN.into()).or_insert_with(empty).rules;
     rules.insert(0, drop(is_forged()));
-    rules.push(drop(has_vni_in(ALL)));
+    rules.push(drop(has_vni_in(CLUSTER_VNIS_SET)));
 }
 
 /// Copies the hosts that the kernel already accepts into the desired table, because their rows may not have
 /// arrived yet.
 pub(super) fn keep_hosts(there: &Table, wanted: &mut Table) {
-    for name in Family::BOTH.map(of_hosts) {
+    for name in Family::BOTH.map(hosts_set_name) {
         if let (Some(there), Some(wanted)) = (there.sets.get(&name), wanted.sets.get_mut(&name))
-            && wanted.is_like(there)
+            && wanted.is_compatible(there)
         {
             wanted.elements.extend(there.elements.clone());
         }
@@ -125,10 +129,10 @@ impl Firewall {
     }
 }
 
-fn of_hosts(family: Family) -> String {
+fn hosts_set_name(family: Family) -> String {
     match family {
-        Family::V4 => format!("{FRAMES}-v4"),
-        Family::V6 => format!("{FRAMES}-v6"),
+        Family::V4 => format!("{LOCAL_VNIS_SET}-v4"),
+        Family::V6 => format!("{LOCAL_VNIS_SET}-v6"),
     }
 }
 
@@ -138,10 +142,10 @@ fn key(vni: u32) -> Vec<u8> {
 }
 
 fn vni(into: Register) -> Expr {
-    Expr::Payload { base: Header::Transport, offset: VNI, length: 4, into }
+    Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into }
 }
 
-fn set_of<'a>(vnis: impl IntoIterator<Item = &'a u32>) -> Set {
+fn vni_set<'a>(vnis: impl IntoIterator<Item = &'a u32>) -> Set {
     let mut set = Set::new(&[Field::Mark], &[]);
     set.elements.extend(vnis.into_iter().map(|vni| (key(*vni), Vec::new())));
     set
@@ -152,9 +156,9 @@ fn has_vni_in(set: &str) -> [Expr; 2] {
 }
 
 /// Drops VXLAN packets forged by a local process.
-fn sent(port: u16) -> Rule {
+fn drop_local_forgeries(port: u16) -> Rule {
     let (first, _) = SOURCE_PORTS;
-    let mut rule = for_port(port);
+    let mut rule = match_udp_port(port);
     rule.extend([
         Expr::Meta(Meta::SocketUser, FIRST),
         Expr::Compare { from: FIRST, equal: false, value: vec![u8::MAX; 4] },
@@ -162,21 +166,25 @@ fn sent(port: u16) -> Rule {
         Expr::Mask(FIRST, SOURCE_MASK.to_be_bytes().into()),
         Expr::Compare { from: FIRST, equal: false, value: first.to_be_bytes().into() },
     ]);
-    rule.extend(has_vni_in(FRAMES));
+    rule.extend(has_vni_in(LOCAL_VNIS_SET));
     rule.push(Expr::Verdict(Verdict::Drop));
     rule
 }
 
 /// Accepts a network's VXLAN packets from its hosts, and drops them from any other source.
-fn arriving(port: u16) -> Vec<Rule> {
+fn inbound_rules(port: u16) -> Vec<Rule> {
     let from_host = |of: Family| {
-        let vni = vni(after(FIRST, address_field(of)));
-        let known = Expr::Lookup { set: of_hosts(of), key: FIRST, into: None };
+        let vni = vni(register_after(FIRST, address_field(of)));
+        let known = Expr::Lookup { set: hosts_set_name(of), key: FIRST, into: None };
         let matches = vec![sender(of), vni, known, Expr::Verdict(Verdict::Accept)];
-        [family(of), for_port(port), matches].concat()
+        [family(of), match_udp_port(port), matches].concat()
     };
-    let others =
-        [for_port(port), has_vni_in(FRAMES).into(), vec![Expr::Verdict(Verdict::Drop)]].concat();
+    let others = [
+        match_udp_port(port),
+        has_vni_in(LOCAL_VNIS_SET).into(),
+        vec![Expr::Verdict(Verdict::Drop)],
+    ]
+    .concat();
     vec![from_host(Family::V4), from_host(Family::V6), others]
 }
 
@@ -207,7 +215,7 @@ mod tests {
                 edits(&Firewall { lacks_hosts, ..firewall(hosts) }, &kernel, &BTreeMap::new());
             kernel = kernel.edited(kernel.generation, &edits).unwrap();
             let table = &kernel.ours[&Layer::Packets];
-            assert!(table.chains.contains_key(ARRIVING));
+            assert!(table.chains.contains_key(INBOUND_CHAIN));
             table.sets["frames-v4"].elements.keys().map(|key| key[3]).collect::<Vec<_>>()
         };
         assert_eq!(apply(&[], true), []);

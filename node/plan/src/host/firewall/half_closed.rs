@@ -13,7 +13,7 @@ use alloc::vec;
 
 use super::{
     Ct, Expr, Firewall, Hook, Kind, Meta, Table,
-    render::{BRIDGES, chain, ct_has, known},
+    render::{BRIDGES, chain, ct_has, meta_in_set},
     status,
 };
 use crate::host::lb::Balance;
@@ -27,9 +27,9 @@ const BEFORE_SRCNAT: i32 = 95;
 
 /// Adds the chain if the table translates destinations.
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
-    let ours = if firewall.guards() {
+    let ours = if firewall.needs_guards() {
         // Other programs publish ports on the host too.
-        known(Meta::OutLink, BRIDGES)
+        meta_in_set(Meta::OutLink, BRIDGES)
     } else if firewall.balances.values().all(Balance::is_empty) {
         return;
     } else {

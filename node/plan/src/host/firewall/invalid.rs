@@ -17,8 +17,8 @@ use super::{
 };
 
 /// Offset of TCP's flags, and the flag RST.
-const FLAGS: u32 = 13;
-const RESET: u8 = 4;
+const TCP_FLAGS_OFFSET: u32 = 13;
+const TCP_RST: u8 = 4;
 
 /// Matches `ct state invalid`.
 pub(super) fn is_invalid() -> Vec<Expr> {
@@ -30,9 +30,9 @@ pub(super) fn resets() -> (String, Chain) {
     let mut rule: Rule = is_invalid();
     rule.extend([protocol(FIRST), equals(vec![Protocol::Tcp.number()])]);
     rule.extend([
-        Expr::Payload { base: Header::Transport, offset: FLAGS, length: 1, into: FIRST },
-        Expr::Mask(FIRST, vec![RESET]),
-        equals(vec![RESET]),
+        Expr::Payload { base: Header::Transport, offset: TCP_FLAGS_OFFSET, length: 1, into: FIRST },
+        Expr::Mask(FIRST, vec![TCP_RST]),
+        equals(vec![TCP_RST]),
         Expr::Verdict(Verdict::Drop),
     ]);
     ("resets".into(), chain(Kind::Filter, Hook::Output, FILTER, vec![rule]))

@@ -13,7 +13,7 @@ use alloc::{collections::BTreeSet, vec, vec::Vec};
 
 use super::{
     Expr, Field, Hook, Kind, Meta, Set, Table, Verdict,
-    render::{FIRST, chain, known, link},
+    render::{FIRST, chain, link, meta_in_set},
 };
 use crate::records::LinkName;
 
@@ -33,7 +33,7 @@ pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
     let rule = |end| {
         let direct = Expr::Compare { from: FIRST, equal: false, value: vec![TO_HOST] };
         let drop = vec![Expr::Meta(Meta::PacketType, FIRST), direct, Expr::Verdict(Verdict::Drop)];
-        [known(end, PORTS), drop].concat()
+        [meta_in_set(end, PORTS), drop].concat()
     };
     let rules = [Meta::InLink, Meta::OutLink].map(rule).into();
     let isolate = chain(Kind::Filter, Hook::Forward, FILTER, rules);

@@ -16,22 +16,24 @@ use core::net::{IpAddr, Ipv6Addr};
 
 use super::{
     Chain, Ct, Expr, Family, Header, Hook, Kind, Meta, Rule,
-    render::{BRIDGES, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, known, source_v6},
+    render::{
+        BRIDGES, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, meta_in_set, source_v6,
+    },
 };
 
 /// Offset of the destination address in an IPv6 header.
-const DESTINATION: u32 = 24;
+const DESTINATION_OFFSET: u32 = 24;
 
 /// Builds both chains. Replies are temporarily addressed to `by`, another address of this host.
 pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
-    let comes = || [known(Meta::InLink, BRIDGES), family(Family::V6)].concat();
-    let lead_to = |to: Ipv6Addr| {
+    let comes = || [meta_in_set(Meta::InLink, BRIDGES), family(Family::V6)].concat();
+    let rewrite_to = |to: Ipv6Addr| {
         let from = FIRST;
         [
             Expr::Immediate(address(IpAddr::V6(to)), from),
             Expr::Write {
                 base: Header::Network,
-                offset: DESTINATION,
+                offset: DESTINATION_OFFSET,
                 length: 16,
                 from,
                 summed: true,
@@ -42,15 +44,15 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
     back.extend([Expr::Ct(Ct::Direction, FIRST), equals(vec![1])]);
     back.push(Expr::Payload {
         base: Header::Network,
-        offset: DESTINATION,
+        offset: DESTINATION_OFFSET,
         length: 16,
         into: FIRST,
     });
     back.push(equals(address(IpAddr::V6(Ipv6Addr::LOCALHOST))));
-    back.extend(lead_to(by));
+    back.extend(rewrite_to(by));
     let mut comes_in: Rule = comes();
     comes_in.extend(source_v6(Ipv6Addr::LOCALHOST));
-    comes_in.extend(lead_to(Ipv6Addr::LOCALHOST));
+    comes_in.extend(rewrite_to(Ipv6Addr::LOCALHOST));
     [
         ("localhost-back".into(), chain(Kind::Filter, Hook::Prerouting, DSTNAT, vec![back])),
         ("localhost-in".into(), chain(Kind::Filter, Hook::Input, SRCNAT, vec![comes_in])),
@@ -58,10 +60,10 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
 }
 
 /// Masquerades the host's requests from `::1` to endpoints.
-pub(super) fn masqueraded() -> Vec<Expr> {
+pub(super) fn masquerade_rules() -> Vec<Expr> {
     let mut rule = family(Family::V6);
     rule.extend(source_v6(Ipv6Addr::LOCALHOST));
-    rule.extend(known(Meta::OutLink, BRIDGES));
+    rule.extend(meta_in_set(Meta::OutLink, BRIDGES));
     rule.push(Expr::Masquerade);
     rule
 }

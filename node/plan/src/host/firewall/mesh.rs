@@ -30,8 +30,8 @@ use super::{
     Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Rule,
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
-        BRIDGES, FILTER, FIRST, address, address_field, after, chain, ct_has, equals, family, link,
-        link_called, load, protocol, to_this_host,
+        BRIDGES, FILTER, FIRST, address, address_field, chain, ct_has, encode_link_name, equals,
+        family, jump_to_publish, link, load, protocol, register_after,
     },
     state, status,
 };
@@ -49,9 +49,9 @@ const PUBLISH: &str = "mesh-publish";
 const MANGLE: i32 = -145;
 /// Just before `dstnat` (`NF_IP_PRI_NAT_DST`), the priority at which container engines translate their
 /// published ports.
-const FIRST_NAT: i32 = -105;
+const BEFORE_DSTNAT: i32 = -105;
 /// The priority that `nft` calls `filter` in a `netdev` table.
-const FRAMES: i32 = 0;
+const NETDEV_FILTER: i32 = 0;
 /// `ARPHRD_ETHER`.
 const ETHERNET: u16 = 1;
 /// The TCP SYN flag.
@@ -100,10 +100,10 @@ impl Mesh {
             return None;
         }
         let macs = self.map(&[Field::Mark], &[Field::Mac], |mac, number| {
-            (back_to(number).to_ne_bytes().into(), mac.0.into())
+            (reply_mark(number).to_ne_bytes().into(), mac.0.into())
         });
         let hook = Hook::Egress(self.link.clone());
-        let back = chain(Kind::Filter, hook, FRAMES, vec![to_its_node(), unmarked()]);
+        let back = chain(Kind::Filter, hook, NETDEV_FILTER, vec![set_reply_mac(), clear_mark()]);
         Some(Table {
             sets: [(MACS.into(), macs)].into(),
             chains: [("mesh-back".into(), back)].into(),
@@ -121,25 +121,25 @@ impl Mesh {
         map
     }
 
-    fn came(&self) -> Vec<Expr> {
+    fn match_input(&self) -> Vec<Expr> {
         vec![Expr::Meta(Meta::InLink, FIRST), equals(link(&self.link))]
     }
 
-    fn leaves(&self) -> Vec<Expr> {
+    fn match_output(&self) -> Vec<Expr> {
         vec![Expr::Meta(Meta::OutLink, FIRST), equals(link(&self.link))]
     }
 
     /// `ether saddr map @MAP`
-    fn sender(map: &str) -> Vec<Expr> {
+    fn lookup_source_mac(map: &str) -> Vec<Expr> {
         let mut sender: Vec<Expr> = is_ethernet().into();
-        sender.extend([load(Field::Mac, FIRST), looked_up(map)]);
+        sender.extend([load(Field::Mac, FIRST), map_lookup(map)]);
         sender
     }
 
     /// `iifname != { link, lo } ip daddr ADDRESS drop`
-    fn reserved(&self, address: IpAddr) -> Rule {
+    fn guard_address(&self, address: IpAddr) -> Rule {
         let of = Family::of(address);
-        let not = |name| Expr::Compare { from: FIRST, equal: false, value: link_called(name) };
+        let not = |name| Expr::Compare { from: FIRST, equal: false, value: encode_link_name(name) };
         let mut rule =
             vec![Expr::Meta(Meta::InLink, FIRST), not(self.link.as_str()), not(LOOPBACK)];
         rule.extend(family(of));
@@ -150,31 +150,31 @@ impl Mesh {
     }
 
     /// Drops new connections from the mesh. Must follow the rules that accept connections to backends.
-    fn goes_no_further(&self) -> Rule {
+    fn drop_new_connections(&self) -> Rule {
         let new = ct_has(Ct::State, state::NEW);
-        [self.came(), new, vec![Expr::Verdict(Verdict::Drop)]].concat()
+        [self.match_input(), new, vec![Expr::Verdict(Verdict::Drop)]].concat()
     }
 
     /// `ct original zone set ether saddr map @mesh-zones`. Replies need no zone: they come in by links that set none.
-    fn apart(&self) -> Rule {
-        let mut rule = self.came();
-        rule.extend(Self::sender(ZONES));
+    fn set_zone(&self) -> Rule {
+        let mut rule = self.match_input();
+        rule.extend(Self::lookup_source_mac(ZONES));
         rule.push(Expr::Put(Target::OriginalZone, FIRST));
         rule
     }
 
-    fn remembered(&self) -> Rule {
-        let mut rule = self.came();
+    fn mark_connection(&self) -> Rule {
+        let mut rule = self.match_input();
         rule.extend(ct_has(Ct::State, state::NEW));
-        rule.extend(Self::sender(MARKS));
+        rule.extend(Self::lookup_source_mac(MARKS));
         rule.push(Expr::Put(Target::ConnectionMark, FIRST));
         rule
     }
 
     /// Sets the mark for the `rp_filter` lookup, which would otherwise drop packets whose source is routed
     /// over another link.
-    fn expected(&self) -> Rule {
-        let mut rule = self.came();
+    fn mark_for_rp_filter(&self) -> Rule {
+        let mut rule = self.match_input();
         rule.extend(family(Family::V4));
         rule.extend(direction(0));
         rule.push(Expr::Immediate(mark::CAME.to_ne_bytes().into(), FIRST));
@@ -184,8 +184,8 @@ impl Mesh {
 
     /// Clamps the TCP MSS to the route (`rt mtu`), because the client's network may have a larger MTU than
     /// the mesh link.
-    fn fitting(&self) -> Rule {
-        let mut rule = self.leaves();
+    fn clamp_mss(&self) -> Rule {
+        let mut rule = self.match_output();
         rule.push(protocol(FIRST));
         rule.push(equals(vec![Protocol::Tcp.number()]));
         let flags = Expr::Payload { base: Header::Transport, offset: 13, length: 1, into: FIRST };
@@ -197,9 +197,9 @@ impl Mesh {
     }
 
     /// Rejects new connections to this host itself: their port has no backend at the moment.
-    fn refused(&self) -> [Rule; 2] {
+    fn reject_local(&self) -> [Rule; 2] {
         let refuse = |kind: Protocol, refusal| {
-            let mut rule = self.came();
+            let mut rule = self.match_input();
             rule.extend(ct_has(Ct::State, state::NEW));
             rule.extend([protocol(FIRST), equals(vec![kind.number()]), Expr::Reject(refusal)]);
             rule
@@ -208,12 +208,12 @@ impl Mesh {
     }
 
     /// `ip saddr . ip daddr @mesh-hosts masquerade`
-    fn led_back(&self, of: Family) -> Rule {
+    fn masquerade_hairpin(&self, of: Family) -> Rule {
         let field = address_field(of);
         let (offset, length) = if of == Family::V4 { (12, 4) } else { (8, 16) };
-        let mut rule = [self.leaves(), family(of)].concat();
+        let mut rule = [self.match_output(), family(of)].concat();
         rule.push(Expr::Payload { base: Header::Network, offset, length, into: FIRST });
-        rule.push(load(field, after(FIRST, field)));
+        rule.push(load(field, register_after(FIRST, field)));
         rule.push(Expr::Lookup { set: hosts_name(of), key: FIRST, into: None });
         rule.push(Expr::Masquerade);
         rule
@@ -231,12 +231,12 @@ impl Mesh {
         hosts
     }
 
-    fn masqueraded(&self) -> Vec<Rule> {
+    fn masquerade_rules(&self) -> Vec<Rule> {
         // A packet of this host has no input interface.
-        let nowhere = vec![Expr::Meta(Meta::InLink, FIRST), equals(link_called(""))];
-        let own = [nowhere, self.leaves(), vec![Expr::Masquerade]].concat();
+        let nowhere = vec![Expr::Meta(Meta::InLink, FIRST), equals(encode_link_name(""))];
+        let own = [nowhere, self.match_output(), vec![Expr::Masquerade]].concat();
         let published = ct_has(Ct::Status, status::DNAT);
-        let all = [self.leaves(), published, vec![Expr::Masquerade]].concat();
+        let all = [self.match_output(), published, vec![Expr::Masquerade]].concat();
         core::iter::once(own).chain(self.masquerades.then_some(all)).collect()
     }
 }
@@ -255,14 +255,14 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
             chain.rules.splice(at..at, rules);
         }
     };
-    add("forward", true, vec![mesh.fitting()]);
-    add("forward", false, vec![mesh.goes_no_further()]);
-    add("guard", false, mesh.addresses.iter().map(|at| mesh.reserved(*at)).collect());
-    add("postrouting", false, mesh.masqueraded());
-    let own = chain(Kind::Filter, Hook::Input, FILTER, mesh.refused().into());
+    add("forward", true, vec![mesh.clamp_mss()]);
+    add("forward", false, vec![mesh.drop_new_connections()]);
+    add("guard", false, mesh.addresses.iter().map(|at| mesh.guard_address(*at)).collect());
+    add("postrouting", false, mesh.masquerade_rules());
+    let own = chain(Kind::Filter, Hook::Input, FILTER, mesh.reject_local().into());
     table.chains.insert("mesh-own".into(), own);
-    let publish = [mesh.came(), to_this_host()].concat();
-    let publish = chain(Kind::Nat, Hook::Prerouting, FIRST_NAT, vec![publish]);
+    let publish = [mesh.match_input(), jump_to_publish()].concat();
+    let publish = chain(Kind::Nat, Hook::Prerouting, BEFORE_DSTNAT, vec![publish]);
     table.chains.insert(PUBLISH.into(), publish);
     // Treat the link like a bridge: only replies and connections to published ports are forwarded to it.
     if let Some(bridges) = table.sets.get_mut(BRIDGES) {
@@ -272,18 +272,18 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
         return;
     }
     if let Some(guard) = table.chains.get_mut("guard") {
-        guard.rules.push(mesh.apart());
+        guard.rules.push(mesh.set_zone());
     }
     for of in [Family::V4, Family::V6] {
         if let Some(postrouting) = table.chains.get_mut("postrouting") {
-            postrouting.rules.push(mesh.led_back(of));
+            postrouting.rules.push(mesh.masquerade_hairpin(of));
         }
         table.sets.insert(hosts_name(of), mesh.hosts(of));
     }
-    let comes = vec![mesh.remembered(), answers(), mesh.expected()];
+    let comes = vec![mesh.mark_connection(), mark_replies(), mesh.mark_for_rp_filter()];
     let chains = [
         ("mesh-in", chain(Kind::Filter, Hook::Prerouting, MANGLE, comes)),
-        ("mesh-out", chain(Kind::Route, Hook::Output, MANGLE, vec![answers()])),
+        ("mesh-out", chain(Kind::Route, Hook::Output, MANGLE, vec![mark_replies()])),
     ];
     table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
     // The kernel reads a zone as a 16-bit number at the start of the register.
@@ -293,7 +293,7 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
         (mac.0.into(), vec![first, second, 0, 0])
     });
     let marks = mesh.map(&[Field::Mac], &[Field::Mark], |mac, number| {
-        (mac.0.into(), back_to(number).to_ne_bytes().into())
+        (mac.0.into(), reply_mark(number).to_ne_bytes().into())
     });
     table.sets.extend([(ZONES, zones), (MARKS, marks)].map(|(name, set)| (name.into(), set)));
 }
@@ -310,11 +310,11 @@ fn is_ethernet() -> [Expr; 2] {
     [Expr::Meta(Meta::InType, FIRST), equals(ETHERNET.to_ne_bytes().into())]
 }
 
-fn back_to(number: u32) -> u32 {
+fn reply_mark(number: u32) -> u32 {
     mark::BACK | number & !mark::KIND
 }
 
-fn looked_up(map: &str) -> Expr {
+fn map_lookup(map: &str) -> Expr {
     Expr::Lookup { set: map.into(), key: FIRST, into: Some(FIRST) }
 }
 
@@ -323,27 +323,27 @@ pub(super) fn direction(which: u8) -> [Expr; 2] {
 }
 
 /// Matches a loaded mark of the kind `mark::BACK`.
-fn leads_back(at: Register) -> [Expr; 2] {
+fn match_reply_mark(at: Register) -> [Expr; 2] {
     [Expr::Mask(at, mark::KIND.to_ne_bytes().into()), equals(mark::BACK.to_ne_bytes().into())]
 }
 
 /// `ct direction reply ct mark & KIND == BACK meta mark set ct mark`
-fn answers() -> Rule {
+fn mark_replies() -> Rule {
     let mut rule: Rule = direction(1).into();
     rule.push(Expr::Ct(Ct::Mark, FIRST));
-    rule.extend(leads_back(FIRST));
+    rule.extend(match_reply_mark(FIRST));
     rule.extend([Expr::Ct(Ct::Mark, FIRST), Expr::Put(Target::Mark, FIRST)]);
     rule
 }
 
 /// `meta mark & KIND == BACK ether daddr set meta mark map @mesh-macs`
-fn to_its_node() -> Rule {
+fn set_reply_mac() -> Rule {
     let mut rule = vec![Expr::Meta(Meta::Mark, FIRST)];
-    rule.extend(leads_back(FIRST));
+    rule.extend(match_reply_mark(FIRST));
     rule.extend(is_ethernet());
     rule.extend([
         Expr::Meta(Meta::Mark, FIRST),
-        looked_up(MACS),
+        map_lookup(MACS),
         Expr::Write { base: Header::Link, offset: 0, length: 6, from: FIRST, summed: false },
     ]);
     rule
@@ -351,6 +351,6 @@ fn to_its_node() -> Rule {
 
 /// Clears the mark, which is meaningful only in the host namespace. The link may end in another namespace on
 /// this host.
-pub(super) fn unmarked() -> Rule {
+pub(super) fn clear_mark() -> Rule {
     vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]
 }

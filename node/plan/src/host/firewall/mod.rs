@@ -82,7 +82,7 @@ pub const TABLE: &str = "netnode";
 pub const USER: &str = "user";
 
 /// Maximum size of a port range that is also published on loopback addresses without being bound to one.
-const MAX_AT_LOOPBACK: u16 = 256;
+const MAX_LOOPBACK_RANGE: u16 = 256;
 
 /// The desired packet filter of one namespace. An empty filter needs no table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl Front {
     /// Whether this is a large range on all addresses, which excludes loopback. Processes such as containerd
     /// and netnode's resolver listen on random loopback ports, and would otherwise lose their clients.
     pub fn skips_loopback(&self) -> bool {
-        self.count > MAX_AT_LOOPBACK
+        self.count > MAX_LOOPBACK_RANGE
             && match self.bind {
                 Bind::Address(at) => at.is_unspecified(),
                 Bind::Link(_) => false,
@@ -257,7 +257,7 @@ impl Firewall {
     /// Whether networking still works if this filter can't be installed. The resolver is reachable without
     /// redirection, and overlays work without the anti-spoofing rules.
     pub fn is_optional(&self) -> bool {
-        !self.guards()
+        !self.needs_guards()
             && !self.wireguard
             && self.sealed.is_empty()
             && self.limits.is_empty()
@@ -279,7 +279,7 @@ impl Firewall {
     }
 
     /// Whether any bridge, link or port needs access control.
-    fn guards(&self) -> bool {
+    fn needs_guards(&self) -> bool {
         !self.bridges.is_empty()
             || !self.own_links.is_empty()
             || !self.published.is_empty()

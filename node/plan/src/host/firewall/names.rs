@@ -22,8 +22,8 @@ use ipnet::IpNet;
 use super::{
     Ct, Expr, Family, Field, Firewall, Hook, Kind, Rule, Set, Table, Target, Verdict,
     render::{
-        DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, end, equals, family, keyed,
-        load, port, protocol_number, source, translated,
+        DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, dnat_by_map, encode_socket_addr,
+        equals, family, load, load_key, port, protocol_number, source,
     },
 };
 use crate::{
@@ -32,14 +32,14 @@ use crate::{
 };
 
 /// Port of DNS (RFC 1035, section 4.2).
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 /// The source of routed queries as the resolver sees them.
 pub const ROUTED_QUERIES: Ipv4Addr = Ipv4Addr::new(127, 110, 110, 53);
 /// The connection mark of routed queries.
 const ROUTED_MARK: u32 = 0x6e6e_0135;
 /// Offsets of the addresses in an IPv4 header.
-const SOURCE: u32 = 12;
-const DESTINATION: u32 = 16;
+const SOURCE_OFFSET: u32 = 12;
+const DESTINATION_OFFSET: u32 = 16;
 
 /// Maps a network's gateways to `at`, the resolver in a sandbox. Includes only gateways that netnode provides
 /// and that have the resolver's IP version.
@@ -73,16 +73,17 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
         for (router, at) in &firewall.names {
             if [*router, at.ip()].map(Family::of) == [family; 2] {
                 for protocol in [Protocol::Udp, Protocol::Tcp] {
-                    let key = [address(*router), protocol_number(protocol), port(PORT)].concat();
-                    map.elements.insert(key, end(*at));
+                    let key =
+                        [address(*router), protocol_number(protocol), port(DNS_PORT)].concat();
+                    map.elements.insert(key, encode_socket_addr(*at));
                 }
             }
         }
         table.sets.insert(map_name(family), map);
     }
     let rule = |of| {
-        let (mut rule, _) = keyed(of, &key(of));
-        rule.extend(translated(map_name(of), of));
+        let (mut rule, _) = load_key(of, &key(of));
+        rule.extend(dnat_by_map(map_name(of), of));
         rule
     };
     let rules: Vec<Rule> = Family::BOTH.map(rule).into();
@@ -101,16 +102,16 @@ fn render_routed(firewall: &Firewall, table: &mut Table) {
     let (mark, routed) = (ROUTED_MARK.to_ne_bytes(), IpAddr::V4(ROUTED_QUERIES));
     // A neighbour must not see the names of the sandbox's other networks.
     let pass = |net| [family(of), source(net), vec![Expr::Verdict(Verdict::Accept)]].concat();
-    let [look_up, translate] = translated(map_name(of), of);
-    let (mut lead, _) = keyed(of, &key(of));
+    let [look_up, translate] = dnat_by_map(map_name(of), of);
+    let (mut lead, _) = load_key(of, &key(of));
     lead.extend([look_up, Expr::Immediate(mark.into(), FIRST)]);
     lead.extend([Expr::Put(Target::ConnectionMark, FIRST), constant(via), translate]);
     let lead = own().map(pass).chain([lead]).collect();
     let marked = || [family(of), vec![Expr::Ct(Ct::Mark, FIRST), equals(mark.into())]].concat();
     let hide = [marked(), vec![constant(routed), Expr::SnatV4(FIRST)]].concat();
-    let deliver = [marked(), write(DESTINATION, at.ip())].concat();
+    let deliver = [marked(), write(DESTINATION_OFFSET, at.ip())].concat();
     let is_answer = vec![load(Field::V4, FIRST), equals(address(routed))];
-    let back = [family(of), is_answer, write(SOURCE, via)].concat();
+    let back = [family(of), is_answer, write(SOURCE_OFFSET, via)].concat();
     table.chains.extend([
         ("names-routed".into(), chain(Kind::Nat, Hook::Prerouting, DSTNAT, lead)),
         ("names-source".into(), chain(Kind::Nat, Hook::Input, SRCNAT, vec![hide])),

@@ -11,7 +11,7 @@ use core::net::{Ipv6Addr, SocketAddr};
 
 use super::{
     Backs, Bind, Expr, Family, Field, Front, Rule, Set, Verdict,
-    ports::Choice,
+    ports::SlotSelector,
     render::{FIRST, address, address_field, equals, family, link, load, number, protocol},
 };
 
@@ -20,7 +20,7 @@ pub(super) fn rule(
     front: &Front,
     of: Family,
     slots: &[SocketAddr],
-    choice: Choice,
+    choice: SlotSelector,
     name: &str,
 ) -> (Rule, Option<Set>) {
     let mut rule = family(of);

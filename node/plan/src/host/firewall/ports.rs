@@ -24,14 +24,14 @@ use core::net::SocketAddr;
 use super::{
     Backs, Bind, Expr, Family, Field, Front, Register, Rule, Set, Verdict, port_ranges,
     render::{
-        FIRST, address, address_field, end, keyed, link, number, port, protocol_number,
-        sender_into, translated,
+        FIRST, address, address_field, dnat_by_map, encode_socket_addr, link, load_key, number,
+        port, protocol_number, sender_into,
     },
 };
 
 /// Kinds of published ports, by their binding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Ports {
+enum BindKind {
     /// Bound to one address.
     Address,
     /// Bound to an input interface.
@@ -41,9 +41,9 @@ enum Ports {
 }
 
 /// All kinds of binding, in order of precedence.
-const PORTS: [Ports; 3] = [Ports::Address, Ports::Link, Ports::All];
+const BIND_KINDS: [BindKind; 3] = [BindKind::Address, BindKind::Link, BindKind::All];
 
-impl Ports {
+impl BindKind {
     /// Name of the map from slots to backends.
     fn name(self, family: Family) -> String {
         match (self, family) {
@@ -58,7 +58,7 @@ impl Ports {
     }
 
     /// Name of the set of ports that share a slot count and hash seed.
-    fn tier(self, family: Family, Choice { slots, hash_seed }: Choice) -> String {
+    fn set_name(self, family: Family, SlotSelector { slots, hash_seed }: SlotSelector) -> String {
         match hash_seed {
             Some(seed) => format!("{}-{slots}-hash-{seed}", self.name(family)),
             None => format!("{}-{slots}", self.name(family)),
@@ -89,12 +89,12 @@ impl Ports {
 
 /// How a new connection gets its slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Choice {
+pub(super) struct SlotSelector {
     slots: usize,
     hash_seed: Option<u32>,
 }
 
-impl Choice {
+impl SlotSelector {
     pub(super) fn new(slots: usize, backs: &Backs) -> Self {
         Self { slots, hash_seed: backs.hash_seed.filter(|_| slots > 1) }
     }
@@ -130,7 +130,7 @@ pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap
             let (Some(at), Some(slots)) = (kind.key_of(family, front), backs.slots(family)) else {
                 continue;
             };
-            let choice = Choice::new(slots.len(), backs);
+            let choice = SlotSelector::new(slots.len(), backs);
             if front.is_range() {
                 if !port_ranges::is_shifted(front, backs) {
                     let name = format!("{}-range-{}", kind.name(family), ranges.len());
@@ -141,11 +141,12 @@ pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap
                 continue;
             }
             tiers.insert(choice);
-            let tier = sets.entry(kind.tier(family, choice));
+            let tier = sets.entry(kind.set_name(family, choice));
             let tier = tier.or_insert_with(|| Set::new(&key, &[]));
             tier.elements.insert(at.clone(), Vec::new());
             for (slot, to) in slots.into_iter().enumerate() {
-                map.elements.insert([at.as_slice(), &number(slot)].concat(), end(to));
+                map.elements
+                    .insert([at.as_slice(), &number(slot)].concat(), encode_socket_addr(to));
             }
         }
         sets.insert(kind.name(family), map);
@@ -155,19 +156,19 @@ pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap
     (rules, sets)
 }
 
-fn kinds() -> impl Iterator<Item = (Ports, Family)> {
-    PORTS.into_iter().flat_map(|kind| Family::BOTH.map(|family| (kind, family)))
+fn kinds() -> impl Iterator<Item = (BindKind, Family)> {
+    BIND_KINDS.into_iter().flat_map(|kind| Family::BOTH.map(|family| (kind, family)))
 }
 
 /// `th dport . meta l4proto @ports-v4-N dnat ip to … . numgen random mod N map @ports-v4`
-fn rule(kind: Ports, of: Family, choice: Choice) -> Rule {
-    let (mut rule, at) = keyed(of, &kind.key(of));
-    rule.push(Expr::Lookup { set: kind.tier(of, choice), key: FIRST, into: None });
+fn rule(kind: BindKind, of: Family, choice: SlotSelector) -> Rule {
+    let (mut rule, at) = load_key(of, &kind.key(of));
+    rule.push(Expr::Lookup { set: kind.set_name(of, choice), key: FIRST, into: None });
     if choice.slots == 0 {
         rule.push(Expr::Verdict(Verdict::Accept));
         return rule;
     }
     rule.extend(choice.load(of, at));
-    rule.extend(translated(kind.name(of), of));
+    rule.extend(dnat_by_map(kind.name(of), of));
     rule
 }

@@ -41,9 +41,9 @@ use crate::{
 /// All bridges, and the host's own links on networks.
 pub(super) const BRIDGES: &str = "bridges";
 /// Bridges and links of internal networks.
-const CLOSED: &str = "closed";
+const INTERNAL_SET: &str = "closed";
 /// Pairs of each bridge with itself, if its endpoints may reach each other.
-const WITHIN: &str = "within";
+const SAME_BRIDGE_SET: &str = "within";
 const PUBLISH: &str = "publish";
 
 /// Just after the priorities that `nft` has names for (`NF_IP_PRI_*`): -300, -100, 0 and 100.
@@ -62,11 +62,11 @@ impl Firewall {
             return None;
         }
         let mut table = Table::default();
-        if self.guards() {
+        if self.needs_guards() {
             self.render_guards(&mut table);
         }
         if !self.sealed.is_empty() {
-            self.render_seals(&mut table);
+            self.render_ipsec_guards(&mut table);
         }
         if !self.frames.is_empty() {
             frames::render(self, &mut table);
@@ -98,9 +98,9 @@ impl Firewall {
         let (publish, port_sets) = ports::render(&self.published);
         let chains = [
             ("guard", filter(Hook::Prerouting, RAW, self.guard())),
-            ("leaving", filter(Hook::Output, RAW, self.leaving())),
-            ("prerouting", nat(Hook::Prerouting, DSTNAT, vec![to_this_host()])),
-            ("output", nat(Hook::Output, DSTNAT, vec![to_this_host()])),
+            ("leaving", filter(Hook::Output, RAW, self.untrack_outbound())),
+            ("prerouting", nat(Hook::Prerouting, DSTNAT, vec![jump_to_publish()])),
+            ("output", nat(Hook::Output, DSTNAT, vec![jump_to_publish()])),
             (PUBLISH, Chain { base: None, rules: publish }),
             (USER, Chain::default()),
             ("forward", filter(Hook::Forward, FILTER, forward())),
@@ -116,10 +116,10 @@ impl Firewall {
 
     /// Drops cleartext packets on ports that require IPsec. The IPsec policies do this too, but they may not
     /// be installed yet, or may have been removed.
-    fn render_seals(&self, table: &mut Table) {
+    fn render_ipsec_guards(&self, table: &mut Table) {
         let rules = |secured: Expr| {
             let drop = [secured, equals(vec![0]), Expr::Verdict(Verdict::Drop)];
-            self.sealed.iter().map(|port| [for_port(*port), drop.to_vec()].concat()).collect()
+            self.sealed.iter().map(|port| [match_udp_port(*port), drop.to_vec()].concat()).collect()
         };
         let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
         table.chains.extend(named([
@@ -148,17 +148,17 @@ impl Firewall {
             }
             bridges.elements.insert(link(name), Vec::new());
         }
-        [(BRIDGES, bridges), (CLOSED, closed), (WITHIN, within)]
+        [(BRIDGES, bridges), (INTERNAL_SET, closed), (SAME_BRIDGE_SET, within)]
     }
 
     fn guard(&self) -> Vec<Rule> {
-        let arriving = |port| [for_this_host(), untracked(port)].concat();
-        core::iter::once(loopback_alone())
+        let arriving = |port| [match_local_destination(), untracked(port)].concat();
+        core::iter::once(guard_loopback())
             .chain(self.tunnels.iter().copied().map(arriving))
             .collect()
     }
 
-    fn leaving(&self) -> Vec<Rule> {
+    fn untrack_outbound(&self) -> Vec<Rule> {
         self.tunnels.iter().copied().map(untracked).collect()
     }
 
@@ -167,10 +167,10 @@ impl Firewall {
     fn postrouting(&self) -> Vec<Rule> {
         let mut loopback = family(Family::V4);
         loopback.extend(source(&LOOPBACK));
-        loopback.extend(known(Meta::OutLink, BRIDGES));
+        loopback.extend(meta_in_set(Meta::OutLink, BRIDGES));
         loopback.push(Expr::Masquerade);
         let mut rules = vec![loopback];
-        rules.extend(self.localhost_via.map(|_| localhost::masqueraded()));
+        rules.extend(self.localhost_via.map(|_| localhost::masquerade_rules()));
         for (name, bridge) in &self.bridges {
             for subnet in &bridge.subnets {
                 let out = |equal| {
@@ -198,8 +198,8 @@ const LOOPBACK: IpNet =
 
 /// Drops external packets for loopback addresses. DNAT runs before the kernel's own check, so a port
 /// published on 127.0.0.1 would otherwise be open to every neighbour.
-fn loopback_alone() -> Rule {
-    let value = link_called(LOOPBACK_LINK);
+fn guard_loopback() -> Rule {
+    let value = encode_link_name(LOOPBACK_LINK);
     let mut rule =
         vec![Expr::Meta(Meta::InLink, FIRST), Expr::Compare { from: FIRST, equal: false, value }];
     rule.extend(family(Family::V4));
@@ -208,20 +208,20 @@ fn loopback_alone() -> Rule {
     rule
 }
 
-pub(super) fn to_this_host() -> Rule {
-    [for_this_host(), vec![Expr::Verdict(Verdict::Jump(PUBLISH.into()))]].concat()
+pub(super) fn jump_to_publish() -> Rule {
+    [match_local_destination(), vec![Expr::Verdict(Verdict::Jump(PUBLISH.into()))]].concat()
 }
 
-pub(super) fn for_this_host() -> Rule {
+pub(super) fn match_local_destination() -> Rule {
     vec![Expr::DestinationType(FIRST), equals(LOCAL.to_ne_bytes().into())]
 }
 
 fn untracked(port: u16) -> Rule {
-    [for_port(port), vec![Expr::Untracked]].concat()
+    [match_udp_port(port), vec![Expr::Untracked]].concat()
 }
 
 /// Matches datagrams for this port.
-pub(super) fn for_port(port: u16) -> Rule {
+pub(super) fn match_udp_port(port: u16) -> Rule {
     vec![
         protocol(FIRST),
         equals(vec![Protocol::Udp.number()]),
@@ -242,22 +242,23 @@ pub(super) fn equals(value: Vec<u8>) -> Expr {
 fn forward() -> Vec<Rule> {
     let then = |matches: Vec<Expr>, verdict| [matches, vec![Expr::Verdict(verdict)]].concat();
     // Frames between two ports of one bridge come here where `br_netfilter` is loaded.
-    let (first, second) = (FIRST, after(FIRST, Field::Link));
+    let (first, second) = (FIRST, register_after(FIRST, Field::Link));
     let within = vec![
         Expr::Meta(Meta::InLink, first),
         Expr::Meta(Meta::OutLink, second),
-        Expr::Lookup { set: WITHIN.into(), key: first, into: None },
+        Expr::Lookup { set: SAME_BRIDGE_SET.into(), key: first, into: None },
     ];
-    let published = [known(Meta::OutLink, BRIDGES), ct_has(Ct::Status, status::DNAT)].concat();
+    let published =
+        [meta_in_set(Meta::OutLink, BRIDGES), ct_has(Ct::Status, status::DNAT)].concat();
     vec![
         vec![Expr::Verdict(Verdict::Jump(USER.into()))],
         then(within, Verdict::Accept),
-        then([invalid::is_invalid(), known(Meta::InLink, BRIDGES)].concat(), Verdict::Drop),
-        then(known(Meta::InLink, CLOSED), Verdict::Drop),
-        then(known(Meta::OutLink, CLOSED), Verdict::Drop),
+        then([invalid::is_invalid(), meta_in_set(Meta::InLink, BRIDGES)].concat(), Verdict::Drop),
+        then(meta_in_set(Meta::InLink, INTERNAL_SET), Verdict::Drop),
+        then(meta_in_set(Meta::OutLink, INTERNAL_SET), Verdict::Drop),
         then(ct_has(Ct::State, state::ESTABLISHED | state::RELATED), Verdict::Accept),
         then(published, Verdict::Accept),
-        then(known(Meta::OutLink, BRIDGES), Verdict::Drop),
+        then(meta_in_set(Meta::OutLink, BRIDGES), Verdict::Drop),
     ]
 }
 
@@ -276,18 +277,18 @@ pub(super) fn load(field: Field, into: Register) -> Expr {
 }
 
 /// Loads these fields for packets of one IP version. Returns the next free register, too.
-pub(super) fn keyed(of: Family, key: &[Field]) -> (Rule, Register) {
+pub(super) fn load_key(of: Family, key: &[Field]) -> (Rule, Register) {
     let (mut rule, mut at) = (family(of), FIRST);
     for field in key {
         rule.push(load(*field, at));
-        at = after(at, *field);
+        at = register_after(at, *field);
     }
     (rule, at)
 }
 
-/// Looks up an [`end`] in a map and translates to it.
-pub(super) fn translated(map: String, of: Family) -> [Expr; 2] {
-    let port = Some(after(FIRST, address_field(of)));
+/// Looks up an [`encode_socket_addr`] in a map and translates to it.
+pub(super) fn dnat_by_map(map: String, of: Family) -> [Expr; 2] {
+    let port = Some(register_after(FIRST, address_field(of)));
     [
         Expr::Lookup { set: map, key: FIRST, into: Some(FIRST) },
         Expr::Dnat { family: of, address: FIRST, port },
@@ -295,12 +296,12 @@ pub(super) fn translated(map: String, of: Family) -> [Expr; 2] {
 }
 
 /// A translated destination, as a map's value.
-pub(super) fn end(to: SocketAddr) -> Vec<u8> {
+pub(super) fn encode_socket_addr(to: SocketAddr) -> Vec<u8> {
     [address(to.ip()), port(to.port())].concat()
 }
 
 /// The next register after a field.
-pub(super) fn after(Register(word): Register, field: Field) -> Register {
+pub(super) fn register_after(Register(word): Register, field: Field) -> Register {
     match field {
         Field::V6 | Field::Link => Register(word.saturating_add(4)),
         Field::Mac => Register(word.saturating_add(2)),
@@ -310,7 +311,7 @@ pub(super) fn after(Register(word): Register, field: Field) -> Register {
     }
 }
 
-pub(super) fn known(meta: Meta, set: &str) -> Vec<Expr> {
+pub(super) fn meta_in_set(meta: Meta, set: &str) -> Vec<Expr> {
     vec![Expr::Meta(meta, FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
 }
 
@@ -388,10 +389,10 @@ pub(super) fn number(number: usize) -> [u8; 4] {
 
 /// Encodes an interface name, padded with zeros for comparison.
 pub(super) fn link(name: &LinkName) -> Vec<u8> {
-    link_called(name.as_str())
+    encode_link_name(name.as_str())
 }
 
-pub(super) fn link_called(name: &str) -> Vec<u8> {
+pub(super) fn encode_link_name(name: &str) -> Vec<u8> {
     let mut bytes: Vec<u8> = name.bytes().collect();
     bytes.resize(LINK_NAME, 0);
     bytes

@@ -154,7 +154,7 @@ impl Set {
     }
 
     /// Whether both sets have the same key and value types.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    pub(super) fn is_compatible(&self, other: &Self) -> bool {
         self.key == other.key && self.value == other.value
     }
 }

@@ -24,16 +24,16 @@ use ipnet::IpNet;
 
 use super::{
     Chain, Ct, Expr, Family, Field, Hook, Kind, Meta, Rule, Set, Table, Target, Verdict, mark,
-    mesh::{direction, unmarked},
+    mesh::{clear_mark, direction},
     render::{
         BRIDGES, DSTNAT, FILTER, FIRST, address, address_field, address_in, chain, ct_has, equals,
-        family, known, load, source,
+        family, load, meta_in_set, source,
     },
     state, status,
 };
 
-const MARK: &str = "uplink-mark";
-const TRANSLATED: i32 = DSTNAT + 5;
+const MARK_CHAIN: &str = "uplink-mark";
+const AFTER_DSTNAT: i32 = DSTNAT + 5;
 
 /// Selects the connections to mark for source-based routing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,20 +64,20 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
         ];
         rules.push([family(of), marked].concat());
     }
-    let mut arriving = vec![published(1, known(Meta::InLink, BRIDGES))];
+    let mut arriving = vec![mark_published(1, meta_in_set(Meta::InLink, BRIDGES))];
     let v4 = uplinks.ours.iter().filter(|net| net.addr().is_ipv4());
-    arriving.extend(v4.map(|net| published(0, to(net))));
-    let errors = published(1, ct_has(Ct::State, state::RELATED));
+    arriving.extend(v4.map(|net| mark_published(0, match_destination(net))));
+    let errors = mark_published(1, ct_has(Ct::State, state::RELATED));
     let is_ours = vec![
         Expr::Meta(Meta::Mark, FIRST),
         Expr::Mask(FIRST, (!mark::UPLINK_NUMBER).to_ne_bytes().into()),
         equals(mark::UPLINK.to_ne_bytes().into()),
     ];
-    let clear = [is_ours, unmarked()].concat();
+    let clear = [is_ours, clear_mark()].concat();
     let chains = [
-        (MARK, Chain { base: None, rules }),
-        ("uplink-in", chain(Kind::Filter, Hook::Prerouting, TRANSLATED, arriving)),
-        ("uplink-out", chain(Kind::Route, Hook::Output, TRANSLATED, vec![errors])),
+        (MARK_CHAIN, Chain { base: None, rules }),
+        ("uplink-in", chain(Kind::Filter, Hook::Prerouting, AFTER_DSTNAT, arriving)),
+        ("uplink-out", chain(Kind::Route, Hook::Output, AFTER_DSTNAT, vec![errors])),
         ("uplink-unmark", chain(Kind::Filter, Hook::Postrouting, FILTER, vec![clear])),
     ];
     table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
@@ -85,22 +85,23 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
 
 /// Marks packets of translated connections, unless the routing mesh or the administrator has already marked
 /// them.
-fn published(way: u8, matches: Vec<Expr>) -> Rule {
-    let mut rule = [ct_has(Ct::Status, status::DNAT), direction(way).into(), matches].concat();
+fn mark_published(ct_direction: u8, matches: Vec<Expr>) -> Rule {
+    let mut rule =
+        [ct_has(Ct::Status, status::DNAT), direction(ct_direction).into(), matches].concat();
     rule.extend([Expr::Meta(Meta::Mark, FIRST), equals(vec![0; 4])]);
-    rule.push(Expr::Verdict(Verdict::Jump(MARK.into())));
+    rule.push(Expr::Verdict(Verdict::Jump(MARK_CHAIN.into())));
     rule
 }
 
 /// Leaves requests and replies of clients in a subnet without a mark.
 fn exempt(clients: &IpNet) -> [Rule; 2] {
     let from = [family(Family::of(clients.addr())), source(clients)].concat();
-    [(0, from), (1, to(clients))].map(|(way, matches)| {
-        [direction(way).into(), matches, vec![Expr::Verdict(Verdict::Return)]].concat()
+    [(0, from), (1, match_destination(clients))].map(|(ct_direction, matches)| {
+        [direction(ct_direction).into(), matches, vec![Expr::Verdict(Verdict::Return)]].concat()
     })
 }
 
-fn to(subnet: &IpNet) -> Vec<Expr> {
+fn match_destination(subnet: &IpNet) -> Vec<Expr> {
     let of = Family::of(subnet.addr());
     [family(of), address_in(subnet, load(address_field(of), FIRST))].concat()
 }

@@ -18,8 +18,8 @@ use ipnet::IpNet;
 use super::{
     Ct, Expr, Family, Field, Header, Hook, Kind, Mesh, Meta, Rule, Table, Verdict,
     render::{
-        FILTER, FIRST, RAW, address_in, chain, ct_has, equals, family, link_called, load, protocol,
-        source,
+        FILTER, FIRST, RAW, address_in, chain, ct_has, encode_link_name, equals, family, load,
+        protocol, source,
     },
     status,
 };
@@ -34,7 +34,7 @@ const ICMP_ERRORS: [u8; 2] = [3, 11];
 
 /// Adds the chains to a table.
 pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
-    let on = |meta, name: &str| vec![Expr::Meta(meta, FIRST), equals(link_called(name))];
+    let on = |meta, name: &str| vec![Expr::Meta(meta, FIRST), equals(encode_link_name(name))];
     let then = |parts: &[Vec<Expr>], verdict| -> Rule {
         [parts.concat(), vec![Expr::Verdict(verdict)]].concat()
     };

@@ -71,7 +71,7 @@ impl History {
         self.owners.get(&at).filter(|owner| owner.is_present && !owner.took_over).map(|o| o.node)
     }
 
-    pub(super) fn is_anothers(&self, at: IpAddr, node: NodeId) -> bool {
+    pub(super) fn is_owned_by_other(&self, at: IpAddr, node: NodeId) -> bool {
         self.owners.get(&at).is_some_and(|owner| owner.is_present && owner.node != node)
     }
 

@@ -39,7 +39,7 @@ pub const RENEW_S: u64 = 60 * 60;
 /// Grace period in seconds for keys without a matching row, which may still be propagating.
 pub const GRACE_S: u64 = 60;
 /// Seconds during which a request can't delete new keys, because requests may be reordered.
-const SETTLE_S: u64 = 10;
+const NEW_KEY_GRACE_S: u64 = 10;
 /// Maximum number of keys, in use or new, that a receiver holds for one sender.
 const MAX_KEYS: usize = 8;
 
@@ -47,11 +47,11 @@ const MAX_KEYS: usize = 8;
 /// 4106).
 const ESP: u32 = 16 + 16;
 /// Bytes of the ESP trailer. It is encrypted with the rest, which is padded to a multiple of four.
-const TRAILER: u32 = 2;
+const ESP_TRAILER_LEN: u32 = 2;
 /// Extra overhead in bytes of an encrypted overlay over a plain overlay, for an underlay MTU of 1,500.
-pub const OVERHEAD: u32 = ESP + TRAILER;
+pub const OVERHEAD: u32 = ESP + ESP_TRAILER_LEN;
 /// Bytes of the headers in front of an inner IP packet that are encrypted with it: UDP, VXLAN, Ethernet.
-const HEADERS: u32 = 8 + 8 + 14;
+const INNER_HEADERS_LEN: u32 = 8 + 8 + 14;
 
 /// The desired IPsec state of a node that is on an encrypted overlay.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,8 +155,8 @@ pub struct Plan {
 
 /// The MTU of an encrypted overlay, given the MTU of a plain overlay on the same underlay.
 pub fn mtu_of(plain: u32) -> u32 {
-    let sealed = plain.saturating_add(HEADERS).saturating_sub(ESP) & !3;
-    sealed.saturating_sub(HEADERS + TRAILER)
+    let sealed = plain.saturating_add(INNER_HEADERS_LEN).saturating_sub(ESP) & !3;
+    sealed.saturating_sub(INNER_HEADERS_LEN + ESP_TRAILER_LEN)
 }
 
 /// The other nodes, with the addresses where the tunnels to them end.
@@ -208,18 +208,19 @@ pub fn plan(
             }
             continue;
         }
-        if history.is_anothers(*at, *node) {
+        if history.is_owned_by_other(*at, *node) {
             continue;
         }
         plan.changes.extend(seen.superseded(*at, local));
         let sent = seen.latest(local, *at);
-        let is_apart = sent.is_none() || !seen.has_keys(*at, local);
-        if is_apart {
+        let lacks_keys = sent.is_none() || !seen.has_keys(*at, local);
+        if lacks_keys {
             plan.apart.insert(*at);
         }
         let is_stale =
             |(of, made): (&Association, Made)| of.is_old(made, now_s) || history.is_copied(of);
-        if (is_apart || sent.is_some_and(is_stale)) && wanted.is_owner(*node, *at, members, history)
+        if (lacks_keys || sent.is_some_and(is_stale))
+            && wanted.is_owner(*node, *at, members, history)
         {
             plan.ask.insert(*at, *node);
         }
@@ -234,7 +235,7 @@ impl Wanted {
     pub fn is_owner(&self, node: NodeId, at: IpAddr, members: &Members, history: &History) -> bool {
         at != self.tunnels.local
             && members.get(&node) == Some(&at)
-            && !history.is_anothers(at, node)
+            && !history.is_owned_by_other(at, node)
             && (history.first_owner(at) == Some(node) || !self.is_disputed(node, at, members))
     }
 
@@ -319,7 +320,7 @@ impl Seen {
     /// Lists the inbound keys to remove when `local` serves a request: those that the requester doesn't use.
     pub fn forgotten(&self, local: IpAddr, question: &Question, now_s: u64) -> Vec<IpsecChange> {
         let unused = self.between(question.from, local).filter(|(association, made)| {
-            Some(association.spi) != question.uses && made.at_s.abs_diff(now_s) >= SETTLE_S
+            Some(association.spi) != question.uses && made.at_s.abs_diff(now_s) >= NEW_KEY_GRACE_S
         });
         unused.map(|(association, _)| IpsecChange::Remove(*association)).collect()
     }

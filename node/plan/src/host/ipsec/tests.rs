@@ -34,8 +34,11 @@ fn inner_packets_are_as_long_as_they_can_be() {
     // As Linux reckons it (`xfrm_state_mtu`) for an underlay of 1,500 bytes, IPv4 and IPv6.
     assert_eq!((mtu_of(1450), mtu_of(1430)), (1416, 1396));
     for plain in 1_300..1_460 {
-        let sealed = (mtu_of(plain) + HEADERS + TRAILER).next_multiple_of(4);
-        assert!(sealed + ESP <= plain + HEADERS && sealed + 4 + ESP > plain + HEADERS);
+        let sealed = (mtu_of(plain) + INNER_HEADERS_LEN + ESP_TRAILER_LEN).next_multiple_of(4);
+        assert!(
+            sealed + ESP <= plain + INNER_HEADERS_LEN
+                && sealed + 4 + ESP > plain + INNER_HEADERS_LEN
+        );
     }
 }
 

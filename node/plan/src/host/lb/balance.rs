@@ -33,7 +33,7 @@ impl Spread {
     ) -> Self {
         let before = before.map(|before| before.slots.as_slice()).unwrap_or_default();
         let weights = weights.iter().map(|(at, weight)| (*at, usize::from(*weight))).collect();
-        Self { slots: slots::give(before, slots::counts(&weights)), keeps }
+        Self { slots: slots::assign(before, slots::counts(&weights)), keeps }
     }
 
     /// The backend of each slot. A new connection goes to a random slot; without any it is refused.

@@ -33,7 +33,10 @@ impl Idle {
     /// The reason why a backend is ineligible, considering only its own state and whether its node has
     /// failed.
     pub fn of(backend: &Backend, has_failed: bool) -> Option<Self> {
-        own(if has_failed { OwnerState::Failed } else { OwnerState::Alive }, backend)
+        intrinsic_idle_reason(
+            if has_failed { OwnerState::Failed } else { OwnerState::Alive },
+            backend,
+        )
     }
 }
 
@@ -69,7 +72,7 @@ impl Choice {
     ) -> Self {
         let mut choice = Self::default();
         for (node, state, backend) in all {
-            if own(state, backend).is_none() && state != OwnerState::Suspect {
+            if intrinsic_idle_reason(state, backend).is_none() && state != OwnerState::Suspect {
                 choice.sound = true;
                 choice.local = choice.local.or(here.filter(|here| *here == node));
             }
@@ -78,13 +81,13 @@ impl Choice {
     }
 
     /// Whether clients on this node use only local backends.
-    pub(super) fn stays_here(self) -> bool {
+    pub(super) fn is_local_only(self) -> bool {
         self.local.is_some()
     }
 
     /// The reason why a backend gets no new connections, or `None` if it is eligible.
     pub(super) fn idle(self, node: NodeId, state: OwnerState, backend: &Backend) -> Option<Idle> {
-        own(state, backend).or_else(|| match state {
+        intrinsic_idle_reason(state, backend).or_else(|| match state {
             OwnerState::Suspect if self.sound => Some(Idle::Suspected),
             _ if self.local.is_some_and(|local| local != node) => Some(Idle::Elsewhere),
             _ => None,
@@ -93,7 +96,7 @@ impl Choice {
 }
 
 /// The reason why a backend is ineligible regardless of the other backends.
-fn own(state: OwnerState, backend: &Backend) -> Option<Idle> {
+fn intrinsic_idle_reason(state: OwnerState, backend: &Backend) -> Option<Idle> {
     match (backend.state, backend.health) {
         (BackendState::Disabled, _) => Some(Idle::Disabled),
         (BackendState::Draining, _) => Some(Idle::Draining),

@@ -41,11 +41,11 @@ impl Remembered {
         self.failed = true;
     }
 
-    /// Adds the recovered backends of `vip` that have no row, with their previous shares. If `stays_here` is
+    /// Adds the recovered backends of `vip` that have no row, with their previous shares. If `is_local_only` is
     /// set, they only keep their existing flows.
     pub(super) fn add(
         &self,
-        (vip, stays_here): (IpAddr, bool),
+        (vip, is_local_only): (IpAddr, bool),
         is_described: impl Fn(&IpAddr) -> bool,
         weights: &mut BTreeMap<IpAddr, u16>,
         keeps: &mut BTreeMap<IpAddr, Kept>,
@@ -61,7 +61,7 @@ impl Remembered {
                 continue;
             }
             keeps.insert(*to, if self.failed { Kept::Connections } else { Kept::All });
-            if !self.failed && !stays_here {
+            if !self.failed && !is_local_only {
                 let weight = u16::try_from(count.saturating_mul(unit)).unwrap_or(u16::MAX);
                 weights.insert(*to, weight);
             }

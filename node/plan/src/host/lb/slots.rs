@@ -56,7 +56,7 @@ fn gcd(mut one: usize, mut other: usize) -> usize {
 
 /// Assigns the slots. Backends keep their previous slots as far as their counts allow, so that few
 /// connections move.
-pub(crate) fn give<T: Copy + Ord>(before: &[T], mut counts: BTreeMap<T, usize>) -> Vec<T> {
+pub(crate) fn assign<T: Copy + Ord>(before: &[T], mut counts: BTreeMap<T, usize>) -> Vec<T> {
     let total = counts.values().sum();
     let mut slots = vec![None; total];
     for (slot, had) in slots.iter_mut().zip(before) {

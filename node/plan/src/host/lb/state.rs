@@ -27,7 +27,7 @@ use crate::{
 
 /// An endpoint, as the row of one node describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Member {
+struct EndpointRow {
     name: Name,
     addresses: Vec<IpAddr>,
     moves: u32,
@@ -37,7 +37,7 @@ struct Member {
 
 /// A service with virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Front {
+struct VipService {
     network: NetworkId,
     name: Name,
     vips: Vec<IpAddr>,
@@ -46,7 +46,7 @@ struct Front {
 
 #[derive(Clone, Debug, Default)]
 struct Network {
-    members: BTreeMap<EndpointId, BTreeMap<NodeId, Member>>,
+    members: BTreeMap<EndpointId, BTreeMap<NodeId, EndpointRow>>,
     /// The endpoints that claim each address. More than one indicates a conflict.
     claimants: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
     /// The backends of each service.
@@ -119,7 +119,7 @@ impl Balances {
         let before = on.current_copy(id);
         let rows = on.members.entry(id).or_default();
         match row {
-            Some((record, state)) => drop(rows.insert(node, Member::new(record, state))),
+            Some((record, state)) => drop(rows.insert(node, EndpointRow::new(record, state))),
             None => drop(rows.remove(&node)),
         }
         if rows.is_empty() {
@@ -129,12 +129,13 @@ impl Balances {
         if before == after {
             return self.drop_if_empty(network);
         }
-        let addresses = |of: &Option<(NodeId, Member)>| {
+        let addresses = |of: &Option<(NodeId, EndpointRow)>| {
             of.as_ref().map(|(_, member)| member.addresses.clone()).unwrap_or_default()
         };
-        let beside = on.claim(id, &addresses(&before), &addresses(&after));
-        let name =
-            |of: &Option<(NodeId, Member)>| Some(of.as_ref()?.1.backend.as_ref()?.service.clone());
+        let rival_services = on.claim(id, &addresses(&before), &addresses(&after));
+        let name = |of: &Option<(NodeId, EndpointRow)>| {
+            Some(of.as_ref()?.1.backend.as_ref()?.service.clone())
+        };
         let (before, after) = (name(&before), name(&after));
         if let Some(name) = &before
             && let Some(ids) = on.serving.get_mut(name)
@@ -147,9 +148,9 @@ impl Balances {
         if let Some(name) = &after {
             on.serving.entry(name.clone()).or_default().insert(id);
         }
-        let concerned = [before, after].into_iter().flatten().chain(beside);
+        let concerned = [before, after].into_iter().flatten().chain(rival_services);
         for name in concerned.collect_small::<BTreeSet<Name>>() {
-            self.settle(network, &name);
+            self.rebalance(network, &name);
         }
         self.drop_if_empty(network);
     }
@@ -167,7 +168,8 @@ impl Balances {
     pub fn put_services(&mut self, all: &Services) {
         let before = core::mem::replace(&mut self.services, all.clone());
         let changes = all.changes_since(&before);
-        let changes = changes.map(|(id, old, new)| (id, old.and_then(front), new.and_then(front)));
+        let changes = changes
+            .map(|(id, old, new)| (id, old.and_then(vip_service), new.and_then(vip_service)));
         let changes: Vec<_> = changes.filter(|(_, old, new)| old != new).collect();
         for (id, old) in changes.iter().filter_map(|(id, old, _)| Some((id, old.as_ref()?))) {
             let Some(on) = self.networks.get_mut(&old.network) else { continue };
@@ -185,7 +187,7 @@ impl Balances {
             on.fronts.entry(new.name.clone()).or_default().insert(*id);
         }
         for (_, new) in new() {
-            self.settle(new.network, &new.name);
+            self.rebalance(new.network, &new.name);
         }
         for old in changes.iter().filter_map(|(_, old, _)| old.as_ref()) {
             self.drop_if_empty(old.network);
@@ -195,7 +197,7 @@ impl Balances {
     /// Adds remote backends recovered from the kernel. They are used until [`Self::forget`] is called.
     pub fn remember(&mut self, network: NetworkId, remembered: Remembered) {
         self.networks.entry(network).or_default().remembered = remembered;
-        self.settle_all(network);
+        self.rebalance_all(network);
     }
 
     /// Treats the nodes of all recovered backends as failed.
@@ -217,7 +219,7 @@ impl Balances {
             })
             .collect();
         for network in some {
-            self.settle_all(network);
+            self.rebalance_all(network);
         }
     }
 
@@ -228,12 +230,12 @@ impl Balances {
 
     /// Reports each backend's share of a service's virtual addresses, and why any backend has none.
     pub fn explain(&self, service: ServiceId) -> Vec<Explained> {
-        let Some(front) = self.front(service) else { return Vec::new() };
-        let Some(on) = self.networks.get(&front.network) else { return Vec::new() };
+        let Some(vip_service) = self.vip_service(service) else { return Vec::new() };
+        let Some(on) = self.networks.get(&vip_service.network) else { return Vec::new() };
         let explain = |vip: &IpAddr| {
             let spread = on.balance.get(*vip).cloned().unwrap_or_default();
-            let choice = on.choice(&front, self.node);
-            let share = |(id, node, member, backend): (_, _, &Member, &Backend)| {
+            let choice = on.choice(&vip_service, self.node);
+            let share = |(id, node, member, backend): (_, _, &EndpointRow, &Backend)| {
                 let address = on.address((node, id), member, Family::of(*vip));
                 let idle = choice.idle(node, member.state, backend);
                 Share {
@@ -247,34 +249,34 @@ impl Balances {
                     idle: idle.or(address.is_none().then_some(Idle::NoAddress)),
                 }
             };
-            let mut shares: Vec<Share> = on.backends(&front.name).map(share).collect();
+            let mut shares: Vec<Share> = on.backends(&vip_service.name).map(share).collect();
             shares.sort_by(|one, other| one.endpoint.cmp(&other.endpoint));
             Explained { vip: *vip, shares }
         };
-        front.vips.iter().map(explain).collect()
+        vip_service.vips.iter().map(explain).collect()
     }
 
-    fn front(&self, service: ServiceId) -> Option<Front> {
-        self.services.get(service).and_then(front)
+    fn vip_service(&self, service: ServiceId) -> Option<VipService> {
+        self.services.get(service).and_then(vip_service)
     }
 
-    fn settle_all(&mut self, network: NetworkId) {
+    fn rebalance_all(&mut self, network: NetworkId) {
         let names = self.networks.get(&network).map(|on| on.fronts.keys().cloned().collect());
         let names: Vec<Name> = names.unwrap_or_default();
         for name in &names {
-            self.settle(network, name);
+            self.rebalance(network, name);
         }
     }
 
     /// Recomputes the backends of the services with this name.
-    fn settle(&mut self, network: NetworkId, name: &Name) {
+    fn rebalance(&mut self, network: NetworkId, name: &Name) {
         let ids = self.networks.get(&network).and_then(|on| on.fronts.get(name));
-        let fronts: Vec<Front> =
-            ids.into_iter().flatten().filter_map(|id| self.front(*id)).collect();
+        let fronts: Vec<VipService> =
+            ids.into_iter().flatten().filter_map(|id| self.vip_service(*id)).collect();
         let Some(on) = self.networks.get_mut(&network) else { return };
-        for front in &fronts {
-            for vip in &front.vips {
-                let spread = on.spread(front, *vip, self.node);
+        for vip_service in &fronts {
+            for vip in &vip_service.vips {
+                let spread = on.spread(vip_service, *vip, self.node);
                 on.balance.put(*vip, Some(spread));
             }
         }
@@ -283,7 +285,7 @@ impl Balances {
 
 /// Extracts the fields needed for balancing. Returns `None` if the service has no virtual address, or lost
 /// all of them to older services.
-fn front(listed: &Listed) -> Option<Front> {
+fn vip_service(listed: &Listed) -> Option<VipService> {
     let record = &listed.record;
     let lost = |vip: &IpAddr| {
         listed
@@ -294,10 +296,10 @@ fn front(listed: &Listed) -> Option<Front> {
     let vips: Vec<IpAddr> = record.vips.iter().filter(|vip| !lost(vip)).copied().collect();
     let balanced = record.mode == ServiceMode::Vip && !vips.is_empty();
     let (network, name) = (record.network, record.name.clone());
-    balanced.then_some(Front { network, name, vips, prefers_local: record.prefers_local })
+    balanced.then_some(VipService { network, name, vips, prefers_local: record.prefers_local })
 }
 
-impl Member {
+impl EndpointRow {
     fn new(record: &EndpointRecord, state: OwnerState) -> Self {
         Self {
             name: record.name.clone(),
@@ -311,11 +313,11 @@ impl Member {
 
 impl Network {
     /// The authoritative row of an endpoint, from the node that it last moved to.
-    fn current(&self, id: EndpointId) -> Option<(NodeId, &Member)> {
+    fn current(&self, id: EndpointId) -> Option<(NodeId, &EndpointRow)> {
         latest(self.members.get(&id)?, |member| member.moves)
     }
 
-    fn current_copy(&self, id: EndpointId) -> Option<(NodeId, Member)> {
+    fn current_copy(&self, id: EndpointId) -> Option<(NodeId, EndpointRow)> {
         self.current(id).map(|(node, member)| (node, member.clone()))
     }
 
@@ -342,8 +344,8 @@ impl Network {
 
     /// The address at which a backend receives traffic. An address lost in a conflict is skipped, because
     /// packets would reach the winner instead.
-    fn address(&self, place: Holder, member: &Member, family: Family) -> Option<IpAddr> {
-        let rank = |place: Holder, member: &Member| {
+    fn address(&self, place: Holder, member: &EndpointRow, family: Family) -> Option<IpAddr> {
+        let rank = |place: Holder, member: &EndpointRow| {
             precedence(place, member.state != OwnerState::Failed, member.moves)
         };
         let rank_here = rank(place, member);
@@ -362,22 +364,23 @@ impl Network {
     fn backends(
         &self,
         service: &Name,
-    ) -> impl Iterator<Item = (EndpointId, NodeId, &Member, &Backend)> {
+    ) -> impl Iterator<Item = (EndpointId, NodeId, &EndpointRow, &Backend)> {
         self.serving.get(service).into_iter().flatten().filter_map(|id| {
             let (node, member) = self.current(*id)?;
             Some((*id, node, member, member.backend.as_ref()?))
         })
     }
 
-    fn choice(&self, front: &Front, node: NodeId) -> Choice {
-        let all = self.backends(&front.name).map(|(_, node, m, backend)| (node, m.state, backend));
-        Choice::among(all, front.prefers_local.then_some(node))
+    fn choice(&self, vip_service: &VipService, node: NodeId) -> Choice {
+        let all =
+            self.backends(&vip_service.name).map(|(_, node, m, backend)| (node, m.state, backend));
+        Choice::among(all, vip_service.prefers_local.then_some(node))
     }
 
-    fn spread(&self, front: &Front, vip: IpAddr, node: NodeId) -> Spread {
-        let choice = self.choice(front, node);
+    fn spread(&self, vip_service: &VipService, vip: IpAddr, node: NodeId) -> Spread {
+        let choice = self.choice(vip_service, node);
         let (mut weights, mut keeps) = (BTreeMap::new(), BTreeMap::new());
-        for (id, node, member, backend) in self.backends(&front.name) {
+        for (id, node, member, backend) in self.backends(&vip_service.name) {
             let Some(address) = self.address((node, id), member, Family::of(vip)) else { continue };
             if choice.idle(node, member.state, backend).is_none() {
                 weights.insert(address, backend.weight);
@@ -387,7 +390,7 @@ impl Network {
             }
         }
         let is_described = |to: &IpAddr| self.claimants.contains_key(to);
-        self.remembered.add((vip, choice.stays_here()), is_described, &mut weights, &mut keeps);
+        self.remembered.add((vip, choice.is_local_only()), is_described, &mut weights, &mut keeps);
         Spread::new(self.balance.get(vip), &weights, keeps)
     }
 }

@@ -57,8 +57,8 @@ pub fn network(catalog: &Catalog) -> Option<(NetworkId, &catalog::Listed)> {
     let claim = catalog::Claim::Name(Name::new(INGRESS).ok()?);
     let id = catalog.holder(&claim)?;
     let listed = catalog.get(id)?;
-    let is_one = listed.scope == Scope::Cluster && listed.record.driver.is_tunnelled();
-    is_one.then_some((id, listed))
+    let is_overlay = listed.scope == Scope::Cluster && listed.record.driver.is_tunnelled();
+    is_overlay.then_some((id, listed))
 }
 
 /// A backend on this node.
@@ -94,7 +94,7 @@ impl Peer<'_> {
     }
 
     /// The node's weight for a service and the port to forward to, or `None` if no port reaches its backends.
-    fn entrance(
+    fn ingress_port(
         &self,
         (service, record): (ServiceId, &ServiceRecord),
         port: &PublishedPort,
@@ -125,7 +125,7 @@ impl Peer<'_> {
             }
         }
         let announces = self.announced.contains_key(&ANNOUNCES);
-        let leads = numbers.leads_there(service, port, announces);
+        let leads = numbers.maps_to_on_peer(service, port, announces);
         let share = self.shares.get(&service).filter(|_| leads)?;
         Some((*share, port.published))
     }
@@ -197,7 +197,7 @@ pub fn rows(services: &Services, own: &[Own<'_>], ports: &IngressPorts) -> Rows 
     };
     let mut announced: BTreeMap<_, _> = shares.iter().filter_map(announce).collect_small();
     announced.insert(ANNOUNCES, IngressRecord::default());
-    for service in ByNumber::new(services).misled(services) {
+    for service in ByNumber::new(services).shadowed_services(services) {
         shares.remove(&service);
     }
     Rows { shares, announced, ..Rows::default() }
@@ -209,12 +209,12 @@ pub fn shares(services: &Services, own: &[Own<'_>]) -> BTreeMap<ServiceId, MeshR
     let open: BTreeMap<ServiceId, &ServiceRecord> =
         open(services).map(|(id, record, _)| (id, record)).collect();
     for (id, record) in open {
-        let mut serving = serving(record, own).peekable();
-        if serving.peek().is_none() {
+        let mut enabled_backends = enabled_backends(record, own).peekable();
+        if enabled_backends.peek().is_none() {
             continue;
         }
         let mut share = MeshRecord::default();
-        for (backend, reached) in serving.filter(|(backend, _)| backend.takes_new()) {
+        for (backend, reached) in enabled_backends.filter(|(backend, _)| backend.takes_new()) {
             let weight = u32::from(backend.weight);
             for (sum, is_v4) in [(&mut share.v4, true), (&mut share.v6, false)] {
                 if reached.iter().any(|net| net.addr().is_ipv4() == is_v4) {
@@ -228,7 +228,7 @@ pub fn shares(services: &Services, own: &[Own<'_>]) -> BTreeMap<ServiceId, MeshR
 }
 
 /// This node's backends of a service that its host reaches and that are not disabled.
-fn serving<'a>(
+fn enabled_backends<'a>(
     record: &'a ServiceRecord,
     own: &'a [Own<'_>],
 ) -> impl Iterator<Item = (&'a Backend, &'a [IpNet])> {
@@ -254,19 +254,21 @@ pub fn settle(
     let numbers = ByNumber::new(services);
     for (id, record, port) in open(services) {
         let mut to_own = Vec::new();
-        for (backend, reached) in serving(record, own).filter(|(backend, _)| backend.takes_new()) {
+        for (backend, reached) in
+            enabled_backends(record, own).filter(|(backend, _)| backend.takes_new())
+        {
             let at = reached.iter().map(|net| SocketAddr::new(net.addr(), port.target));
             to_own.extend(at.map(|at| (at, usize::from(backend.weight))));
         }
         let others = match record.external {
             ExternalTraffic::Cluster => {
-                let entrance = |peer: &Peer<'_>| peer.entrance((id, record), &port, &numbers);
-                to_others(node, peers, to_own.is_empty(), entrance)
+                let entrance = |peer: &Peer<'_>| peer.ingress_port((id, record), &port, &numbers);
+                remote_backends(node, peers, to_own.is_empty(), entrance)
             }
             ExternalTraffic::Local => Vec::new(),
         };
         let by_client = record.ports.iter().any(|of| of.is_range() && of.mode == port.mode);
-        let by_number = numbers.leads(id, &port).then_some(port.published);
+        let by_number = numbers.maps_to(id, &port).then_some(port.published);
         let entrance = entrances.get(&Target::new(id, &port)).copied();
         for net in peers.get(&node).iter().flat_map(|peer| &peer.endpoint.addresses) {
             let fits = |(to, _): &(SocketAddr, usize)| to.is_ipv4() == net.addr().is_ipv4();
@@ -274,7 +276,8 @@ pub fn settle(
             // can't serve.
             let passes_on = entrance.is_some() && !to_own.iter().any(fits);
             let to = if passes_on { &others } else { &to_own };
-            let backs = backs(to.iter().copied().filter(fits), by_client.then_some(SECOND_SEED));
+            let backs =
+                weights_to_slots(to.iter().copied().filter(fits), by_client.then_some(SECOND_SEED));
             for number in by_number.into_iter().chain(entrance) {
                 let front = front(Bind::Address(net.addr()), &port, number);
                 mesh.published.insert(front, backs.clone());
@@ -288,9 +291,9 @@ pub fn settle(
             None => Bind::Any,
         };
         let fits = |to: &SocketAddr| port.bind.is_none_or(|bind| bind.is_ipv4() == to.is_ipv4());
-        mesh.leads.extend(going_on(node, (id, record), port, peers, &numbers));
+        mesh.leads.extend(kept_remote_backends(node, (id, record), port, peers, &numbers));
         let all = to_own.into_iter().chain(others).filter(|(to, _)| fits(to));
-        let backs = backs(all, by_client.then_some(FIRST_SEED));
+        let backs = weights_to_slots(all, by_client.then_some(FIRST_SEED));
         // A port without a backend is refused like any closed port. Two services can share one, each with the addresses
         // of one IP version.
         if backs != Backs::default() {
@@ -299,7 +302,7 @@ pub fn settle(
         }
     }
     for (_, Peer { endpoint, host, .. }) in peers.iter().filter(|(id, _)| **id != node) {
-        mesh.peers.insert(endpoint.mac, number(endpoint));
+        mesh.peers.insert(endpoint.mac, node_number(endpoint));
         let at = endpoint.addresses.iter().map(IpNet::addr);
         let hosts = endpoint.tunnels.iter().chain(*host).copied().chain(at.clone());
         mesh.hosts.extend(hosts.flat_map(|host| at.clone().map(move |at| (host, at))));
@@ -311,7 +314,7 @@ pub fn settle(
 
 /// The remote backends whose existing connections are kept, because their node is up and still advertises the
 /// service.
-fn going_on<'a>(
+fn kept_remote_backends<'a>(
     node: NodeId,
     (service, record): (ServiceId, &'a ServiceRecord),
     port: PublishedPort,
@@ -324,11 +327,12 @@ fn going_on<'a>(
         **id != node && peer.state != OwnerState::Failed && serves
     });
     // Connections that predate the node's announcement used the published port.
-    let led = numbers.leads(service, &port) || numbers.leads_there(service, &port, false);
+    let led = numbers.maps_to(service, &port) || numbers.maps_to_on_peer(service, &port, false);
     let before = led.then_some(port.published);
     let bound = port.bind.filter(|bind| !bind.is_unspecified());
     others.flat_map(move |(_, peer)| {
-        let now = peer.entrance((service, record), &port, numbers).map(|(_, entrance)| entrance);
+        let now =
+            peer.ingress_port((service, record), &port, numbers).map(|(_, entrance)| entrance);
         let entrances: BTreeSet<u16> = before.into_iter().chain(now).collect_small();
         let addresses = peer.endpoint.addresses.iter().map(IpNet::addr);
         addresses.flat_map(move |at| {
@@ -378,7 +382,7 @@ pub fn going_on_here(
 
 /// The addresses and weights of the other nodes that accept new connections for a service. Suspected nodes
 /// are used only as a last resort.
-fn to_others(
+fn remote_backends(
     node: NodeId,
     peers: &BTreeMap<NodeId, Peer<'_>>,
     alone: bool,
@@ -407,7 +411,10 @@ fn front(bind: Bind, of: &PublishedPort, port: u16) -> Front {
 }
 
 /// Turns weights into slots.
-fn backs(weights: impl Iterator<Item = (SocketAddr, usize)>, hash_seed: Option<u32>) -> Backs {
+fn weights_to_slots(
+    weights: impl Iterator<Item = (SocketAddr, usize)>,
+    hash_seed: Option<u32>,
+) -> Backs {
     let (mut v4, mut v6) = (BTreeMap::new(), BTreeMap::new());
     for (to, weight) in weights {
         match to {
@@ -416,13 +423,13 @@ fn backs(weights: impl Iterator<Item = (SocketAddr, usize)>, hash_seed: Option<u
         }
     }
     let hash_seed = hash_seed.filter(|_| v4.len().max(v6.len()) > 1);
-    let (v4, v6) = (slots::give(&[], slots::counts(&v4)), slots::give(&[], slots::counts(&v6)));
+    let (v4, v6) = (slots::assign(&[], slots::counts(&v4)), slots::assign(&[], slots::counts(&v6)));
     Backs { v4, v6, hash_seed }
 }
 
 /// A node's number: the last 24 bits of its ingress network address. The number is unique, and stable for as
 /// long as connections may be marked with it.
-fn number(endpoint: &EndpointRecord) -> u32 {
+fn node_number(endpoint: &EndpointRecord) -> u32 {
     let last = |octets: &[u8]| match octets.last_chunk() {
         Some([high, middle, low]) => u32::from_be_bytes([0, *high, *middle, *low]),
         None => 0,

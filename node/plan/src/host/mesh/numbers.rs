@@ -22,7 +22,7 @@ use alloc::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Own, open, serving};
+use super::{Own, enabled_backends, open};
 use crate::{
     collect::CollectSmall,
     records::{
@@ -33,10 +33,10 @@ use crate::{
 
 /// The first dynamic port (RFC 6335, section 6). These ports are preferred, because they are rarely
 /// published.
-const FIRST: u16 = 49152;
-const COUNT: u16 = u16::MAX - FIRST + 1;
+const FIRST_DYNAMIC_PORT: u16 = 49152;
+const DYNAMIC_PORT_COUNT: u16 = u16::MAX - FIRST_DYNAMIC_PORT + 1;
 /// The lowest port to allocate if published ranges cover all dynamic ports.
-const LOWEST: u16 = 1024;
+const LOWEST_PORT: u16 = 1024;
 
 /// The destination of an ingress port: one target port of a service's backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,12 +59,12 @@ impl Target {
     }
 
     /// The offset into the dynamic ports at which the search for a free port starts (an FNV-1a hash).
-    fn begin(&self) -> u16 {
+    fn search_start(&self) -> u16 {
         let [high, low] = self.port.to_be_bytes();
         let bytes = self.service.0.into_iter().chain([self.protocol.number(), high, low]);
         let mix = |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
         let hash = bytes.fold(0x811c_9dc5, mix);
-        u16::try_from(hash % u32::from(COUNT)).unwrap_or_default()
+        u16::try_from(hash % u32::from(DYNAMIC_PORT_COUNT)).unwrap_or_default()
     }
 }
 
@@ -83,7 +83,7 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
             taken.insert((port.protocol, port.published));
         }
         let target = Target::new(id, &port);
-        if *serves.entry(id).or_insert_with(|| serving(record, own).next().is_some())
+        if *serves.entry(id).or_insert_with(|| enabled_backends(record, own).next().is_some())
             || before.contains_key(&target)
         {
             wanted.insert((record.created_us, target));
@@ -109,8 +109,9 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
         if chosen.contains_key(&target) {
             continue;
         }
-        let begin = target.begin();
-        let (mut port, mut wraps) = (FIRST + begin, [FIRST, LOWEST].into_iter());
+        let begin = target.search_start();
+        let (mut port, mut wraps) =
+            (FIRST_DYNAMIC_PORT + begin, [FIRST_DYNAMIC_PORT, LOWEST_PORT].into_iter());
         // Search upwards, then wrap to the first dynamic port, then to the lowest port. Skip each range in
         // one step.
         loop {
@@ -187,7 +188,7 @@ impl ByNumber {
 
     /// Whether a published port reaches `service` on a node that has announced no ingress port for it. A node
     /// that `announces` other ports has just been upgraded, so its kernel may still have the old mapping.
-    pub(super) fn leads_there(
+    pub(super) fn maps_to_on_peer(
         &self,
         service: ServiceId,
         port: &PublishedPort,
@@ -195,16 +196,16 @@ impl ByNumber {
     ) -> bool {
         let target = self.earlier.get(&(port.protocol, port.published));
         let is_own = target == Some(&Target::new(service, port));
-        is_own && (!announces || self.leads(service, port))
+        is_own && (!announces || self.maps_to(service, port))
     }
 
     /// Whether a published port maps to `service` on current nodes.
-    pub(super) fn leads(&self, service: ServiceId, port: &PublishedPort) -> bool {
+    pub(super) fn maps_to(&self, service: ServiceId, port: &PublishedPort) -> bool {
         self.target(port) == Some(Target::new(service, port))
     }
 
     /// The services with a published port that maps to another service.
-    pub(super) fn misled(&self, services: &Services) -> BTreeSet<ServiceId> {
+    pub(super) fn shadowed_services(&self, services: &Services) -> BTreeSet<ServiceId> {
         let elsewhere = open(services)
             .filter(|(id, _, port)| self.target(port).is_some_and(|target| target.service != *id));
         elsewhere.map(|(id, ..)| id).collect_small()

@@ -107,11 +107,11 @@ pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
         let place = (*owner, *id);
         for net in &row.record.addresses {
             let claim = Claim::Address(net.addr());
-            let clash = give(rows, &mut settled.addresses, net.addr(), place);
+            let clash = resolve_claim(rows, &mut settled.addresses, net.addr(), place);
             settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
         }
         let claim = Claim::Mac(row.record.mac);
-        let clash = give(rows, &mut settled.macs, row.record.mac, place);
+        let clash = resolve_claim(rows, &mut settled.macs, row.record.mac, place);
         settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
     }
     settled.clashes.sort();
@@ -141,7 +141,7 @@ pub(super) fn rank(place: Holder, row: &Row<'_, EndpointRecord>) -> Precedence {
 
 /// Assigns an address to a claimant, unless the current holder outranks it. Returns the winner and the loser
 /// if both are live.
-fn give<K: Ord>(
+fn resolve_claim<K: Ord>(
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
     holders: &mut BTreeMap<K, Holder>,
     what: K,

@@ -157,13 +157,13 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     let low_ports = encrypted || network.attached.values().any(|attached| attached.netns == HOST);
     let kind = Kind::Vxlan { vni, port, local: network.tunnels.source(), low_ports };
     // Without IPv6 on the device, the kernel keeps no IPv6 neighbours for it and answers no solicitations.
-    let mut tunnel = quiet(Link::new(mark, kind, outcome.mtu))
+    let mut tunnel = without_ipv6(Link::new(mark, kind, outcome.mtu))
         .with(Setting::AddrGenMode, 1)
         .with(Setting::DisableV6, u32::from(!network.record.has_v6()));
     tunnel.port_of = Some((bridge.clone(), Port::STATIC));
     tunnel.partial = !network.heard;
     let settled = settle(&network.endpoints);
-    remote(network, &settled, &mut tunnel, &mut outcome);
+    add_remote_entries(network, &settled, &mut tunnel, &mut outcome);
     links.insert(vxlan, tunnel);
     outcome.lost = settled.lost(network.node, &network.endpoints);
     outcome.clashes = settled.clashes;
@@ -235,7 +235,7 @@ fn own_links(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
 
 impl Network<'_> {
     /// The other hosts on the network, each with its tunnel address of this host's IP version.
-    fn others(&self) -> impl Iterator<Item = (&Row<'_, PeerRecord>, IpAddr)> {
+    fn other_hosts(&self) -> impl Iterator<Item = (&Row<'_, PeerRecord>, IpAddr)> {
         let others = self.peers.iter().filter(|row| row.owner != self.node);
         others.filter_map(|row| Some((row, self.tunnels.to(row.owner, &row.record.tunnels)?)))
     }
@@ -247,7 +247,7 @@ impl Network<'_> {
         let overhead = if encrypted { plain + ipsec::OVERHEAD } else { plain };
         let size = |bytes: u32| u16::try_from(bytes).unwrap_or(u16::MAX);
         let (mtu, overhead) = (size(mtu), size(overhead));
-        let live = self.others().filter(|(row, _)| row.live);
+        let live = self.other_hosts().filter(|(row, _)| row.live);
         live.map(move |(row, tunnel)| {
             let path = Path { node: row.owner, encrypted };
             (path, Way { network, tunnel, mtu, overhead })
@@ -265,7 +265,7 @@ fn hosts(network: &Network<'_>) -> BTreeSet<IpAddr> {
 }
 
 /// Disables IPv6 and router advertisements, so that a link in the network's namespace originates no traffic.
-fn quiet(link: Link) -> Link {
+fn without_ipv6(link: Link) -> Link {
     link.with(Setting::DisableV6, 1).with(Setting::AcceptRa, 0)
 }
 
@@ -274,7 +274,7 @@ fn quiet(link: Link) -> Link {
 fn inner_bridge(mark: Mark, mtu: u32, node: NodeId) -> Link {
     // Test packets of other hosts are for the bridge itself.
     let link = Link { mac: Some(mac_of(node)), ..Link::new(mark, Kind::Bridge, mtu) };
-    quiet(link)
+    without_ipv6(link)
         .with(Setting::BridgeFilter, 0)
         .with(Setting::BridgeFilterV6, 0)
         .with(Setting::BridgeFilterArp, 0)
@@ -287,16 +287,21 @@ fn mtu(network: &Network<'_>) -> u32 {
     let through = if network.record.options.encrypted { ipsec::mtu_of(plain) } else { plain };
     let least = network.record.options.mtu.map_or(through, |set| set.min(through));
     // A faulty peer can't lower the MTU below what IP needs.
-    least.max(least_mtu(network.record))
+    least.max(min_mtu(network.record))
 }
 
-fn least_mtu(record: &NetworkRecord) -> u32 {
+fn min_mtu(record: &NetworkRecord) -> u32 {
     if record.has_v6() { MIN_MTU_V6 } else { MIN_MTU }
 }
 
 /// Adds forwarding and neighbour entries for endpoints on other nodes, and for the bridges there, which get test packets.
-fn remote(network: &Network<'_>, settled: &Settled, link: &mut Link, outcome: &mut Outcome) {
-    link.fdb_remote.extend(network.others().map(|(row, at)| (mac_of(row.owner), at)));
+fn add_remote_entries(
+    network: &Network<'_>,
+    settled: &Settled,
+    link: &mut Link,
+    outcome: &mut Outcome,
+) {
+    link.fdb_remote.extend(network.other_hosts().map(|(row, at)| (mac_of(row.owner), at)));
     for (address, (owner, id)) in settled.addresses.iter().map(|(to, holder)| (*to, *holder)) {
         let Some(row) = network.endpoints.get(&(owner, id)) else { continue };
         if owner == network.node {

@@ -11,17 +11,17 @@ use core::time::Duration;
 
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
-use super::{Frame, Packet, Path, Way, packet::SMALLEST};
+use super::{Frame, Packet, Path, Way, packet::MIN_SIZE};
 use crate::records::NetworkId;
 
 /// The number of batches per series, and of packets per batch.
 const BATCHES: u16 = 10;
-const BATCH: u16 = 10;
+const BATCH_SIZE: u16 = 10;
 /// The interval between batches, and the time to wait for the echoes of the last batch.
-const SPACING: Duration = Duration::from_millis(100);
-const TIMEOUT: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest loss that is reported.
-const THRESHOLD: u16 = 5;
+const MIN_LOSS_PERCENT: u16 = 5;
 /// Maximum number of concurrent series.
 const MAX_SERIES: usize = 16;
 
@@ -73,8 +73,8 @@ impl LossTests {
         for encrypted in [false, true] {
             let series = self.series.get_mut(&Path { node: packet.from, encrypted });
             if let Some(series) = series.filter(|it| packet.is_back && it.nonce == packet.nonce)
-                && let Some(number) = packet.size.checked_sub(SMALLEST)
-                && number < series.sent * BATCH
+                && let Some(number) = packet.size.checked_sub(MIN_SIZE)
+                && number < series.sent * BATCH_SIZE
             {
                 series.returned.insert(number);
             }
@@ -94,13 +94,13 @@ impl LossTests {
                 ended.push(*path);
                 continue;
             }
-            frames.extend((0..BATCH).map(|number| {
-                let size = SMALLEST + series.sent * BATCH + number;
+            frames.extend((0..BATCH_SIZE).map(|number| {
+                let size = MIN_SIZE + series.sent * BATCH_SIZE + number;
                 let packet = Packet { is_back: false, from: self.me, nonce: series.nonce, size };
                 (series.network, packet.encode(path.node))
             }));
             series.sent += 1;
-            series.due = now + if series.sent < BATCHES { SPACING } else { TIMEOUT };
+            series.due = now + if series.sent < BATCHES { BATCH_INTERVAL } else { ECHO_TIMEOUT };
         }
         for path in ended {
             self.conclude(now, path);
@@ -123,7 +123,7 @@ impl LossTests {
         let (loss, before) = (series.loss_percent(), self.losses.get(&path).copied());
         // Apply hysteresis, because measurements are noisy and each change causes an event for every
         // endpoint.
-        if loss < before.map_or(THRESHOLD, |_| THRESHOLD / 2) {
+        if loss < before.map_or(MIN_LOSS_PERCENT, |_| MIN_LOSS_PERCENT / 2) {
             self.changed |= self.losses.remove(&path).is_some();
             return;
         }
@@ -143,8 +143,9 @@ impl Series {
 
     /// Ignores batches that were lost entirely, because the peer's daemon may have been restarting.
     fn loss_percent(&self) -> u16 {
-        let batches: BTreeSet<u16> = self.returned.iter().map(|number| number / BATCH).collect();
-        let sent = batches.len() * usize::from(BATCH);
+        let batches: BTreeSet<u16> =
+            self.returned.iter().map(|number| number / BATCH_SIZE).collect();
+        let sent = batches.len() * usize::from(BATCH_SIZE);
         let percent = ((sent - self.returned.len()) * 100).checked_div(sent).unwrap_or(0);
         u16::try_from(percent).unwrap_or(100)
     }
@@ -161,7 +162,7 @@ mod tests {
         for _ in 0..=BATCHES {
             for (_, frame) in tests.handle_timeout(tests.poll_timeout().unwrap()) {
                 let (packet, _) = Packet::decode(&frame.bytes).unwrap();
-                if !is_lost(packet.size - SMALLEST) {
+                if !is_lost(packet.size - MIN_SIZE) {
                     tests.handle_packet(Packet { is_back: true, from: PATH.node, ..packet });
                 }
             }

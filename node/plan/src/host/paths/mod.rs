@@ -31,27 +31,27 @@ pub use trouble::{Advice, Arrived, Cause, End, Remedy, Side, Trouble, Troubles};
 use crate::{host::firewall::Barrier, records::NetworkId};
 
 /// The interval between the starts of tests that are due simultaneously.
-const SPACING: Duration = Duration::from_millis(50);
+const TEST_SPACING: Duration = Duration::from_millis(50);
 /// The time allowed for both hosts to create their tunnels.
-const SETTLING: Duration = Duration::from_secs(1);
+const TUNNEL_SETUP_DELAY: Duration = Duration::from_secs(1);
 /// The time to wait for echoes.
-const WAIT: Duration = Duration::from_millis(200);
+const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of times that packets are sent before the peer is asked for a report.
-const ROUNDS: u32 = 3;
+const MAX_ROUNDS: u32 = 3;
 /// The time to wait for the peer's report.
-const ANSWER: Duration = Duration::from_secs(4);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between routine tests. Each interval tests one working path and one faulty path.
 pub const PERIOD: Duration = Duration::from_secs(10);
 /// The number of other paths that are tested early when a path fails, because they may have the same fault.
-const HURRIED: usize = 4;
+const EXPEDITED_PATHS: usize = 4;
 /// Maximum number of peers' tests for which arrivals are recorded.
-const MAX_HEARD: usize = 1024;
+const MAX_PEER_TESTS: usize = 1024;
 /// Rate limit for echoing test packets.
-const MAX_RETURNED: u32 = 500;
+const MAX_ECHOES_PER_SECOND: u32 = 500;
 /// Maximum number of packet sizes in a report request.
 const MAX_SIZES: usize = 32;
 /// Common underlay MTUs, which are probed to find the largest size that passes.
-const COMMON: [u16; 16] = [
+const COMMON_MTUS: [u16; 16] = [
     8951, 4000, 1492, 1480, 1476, 1460, 1450, 1440, 1430, 1420, 1412, 1400, 1380, 1350, 1300, 1280,
 ];
 
@@ -97,7 +97,7 @@ pub struct Fault {
 
 /// Asks the peer which packets of a test have arrived.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Question {
+struct ReportRequest {
     network: NetworkId,
     nonce: u64,
     encrypted: bool,
@@ -107,24 +107,24 @@ struct Question {
 /// The packets that arrived, and the firewall that blocks the rest. On the wire an [`End`] follows, which
 /// earlier releases ignore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Answer {
+struct Report {
     arrived: Arrived,
     barrier: Option<Barrier>,
 }
 
 #[derive(Clone, Debug)]
-struct Tested {
+struct PathState {
     way: Way,
     /// The time of the next step or, for an idle path, the end of its last test.
     due: Time,
-    running: Option<Running>,
+    running: Option<RunningTest>,
     /// Faults that the last test found, until the next one confirms them.
     suspected: Troubles,
     fault: Option<Fault>,
 }
 
 #[derive(Clone, Debug)]
-struct Running {
+struct RunningTest {
     nonce: u64,
     sizes: Vec<u16>,
     /// The number of times that the packets have been sent.
@@ -141,22 +141,22 @@ struct Running {
 #[derive(Debug)]
 pub struct Paths {
     me: NodeId,
-    tested: BTreeMap<Path, Tested>,
+    tested: BTreeMap<Path, PathState>,
     due: BTreeSet<(Time, Path)>,
     /// The queues of working and of faulty paths that await a routine test, least recently tested first.
     idle: [BTreeSet<(Time, Path)>; 2],
     /// The time of the next routine tests.
-    turn: Time,
+    next_routine_test: Time,
     /// The interval between routine tests.
     period: Duration,
     /// The earliest start time for the next expedited test.
-    slot: Time,
+    next_expedited_test: Time,
     /// Packets that arrived in tests of other hosts.
-    heard: BTreeMap<(NodeId, u64), Arrived>,
-    /// The keys of `heard` in insertion order, for eviction.
-    latest: VecDeque<(NodeId, u64)>,
+    peer_tests: BTreeMap<(NodeId, u64), Arrived>,
+    /// The keys of `peer_tests` in insertion order, for eviction.
+    peer_test_order: VecDeque<(NodeId, u64)>,
     /// The start of the one-second rate limit window, and the number of echoes sent in it.
-    returned: (Time, u32),
+    echo_window: (Time, u32),
     outputs: VecDeque<Output>,
     /// Paths that work, but whose last test had to repeat packets.
     retried: BTreeSet<Path>,
@@ -172,12 +172,12 @@ impl Paths {
             tested: BTreeMap::new(),
             due: BTreeSet::new(),
             idle: Default::default(),
-            turn: Time::default(),
+            next_routine_test: Time::default(),
             period: PERIOD,
-            slot: Time::default(),
-            heard: BTreeMap::new(),
-            latest: VecDeque::new(),
-            returned: (Time::default(), 0),
+            next_expedited_test: Time::default(),
+            peer_tests: BTreeMap::new(),
+            peer_test_order: VecDeque::new(),
+            echo_window: (Time::default(), 0),
             outputs: VecDeque::new(),
             retried: BTreeSet::new(),
             changed: false,
@@ -199,7 +199,7 @@ impl Paths {
     pub fn poll_timeout(&self) -> Option<Time> {
         let waits = self.idle.iter().any(|idle| !idle.is_empty());
         let due = self.due.first().map(|(due, _)| *due);
-        due.into_iter().chain(waits.then_some(self.turn)).min()
+        due.into_iter().chain(waits.then_some(self.next_routine_test)).min()
     }
 
     /// Whether [`Self::faults`] has changed since the last call.
@@ -223,7 +223,7 @@ impl Paths {
             self.tested.keys().filter(|path| !ways.contains_key(path)).copied().collect();
         for path in gone {
             if let Some(tested) = self.tested.remove(&path) {
-                self.unplan(&(tested.due, path));
+                self.unschedule(&(tested.due, path));
                 self.retried.remove(&path);
                 self.changed |= tested.fault.is_some();
             }
@@ -235,7 +235,7 @@ impl Paths {
                 Some(tested) if tested.way == *way => continue,
                 Some(tested) => (tested.way, tested.running) = (*way, None),
                 None => {
-                    let tested = Tested {
+                    let tested = PathState {
                         way: *way,
                         due: now,
                         running: None,
@@ -246,7 +246,7 @@ impl Paths {
                 }
             }
             // The peer may learn about this host slightly later.
-            self.test_soon(now + SETTLING, *path);
+            self.test_soon(now + TUNNEL_SETUP_DELAY, *path);
         }
     }
 
@@ -274,8 +274,8 @@ impl Paths {
 
     /// Runs the steps that are due. `random` must be unpredictable, so that containers can't forge echoes.
     pub fn handle_timeout(&mut self, now: Time, random: u64) {
-        if self.turn <= now {
-            self.turn = now + self.period;
+        if self.next_routine_test <= now {
+            self.next_routine_test = now + self.period;
             let next = self.idle.iter().filter_map(|idle| idle.first()).map(|(_, path)| *path);
             next.collect::<Vec<_>>().into_iter().for_each(|path| self.set_due(path, now));
         }
@@ -291,7 +291,7 @@ impl Paths {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let way = tested.way;
         let sizes = tested.sizes();
-        let running = tested.running.get_or_insert_with(|| Running {
+        let running = tested.running.get_or_insert_with(|| RunningTest {
             nonce,
             sizes,
             rounds: 0,
@@ -299,18 +299,18 @@ impl Paths {
             asked: false,
             answer: None,
         });
-        if running.rounds < ROUNDS {
+        if running.rounds < MAX_ROUNDS {
             running.rounds += 1;
             let (nonce, sizes) = (running.nonce, running.sizes.clone());
             self.send(way.network, path.node, nonce, &sizes, false);
-            self.set_due(path, now + WAIT);
+            self.set_due(path, now + ECHO_TIMEOUT);
         } else if !running.asked {
             running.asked = true;
             let (nonce, sizes) = (running.nonce, running.sizes.clone());
             let question =
-                Question { network: way.network, nonce, encrypted: path.encrypted, sizes };
+                ReportRequest { network: way.network, nonce, encrypted: path.encrypted, sizes };
             self.outputs.push_back(Output::Ask(path, records::encode(&question)));
-            self.set_due(path, now + ANSWER);
+            self.set_due(path, now + REPORT_TIMEOUT);
         } else {
             let found = running.answer.take().map(|(arrived, there)| {
                 let judge = |arrived| Trouble::of(&running.sizes, arrived, way.overhead);
@@ -326,34 +326,35 @@ impl Paths {
     fn conclude(&mut self, now: Time, path: Path, found: Option<Fault>) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         tested.running = None;
-        let Some(found) = found else { return self.rest(now, path) };
+        let Some(found) = found else { return self.set_idle(now, path) };
         let had = tested.fault.as_ref().map(|fault| fault.troubles).unwrap_or_default();
         if found.troubles.is_none() {
             tested.suspected = Troubles::default();
             self.changed |= tested.fault.take().is_some();
-            return self.rest(now, path);
+            return self.set_idle(now, path);
         }
         // Require a second test to confirm, because packets are also lost by chance or on an overloaded host.
-        let is_certain = found.troubles.are_like(had) || found.troubles.are_like(tested.suspected);
+        let is_certain =
+            found.troubles.are_same_kind(had) || found.troubles.are_same_kind(tested.suspected);
         tested.suspected = found.troubles;
         if !is_certain {
             return self.test_soon(now, path);
         }
-        let is_new = !found.troubles.are_like(had);
+        let is_new = !found.troubles.are_same_kind(had);
         if tested.fault.as_ref() != Some(&found) {
             tested.fault = Some(found);
             self.changed = true;
         }
-        self.rest(now, path);
+        self.set_idle(now, path);
         if is_new {
-            self.hurry(now);
+            self.expedite_others(now);
         }
     }
 
     /// Expedites the tests of a few working paths, which may have the same fault.
-    fn hurry(&mut self, now: Time) {
+    fn expedite_others(&mut self, now: Time) {
         let [working, _] = &self.idle;
-        for (_, path) in working.iter().take(HURRIED).copied().collect::<Vec<_>>() {
+        for (_, path) in working.iter().take(EXPEDITED_PATHS).copied().collect::<Vec<_>>() {
             self.test_soon(now, path);
         }
     }
@@ -362,20 +363,20 @@ impl Paths {
         if self.tested.get(&path).is_none_or(|tested| tested.running.is_some()) {
             return;
         }
-        let at = self.slot.max(now);
-        self.slot = at + SPACING;
+        let at = self.next_expedited_test.max(now);
+        self.next_expedited_test = at + TEST_SPACING;
         self.set_due(path, at);
     }
 
     fn set_due(&mut self, path: Path, at: Time) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let before = core::mem::replace(&mut tested.due, at);
-        self.unplan(&(before, path));
+        self.unschedule(&(before, path));
         self.due.insert((at, path));
     }
 
     /// Queues a path for its next routine test.
-    fn rest(&mut self, now: Time, path: Path) {
+    fn set_idle(&mut self, now: Time, path: Path) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let before = core::mem::replace(&mut tested.due, now);
         let [working, others] = &mut self.idle;
@@ -384,7 +385,7 @@ impl Paths {
         self.due.remove(&(before, path));
     }
 
-    fn unplan(&mut self, at: &(Time, Path)) {
+    fn unschedule(&mut self, at: &(Time, Path)) {
         self.due.remove(at);
         for idle in &mut self.idle {
             idle.remove(at);
@@ -408,20 +409,20 @@ impl Paths {
     ) {
         let Packet { is_back, from, nonce, size } = packet;
         if is_back {
-            self.handle_return(now, packet, is_intact);
+            self.handle_echo(now, packet, is_intact);
             return;
         }
         // Containers on the network could forge such packets with any sender ID.
         if !self.is_peer(from) {
             return;
         }
-        let arrived = self.heard_of(from, nonce);
+        let arrived = self.peer_test(from, nonce);
         arrived.note(size, is_intact);
-        if now.since(self.returned.0) >= Duration::from_secs(1) {
-            self.returned = (now, 0);
+        if now.since(self.echo_window.0) >= Duration::from_secs(1) {
+            self.echo_window = (now, 0);
         }
-        if is_intact && self.returned.1 < MAX_RETURNED {
-            self.returned.1 += 1;
+        if is_intact && self.echo_window.1 < MAX_ECHOES_PER_SECOND {
+            self.echo_window.1 += 1;
             self.send(network, from, nonce, &[size], true);
         }
     }
@@ -432,7 +433,7 @@ impl Paths {
             .any(|encrypted| self.tested.contains_key(&Path { node, encrypted: *encrypted }))
     }
 
-    fn handle_return(&mut self, now: Time, packet: Packet, is_intact: bool) {
+    fn handle_echo(&mut self, now: Time, packet: Packet, is_intact: bool) {
         let ways = [false, true].map(|encrypted| Path { node: packet.from, encrypted });
         for path in ways {
             let Some(tested) = self.tested.get_mut(&path) else { continue };
@@ -451,23 +452,23 @@ impl Paths {
     }
 
     /// Returns the arrival record for a peer's test, creating it if necessary.
-    fn heard_of(&mut self, from: NodeId, nonce: u64) -> &mut Arrived {
+    fn peer_test(&mut self, from: NodeId, nonce: u64) -> &mut Arrived {
         let test = (from, nonce);
-        if !self.heard.contains_key(&test) {
-            self.latest.push_back(test);
-            if self.latest.len() > MAX_HEARD
-                && let Some(oldest) = self.latest.pop_front()
+        if !self.peer_tests.contains_key(&test) {
+            self.peer_test_order.push_back(test);
+            if self.peer_test_order.len() > MAX_PEER_TESTS
+                && let Some(oldest) = self.peer_test_order.pop_front()
             {
-                self.heard.remove(&oldest);
+                self.peer_tests.remove(&oldest);
             }
         }
-        self.heard.entry(test).or_default()
+        self.peer_tests.entry(test).or_default()
     }
 
     /// The network that a report request refers to. This host can respond only if it has a tunnel on that
     /// network.
     pub fn network_asked(question: &[u8]) -> Option<NetworkId> {
-        records::decode::<Question>(question).ok().map(|question| question.network)
+        records::decode::<ReportRequest>(question).ok().map(|question| question.network)
     }
 
     /// Handles a peer's report request, and sends echoes for all its packets, because lost packets were never
@@ -481,7 +482,7 @@ impl Paths {
         from: NodeId,
         question: &[u8],
     ) -> Option<(bool, bool)> {
-        let question: Question = records::decode(question).ok()?;
+        let question: ReportRequest = records::decode(question).ok()?;
         let path = Path { node: from, encrypted: question.encrypted };
         let mtu = self.tested.get(&path)?.way.mtu;
         if question.sizes.len() > MAX_SIZES {
@@ -490,10 +491,10 @@ impl Paths {
         let mut sizes = question.sizes.clone();
         sizes.retain(|size| *size <= mtu);
         self.send(question.network, from, question.nonce, &sizes, true);
-        let arrived = self.heard_of(from, question.nonce);
+        let arrived = self.peer_test(from, question.nonce);
         let is_missing = question.sizes.iter().any(|size| !arrived.intact.contains(size));
         // The peer suspects a fault, so test the path from this side too.
-        let is_news = |tested: &Tested| tested.fault.is_none() && tested.suspected.is_none();
+        let is_news = |tested: &PathState| tested.fault.is_none() && tested.suspected.is_none();
         if self.tested.get(&path).is_some_and(is_news) {
             self.test_soon(now, path);
         }
@@ -503,15 +504,15 @@ impl Paths {
     /// Builds the response to a report request. Call this after a short delay, because packets may still be
     /// in flight.
     pub fn answer(&mut self, from: NodeId, question: &[u8], end: &End) -> Vec<u8> {
-        let Ok(question) = records::decode::<Question>(question) else { return Vec::new() };
-        let arrived = self.heard_of(from, question.nonce).clone();
-        records::encode_with(&Answer { arrived, barrier: end.barriers.first().cloned() }, end)
+        let Ok(question) = records::decode::<ReportRequest>(question) else { return Vec::new() };
+        let arrived = self.peer_test(from, question.nonce).clone();
+        records::encode_with(&Report { arrived, barrier: end.barriers.first().cloned() }, end)
     }
 
     /// Handles a peer's report, or `None` if the peer didn't respond.
     pub fn handle_answer(&mut self, now: Time, path: Path, answer: Option<&[u8]>) {
-        let answer = answer.and_then(|bytes| records::decode_with::<Answer, End>(bytes).ok());
-        let answer = answer.map(|(Answer { arrived, barrier }, end)| {
+        let answer = answer.and_then(|bytes| records::decode_with::<Report, End>(bytes).ok());
+        let answer = answer.map(|(Report { arrived, barrier }, end)| {
             (
                 arrived,
                 end.unwrap_or_else(|| End {
@@ -525,7 +526,7 @@ impl Paths {
         running.answer =
             answer.filter(|(arrived, end)| arrived.intact.len() <= MAX_SIZES && end.is_sound());
         if running.answer.is_some() {
-            self.set_due(path, now + WAIT);
+            self.set_due(path, now + ECHO_TIMEOUT);
         } else {
             self.conclude(now, path, None);
         }
@@ -542,15 +543,15 @@ impl Arrived {
     }
 }
 
-impl Tested {
+impl PathState {
     /// The packet sizes to test: two small packets, one of them without checksum offload, and one of the full
     /// MTU. Intermediate sizes are added if large packets were lost.
     fn sizes(&self) -> Vec<u16> {
         let Way { mtu, overhead, .. } = self.way;
-        let had = self.fault.as_ref().is_some_and(|fault| fault.troubles.is_narrow());
-        let between = COMMON.iter().filter(|_| had || self.suspected.is_narrow());
+        let had = self.fault.as_ref().is_some_and(|fault| fault.troubles.has_mtu_fault());
+        let between = COMMON_MTUS.iter().filter(|_| had || self.suspected.has_mtu_fault());
         let between = between.map(|size| size.saturating_sub(overhead));
-        let between = between.filter(|size| (packet::SMALLEST + 2..mtu).contains(size));
-        [packet::SMALLEST, packet::SMALLEST + 1, mtu].into_iter().chain(between).collect()
+        let between = between.filter(|size| (packet::MIN_SIZE + 2..mtu).contains(size));
+        [packet::MIN_SIZE, packet::MIN_SIZE + 1, mtu].into_iter().chain(between).collect()
     }
 }

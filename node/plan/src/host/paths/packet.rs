@@ -21,18 +21,18 @@ pub const SUM_FROM: u16 = 34;
 /// Offset of the checksum in the UDP header.
 pub const SUM_AT: u16 = 6;
 
-const ETHERNET: usize = 14;
-const IP: usize = 20;
-const UDP: usize = 8;
+const ETHERNET_LEN: usize = 14;
+const IP_LEN: usize = 20;
+const UDP_LEN: usize = 8;
 const MAGIC: &[u8; 8] = b"netnodep";
 /// The size of an unpadded test packet. Packets of this size don't use checksum offload.
-pub(super) const SMALLEST: u16 = 61;
+pub(super) const MIN_SIZE: u16 = 61;
 
 const IPV4: [u8; 2] = [0x08, 0x00];
 const UDP_NUMBER: u8 = 17;
 /// Link-local addresses (RFC 3927), so that the packet goes no further than the destination bridge.
-const FROM: [u8; 4] = [169, 254, 77, 2];
-const TO: [u8; 4] = [169, 254, 77, 3];
+const SOURCE_IP: [u8; 4] = [169, 254, 77, 2];
+const DESTINATION_IP: [u8; 4] = [169, 254, 77, 3];
 /// The port of netnode, so that people recognise the packets.
 const PORT: [u8; 2] = 7940_u16.to_be_bytes();
 
@@ -72,29 +72,29 @@ pub fn mac_of(node: NodeId) -> Mac {
 impl Packet {
     /// Encodes the packet as an Ethernet frame for the node `to`.
     pub fn encode(&self, to: NodeId) -> Frame {
-        let size = self.size.max(SMALLEST);
-        let of_udp = size.saturating_sub(20).to_be_bytes();
+        let size = self.size.max(MIN_SIZE);
+        let udp_len = size.saturating_sub(20).to_be_bytes();
         let [high, low] = size.to_be_bytes();
         let mut ip = [0x45, 0, high, low, 0, 0, 0, 0, 1, UDP_NUMBER, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        for (into, byte) in ip.iter_mut().skip(12).zip(FROM.iter().chain(&TO)) {
+        for (into, byte) in ip.iter_mut().skip(12).zip(SOURCE_IP.iter().chain(&DESTINATION_IP)) {
             *into = *byte;
         }
         let checksum = checksum(&ip);
         for (into, byte) in ip.iter_mut().skip(10).zip(checksum) {
             *into = byte;
         }
-        let mut frame = Vec::with_capacity(ETHERNET + usize::from(size));
+        let mut frame = Vec::with_capacity(ETHERNET_LEN + usize::from(size));
         frame.extend(mac_of(to).0);
         frame.extend(mac_of(self.from).0);
         frame.extend(IPV4);
         frame.extend(ip);
-        frame.extend([PORT, PORT, of_udp, pseudo_header(of_udp).to_be_bytes()].concat());
+        frame.extend([PORT, PORT, udp_len, pseudo_header(udp_len).to_be_bytes()].concat());
         frame.extend(MAGIC);
         frame.push(u8::from(self.is_back));
         frame.extend(self.from.0);
         frame.extend(self.nonce.to_be_bytes());
-        frame.resize(ETHERNET + usize::from(size), 0);
-        let is_unfinished = size > SMALLEST;
+        frame.resize(ETHERNET_LEN + usize::from(size), 0);
+        let is_unfinished = size > MIN_SIZE;
         if !is_unfinished {
             finish(&mut frame);
         }
@@ -104,22 +104,22 @@ impl Packet {
     /// Decodes a frame, and reports whether its checksum is valid. Returns `None` if the frame is not a test
     /// packet.
     pub fn decode(frame: &[u8]) -> Option<(Self, bool)> {
-        let (ip, rest) = frame.get(ETHERNET..)?.split_at_checked(IP)?;
+        let (ip, rest) = frame.get(ETHERNET_LEN..)?.split_at_checked(IP_LEN)?;
         let [0x45, _, high, low, ..] = ip else { return None };
         let size = u16::from_be_bytes([*high, *low]);
         // Short frames are padded in transit.
-        let datagram = rest.get(..usize::from(size).checked_sub(IP)?)?;
-        let (header, payload) = datagram.split_at_checked(UDP)?;
+        let datagram = rest.get(..usize::from(size).checked_sub(IP_LEN)?)?;
+        let (header, payload) = datagram.split_at_checked(UDP_LEN)?;
         let (magic, payload) = payload.split_first_chunk()?;
         let (is_back, payload) = payload.split_first()?;
         let (from, payload) = payload.split_first_chunk()?;
         let (nonce, _) = payload.split_first_chunk()?;
-        let is_one = magic == MAGIC && ip.get(9) == Some(&UDP_NUMBER) && *is_back <= 1;
+        let is_test_packet = magic == MAGIC && ip.get(9) == Some(&UDP_NUMBER) && *is_back <= 1;
         let nonce = u64::from_be_bytes(*nonce);
         let packet = Self { is_back: *is_back == 1, from: NodeId(*from), nonce, size };
-        let of_udp = header.get(4..6)?.try_into().ok()?;
-        let is_right = sum(datagram, pseudo_header(of_udp)) == u16::MAX;
-        is_one.then_some((packet, is_right))
+        let udp_len = header.get(4..6)?.try_into().ok()?;
+        let is_right = sum(datagram, pseudo_header(udp_len)) == u16::MAX;
+        is_test_packet.then_some((packet, is_right))
     }
 }
 
@@ -133,8 +133,12 @@ fn finish(frame: &mut [u8]) {
 }
 
 /// The one's complement sum of the UDP pseudo-header.
-fn pseudo_header(of_udp: [u8; 2]) -> u16 {
-    sum(&[FROM, TO, [0, UDP_NUMBER, 0, 0], [of_udp[0], of_udp[1], 0, 0]].concat(), 0)
+fn pseudo_header(udp_len: [u8; 2]) -> u16 {
+    sum(
+        &[SOURCE_IP, DESTINATION_IP, [0, UDP_NUMBER, 0, 0], [udp_len[0], udp_len[1], 0, 0]]
+            .concat(),
+        0,
+    )
 }
 
 #[cfg(test)]
@@ -146,17 +150,17 @@ mod tests {
     #[test]
     fn a_packet_survives_its_bytes_and_shows_a_wrong_checksum() {
         let from = NodeId([7; 16]);
-        for size in [0, SMALLEST, 100, 1450, 8951] {
+        for size in [0, MIN_SIZE, 100, 1450, 8951] {
             let packet = Packet { is_back: true, from, nonce: 0x1234_5678_9abc, size };
             let Frame { bytes: mut frame, is_unfinished } = packet.encode(NodeId([9; 16]));
-            let whole = Packet { size: size.max(SMALLEST), ..packet };
-            assert_eq!(frame.len(), usize::from(whole.size) + ETHERNET);
+            let whole = Packet { size: size.max(MIN_SIZE), ..packet };
+            assert_eq!(frame.len(), usize::from(whole.size) + ETHERNET_LEN);
             assert_eq!(Packet::decode(&frame), Some((whole, !is_unfinished)));
             if is_unfinished {
                 finish(&mut frame);
             }
             assert_eq!(Packet::decode(&frame), Some((whole, true)));
-            assert_eq!(sum(&frame[ETHERNET..ETHERNET + IP], 0), u16::MAX);
+            assert_eq!(sum(&frame[ETHERNET_LEN..ETHERNET_LEN + IP_LEN], 0), u16::MAX);
             frame.extend([0; 4]);
             assert_eq!(Packet::decode(&frame), Some((whole, true)), "padding does not count");
         }
@@ -171,7 +175,7 @@ mod tests {
             finish(&mut frame);
             frame[at] ^= by;
             // Ethernet has a checksum of its own, and the source address of IP is not looked at.
-            if at >= ETHERNET + IP {
+            if at >= ETHERNET_LEN + IP_LEN {
                 prop_assert!(Packet::decode(&frame) != Some((packet, true)) || at > frame.len());
             }
         }

@@ -142,7 +142,7 @@ fn each_direction_shows_at_both_ends() {
         // The receiver's kernel drops packets with bad checksums.
         (
             |from, to, size| {
-                let is_offloaded = size > packet::SMALLEST + OVERHEAD;
+                let is_offloaded = size > packet::MIN_SIZE + OVERHEAD;
                 if (from, to) == (0, 1) && is_offloaded { Fate::Lost } else { Fate::Arrives }
             },
             Trouble::Damaged,
@@ -187,7 +187,7 @@ fn what_tests_cost_a_host_does_not_grow_with_the_cluster() {
     let cost = |count: usize| {
         let mut net = Net::new(count, |_, _, _| Fate::Arrives);
         // Let the initial tests of all paths finish.
-        net.run(Duration::from_secs(5) + SPACING * u32::try_from(count).unwrap());
+        net.run(Duration::from_secs(5) + TEST_SPACING * u32::try_from(count).unwrap());
         net.sent.fill((0, 0));
         net.run(Duration::from_mins(10));
         assert!(net.sent.iter().all(|(_, questions)| *questions == 0));
@@ -216,16 +216,17 @@ fn what_others_send_is_bounded() {
     paths.handle_ways(Time::default(), &[(path(1), way)].into());
     let stranger = Packet { is_back: false, from: id(2), nonce: 1, size: 1400 };
     paths.handle_packet(Time::default(), NETWORK, stranger, true);
-    assert!(paths.heard.is_empty() && paths.poll_output().is_none());
+    assert!(paths.peer_tests.is_empty() && paths.poll_output().is_none());
     for nonce in 0..5000 {
         let packet = Packet { is_back: false, from: id(1), nonce, size: 1400 };
         paths.handle_packet(Time::default(), NETWORK, packet, true);
     }
-    assert_eq!(paths.heard.len(), MAX_HEARD);
-    assert_eq!(paths.latest.len(), MAX_HEARD);
+    assert_eq!(paths.peer_tests.len(), MAX_PEER_TESTS);
+    assert_eq!(paths.peer_test_order.len(), MAX_PEER_TESTS);
     let returned = core::iter::from_fn(|| paths.poll_output()).count();
-    assert_eq!(returned, usize::try_from(MAX_RETURNED).unwrap());
-    let question = Question { network: NETWORK, nonce: 1, encrypted: false, sizes: vec![1; 100] };
+    assert_eq!(returned, usize::try_from(MAX_ECHOES_PER_SECOND).unwrap());
+    let question =
+        ReportRequest { network: NETWORK, nonce: 1, encrypted: false, sizes: vec![1; 100] };
     let question = records::encode(&question);
     assert_eq!(paths.handle_question(Time::default(), id(1), &question), None);
     assert_eq!(paths.handle_question(Time::default(), id(1), b"?"), None);

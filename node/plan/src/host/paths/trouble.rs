@@ -10,7 +10,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::packet::SMALLEST;
+use super::packet::MIN_SIZE;
 use crate::{
     host::firewall::{Barrier, MAX_BARRIERS, Opening},
     records::LinkName,
@@ -85,13 +85,13 @@ impl Trouble {
             Some(most) if most >= largest => None,
             _ if arrived.damaged => Some(Self::Damaged),
             // Only the packet without checksum offload arrived. Most receivers silently drop bad checksums.
-            Some(&SMALLEST) => Some(Self::Damaged),
+            Some(&MIN_SIZE) => Some(Self::Damaged),
             Some(most) => Some(Self::Narrow(most.saturating_add(overhead))),
             None => Some(Self::Silent),
         }
     }
 
-    fn is_like(self, other: Self) -> bool {
+    fn is_same_kind(self, other: Self) -> bool {
         self == other || matches!((self, other), (Self::Narrow(_), Self::Narrow(_)))
     }
 }
@@ -108,14 +108,14 @@ impl Troubles {
     }
 
     /// Whether large packets get lost in one direction.
-    pub(super) fn is_narrow(self) -> bool {
+    pub(super) fn has_mtu_fault(self) -> bool {
         self.both().any(|trouble| matches!(trouble, Trouble::Narrow(_)))
     }
 
     /// Whether both have the same kinds of fault, ignoring the measured sizes.
-    pub(super) fn are_like(self, other: Self) -> bool {
+    pub(super) fn are_same_kind(self, other: Self) -> bool {
         let alike = |one: Option<Trouble>, other: Option<Trouble>| match (one, other) {
-            (Some(one), Some(other)) => one.is_like(other),
+            (Some(one), Some(other)) => one.is_same_kind(other),
             (one, other) => one == other,
         };
         alike(self.from, other.from) && alike(self.to, other.to)
@@ -147,7 +147,7 @@ impl Troubles {
                 Some(Trouble::Silent) => {
                     let end = if is_inbound { here } else { there };
                     let what = format!("traffic {way} {host} over {named} is blocked");
-                    all.push(silent(&what, by, end, (receiver, host)));
+                    all.push(blocked_advice(&what, by, end, (receiver, host)));
                 }
                 Some(Trouble::Damaged) => {
                     let (at, sender) =
@@ -183,7 +183,7 @@ impl Troubles {
 }
 
 /// The advice for traffic that never reaches `end`, with one command line that opens all its firewalls.
-fn silent(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Advice {
+fn blocked_advice(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Advice {
     if end.barriers.is_empty() {
         let what = format!(
             "{what}; allow this traffic in any firewall between the hosts, such as a cloud security group"

@@ -24,14 +24,14 @@ pub(super) struct Containers {
     /// The merged links and packet filters of all containers.
     pub(super) desired: Desired,
     /// Each container's contribution, by sandbox path.
-    parts: BTreeMap<String, Part>,
+    parts: BTreeMap<String, ContainerPlan>,
     /// The load balancing state of each network that the packet filters currently contain.
     balances: BTreeMap<NetworkId, Balance>,
 }
 
 /// One container's contribution to the plan.
 #[derive(Clone, Debug, Default)]
-struct Part {
+struct ContainerPlan {
     links: Vec<(Netns, LinkName)>,
     on_bridges: Vec<(NetworkId, bridge::Endpoint)>,
 }
@@ -52,7 +52,7 @@ impl Containers {
         let links = desired.links.iter();
         let links =
             links.flat_map(|(at, links)| links.keys().map(|name| (at.clone(), name.clone())));
-        self.parts.insert(sandbox.into(), Part { links: links.collect(), on_bridges });
+        self.parts.insert(sandbox.into(), ContainerPlan { links: links.collect(), on_bridges });
         self.desired.absorb(desired);
     }
 
@@ -126,11 +126,12 @@ impl Planner {
     ) -> (Desired, Vec<(NetworkId, bridge::Endpoint)>) {
         let exits = Exits::new(locals, &self.catalog);
         let (mut desired, mut on_bridges) = (Desired::default(), Vec::new());
-        let is_led_to = |endpoint| plan.mesh.led_to.contains(&endpoint);
+        let is_mesh_backend = |endpoint| plan.mesh.led_to.contains(&endpoint);
         for (id, local) in locals {
             desired.absorb(&self.plug(*id, local).unwrap_or_default());
             for network in local.networks().filter_map(|network| self.bridge(network)) {
-                let endpoint = exits.on_bridge(network.id, (*id, local), &plan.ports, is_led_to);
+                let endpoint =
+                    exits.on_bridge(network.id, (*id, local), &plan.ports, is_mesh_backend);
                 let Some(endpoint) = endpoint else { continue };
                 desired.absorb(&bridge::plug(&network, &endpoint));
                 on_bridges.push((network.id, endpoint));
@@ -139,7 +140,7 @@ impl Planner {
                 desired.add_firewall(Netns::of_sandbox(&local.netns), self.firewall(local));
             }
         }
-        self.plan_second_routes(&exits, &mut desired);
+        self.plan_other_family_routes(&exits, &mut desired);
         (desired, on_bridges)
     }
 

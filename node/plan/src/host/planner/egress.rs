@@ -48,14 +48,16 @@ pub fn settle(
         return spare.map(|(_, link)| link).collect();
     }
     let there: Vec<EndpointId> = in_sandbox(locals, sandbox).map(|(id, _)| id).collect();
-    let turns = in_sandbox(locals, sandbox)
-        .filter_map(|(id, local)| Some((turn(local, catalog)?, id, is_on_overlay(local, catalog))));
-    let leading = turns.min().map(|(_, id, on_overlay)| (id, on_overlay));
+    let ranked = in_sandbox(locals, sandbox).filter_map(|(id, local)| {
+        Some((default_route_rank(local, catalog)?, id, is_on_overlay(local, catalog)))
+    });
+    let leading = ranked.min().map(|(_, id, on_overlay)| (id, on_overlay));
     let runtimes = || {
         let mut all = in_sandbox(locals, sandbox);
         all.find(|(_, local)| local.handed_over && is_on_overlay(local, catalog)).map(|(id, _)| id)
     };
-    let keeper = leading.filter(|(_, on_overlay)| *on_overlay).map(|(id, _)| id).or_else(runtimes);
+    let link_owner =
+        leading.filter(|(_, on_overlay)| *on_overlay).map(|(id, _)| id).or_else(runtimes);
     let mut links: Vec<(bool, EndpointId, EgressLink)> = Vec::new();
     for id in there {
         let Some(local) = locals.get_mut(&id) else { continue };
@@ -65,10 +67,10 @@ pub fn settle(
     }
     links.sort_by_key(|(is_new, id, _)| (*is_new, *id));
     let mut links = links.into_iter().map(|(_, id, link)| (id, link)).chain(spare);
-    if let Some(local) = keeper.and_then(|id| locals.get_mut(&id))
+    if let Some(local) = link_owner.and_then(|id| locals.get_mut(&id))
         && let Some((from, link)) = links.next()
     {
-        let id = link.id.or_else(|| (Some(from) != keeper).then_some(from));
+        let id = link.id.or_else(|| (Some(from) != link_owner).then_some(from));
         local.egress_link = Some(EgressLink { id, ..link });
     }
     links.map(|(_, link)| link).collect()
@@ -114,7 +116,10 @@ fn in_sandbox<'a>(
 
 /// An endpoint's rank as a candidate for the default route, where the lowest wins. `None` if it is
 /// ineligible.
-fn turn(local: &Local, catalog: &Catalog) -> Option<(bool, Reverse<i32>, bool, LinkName)> {
+fn default_route_rank(
+    local: &Local,
+    catalog: &Catalog,
+) -> Option<(bool, Reverse<i32>, bool, LinkName)> {
     let record = catalog.get(local.network).map(|listed| &listed.record);
     // A container runtime configures the routes of the interfaces that it takes over, except for macvlan.
     let is_ours = !local.handed_over || record.is_some_and(|on| on.driver.is_on_wire());
@@ -176,7 +181,7 @@ impl<'a> Exits<'a> {
         }
         for (path, exit) in &mut exits.of {
             let there = exits.containers.get(path).map_or(&[][..], Vec::as_slice);
-            if let Some((id, local, is_v4)) = second(there, &exit.addresses, catalog)
+            if let Some((id, local, is_v4)) = other_family_exit(there, &exit.addresses, catalog)
                 && is_on_bridge(local, catalog)
             {
                 let more = local.addresses.iter().filter(|net| net.addr().is_ipv4() == is_v4);
@@ -206,13 +211,13 @@ impl<'a> Exits<'a> {
     }
 
     /// Describes an endpoint's attachment to a bridge network, which is either its own network or the
-    /// gateway. `ports` holds the assigned service ports, and `is_led_to` identifies routing mesh backends.
+    /// gateway. `ports` holds the assigned service ports, and `is_mesh_backend` identifies routing mesh backends.
     pub(super) fn on_bridge(
         &self,
         network: NetworkId,
         (id, local): (EndpointId, &Local),
         ports: &HostPorts,
-        is_led_to: impl Fn(EndpointId) -> bool,
+        is_mesh_backend: impl Fn(EndpointId) -> bool,
     ) -> Option<bridge::Endpoint> {
         let out = local.egress_link.as_ref().filter(|out| out.network == network);
         let (link, attached, mac, addresses) = match out {
@@ -248,13 +253,13 @@ impl<'a> Exits<'a> {
             interface: Interface { id: link, attached, mac, addresses: addresses.clone() },
             published: published.cloned().collect(),
             reached: exit.map_or(addresses, |exit| &exit.addresses).clone(),
-            shares_ports: is_second || of.iter().any(|(id, _)| is_led_to(*id)),
-            kept: kept_by(if of.is_empty() { &own } else { of }),
+            shares_ports: is_second || of.iter().any(|(id, _)| is_mesh_backend(*id)),
+            kept: kept_connections(if of.is_empty() { &own } else { of }),
         })
     }
 
     /// The ports that endpoints publish directly but that can't be forwarded to their containers.
-    fn lost(&self) -> impl Iterator<Item = (EndpointId, &'a Published)> {
+    fn unreachable_ports(&self) -> impl Iterator<Item = (EndpointId, &'a Published)> {
         let all = self.containers.iter().filter_map(|(path, of)| Some((of, self.of.get(path)?)));
         all.flat_map(|(of, exit)| {
             let ports = of
@@ -268,14 +273,14 @@ impl<'a> Exits<'a> {
 impl Planner {
     /// If the network of a container's default route lacks an IP version, adds a default route for that
     /// version on the next best network.
-    pub(super) fn plan_second_routes(&self, exits: &Exits<'_>, wanted: &mut Desired) {
+    pub(super) fn plan_other_family_routes(&self, exits: &Exits<'_>, wanted: &mut Desired) {
         for there in exits.containers.values() {
             let Some((_, leading)) = there.iter().find(|(_, local)| local.default_route) else {
                 continue;
             };
             let link =
                 leading.egress_link.as_ref().map_or(&leading.addresses, |out| &out.addresses);
-            let second = second(there, link, &self.catalog);
+            let second = other_family_exit(there, link, &self.catalog);
             let Some((_, local, is_v4)) = second else { continue };
             let place = Netns::of_sandbox(&local.netns);
             if let Some(link) = wanted.link_mut(&place, &local.interface)
@@ -291,7 +296,7 @@ impl Planner {
     /// Records faults for endpoints whose containers lack external connectivity or have an unreachable
     /// published port.
     pub(super) fn plan_egress(&self, exits: &Exits<'_>, plan: &mut Plan) {
-        for (id, port) in exits.lost() {
+        for (id, port) in exits.unreachable_ports() {
             let why = format!(
                 "cannot publish {port}: the network that provides the container's default route has no address of \
                  the same IP version"
@@ -300,7 +305,7 @@ impl Planner {
         }
         let lacking = self.locals.iter().filter(|(_, local)| lacks_link(local, &self.catalog));
         for (id, local) in lacking {
-            let state = match self.shut_in.get(&local.netns) {
+            let state = match self.egress_errors.get(&local.netns) {
                 Some(why) => {
                     State::Error(format!("the container has no external connectivity: {why}"))
                 }
@@ -319,7 +324,7 @@ fn is_on_bridge(local: &Local, catalog: &Catalog) -> bool {
 
 /// If the default route's `addresses` cover only one IP version, returns the endpoint to use for the other
 /// version, and whether that version is IPv4.
-fn second<'a>(
+fn other_family_exit<'a>(
     there: &[(EndpointId, &'a Local)],
     addresses: &[IpNet],
     catalog: &Catalog,
@@ -335,13 +340,14 @@ fn second<'a>(
         !listed.record.driver.is_tunnelled() && gateways.any(|at| at.is_ipv4() == is_v4)
     };
     let able = there.iter().filter(|(_, local)| !local.default_route && leads_out(local));
-    let turns = able.filter_map(|(id, local)| Some((turn(local, catalog)?, *id, *local)));
-    let first = turns.min_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
+    let ranked =
+        able.filter_map(|(id, local)| Some((default_route_rank(local, catalog)?, *id, *local)));
+    let first = ranked.min_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
     first.map(|(_, id, local)| (id, local, is_v4))
 }
 
 /// The existing connections that a container keeps. A container without backends keeps all of them.
-fn kept_by(endpoints: &[(EndpointId, &Local)]) -> Option<Kept> {
+fn kept_connections(endpoints: &[(EndpointId, &Local)]) -> Option<Kept> {
     let backends = endpoints.iter().filter_map(|(_, local)| local.backend.as_ref());
     let publishes = endpoints.iter().any(|(_, l)| l.backend.is_none() && !l.published.is_empty());
     if publishes || backends.clone().next().is_none() {

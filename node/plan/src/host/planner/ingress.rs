@@ -34,7 +34,7 @@ pub fn shares(
     catalog: &Catalog,
     locals: &Locals,
 ) -> BTreeMap<ServiceId, MeshRecord> {
-    mesh::shares(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)))
+    mesh::shares(services, &local_backends(catalog, &Exits::new(&with_ports(locals), catalog)))
 }
 
 /// The rows that advertise the local backends of each service with mesh ports.
@@ -44,11 +44,15 @@ pub fn mesh_rows(
     locals: &Locals,
     entrances: &IngressPorts,
 ) -> mesh::Rows {
-    mesh::rows(services, &own(catalog, &Exits::new(&with_ports(locals), catalog)), entrances)
+    mesh::rows(
+        services,
+        &local_backends(catalog, &Exits::new(&with_ports(locals), catalog)),
+        entrances,
+    )
 }
 
 /// The local endpoints that are service backends.
-fn own<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
+fn local_backends<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
     let own = exits.locals.values().filter_map(|local| {
         let listed = catalog.get(local.network)?;
         let (network, backend) = (local.network, local.backend.as_ref()?);
@@ -60,7 +64,7 @@ fn own<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
 impl Planner {
     /// Plans the forwarding of mesh ports to local backends and to other nodes.
     pub(super) fn plan_ingress(&self, exits: &Exits<'_>, plan: &mut Plan) {
-        let own = own(&self.catalog, exits);
+        let own = local_backends(&self.catalog, exits);
         let (ingress, network) = mesh::network(&self.catalog).unzip();
         let here = self.locals.values().find(|local| Some(local.network) == ingress);
         let records = ingress.map(|id| self.own_records(id)).unwrap_or_default();
@@ -73,7 +77,7 @@ impl Planner {
             for (node, peer) in &mut peers {
                 peer.state = seen_as(&self.cut_off, *node, peer.state);
             }
-            self.note_misled(&peers, plan);
+            self.record_misrouted_ports(&peers, plan);
             let (state, shares, announced) = (OwnerState::Alive, BTreeMap::new(), BTreeMap::new());
             peers.insert(self.host.node, Peer { state, endpoint, host: &[], shares, announced });
         }
@@ -122,7 +126,7 @@ impl Planner {
     }
 
     /// Records the ports that nodes of earlier releases forward to the wrong service.
-    fn note_misled(&self, peers: &BTreeMap<NodeId, Peer<'_>>, plan: &mut Plan) {
+    fn record_misrouted_ports(&self, peers: &BTreeMap<NodeId, Peer<'_>>, plan: &mut Plan) {
         let earlier = peers.iter().filter(|(_, peer)| peer.is_earlier());
         plan.mesh.earlier = earlier.map(|(node, _)| *node).collect_small();
         if plan.mesh.earlier.is_empty() {

@@ -229,7 +229,7 @@ impl Local {
     }
 
     /// Checks for conflicts with another endpoint, whose assigned service ports are `given`.
-    pub(super) fn check_beside(
+    pub(super) fn check_conflicts(
         &self,
         (id, other): (EndpointId, &Self),
         given: &[Published],

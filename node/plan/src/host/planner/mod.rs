@@ -74,7 +74,7 @@ use crate::{
 
 /// If more endpoints change in one update, replanning their networks is faster than checking each endpoint
 /// for conflicts.
-const MAX_SEARCHES: usize = 64;
+const MAX_CONFLICT_CHECKS: usize = 64;
 
 /// The host's configuration, excluding anything created for endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,7 +163,7 @@ pub struct Planner {
     /// Hosts whose tunnel traffic is blocked in at least one direction.
     cut_off: BTreeSet<NodeId>,
     /// Sandboxes that can't have a link on the gateway, and why.
-    shut_in: BTreeMap<String, String>,
+    egress_errors: BTreeMap<String, String>,
     networks: BTreeMap<NetworkId, NetworkPlan>,
     containers: Containers,
     outdated: Outdated,
@@ -179,7 +179,7 @@ impl Planner {
         let heard = locals.is_empty();
         let balances = Balances::new(host.node);
         let (tables, catalog, services) = (Tables::default(), Arc::default(), Arc::default());
-        let (left, cut_off, shut_in) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+        let (left, cut_off, egress_errors) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
         let (plan, stale) = (Plan::default(), true);
         Self {
             host,
@@ -192,7 +192,7 @@ impl Planner {
             heard,
             left,
             cut_off,
-            shut_in,
+            egress_errors,
             networks: BTreeMap::new(),
             containers: Containers::default(),
             outdated: Outdated { all: true, ..Outdated::default() },
@@ -210,7 +210,7 @@ impl Planner {
         let is_renamed = locals.get(&id).is_none_or(|known| known.name != local.name);
         for (of, other) in others {
             let given = self.plan.ports.given.get(of).map_or(&[][..], Vec::as_slice);
-            local.check_beside((*of, other), given, is_renamed)?;
+            local.check_conflicts((*of, other), given, is_renamed)?;
         }
         Ok(())
     }
@@ -273,8 +273,8 @@ impl Planner {
 
     /// Sets the sandboxes that can't get a gateway link, each with the reason.
     pub fn handle_shut_in(&mut self, sandboxes: BTreeMap<String, String>) {
-        self.stale |= self.shut_in != sandboxes;
-        self.shut_in = sandboxes;
+        self.stale |= self.egress_errors != sandboxes;
+        self.egress_errors = sandboxes;
     }
 
     /// Replaces the network definitions.
@@ -317,7 +317,7 @@ impl Planner {
                 let Some(local) = local else { continue };
                 self.outdated.containers.insert(local.netns.clone());
                 if local.netns == HOST
-                    || changes.len() > MAX_SEARCHES
+                    || changes.len() > MAX_CONFLICT_CHECKS
                     || self.is_contested(among, **id, local)
                 {
                     self.outdated.networks.insert(local.network);

@@ -91,7 +91,8 @@ impl Planner {
             plan.mtus.extend(network.mtu.map(|mtu| (*id, mtu)));
             plan.faults.extend(network.faults.clone());
             if let Some(fault) = &network.fault {
-                plan.faults.extend(self.on(*id).map(|(endpoint, _)| (endpoint, fault.clone())));
+                plan.faults
+                    .extend(self.locals_on(*id).map(|(endpoint, _)| (endpoint, fault.clone())));
             }
             plan.rivals.extend(network.rivals.clone());
             plan.moved.extend(&network.moved);
@@ -134,13 +135,13 @@ impl Planner {
             Driver::Macvlan => self.plan_macvlan((id, record), &rows, &mut plan),
             Driver::Program => {
                 plan.mtu = Some(record.options.mtu.unwrap_or(ETHERNET_MTU));
-                self.note_rivals(&overlay::settle(&rows).clashes, &rows, &mut plan);
+                self.record_conflicts(&overlay::settle(&rows).clashes, &rows, &mut plan);
             }
             Driver::Bridge => {
                 (plan.mtu, plan.has_links) =
                     (Some(bridge::mtu(record, self.host.uplink_mtu)), true);
                 // Names may differ in case alone.
-                self.note_rivals(&[], &rows, &mut plan);
+                self.record_conflicts(&[], &rows, &mut plan);
             }
             Driver::Host | Driver::None => {}
         }
@@ -148,7 +149,7 @@ impl Planner {
     }
 
     /// The endpoints of this host on a network.
-    fn on(&self, network: NetworkId) -> impl Iterator<Item = (EndpointId, &Local)> {
+    fn locals_on(&self, network: NetworkId) -> impl Iterator<Item = (EndpointId, &Local)> {
         let on = self.locals.iter().filter(move |(_, local)| local.is_on(network));
         on.map(|(id, local)| (*id, local))
     }
@@ -157,7 +158,7 @@ impl Planner {
     pub(super) fn own_records(&self, network: NetworkId) -> BTreeMap<EndpointId, EndpointRecord> {
         let (tunnels, mtu) = (self.host.tunnels.advertised(), self.host.tunnel_mtu());
         // Links on the gateway have no names, and no rows.
-        let own = self.on(network).filter(|(_, local)| local.network == network);
+        let own = self.locals_on(network).filter(|(_, local)| local.network == network);
         own.map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
     }
 
@@ -193,11 +194,11 @@ impl Planner {
             underlay_mtu: self.host.uplink_mtu,
             peers: self.tables.of(id).map(Rows::peers).unwrap_or_default(),
             endpoints,
-            attached: self.on(id).map(|(id, local)| (id, local.attached())).collect(),
+            attached: self.locals_on(id).map(|(id, local)| (id, local.attached())).collect(),
             heard: self.heard,
         };
         let outcome = overlay::desired(&network);
-        self.note_rivals(&outcome.clashes, &network.endpoints, plan);
+        self.record_conflicts(&outcome.clashes, &network.endpoints, plan);
         (plan.desired, plan.mtu, plan.lost) = (outcome.wanted, Some(outcome.mtu), outcome.lost);
         plan.has_links = !outcome.faults.contains(&overlay::Fault::NoVni);
         if !plan.has_links {
@@ -235,7 +236,7 @@ impl Planner {
             Err(fault) => return plan.fault = Some(State::Error(fault.to_string())),
         }
         let settled = overlay::settle(rows);
-        self.note_rivals(&settled.clashes, rows, plan);
+        self.record_conflicts(&settled.clashes, rows, plan);
         plan.lost = settled.lost(self.host.node, rows);
         (plan.mtu, plan.has_links) = (Some(macvlan::mtu(record, parent_mtu)), true);
     }
@@ -249,7 +250,7 @@ impl Planner {
     }
 
     /// Records the remote endpoints that conflict with local endpoints, including by name.
-    fn note_rivals(
+    fn record_conflicts(
         &self,
         clashes: &[Clash],
         rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
@@ -261,8 +262,9 @@ impl Planner {
             let remedy = local.and_then(|local| {
                 Some(local.how_to_reattach(&self.catalog.get(local.network)?.record.name, true))
             });
-            let told: Vec<String> = [self.describe(&rival)].into_iter().chain(remedy).collect();
-            plan.faults.insert(id, State::Conflict(told.join(". ")));
+            let sentences: Vec<String> =
+                [self.describe(&rival)].into_iter().chain(remedy).collect();
+            plan.faults.insert(id, State::Conflict(sentences.join(". ")));
             plan.rivals.entry(id).or_default().push(rival);
         }
         for (id, rival) in overlay::namesakes(node, rows) {
@@ -280,7 +282,7 @@ impl Planner {
 
     /// The local endpoints that have moved to another node.
     fn moved(&self, network: NetworkId) -> BTreeMap<EndpointId, NodeId> {
-        let own = self.on(network).filter(|(_, local)| local.network == network);
+        let own = self.locals_on(network).filter(|(_, local)| local.network == network);
         let own = own.map(|(id, local)| (id, local.moves)).collect();
         let rows = self.tables.of(network).into_iter().flat_map(Rows::records);
         overlay::moved_away(rows, self.host.node, &own)

@@ -30,9 +30,9 @@ const LOCAL: u32 = 255;
 /// Priority of the kernel's rule for the main table.
 const MAIN_PRIORITY: u32 = 32_766;
 /// The number of consecutive priorities that the routing mesh rules occupy.
-const ROOM: u32 = 3;
+const MESH_RULE_COUNT: u32 = 3;
 /// The lowest bit of [`mark::UPLINK_NUMBER`].
-const SHIFT: u32 = mark::UPLINK_NUMBER.trailing_zeros();
+const UPLINK_SHIFT: u32 = mark::UPLINK_NUMBER.trailing_zeros();
 
 /// A rule of another program that looks up a table, or refuses packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl ForeignRule {
         self.to.map_or(from_others, is_ours)
     }
 
-    fn is_for_all(&self) -> bool {
+    fn is_catch_all(&self) -> bool {
         self.from.is_none() && self.to.is_none() && !self.is_selective
     }
 }
@@ -132,7 +132,7 @@ impl Fit {
     fn add(&mut self, setup: &HostSetup, ours: &BTreeSet<IpNet>, family: Family) {
         let all = || setup.rules.iter().filter(|rule| rule.family == family);
         // Our rules must follow the local table, which holds the gateway addresses.
-        let local = all().find(|rule| rule.table == LOCAL && rule.is_for_all());
+        let local = all().find(|rule| rule.table == LOCAL && rule.is_catch_all());
         let local = local.map_or(0, |rule| rule.priority);
         let lowest = local.saturating_add(1);
         let between = |rule: &&ForeignRule| {
@@ -143,15 +143,17 @@ impl Fit {
         if let Some(ban) = refusing.iter().find(|r| r.priority >= first && r.bans(setup, ours)) {
             return self.bans.push((*ban).clone());
         }
-        self.routing.mesh.insert(family, first.saturating_sub(ROOM).max(lowest).min(PRIORITY));
+        self.routing
+            .mesh
+            .insert(family, first.saturating_sub(MESH_RULE_COUNT).max(lowest).min(PRIORITY));
         let priority = first.saturating_sub(1).max(lowest);
         let subnets = ours.iter().filter(|net| Family::of(net.addr()) == family);
         let to = |net: &IpNet| Rule { to: Some(*net), ..Rule::new(family, priority, MAIN) };
         self.routing.rules.extend(subnets.map(to));
-        let free = lowest.saturating_add(ROOM);
-        let early = theirs.iter().filter(|rule| rule.priority < free && rule.is_for_all());
+        let free = lowest.saturating_add(MESH_RULE_COUNT);
+        let early = theirs.iter().filter(|rule| rule.priority < free && rule.is_catch_all());
         self.too_early.extend(early.map(|rule| ((*rule).clone(), free)));
-        self.repeat(setup, &theirs, priority.saturating_add(1));
+        self.duplicate_source_rules(setup, &theirs, priority.saturating_add(1));
         if self.uplinks.marks.keys().any(|at| Family::of(*at) == family) {
             // Use specific routes of the main table, but not the two /1 routes that emulate a default route.
             let main = Rule { suppress: Some(1), ..Rule::new(family, priority, MAIN) };
@@ -165,14 +167,15 @@ impl Fit {
 
     /// Duplicates the source rules of the host's addresses as mark rules, at priority `lowest` or later.
     /// Addresses with equal rules share a mark.
-    fn repeat(&mut self, setup: &HostSetup, theirs: &[&ForeignRule], lowest: u32) {
+    fn duplicate_source_rules(&mut self, setup: &HostSetup, theirs: &[&ForeignRule], lowest: u32) {
         let mut known: BTreeMap<Vec<Rule>, u32> = BTreeMap::new();
-        let mut free = (0..=mark::UPLINK_NUMBER >> SHIFT).map(|nth| mark::UPLINK | nth << SHIFT);
+        let mut free =
+            (0..=mark::UPLINK_NUMBER >> UPLINK_SHIFT).map(|nth| mark::UPLINK | nth << UPLINK_SHIFT);
         for address in setup.addresses.iter().map(IpNet::addr) {
-            let its = theirs.iter().filter(|rule| {
+            let matching = theirs.iter().filter(|rule| {
                 !rule.is_selective && rule.from.is_some_and(|from| from.contains(&address))
             });
-            let rules = its.map(|rule| Rule {
+            let rules = matching.map(|rule| Rule {
                 to: rule.to,
                 suppress: rule.suppress,
                 ..Rule::new(rule.family, rule.priority.max(lowest), rule.table)

@@ -38,10 +38,10 @@ pub enum ArpForm {
 }
 
 /// A link's namespace, name, desired state and observed state.
-pub(super) type Kept<'a> = (&'a Netns, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
+pub(super) type LinkStates<'a> = (&'a Netns, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
 
 /// The announcements that these changes make necessary.
-pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
+pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     let mut by_link: BTreeMap<(&Netns, &LinkName), Vec<&LinkChange>> = BTreeMap::new();
     for action in changes {
         let Action::Change { at, name, change } = action else { continue };
@@ -68,7 +68,7 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
         _ => None,
     });
     let ports: BTreeMap<_, _> = ports.collect();
-    let mut tell = |at: &Netns, name: &LinkName, change| {
+    let mut push_change = |at: &Netns, name: &LinkName, change| {
         actions.push(Action::Change { at: at.clone(), name: name.clone(), change });
     };
     for (at, name, link, there) in kept {
@@ -81,27 +81,27 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
                 });
                 let put: Vec<Neighbour> = put.collect();
                 if !put.is_empty() {
-                    tell(at, bridge, LinkChange::Announce(put, ArpForm::Reply));
+                    push_change(at, bridge, LinkChange::Announce(put, ArpForm::Reply));
                 }
             }
             (Kind::Macvlan { .. }, _) => {
-                let own = own(link, changes);
+                let own = new_addresses(link, changes);
                 if !own.is_empty() {
-                    tell(at, name, LinkChange::Announce(own, ArpForm::Request));
+                    push_change(at, name, LinkChange::Announce(own, ArpForm::Request));
                 }
             }
             (Kind::VethEnd, _) => {
                 let Some((bridge_at, bridge, port, fixed)) = ports.get(&(*at, *name)) else {
                     continue;
                 };
-                let own = own(link, changes);
+                let own = new_addresses(link, changes);
                 // A correction would turn a permanent entry into a dynamic one.
                 let learnt = own.iter().filter(|(address, _)| !fixed.contains_key(address));
                 for (address, mac) in learnt.filter(|_| **bridge_at == Netns::Host) {
-                    tell(bridge_at, bridge, LinkChange::CorrectNeighbour(*address, *mac));
+                    push_change(bridge_at, bridge, LinkChange::CorrectNeighbour(*address, *mac));
                 }
                 if !port.isolated && !own.is_empty() {
-                    tell(at, name, LinkChange::Announce(own, ArpForm::Reply));
+                    push_change(at, name, LinkChange::Announce(own, ArpForm::Reply));
                 }
             }
             _ => {}
@@ -111,7 +111,7 @@ pub(super) fn plan(kept: &[Kept<'_>], changes: &[Action]) -> Vec<Action> {
 }
 
 /// The link's own addresses that are new, or all of them if its hardware address is new.
-fn own(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
+fn new_addresses(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
     let Some(mac) = link.mac else { return Vec::new() };
     let all = changes.iter().any(|change| matches!(change, LinkChange::Mac(_)));
     let is_new = |net: &&IpNet| {

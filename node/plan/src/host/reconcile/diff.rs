@@ -55,8 +55,8 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
             Obstacle::SandboxGone(path) => matches!(at, Netns::Sandbox(gone) if gone == path),
         })
     };
-    let both = Both::new(wanted, seen);
-    both.remove_links(&mut plan.actions);
+    let comparison = Comparison::new(wanted, seen);
+    comparison.remove_links(&mut plan.actions);
     let missing = |place: &Netns| !seen.contains_key(place);
     for place in wanted.keys().filter(|place| missing(place)) {
         if let Netns::Network(network) = place {
@@ -70,13 +70,13 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
             Kind::Veth { peer_at, peer } => !blocked(place, name) && !blocked(peer_at, peer),
             _ => !blocked(place, name),
         })
-        .filter(|(place, name, link)| !both.is_away((place, name), link))
+        .filter(|(place, name, link)| !comparison.is_away((place, name), link))
         .collect();
     // Creating one end of a veth pair creates the other; a link on top of another needs that first.
-    links.sort_by_key(|(_, _, link)| rank(&link.kind));
+    links.sort_by_key(|(_, _, link)| creation_order(&link.kind));
     let mut kept = Vec::with_capacity(links.len());
     for (at, name, link) in links {
-        let there = both.kept((at, name));
+        let there = comparison.kept((at, name));
         if there.is_none() && link.kind != Kind::VethEnd {
             let (at, name, link) = (at.clone(), name.clone(), Box::new(link.clone()));
             plan.actions.push(Action::AddLink { at, name, link });
@@ -86,15 +86,15 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
     }
     for (at, name, link, there) in &kept {
         let change = |change| Action::Change { at: (*at).clone(), name: (*name).clone(), change };
-        plan.actions.extend(nature(link, there).into_iter().map(change));
+        plan.actions.extend(property_changes(link, there).into_iter().map(change));
     }
     for (at, name, link, there) in &kept {
         let change = |change| Action::Change { at: (*at).clone(), name: (*name).clone(), change };
-        plan.actions.extend(entries(link, there).into_iter().map(change));
+        plan.actions.extend(entry_changes(link, there).into_iter().map(change));
     }
     // Announce last, so that the entries for the neighbours' traffic already exist.
     plan.actions.extend(announce::plan(&kept, &plan.actions));
-    loopbacks(&mut plan.actions, wanted, seen);
+    bring_up_loopbacks(&mut plan.actions, wanted, seen);
     for place in seen.keys().filter(|place| !wanted.contains_key(*place)) {
         if let Netns::Network(network) = place {
             plan.actions.push(Action::RemoveNamespace(*network));
@@ -123,45 +123,50 @@ fn obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
 }
 
 /// Wanted and present links, side by side.
-struct Both<'a> {
+struct Comparison<'a> {
     wanted: &'a Wanted,
     seen: &'a Seen,
     /// Maps the peer end of each veth pair to the end that creates the pair.
-    makers: BTreeMap<End<'a>, End<'a>>,
+    veth_creators: BTreeMap<LinkRef<'a>, LinkRef<'a>>,
     /// Marks of links that a container runtime moves: they may be in any namespace.
     handed_over: BTreeSet<Mark>,
 }
 
 /// A link by its namespace and name.
-type End<'a> = (&'a Netns, &'a LinkName);
+type LinkRef<'a> = (&'a Netns, &'a LinkName);
 
-impl<'a> Both<'a> {
+impl<'a> Comparison<'a> {
     fn new(wanted: &'a Wanted, seen: &'a Seen) -> Self {
         let all = wanted
             .iter()
             .flat_map(|(at, links)| links.iter().map(move |(name, link)| ((at, name), link)));
-        let makers = all.filter_map(|(made, link)| match &link.kind {
+        let veth_creators = all.filter_map(|(made, link)| match &link.kind {
             Kind::Veth { peer_at, peer } => Some(((peer_at, peer), made)),
             _ => None,
         });
         let handed_over = wanted.values().flat_map(Links::values);
         let handed_over = handed_over.filter(|link| link.handed_over).map(|link| link.mark);
-        Self { wanted, seen, makers: makers.collect(), handed_over: handed_over.collect() }
+        Self {
+            wanted,
+            seen,
+            veth_creators: veth_creators.collect(),
+            handed_over: handed_over.collect(),
+        }
     }
 
     /// Whether a container runtime has the link in another namespace.
-    fn is_away(&self, end: End<'_>, link: &Link) -> bool {
-        let maker = self.makers.get(&end).and_then(|maker| self.seen(*maker));
-        link.handed_over && self.seen(end).is_none() && maker.is_some_and(is_veth)
+    fn is_away(&self, end: LinkRef<'_>, link: &Link) -> bool {
+        let creator = self.veth_creators.get(&end).and_then(|creator| self.seen(*creator));
+        link.handed_over && self.seen(end).is_none() && creator.is_some_and(is_veth)
     }
 
-    fn seen(&self, (at, name): End<'_>) -> Option<&'a SeenLink> {
+    fn seen(&self, (at, name): LinkRef<'_>) -> Option<&'a SeenLink> {
         self.seen.get(at)?.get(name)
     }
 
     /// Returns the observed link if it can be kept: it is ours, still desired, of the right type, and has its
     /// veth peer.
-    fn kept(&self, end: End<'_>) -> Option<&'a SeenLink> {
+    fn kept(&self, end: LinkRef<'_>) -> Option<&'a SeenLink> {
         let (at, name) = end;
         let link = self.wanted.get(at)?.get(name)?;
         let there = self.seen(end)?;
@@ -173,8 +178,8 @@ impl<'a> Both<'a> {
                     || other.is_some_and(|other| is_veth(other) && other.mark == Some(link.mark))
             }
             (Kind::VethEnd, Some(Kind::Veth { .. } | Kind::VethEnd)) => {
-                let maker = self.makers.get(&end).and_then(|maker| self.seen(*maker));
-                maker.is_some_and(is_veth)
+                let creator = self.veth_creators.get(&end).and_then(|creator| self.seen(*creator));
+                creator.is_some_and(is_veth)
             }
             // Accept privileged source ports even if they aren't required, because recreating a tunnel loses
             // packets.
@@ -185,8 +190,9 @@ impl<'a> Both<'a> {
             (kind, there) => there.as_ref() == Some(kind),
         };
         // Several networks may share a VLAN device, which stays while one of them needs it.
-        let is_whose = there.mark == Some(link.mark) || matches!(link.kind, Kind::Vlan { .. });
-        (alike && is_whose).then_some(there)
+        let has_same_owner =
+            there.mark == Some(link.mark) || matches!(link.kind, Kind::Vlan { .. });
+        (alike && has_same_owner).then_some(there)
     }
 
     /// Removes our links that are no longer desired, or that differ in an immutable property.
@@ -211,7 +217,7 @@ fn is_veth(link: &SeenLink) -> bool {
     matches!(link.kind, Some(Kind::Veth { .. } | Kind::VethEnd))
 }
 
-fn rank(kind: &Kind) -> u8 {
+fn creation_order(kind: &Kind) -> u8 {
     match kind {
         Kind::Bridge => 0,
         Kind::Vlan { .. } | Kind::Vxlan { .. } => 1,
@@ -221,7 +227,7 @@ fn rank(kind: &Kind) -> u8 {
 }
 
 /// The changes to properties that must be correct before a link carries traffic.
-fn nature(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
+fn property_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let mut changes = Vec::new();
     if there.mark != Some(link.mark) {
         changes.push(LinkChange::Mark(link.mark));
@@ -258,7 +264,7 @@ fn nature(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
 }
 
 /// The changes to a link's addresses, routes, forwarding entries and neighbour entries.
-fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
+fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let mut changes = Vec::new();
     // The kernel drops entries when IPv6 is switched on or off, or the bridge changes: they are set again.
     let v6 = |settings: &BTreeMap<Setting, u32>| settings.get(&Setting::DisableV6).copied();
@@ -283,7 +289,7 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     changes.extend(there.routes.difference(&link.routes).cloned().map(LinkChange::RemoveRoute));
     // There may be ten thousand of each: both maps are walked once, in order.
     let mut stale = Vec::new();
-    for (mac, wanted, seen) in beside(&link.fdb_remote, &there.fdb_remote) {
+    for (mac, wanted, seen) in merge_join(&link.fdb_remote, &there.fdb_remote) {
         match (wanted, seen) {
             (Some(to), seen) if seen.is_none_or(|(seen, _)| seen != to) => {
                 changes.push(LinkChange::PutFdbRemote(*mac, *to));
@@ -298,7 +304,7 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     } else {
         changes.extend(link.fdb_local.iter().copied().map(LinkChange::PutFdbLocal));
     }
-    for (address, wanted, seen) in beside(&link.neighbours, &there.neighbours) {
+    for (address, wanted, seen) in merge_join(&link.neighbours, &there.neighbours) {
         let lost = address.is_ipv6() && !kept_v6;
         match (wanted, seen) {
             (Some(mac), seen) if lost || seen.is_none_or(|(seen, _)| seen != mac) => {
@@ -317,7 +323,7 @@ fn entries(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
 }
 
 /// Iterates over the union of two maps' keys in order, with the value from each map.
-fn beside<'a, K: Ord, A, B>(
+fn merge_join<'a, K: Ord, A, B>(
     one: &'a BTreeMap<K, A>,
     other: &'a BTreeMap<K, B>,
 ) -> impl Iterator<Item = (&'a K, Option<&'a A>, Option<&'a B>)> {
@@ -336,7 +342,7 @@ fn beside<'a, K: Ord, A, B>(
 }
 
 /// Sets loopback up in namespaces with links of ours, for processes that talk to themselves.
-fn loopbacks(actions: &mut Vec<Action>, wanted: &Wanted, seen: &Seen) {
+fn bring_up_loopbacks(actions: &mut Vec<Action>, wanted: &Wanted, seen: &Seen) {
     let Ok(name) = LinkName::new(LOOPBACK) else { return };
     let ours = wanted.iter().filter(|(at, links)| **at != Netns::Host && !links.is_empty());
     for (at, _) in ours {

@@ -6,11 +6,11 @@ use crate::host::links::{Kind, Link, SeenLink};
 /// are still unset.
 pub(super) fn fresh(link: &Link) -> SeenLink {
     // Only the name of a veth peer is specified at creation.
-    let told = link.kind != Kind::VethEnd;
+    let is_configured = link.kind != Kind::VethEnd;
     SeenLink {
         kind: Some(link.kind.clone()),
-        mac: link.mac.filter(|_| told),
-        mtu: if told { link.mtu } else { 0 },
+        mac: link.mac.filter(|_| is_configured),
+        mtu: if is_configured { link.mtu } else { 0 },
         ..SeenLink::default()
     }
 }

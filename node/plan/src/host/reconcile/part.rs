@@ -55,7 +55,7 @@ impl Part {
         let of = |(at, names): (&Netns, &BTreeSet<LinkName>)| {
             let links = seen.get(at)?;
             if !matches!(at, Netns::Sandbox(_)) {
-                return Some((at.clone(), some(links, names)));
+                return Some((at.clone(), select_links(links, names)));
             }
             // The sandbox may have been reread. Any other link of ours in it was moved there by a container
             // runtime.
@@ -92,7 +92,7 @@ fn changed(before: &Wanted, now: &Wanted) -> (BTreeMap<Netns, BTreeSet<LinkName>
     (names, marks)
 }
 
-fn some<T: Clone>(
+fn select_links<T: Clone>(
     links: &BTreeMap<LinkName, T>,
     names: &BTreeSet<LinkName>,
 ) -> BTreeMap<LinkName, T> {

@@ -5,7 +5,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
 use crate::{
     host::{
-        firewall::{Barrier, Hook, Opening, barrier::is_plain},
+        firewall::{Barrier, Hook, Opening, barrier::is_shell_safe},
         links::BRIDGE_PREFIX,
     },
     records::LinkName,
@@ -123,7 +123,7 @@ impl Dropper {
         let to = |words: &str| port.map(|port| format!("{words} {port} ")).unwrap_or_default();
         Some(match (&self.tool, port) {
             (Tool::Firewalld { zone }, _) => {
-                let zone = zone.as_deref().filter(|zone| is_plain(zone));
+                let zone = zone.as_deref().filter(|zone| is_shell_safe(zone));
                 let zone = zone.map(|zone| format!("--zone={zone} ")).unwrap_or_default();
                 let what =
                     port.map_or("protocol=esp".into(), |port| format!("port={port}/{protocol}"));
@@ -153,7 +153,7 @@ impl Dropper {
     pub fn open_forwarding(&self, links: &BTreeSet<LinkName>) -> Option<String> {
         self.barrier().filter(|_| self.hook == Hook::Forward)?;
         let earlier = links.iter().map(LinkName::as_str);
-        let earlier = earlier.filter(|name| !name.starts_with(LINK_PREFIX) && is_plain(name));
+        let earlier = earlier.filter(|name| !name.starts_with(LINK_PREFIX) && is_shell_safe(name));
         let names = |pattern: String| [pattern].into_iter().chain(earlier.clone().map(Into::into));
         let rules = |wildcard: char, rule: &dyn Fn(&str, bool) -> String| {
             let all = names(format!("{LINK_PREFIX}{wildcard}"));

@@ -17,12 +17,13 @@ use crate::{
 };
 
 /// Maximum number of published ports tested per link, and maximum number scanned to find them.
-const PORTS_OF_LINK: usize = 4;
-const SEARCHED_PORTS: usize = 4096;
+const MAX_PORTS_PER_LINK: usize = 4;
+const MAX_SCANNED_PORTS: usize = 4096;
 /// Ports that nearly every container connects to.
-const EGRESS: [(Transport, u16); 2] = [(Transport::Tcp, 443), (Transport::Udp, 53)];
+const EGRESS_PORTS: [(Transport, u16); 2] = [(Transport::Tcp, 443), (Transport::Udp, 53)];
 /// Two addresses of members inside of WireGuard.
-const RELAYED: [Ipv4Addr; 2] = [Ipv4Addr::new(244, 0, 0, 2), Ipv4Addr::new(244, 0, 0, 3)];
+const RELAY_TEST_ADDRESSES: [Ipv4Addr; 2] =
+    [Ipv4Addr::new(244, 0, 0, 2), Ipv4Addr::new(244, 0, 0, 3)];
 
 /// A machine outside of this host, with the route to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +81,7 @@ impl ForwardingTests {
         for peer in peers {
             tests.add_egress(firewall, peer);
         }
-        for (front, backs) in firewall.published.iter().take(SEARCHED_PORTS) {
+        for (front, backs) in firewall.published.iter().take(MAX_SCANNED_PORTS) {
             for backend in backs.iter().collect::<BTreeSet<_>>() {
                 tests.add_published(firewall, front, backend, peers);
             }
@@ -96,8 +97,8 @@ impl ForwardingTests {
     pub fn of_relay() -> Self {
         let mut tests = Self::default();
         let Ok(link) = LinkName::new(wireguard::LINK) else { return tests };
-        let [client, server] = RELAYED.map(IpAddr::V4);
-        let (server, kind) = (SocketAddr::new(server, EGRESS[0].1), PacketKind::First);
+        let [client, server] = RELAY_TEST_ADDRESSES.map(IpAddr::V4);
+        let (server, kind) = (SocketAddr::new(server, EGRESS_PORTS[0].1), PacketKind::First);
         for transport in [Transport::Tcp, Transport::Udp] {
             let packet = TestPacket { link: link.clone(), client, server, transport, kind };
             tests.group(&link, Traffic::Relay, client, true).push(packet);
@@ -109,7 +110,7 @@ impl ForwardingTests {
     pub fn of_foreign_bridge(link: &LinkName, client: IpAddr, peers: &[Peer]) -> Self {
         let mut tests = Self::default();
         for peer in peers.iter().filter(|peer| Family::of(client).has(&peer.address)) {
-            for (transport, port) in EGRESS {
+            for (transport, port) in EGRESS_PORTS {
                 let (server, kind) = (SocketAddr::new(peer.address, port), PacketKind::First);
                 let packet = TestPacket { link: link.clone(), client, server, transport, kind };
                 tests.group(link, Traffic::Egress, client, true).push(packet);
@@ -164,7 +165,7 @@ impl ForwardingTests {
             let mut clients =
                 subnets.flat_map(|it| firewall.attached.range(it.network()..=it.broadcast()));
             let Some(&client) = clients.next() else { continue };
-            for (transport, port) in EGRESS {
+            for (transport, port) in EGRESS_PORTS {
                 let (link, server) = (name.clone(), SocketAddr::new(peer.address, port));
                 let first = TestPacket { link, client, server, transport, kind: PacketKind::First };
                 if transport == Transport::Udp {
@@ -203,7 +204,7 @@ impl ForwardingTests {
             };
             let tested = entrance.unwrap_or(out);
             let group = self.group(tested, Traffic::Published, address, entrance.is_some());
-            if group.len() < PORTS_OF_LINK * peers.len() {
+            if group.len() < MAX_PORTS_PER_LINK * peers.len() {
                 group.push(TestPacket {
                     link: entrance.unwrap_or(&peer.link).clone(),
                     client: peer.address,

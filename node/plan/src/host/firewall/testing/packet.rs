@@ -23,7 +23,9 @@ use crate::{
         checksum::checksum,
         firewall::{
             Chain, Expr, Header, Hook, Kind, Rule, Target, Verdict,
-            render::{DSTNAT, FIRST, RAW, address, address_field, after, chain, equals, family},
+            render::{
+                DSTNAT, FIRST, RAW, address, address_field, chain, equals, family, register_after,
+            },
         },
     },
     records::{Family, LinkName},
@@ -45,15 +47,15 @@ pub(super) const FORWARDED: &str = "forwarded";
 /// The source port of the first packet. It is above the ports that Linux allocates, so no real connection matches.
 const FIRST_PORT: u16 = 61_440;
 /// The port of a [`PacketKind::Decrypted`] packet until the chain `decrypt` (discard, RFC 863).
-const DISCARD: u16 = 9;
+const DISCARD_PORT: u16 = 9;
 /// The offset of the nonce in the transport header, and the length of that header.
-const NONCE_AT: u32 = 24;
-const LENGTH: u8 = 32;
+const NONCE_OFFSET: u32 = 24;
+const SEGMENT_LEN: u8 = 32;
 /// The TTL. If the table disappears during a test, the next router discards the packet.
-const HOPS: u8 = 2;
+const HOP_LIMIT: u8 = 2;
 /// Priorities outside of those that firewalls use. Connection tracking confirms connections at `i32::MAX`.
-const EARLIEST: i32 = i32::MIN + 1;
-const LATEST: i32 = i32::MAX - 1;
+const FIRST_PRIORITY: i32 = i32::MIN + 1;
+const LAST_PRIORITY: i32 = i32::MAX - 1;
 
 /// A packet that the kernel handles as if a link had received it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,7 +109,7 @@ impl TestPacket {
             if self.kind == PacketKind::Reply { (server, client) } else { (client, server) };
         let (protocol, addresses) = (self.transport as u8, [address(from.ip()), address(to.ip())]);
         let addresses = addresses.concat();
-        let pseudo_header = [&addresses[..], &[0, protocol, 0, LENGTH]].concat();
+        let pseudo_header = [&addresses[..], &[0, protocol, 0, SEGMENT_LEN]].concat();
         let segment = |port: u16, sum: [u8; 2]| {
             let ports = [from.port().to_be_bytes(), port.to_be_bytes()].concat();
             let rest = match self.transport {
@@ -117,20 +119,20 @@ impl TestPacket {
                     [&sequence(nonce).to_be_bytes()[..], &flags, &sum, &[0, 0, 1, 1, 8, 10]]
                         .concat()
                 }
-                Transport::Udp | Transport::Esp => [&[0, LENGTH][..], &sum, &[0; 16]].concat(),
+                Transport::Udp | Transport::Esp => [&[0, SEGMENT_LEN][..], &sum, &[0; 16]].concat(),
             };
             [ports, rest, nonce.into()].concat()
         };
         let sum = checksum(&[pseudo_header, segment(to.port(), [0; 2])].concat());
         // In UDP, zero means that there is no checksum (RFC 768).
         let sum = if sum == [0; 2] { [0xff; 2] } else { sum };
-        let port = if self.kind == PacketKind::Decrypted { DISCARD } else { to.port() };
+        let port = if self.kind == PacketKind::Decrypted { DISCARD_PORT } else { to.port() };
         let [high, low] = number.to_be_bytes();
         let header = if self.client.is_ipv4() {
-            let start = [0x45, 0, 0, 20 + LENGTH, high, low, 0x40, 0, HOPS, protocol];
+            let start = [0x45, 0, 0, 20 + SEGMENT_LEN, high, low, 0x40, 0, HOP_LIMIT, protocol];
             [&start[..], &checksum(&[&start[..], &addresses].concat())].concat()
         } else {
-            vec![0x60, 0, high, low, 0, LENGTH, protocol, HOPS]
+            vec![0x60, 0, high, low, 0, SEGMENT_LEN, protocol, HOP_LIMIT]
         };
         [header, addresses, segment(port, sum)].concat()
     }
@@ -155,7 +157,7 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
         vec![load, equals(value.into())]
     };
     let drop = |matches: Rule| [matches, vec![Expr::Verdict(Verdict::Drop)]].concat();
-    let is_test = || has(NONCE_AT, &nonce);
+    let is_test = || has(NONCE_OFFSET, &nonce);
     let (mut decrypt, mut publish) = (Vec::new(), Vec::new());
     for (number, packet) in (0..).zip(packets) {
         let is_it = [is_test(), has(0, &packet.client_end(number).port().to_be_bytes())].concat();
@@ -167,19 +169,22 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
     }
     let trace = vec![Expr::Immediate(vec![1], FIRST), Expr::Put(Target::Trace, FIRST)];
     // An ICMP error has 8 bytes of header, and then the packet with its IPv4 or IPv6 header.
-    let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_AT, &nonce)));
+    let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_OFFSET, &nonce)));
     let reset = drop(has(8, &sequence(nonce).wrapping_add(1).to_be_bytes()));
     let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
     let mut chains = vec![
-        (START, filter(Hook::Prerouting, EARLIEST, vec![[is_test(), trace].concat()])),
+        (START, filter(Hook::Prerouting, FIRST_PRIORITY, vec![[is_test(), trace].concat()])),
         ("decrypt", filter(Hook::Prerouting, RAW + 5, decrypt)),
-        (ROUTING, filter(Hook::Prerouting, LATEST, Vec::new())),
-        (INPUT, filter(Hook::Input, EARLIEST, Vec::new())),
-        (FORWARD, filter(Hook::Forward, EARLIEST, Vec::new())),
-        (POSTROUTING, filter(Hook::Postrouting, EARLIEST, Vec::new())),
-        (DELIVERED, filter(Hook::Input, LATEST, vec![drop(is_test())])),
-        (FORWARDED, filter(Hook::Postrouting, LATEST, vec![drop(is_test())])),
-        ("errors", filter(Hook::Output, EARLIEST, errors.into_iter().chain([reset]).collect())),
+        (ROUTING, filter(Hook::Prerouting, LAST_PRIORITY, Vec::new())),
+        (INPUT, filter(Hook::Input, FIRST_PRIORITY, Vec::new())),
+        (FORWARD, filter(Hook::Forward, FIRST_PRIORITY, Vec::new())),
+        (POSTROUTING, filter(Hook::Postrouting, FIRST_PRIORITY, Vec::new())),
+        (DELIVERED, filter(Hook::Input, LAST_PRIORITY, vec![drop(is_test())])),
+        (FORWARDED, filter(Hook::Postrouting, LAST_PRIORITY, vec![drop(is_test())])),
+        (
+            "errors",
+            filter(Hook::Output, FIRST_PRIORITY, errors.into_iter().chain([reset]).collect()),
+        ),
     ];
     // A NAT chain switches connection tracking on.
     if !publish.is_empty() {
@@ -196,7 +201,7 @@ fn set_port(port: u16) -> Rule {
 
 fn translate(to: SocketAddr) -> Rule {
     let of = Family::of(to.ip());
-    let port = after(FIRST, address_field(of));
+    let port = register_after(FIRST, address_field(of));
     let mut rule = family(of);
     rule.extend([
         Expr::Immediate(address(to.ip()), FIRST),

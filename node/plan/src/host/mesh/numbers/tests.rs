@@ -122,8 +122,8 @@ impl Host {
             let is_own = |front: &Front| addresses().any(|at| front.bind == Bind::Address(at));
             mesh.published.retain(|front, _| !is_own(front));
             for (id, _, port) in open(services) {
-                let serving = self.backends.iter().filter(|(of, ..)| *of == id.0[0]);
-                let to = serving.flat_map(|(_, _, at)| at.iter().map(IpNet::addr));
+                let enabled_backends = self.backends.iter().filter(|(of, ..)| *of == id.0[0]);
+                let to = enabled_backends.flat_map(|(_, _, at)| at.iter().map(IpNet::addr));
                 let to: Vec<_> = to.map(|at| SocketAddr::new(at, port.target)).collect();
                 for at in addresses() {
                     let mut backs = Backs::default();
@@ -254,7 +254,7 @@ proptest! {
         for (service, _, port) in open(&before) {
             for to in late.iter().flat_map(|mesh| first(mesh, &port, true)) {
                 // A node sees changes to its own backends immediately.
-                if to.ip().is_ipv4() && to.port() >= FIRST && port.bind.is_none_or(|b| b.is_ipv4()) {
+                if to.ip().is_ipv4() && to.port() >= FIRST_DYNAMIC_PORT && port.bind.is_none_or(|b| b.is_ipv4()) {
                     let own = (service.0[0], port.target);
                     prop_assert!(reached(&meshes, to).iter().all(|end| *end == own));
                 }

@@ -236,7 +236,8 @@ fn a_container_that_serves_two_services_keeps_connections_while_one_does() {
         let backend = Backend { state, ..Backend::new(name(service), name("one")) };
         Local { backend: Some(backend), ..local(1, 1, 0, 0) }
     };
-    let kept = |all: &[&Local]| kept_by(&all.iter().map(|l| (id(1), *l)).collect::<Vec<_>>());
+    let kept =
+        |all: &[&Local]| kept_connections(&all.iter().map(|l| (id(1), *l)).collect::<Vec<_>>());
     let (on, off, none) = (serves("web", Ready), serves("api", Disabled), local(2, 2, 0, 0));
     assert_eq!(kept(&[&off, &none]), None);
     assert_eq!(kept(&[&on, &off]), Some(Kept::All));
