@@ -45,10 +45,10 @@ const MAIN: u32 = 254;
 /// Gateways of our routes. Link-local addresses exist on every link, and are never forwarded.
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x4d, 1);
-/// Hardware address of the gateways, locally administered.
+/// MAC address of the gateways, locally administered.
 const GATEWAY: Mac = Mac([0x02, 0x4e, 0x4e, 0, 0, 0x4d]);
 
-/// The wanted policy routing.
+/// The desired policy routing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// The output interface of the routes. It needs the entries of [`Policy::neighbours`].
@@ -96,7 +96,7 @@ pub struct TableRoute {
     pub route: Route,
 }
 
-/// Our present rules and routes.
+/// Our observed rules and routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
     /// The installed rules. The kernel allows duplicates.
@@ -121,7 +121,7 @@ pub enum PolicyChange {
 }
 
 impl Policy {
-    /// Neighbour entries that the link needs: the hardware address of the gateways.
+    /// Neighbour entries that the link needs: the MAC address of the gateways.
     pub fn neighbours(&self) -> BTreeMap<IpAddr, Mac> {
         self.families.iter().map(|family| (gateway(*family), GATEWAY)).collect_small()
     }

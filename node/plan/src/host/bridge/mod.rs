@@ -65,7 +65,7 @@ impl Endpoint {
     }
 }
 
-/// The name of a network's bridge: a prefix and the first digits of the id. Networks of earlier releases keep the prefix
+/// The name of a network's bridge: a prefix and the first digits of the ID. Networks of earlier releases keep the prefix
 /// `br-`, because firewall rules may name their bridges.
 pub fn bridge_name(network: NetworkId) -> Option<LinkName> {
     let prefix = if network.has_prefixed_bridge() { BRIDGE_PREFIX } else { "br-" };

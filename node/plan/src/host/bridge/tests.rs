@@ -1,4 +1,4 @@
-//! The wanted state of a bridge network on one host.
+//! The desired state of a bridge network on one host.
 
 use alloc::{string::ToString, vec};
 

@@ -186,9 +186,9 @@ pub enum Meta {
     InType,
     /// Whether the packet came in by IPsec, one byte.
     Secured,
-    /// User id of the socket that sent the packet, 32 bits. Nothing matches without a socket of the same namespace.
+    /// User ID of the socket that sent the packet, 32 bits. Nothing matches without a socket of the same namespace.
     SocketUser,
-    /// The kind of hardware address that the frame was sent to (`PACKET_*`), one byte.
+    /// The kind of MAC address that the frame was sent to (`PACKET_*`), one byte.
     PacketType,
 }
 

@@ -63,7 +63,8 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     table.chains.insert(INBOUND_CHAIN.into(), filter(Hook::Prerouting, rules));
 }
 
-/// Checks the VXLAN packets that come from this host's own bridges, and the source of those from bridges of container engines.
+/// Filters VXLAN packets from our own bridges, and applies a reverse path check to VXLAN packets from the
+/// bridges of container engines.
 pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
     if firewall.needs_guards() {
         guard_links(firewall, BRIDGES, table);

@@ -346,7 +346,7 @@ impl Firewall {
 /// namespaces are left unchanged.
 pub type Wanted = CowMap<Netns, Firewall>;
 
-/// The present packet filter of each namespace that could be read.
+/// The observed packet filter of each namespace that could be read.
 pub type Seen = BTreeMap<Netns, SeenFirewall>;
 
 /// The packet filter of a namespace, as read back.

@@ -286,7 +286,7 @@ pub(super) fn load_key(of: Family, key: &[Field]) -> (Rule, Register) {
     (rule, at)
 }
 
-/// Looks up an [`encode_socket_addr`] in a map and translates to it.
+/// Looks up an address and port in a map and translates to it.
 pub(super) fn dnat_by_map(map: String, of: Family) -> [Expr; 2] {
     let port = Some(register_after(FIRST, address_field(of)));
     [

@@ -109,7 +109,7 @@ pub enum Field {
     Port,
     /// Interface name.
     Link,
-    /// Hardware address.
+    /// MAC address.
     Mac,
     /// A 32-bit number, such as a packet's mark.
     Mark,

@@ -25,7 +25,7 @@ pub enum Implied {
     Broadcast(IpNet),
     /// The IPv6 multicast route in the local table, which is needed to receive neighbour solicitations.
     Multicast,
-    /// The link-local address for a hardware address. Without one, no neighbour is solicited for forwarded packets.
+    /// The link-local address for a MAC address. Without one, no neighbour is solicited for forwarded packets.
     LinkLocal(Mac),
 }
 

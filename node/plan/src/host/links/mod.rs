@@ -129,7 +129,7 @@ pub enum Kind {
     },
     /// The peer end of a veth pair, which is created and removed with the other end.
     VethEnd,
-    /// A macvlan device on a link of the host, with a hardware address of its own.
+    /// A macvlan device on a link of the host, with a MAC address of its own.
     Macvlan {
         /// The parent interface.
         parent: LinkName,
@@ -239,7 +239,7 @@ pub struct Link {
     pub settings: BTreeMap<Setting, u32>,
     /// VXLAN forwarding entries, from a MAC address to the tunnel address of its host.
     pub fdb_remote: BTreeMap<Mac, IpAddr>,
-    /// Bridge forwarding entries: hardware addresses behind this port.
+    /// Bridge forwarding entries: MAC addresses behind this port.
     pub fdb_local: BTreeSet<Mac>,
     /// Neighbour entries.
     pub neighbours: BTreeMap<IpAddr, Mac>,
@@ -315,8 +315,8 @@ pub struct SeenLink {
 /// The desired links of each managed namespace. A sandbox that is listed without links is cleaned up.
 pub type Wanted = CowMap<Netns, Links>;
 
-/// The wanted links of one namespace.
+/// The desired links of one namespace.
 pub type Links = CowMap<LinkName, Link>;
 
-/// The present links. A namespace that is not listed does not exist.
+/// The observed links. A namespace that is not listed does not exist.
 pub type Seen = BTreeMap<Netns, BTreeMap<LinkName, SeenLink>>;

@@ -42,7 +42,7 @@ pub struct Plug<'a> {
 
 /// The name of an endpoint's port on a bridge.
 pub fn port_name(endpoint: EndpointId) -> Option<LinkName> {
-    // A name has room for 56 bits of the id: enough for one host.
+    // A name has room for 56 bits of the ID: enough for one host.
     LinkName::new(format!("p{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }
 

@@ -41,7 +41,7 @@ pub fn mtu(record: &NetworkRecord, parent_mtu: u32) -> u32 {
     record.options.mtu.map_or(parent_mtu, |mtu| mtu.min(parent_mtu))
 }
 
-/// The wanted state of a network, without the links of its endpoints: see [`plug`].
+/// The desired state of a network, without the links of its endpoints: see [`plug`].
 ///
 /// # Errors
 /// The network's definition is incomplete.

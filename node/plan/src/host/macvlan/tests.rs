@@ -1,4 +1,4 @@
-//! The wanted state of a macvlan network.
+//! The desired state of a macvlan network.
 
 use alloc::{string::ToString, vec, vec::Vec};
 

@@ -136,7 +136,7 @@ impl Peer<'_> {
 pub struct Mesh {
     /// Published ports and their backends.
     pub published: BTreeMap<Front, Backs>,
-    /// Hardware addresses of the other nodes, each with the node's number on this host, which is never 0.
+    /// MAC addresses of the other nodes, each with the node's number on this host, which is never 0.
     pub peers: BTreeMap<Mac, u32>,
     /// Neighbour entries for the other nodes on the ingress network.
     pub neighbours: BTreeMap<IpAddr, Mac>,

@@ -27,7 +27,7 @@ use crate::{
 pub enum Claim {
     /// An IP address.
     Address(IpAddr),
-    /// A hardware address.
+    /// A MAC address.
     Mac(Mac),
     /// The endpoint itself, which two nodes took over at the same moment.
     Endpoint,
@@ -51,13 +51,13 @@ pub struct Clash {
 pub struct Settled {
     /// The endpoint that has an IP address.
     pub addresses: BTreeMap<IpAddr, Holder>,
-    /// The endpoint that has a hardware address.
+    /// The endpoint that has a MAC address.
     pub macs: BTreeMap<Mac, Holder>,
     /// Conflicts, in order.
     pub clashes: Vec<Clash>,
 }
 
-/// Addresses and hardware addresses that endpoints have lost to others. An endpoint must not use them, or neighbours on
+/// Addresses and MAC addresses that endpoints have lost to others. An endpoint must not use them, or neighbours on
 /// its own host would reach it in place of the winner (RFC 5227, section 2.4: cease using the address).
 pub type Lost = BTreeSet<(EndpointId, Claim)>;
 

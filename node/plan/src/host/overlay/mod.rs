@@ -133,7 +133,7 @@ fn overhead(local: IpAddr) -> u32 {
     if local.is_ipv4() { OVERHEAD_V4 } else { OVERHEAD_V6 }
 }
 
-/// The wanted state of a network, without the links of its endpoints: see [`plug`].
+/// The desired state of a network, without the links of its endpoints: see [`plug`].
 pub fn desired(network: &Network<'_>) -> Outcome {
     let mut outcome = Outcome { mtu: mtu(network), ..Outcome::default() };
     let place = Netns::Network(network.id);
@@ -210,7 +210,7 @@ pub fn plug(
     let plug = Plug { network, interface, bridge: &bridge, mtu, v6, port: Port::STATIC };
     let (mut made, end) = plug.ends();
     if lost.contains(&(interface.id, Claim::Mac(interface.mac))) {
-        // A bridge has one forwarding entry for a hardware address: that of the endpoint which won it.
+        // A bridge has one forwarding entry for a MAC address: that of the endpoint which won it.
         made.fdb_local.clear();
     }
     let end = end
@@ -316,7 +316,7 @@ fn add_remote_entries(
             continue;
         };
         link.neighbours.insert(address, row.record.mac);
-        // Another endpoint may have won the same hardware address.
+        // Another endpoint may have won the same MAC address.
         if settled.macs.get(&row.record.mac) == Some(&(owner, id)) {
             link.fdb_remote.insert(row.record.mac, tunnel);
             link.fdb_local.insert(row.record.mac);

@@ -152,7 +152,7 @@ pub enum Taken {
     },
 }
 
-/// All endpoints of this host, by id.
+/// All endpoints of this host, by ID.
 pub type Locals = CowMap<EndpointId, Local>;
 
 impl EgressLink {

@@ -34,7 +34,7 @@ const MESH_RULE_COUNT: u32 = 3;
 /// The lowest bit of [`mark::UPLINK_NUMBER`].
 const UPLINK_SHIFT: u32 = mark::UPLINK_NUMBER.trailing_zeros();
 
-/// A rule of another program that looks up a table, or refuses packets.
+/// A routing rule installed by other software, which looks up a table or rejects packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignRule {
     /// IP version of the packets.

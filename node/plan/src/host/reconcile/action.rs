@@ -23,7 +23,7 @@ pub enum Action {
     AddNamespace(NetworkId),
     /// Removes a network's namespace with everything in it.
     RemoveNamespace(NetworkId),
-    /// Creates a link, still down, with its hardware address and MTU. [`Action::Change`] sets the rest.
+    /// Creates a link, still down, with its MAC address and MTU. [`Action::Change`] sets the rest.
     AddLink {
         /// The namespace in which to create the link.
         at: Netns,
@@ -165,14 +165,14 @@ pub enum LinkChange {
     PutRoute(Route),
     /// Removes a route.
     RemoveRoute(Route),
-    /// Sets the VXLAN forwarding entry of a hardware address: the remote host to tunnel to.
+    /// Sets the VXLAN forwarding entry of a MAC address: the remote host to tunnel to.
     PutFdbRemote(Mac, IpAddr),
-    /// Removes the VXLAN forwarding entry of a hardware address.
+    /// Removes the VXLAN forwarding entry of a MAC address.
     RemoveFdbRemote(Mac),
     /// Points the bridge's forwarding entry for a MAC address to this port, moving it from another port if
     /// necessary.
     PutFdbLocal(Mac),
-    /// Removes the bridge's forwarding entry of a hardware address.
+    /// Removes the bridge's forwarding entry of a MAC address.
     RemoveFdbLocal(Mac),
     /// Sets the neighbour entry of an IP address.
     PutNeighbour(IpAddr, Mac),

@@ -20,12 +20,12 @@ use crate::{
 /// `ETH_P_ARP` and `ETH_P_IPV6`.
 const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xdd];
-/// All nodes on a link (RFC 4291, section 2.7.1), and the multicast hardware address for it (RFC 2464, section 7).
+/// All nodes on a link (RFC 4291, section 2.7.1), and the multicast MAC address for it (RFC 2464, section 7).
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 const ICMPV6: u8 = 58;
 
-/// An IP address and its new hardware address.
+/// An IP address and its new MAC address.
 pub type Neighbour = (IpAddr, Mac);
 
 /// The two forms of gratuitous ARP (RFC 5227, section 3).
@@ -110,7 +110,7 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     actions
 }
 
-/// The link's own addresses that are new, or all of them if its hardware address is new.
+/// The link's own addresses that are new, or all of them if its MAC address is new.
 fn new_addresses(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
     let Some(mac) = link.mac else { return Vec::new() };
     let all = changes.iter().any(|change| matches!(change, LinkChange::Mac(_)));
@@ -133,7 +133,7 @@ pub fn frame((address, mac): Neighbour, form: ArpForm) -> Vec<u8> {
 
 fn arp(address: Ipv4Addr, Mac(mac): Mac, form: ArpForm) -> Vec<u8> {
     let address = address.octets();
-    // Linux treats a reply as gratuitous only if the target's hardware address is the sender's.
+    // Linux treats a reply as gratuitous only if the target's MAC address is the sender's.
     let (opcode, target) = match form {
         ArpForm::Request => (1, [0; 6]),
         ArpForm::Reply => (2, mac),

@@ -122,7 +122,7 @@ fn obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
     found
 }
 
-/// Wanted and present links, side by side.
+/// Desired and observed links, side by side.
 struct Comparison<'a> {
     wanted: &'a Wanted,
     seen: &'a Seen,

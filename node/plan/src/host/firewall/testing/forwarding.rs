@@ -93,7 +93,7 @@ impl ForwardingTests {
         tests
     }
 
-    /// The test of a host that relays for others.
+    /// Builds the tests for a host that relays WireGuard traffic.
     pub fn of_relay() -> Self {
         let mut tests = Self::default();
         let Ok(link) = LinkName::new(wireguard::LINK) else { return tests };

@@ -31,7 +31,7 @@ pub struct TraceEvent {
 pub struct LegacyTables {
     /// The tables that are in use.
     pub tables: BTreeSet<(Family, String)>,
-    /// Whether ufw is enabled. Its rules are in those tables unless the trace shows them.
+    /// Whether ufw is enabled. Its rules are assumed to be in the legacy tables unless the trace shows them.
     pub has_ufw: bool,
 }
 

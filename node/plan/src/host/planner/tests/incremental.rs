@@ -43,7 +43,7 @@ fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
     proptest::collection::vec((input, proptest::bool::weighted(0.8)), 0..50)
 }
 
-/// An endpoint with the name, the address and the hardware address that have these numbers.
+/// An endpoint with the name, the address and the MAC address that have these numbers.
 fn claiming(network: NetworkId, n: u8, [called, address, mac]: [u8; 3]) -> Local {
     let plain = local(network, n);
     let egress_link = plain.egress_link.clone().filter(|_| [WEB, SEALED].contains(&network));
