@@ -57,9 +57,9 @@ const OTHERS: [Break; 10] = [
     },
     Break {
         what: "ring: a holder allocates from a range that it has promised",
-        file: "node/plan/src/numbers/ring/mod.rs",
-        rule: "            && row.state == State::Held\n            && !self.unsettled",
-        broken: "            && !self.unsettled",
+        file: "node/plan/src/numbers/ring/ledger.rs",
+        rule: "            && row.state == State::Held\n            && !self.writes",
+        broken: "            && !self.writes",
         shows: "addresses",
     },
     Break {

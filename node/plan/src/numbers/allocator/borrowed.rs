@@ -63,7 +63,7 @@ impl<Q, T> Allocator<Q, T> {
         }
         let is_over = |(id, number, user): &&Loan| match self.ring(*id) {
             Some(ring) if *user == self.me => !ring.is_borrowed(*number),
-            Some(ring) => ring.is_gone(user, &[]) && ring.holder_of(*number) == Some(self.me),
+            Some(ring) => ring.is_gone(*user) && ring.holder_of(*number) == Some(self.me),
             None => self.is_removed(*id),
         };
         let over: Vec<_> = self.loans.iter().filter(is_over).map(|l| write(l, false)).collect();

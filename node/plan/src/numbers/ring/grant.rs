@@ -1,284 +1,245 @@
-//! The holder's side of a move: promising ranges to nodes that ask, and confirming promises that are durable.
+//! The holder's side of a range transfer (rule 2): choosing the numbers to promise, on request or before leaving,
+//! and confirming each promise once it is durable.
 
+use alloc::{collections::BTreeMap, vec::Vec};
 use core::{
     ops::{Range, RangeInclusive},
     time::Duration,
 };
 
+use netdb_core::rendezvous;
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
-use super::{Ask, Reply, Ring, Row, State, TICK, moves::Confirmation};
+use super::{
+    Ask, Reply, State, TICK_INTERVAL,
+    ledger::Ledger,
+    members::Members,
+    outbox::{Outbox, Purpose},
+};
 
-/// With so many ranges in a space none is split further; whole ones still move.
+/// The number of ranges in a space at which splitting stops. Whole ranges can still be transferred.
 pub const MAX_ROWS: usize = 65_536;
+/// Maximum number of requests that wait for one promise to become durable.
+const MAX_WAITING_PER_PROMISE: usize = 16;
+/// Maximum number of offers sent in one tick.
+const MAX_OFFERS: usize = 64;
+/// A handover separates free numbers from quarantined numbers if they amount to a small range divided by this
+/// value. Fewer numbers are not worth their own row.
+const HANDOVER_SPLIT_DIVISOR: u128 = 8;
 
-/// The step that follows a write once it is durable. Until then nothing is given from the ranges concerned.
-#[derive(Clone, Debug)]
-pub(super) enum FollowUp {
-    /// The rest behind the piece has a row of its own: promise the piece.
-    Promise { start: u128, piece: Range<u128>, to: NodeId },
-    /// The end of a range is promised: write the range shorter.
-    Shrink { start: u128 },
-    /// The left range is written as long as both: delete the right one.
-    Delete { left: u128, right: u128 },
+/// The start of the promised range, or the reply that declines the request.
+type GrantResult = Result<u128, Reply>;
+
+/// Holds back the replies to granted requests until their promises are durable.
+#[derive(Debug, Default)]
+pub(super) struct Grants {
+    /// Request handles, by the first number of the promised range.
+    waiting: BTreeMap<u128, Vec<u64>>,
 }
 
-impl FollowUp {
-    pub(super) fn concerns(&self, row: u128) -> bool {
-        match self {
-            Self::Promise { start, .. } | Self::Shrink { start } => *start == row,
-            Self::Delete { left, right } => *left == row || *right == row,
+impl Grants {
+    /// Replies to a request now, or queues it if its promise is not yet durable.
+    pub(super) fn respond(
+        &mut self,
+        handle: u64,
+        promise: GrantResult,
+        ledger: &mut Ledger,
+        outbox: &mut Outbox,
+    ) {
+        let start = match promise {
+            Ok(start) => start,
+            Err(reply) => return outbox.reply(handle, reply),
+        };
+        if !ledger.writes().plans_promise(start) && !ledger.writes().is_pending(start) {
+            return outbox.reply(handle, confirmation(start, ledger));
+        }
+        let waiting = self.waiting.entry(start).or_default();
+        if waiting.len() < MAX_WAITING_PER_PROMISE {
+            waiting.push(handle);
+        } else {
+            outbox.reply(handle, Reply::later(TICK_INTERVAL));
         }
     }
 
-    fn promises(&self, row: u128) -> bool {
-        matches!(self, Self::Promise { piece, .. } if piece.start == row)
+    /// Replies to the requests that wait for a promise, unless the promise has yet to be written.
+    pub(super) fn reply_to_waiting(
+        &mut self,
+        start: u128,
+        ledger: &mut Ledger,
+        outbox: &mut Outbox,
+    ) {
+        if ledger.writes().plans_promise(start) {
+            return;
+        }
+        for handle in self.waiting.remove(&start).unwrap_or_default() {
+            outbox.reply(handle, confirmation(start, ledger));
+        }
     }
 
-    fn planned_for(&self, node: NodeId) -> Option<Range<u128>> {
-        match self {
-            Self::Promise { piece, to, .. } if *to == node => Some(piece.clone()),
+    /// Asks the waiting nodes to retry, because the promise could not be written.
+    pub(super) fn defer_waiting(&mut self, start: u128, outbox: &mut Outbox) {
+        for handle in self.waiting.remove(&start).unwrap_or_default() {
+            outbox.reply(handle, Reply::later(TICK_INTERVAL));
+        }
+    }
+}
+
+fn confirmation(start: u128, ledger: &mut Ledger) -> Reply {
+    let own = ledger.ranges().get(start).filter(|row| row.holder == ledger.me());
+    match own.filter(|row| matches!(row.state, State::Promised(_))).map(|row| row.version) {
+        Some(version) if ledger.verify_promise(start) => Reply::Confirmed { start, version },
+        _ => Reply::later(TICK_INTERVAL),
+    }
+}
+
+/// Promises a run of free numbers whose length is within `wanted`.
+pub(super) fn share(
+    now: Time,
+    to: NodeId,
+    wanted: RangeInclusive<u128>,
+    ledger: &mut Ledger,
+    members: &Members,
+    outbox: &mut Outbox,
+) -> GrantResult {
+    let (min_len, max_len) = wanted.into_inner();
+    // A node that asks again has missed the reply, or has not yet accepted the promised range.
+    let overlaps_window = |span: &Range<u128>| !ledger.space().clip_to_window(span).is_empty();
+    if let Some(span) = promised_to(to, ledger).find(overlaps_window) {
+        return Ok(span.start);
+    }
+    // A node that has just joined may not know of the absent members yet.
+    let max_len = share_limit(to, ledger, members).map_or(max_len, |limit| limit.min(max_len));
+    let spare =
+        spare_piece(max_len, ledger).filter(|(_, piece)| piece.end - piece.start >= min_len);
+    let Some((start, piece)) = spare else {
+        // A request for more than one number is a prefetch, which does not wait.
+        let delay = time_until_free(now, ledger).filter(|_| min_len <= 1);
+        return Err(delay.map_or(Reply::Nothing, Reply::later));
+    };
+    ledger.promise(start, piece.clone(), to, outbox);
+    Ok(piece.start)
+}
+
+/// Promises one specific number.
+pub(super) fn exact(to: NodeId, n: u128, ledger: &mut Ledger, outbox: &mut Outbox) -> GrantResult {
+    if let Some(span) = promised_to(to, ledger).find(|span| span.contains(&n)) {
+        return Ok(span.start);
+    }
+    let own = ledger.ranges().of(n).filter(|(_, row)| row.holder == ledger.me());
+    let (start, _) = own.ok_or(Reply::NotMine)?;
+    // The requester may already use the number, for an endpoint that moved there.
+    if let Some(user) = ledger.user_of(n).filter(|user| *user != to) {
+        return Err(Reply::Taken(user));
+    }
+    if !ledger.is_writable(start)
+        || ledger.space().reserved().contains(&n)
+        || ledger.ranges().len() >= MAX_ROWS
+    {
+        return Err(Reply::later(TICK_INTERVAL));
+    }
+    ledger.forget_fixed(n);
+    ledger.promise(start, n..n + 1, to, outbox);
+    Ok(n)
+}
+
+/// The maximum size of a grant while members are absent. It is a share of the live nodes' ranges, because the
+/// other ranges may be unavailable for days. A busy recipient can grow by a quarter with each grant.
+pub(super) fn share_limit(to: NodeId, ledger: &Ledger, members: &Members) -> Option<u128> {
+    members.any_absent().then(|| {
+        let live = ledger.ranges().holders().filter(|node| members.is_me_or_alive(*node));
+        let share = members.fair_share(live.map(|node| ledger.count_held_by(node)).sum());
+        share.max(members.small_range_len(ledger.space())).max(ledger.count_held_by(to) / 4)
+    })
+}
+
+fn promised_to(to: NodeId, ledger: &Ledger) -> impl Iterator<Item = Range<u128>> {
+    let planned = ledger.writes().planned_promises().filter(move |(_, node)| *node == to);
+    let written = ledger.own_rows().filter(move |(_, row)| row.state == State::Promised(to));
+    planned.map(|(piece, _)| piece).chain(ledger.ranges().spans(written))
+}
+
+/// Chooses the upper half of the longest free run, up to `max_len`, and returns it with the start of its range.
+/// The piece contains no used numbers, so the recipient never has to be notified of a release.
+fn spare_piece(max_len: u128, ledger: &Ledger) -> Option<(u128, Range<u128>)> {
+    let whole = ledger.ranges().len() >= MAX_ROWS;
+    let gaps = ledger.writable().flat_map(|span| {
+        let gaps = ledger.numbers().busy().gaps(ledger.space().clip_to_window(&span));
+        gaps.map(move |gap| (span.clone(), gap))
+    });
+    // At the row limit, only whole ranges are granted.
+    let gaps = gaps.filter(|(span, gap)| !whole || span == gap);
+    let (span, gap) = gaps.max_by_key(|(_, gap)| gap.end - gap.start)?;
+    let len = if whole { u128::MAX } else { (gap.end - gap.start).div_ceil(2).min(max_len) };
+    Some((span.start, gap.end.saturating_sub(len).max(gap.start)..gap.end))
+}
+
+/// The time until this node may have a free number, because a quarantine ends or a write completes.
+fn time_until_free(now: Time, ledger: &Ledger) -> Option<Duration> {
+    let numbers = ledger.numbers();
+    let held = ledger.own_rows().filter(|(_, row)| row.state == State::Held);
+    let due = held.filter_map(|(start, _)| {
+        let span = ledger.space().clip_to_window(&ledger.ranges().span(start)?);
+        let expiry = numbers.rested(&span);
+        if ledger.is_writable(start)
+            || (expiry.is_none() && numbers.busy().first_gap(&span).is_none())
+        {
+            return expiry;
+        }
+        ledger.quarantined_until(start).or(Some(now + TICK_INTERVAL))
+    });
+    let incoming = ledger.incoming_rows().next().map(|_| now + TICK_INTERVAL);
+    due.chain(incoming).min().map(|at| at.since(now))
+}
+
+/// Confirms durable promises to their recipients, which may have missed the reply or never have asked.
+pub(super) fn send_offers(ledger: &mut Ledger, members: &Members, outbox: &mut Outbox) {
+    let due: Vec<(u128, NodeId, u64)> = ledger
+        .own_rows()
+        .filter(|(start, _)| !ledger.writes().is_pending(*start))
+        .filter_map(|(start, row)| match row.state {
+            State::Promised(to) if members.is_alive(to) => Some((start, to, row.version)),
             _ => None,
-        }
-    }
-}
-
-/// The most questions that wait for one promise to be durable.
-const MAX_AWAITED: usize = 16;
-
-impl Ring {
-    /// Another node asks. The answer is an output with this handle, at once or when a promise is durable.
-    pub fn handle_ask(&mut self, now: Time, from: NodeId, bytes: &[u8], handle: u64) {
-        self.numbers.wake(now);
-        let (from, ask) = match Ask::decode(bytes) {
-            Ok(Ask::For { asker, question }) => (asker, Ask::decode(&question)),
-            ask => (from, ask),
-        };
-        let Ok(ask) = ask else { return self.reply(handle, Reply::NotMine) };
-        match ask {
-            Ask::Through { to, question } => self.relay(from, to, question, handle),
-            // A question is passed on once at most.
-            Ask::For { .. } => self.reply(handle, Reply::NotMine),
-            Ask::Take { start, version, .. } if self.declines(from, start, version) => {
-                self.reply(handle, Reply::NotMine);
-            }
-            Ask::Take { start, version, rests } => {
-                self.handle_confirmation(start, Confirmation { from, version, rests });
-                self.reply(handle, Reply::Heard);
-            }
-            _ if !self.synced || self.leaving => self.reply(handle, later(TICK)),
-            _ if !self.may_trade_with(from) => self.reply(handle, later(TICK)),
-            Ask::Share { least, most } => self.grant_share(now, from, least..=most.max(1), handle),
-            Ask::Exact(n) => self.grant_exact(from, n, handle),
-        }
-        self.advance(now);
-    }
-
-    fn grant_share(&mut self, now: Time, to: NodeId, wanted: RangeInclusive<u128>, handle: u64) {
-        let (least, most) = wanted.into_inner();
-        // A node that asks again has missed the answer, or has not yet taken the range that it was promised.
-        let promised = self.promised_to(to).find(|span| !self.in_window(span).is_empty());
-        if let Some(span) = promised {
-            return self.confirm(span.start, handle);
-        }
-        // A node that has just joined may not have heard of the absent members yet.
-        let most = self.share_while_absent(to).map_or(most, |share| share.min(most));
-        let spare = self.spare(most).filter(|(_, piece)| piece.end - piece.start >= least);
-        let Some((start, piece)) = spare else {
-            // A search for more than one number is ahead of need, and does not wait.
-            let soon = self.free_after(now).filter(|_| least <= 1);
-            return self.reply(handle, soon.map_or(Reply::Nothing, later));
-        };
-        let at = piece.start;
-        self.promise(start, piece, to);
-        self.confirm(at, handle);
-    }
-
-    /// How long until this node may have a free number: one has rested, or a write is on disk.
-    fn free_after(&self, now: Time) -> Option<Duration> {
-        let busy = self.numbers.busy();
-        let mine = self.ranges.held_by(self.me).filter(|(_, row)| row.state == State::Held);
-        let due = mine.filter_map(|(start, row)| {
-            let span = self.in_window(&self.ranges.span(start)?);
-            let rested = self.numbers.rested(&span);
-            if self.is_usable(start, row) || (rested.is_none() && busy.first_gap(&span).is_none()) {
-                return rested;
-            }
-            self.resting_ranges.get(&start).copied().or(Some(now + TICK))
-        });
-        let promised = self.is_promised_something().then_some(now + TICK);
-        due.chain(promised).min().map(|at| at.since(now))
-    }
-
-    fn grant_exact(&mut self, to: NodeId, n: u128, handle: u64) {
-        let of = self.promised_to(to).find(|span| span.contains(&n));
-        if let Some(span) = of {
-            return self.confirm(span.start, handle);
-        }
-        let range = self.ranges.of(n).map(|(start, row)| (start, row.holder));
-        let Some((start, _)) = range.filter(|(_, holder)| *holder == self.me) else {
-            return self.reply(handle, Reply::NotMine);
-        };
-        // The asker may use it already, for an endpoint that moved there.
-        if let Some(by) = self.taken_by(n).filter(|by| *by != to) {
-            return self.reply(handle, Reply::Taken(by));
-        }
-        let usable = self.ranges.get(start).is_some_and(|row| self.is_usable(start, row));
-        if !usable || self.space.reserved().contains(&n) || self.ranges.len() >= MAX_ROWS {
-            return self.reply(handle, later(TICK));
-        }
-        self.forget_fixed(n);
-        self.promise(start, n..n + 1, to);
-        self.confirm(n, handle);
-    }
-
-    fn promised_to(&self, to: NodeId) -> impl Iterator<Item = Range<u128>> {
-        let planned = self.follow_ups.values().filter_map(move |then| then.planned_for(to));
-        let promised =
-            self.ranges.held_by(self.me).filter(move |(_, row)| row.state == State::Promised(to));
-        planned.chain(promised.filter_map(|(start, _)| self.ranges.span(start)))
-    }
-
-    fn is_promised_something(&self) -> bool {
-        self.ranges.moving().any(|(_, row)| row.state == State::Promised(self.me))
-    }
-
-    /// The piece to give away: the upper half of the longest stretch of free numbers, at most `most`. Nothing in it is
-    /// in use, so its taker never has to be told that a number became free.
-    fn spare(&self, most: u128) -> Option<(u128, Range<u128>)> {
-        let whole = self.ranges.len() >= MAX_ROWS;
-        let gaps = self.usable().flat_map(|(start, span)| {
-            let gaps = self.numbers.busy().gaps(self.in_window(&span));
-            gaps.map(move |gap| (start, span.clone(), gap))
-        });
-        // With too many rows no range is split: it goes as a whole, or not at all.
-        let gaps = gaps.filter(|(_, span, gap)| !whole || span == gap);
-        let longest = gaps.max_by_key(|(_, _, gap)| gap.end - gap.start);
-        longest.map(|(start, _, gap)| {
-            let half = if whole { u128::MAX } else { (gap.end - gap.start).div_ceil(2).min(most) };
-            (start, gap.end.saturating_sub(half).max(gap.start)..gap.end)
         })
-    }
-
-    /// Promises a piece of a range of this node. The rest behind the piece gets a row of its own first, so that every
-    /// number has a holder at any time, even if this node is lost in between.
-    pub(super) fn promise(&mut self, start: u128, piece: Range<u128>, to: NodeId) {
-        let (Some(row), Some(span)) = (self.ranges.get(start), self.ranges.span(start)) else {
-            return;
+        .filter(|(start, ..)| !outbox.is_offering(*start))
+        .take(MAX_OFFERS)
+        .collect();
+    for (start, to, version) in due {
+        let Some(span) = ledger.ranges().span(start).filter(|_| ledger.verify_promise(start))
+        else {
+            continue;
         };
-        let version = row.version + 1;
-        if piece.end < span.end {
-            let rest = self.held(piece.end..span.end, version);
-            let id = self.write(piece.end, Some(rest));
-            self.follow_ups.insert(id, FollowUp::Promise { start, piece, to });
-        } else {
-            let promise = Row { state: State::Promised(to), ..self.held(piece.clone(), version) };
-            let id = self.write(piece.start, Some(promise));
-            self.follow_ups.insert(id, FollowUp::Shrink { start });
-        }
-    }
-
-    /// Takes the step that follows a durable write.
-    pub(super) fn follow_up(&mut self, written: u128, then: FollowUp) {
-        match then {
-            FollowUp::Promise { start, piece, to } => {
-                let ends = self.ranges.span(start).is_some_and(|span| span.end == piece.end);
-                if ends && self.ranges.get(start).is_some_and(|row| self.is_usable(start, row)) {
-                    self.promise(start, piece, to);
-                } else {
-                    self.confirm_waiting(piece.start);
-                }
-            }
-            // The range is written with its new end, so that rows behind that are not taken for parts of it.
-            FollowUp::Shrink { start } if start != written => self.write_anew(start),
-            FollowUp::Shrink { .. } => {}
-            FollowUp::Delete { left, right } => {
-                let joined = self.ranges.get(left).is_some_and(|row| {
-                    self.is_usable(left, row)
-                        && self.ranges.span(left).is_some_and(|span| span.end == right)
-                        && self.ranges.span(right).is_some_and(|span| span.end == row.end)
-                });
-                if joined && self.ranges.get(right).is_some_and(|row| self.is_usable(right, row)) {
-                    self.write(right, None);
-                }
-            }
-        }
-    }
-
-    /// The step after a write does not come: questions that waited for its promise are answered.
-    pub(super) fn drop_follow_up(&mut self, then: Option<FollowUp>) {
-        if let Some(FollowUp::Promise { piece, .. }) = then {
-            self.confirm_waiting(piece.start);
-        }
-    }
-
-    /// Writes a range of this node with its end and its hint as they are now.
-    pub(super) fn write_anew(&mut self, start: u128) {
-        let usable = self.ranges.get(start).is_some_and(|row| self.is_usable(start, row));
-        if !usable || self.fill_claim(start) {
-            return;
-        }
-        if let (Some(row), Some(span)) = (self.ranges.get(start), self.ranges.span(start)) {
-            let row = self.held(span, row.version + 1);
-            self.write(start, Some(row));
-        }
-    }
-
-    /// Confirms a promise to the node that asked, as soon as it is durable.
-    fn confirm(&mut self, start: u128, handle: u64) {
-        let planned = self.follow_ups.values().any(|then| then.promises(start));
-        if !planned && !self.unsettled.contains_key(&start) {
-            return self.reply_confirmed(start, handle);
-        }
-        let awaited = self.awaited.entry(start).or_default();
-        if awaited.len() < MAX_AWAITED {
-            awaited.push(handle);
-        } else {
-            self.reply(handle, later(TICK));
-        }
-    }
-
-    /// Answers the questions that waited for a promise to be durable.
-    pub(super) fn confirm_waiting(&mut self, start: u128) {
-        if self.follow_ups.values().any(|then| then.promises(start)) {
-            return;
-        }
-        for handle in self.awaited.remove(&start).unwrap_or_default() {
-            self.reply_confirmed(start, handle);
-        }
-    }
-
-    /// Whether this node may confirm a promise: it remembers making it, or found it on its disk and has given no number
-    /// of it since. Once confirmed, a promise is never broken.
-    ///
-    /// A taker takes all that the row claims. If that reaches over a range behind it, this node had forgotten the promise
-    /// when it made that one, and may have given from it.
-    pub(super) fn can_confirm(&mut self, start: u128) -> bool {
-        let claimed = self.ranges.get(start).map(|row| row.end);
-        let Some(span) = self.ranges.span(start) else { return false };
-        if claimed != Some(span.end) || self.numbers.given_in(span).next().is_some() {
-            self.doubtful.insert(start);
-        }
-        !self.doubtful.contains(&start)
-    }
-
-    fn reply_confirmed(&mut self, start: u128, handle: u64) {
-        let promise = self
-            .ranges
-            .get(start)
-            .cloned()
-            .filter(|row| row.holder == self.me && matches!(row.state, State::Promised(_)));
-        let reply = match promise {
-            Some(row) if self.can_confirm(start) => {
-                Reply::Confirmed { start, version: row.version }
-            }
-            _ => later(TICK),
-        };
-        self.reply(handle, reply);
+        let rests = ledger.quarantined_until(start).is_some()
+            || ledger.numbers().any_used_or_quarantined(&span);
+        outbox.ask(to, &Ask::Take { start, version, rests }, Purpose::Offer(start, version));
     }
 }
 
-/// The answer of a holder that has nothing to give yet.
-pub(super) fn later(after: Duration) -> Reply {
-    Reply::Later(u32::try_from(after.as_millis()).unwrap_or(u32::MAX))
+/// Promises each own range to a remaining node, chosen by rendezvous hashing. This node must be in sync.
+pub(super) fn hand_over(ledger: &mut Ledger, members: &Members, outbox: &mut Outbox) {
+    let recipients: Vec<NodeId> = members.recipients().collect();
+    // The recipient restarts the quarantine, so quarantined ranges need not wait.
+    let held = ledger.own_rows().filter(|(start, row)| ledger.is_held(*start, row));
+    for span in ledger.ranges().spans(held).collect::<Vec<_>>() {
+        let start = span.start;
+        let piece = free_piece(&span, ledger, members).unwrap_or(span);
+        let block = ledger.space().block_key(piece.start);
+        if let Some(to) = rendezvous::winner(&block, recipients.iter().copied()) {
+            ledger.promise(start, piece, to, outbox);
+        }
+    }
+}
+
+/// The longest free run in a range that needs a quarantine. The run is handed over separately, so that its
+/// recipient can allocate from it immediately.
+fn free_piece(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<Range<u128>> {
+    // If a range is quarantined as a whole, this node does not know which of its numbers were in use.
+    if ledger.quarantined_until(span.start).is_some()
+        || ledger.ranges().len() >= MAX_ROWS
+        || !ledger.numbers().any_used_or_quarantined(span)
+    {
+        return None;
+    }
+    let min_len = (members.small_range_len(ledger.space()) / HANDOVER_SPLIT_DIVISOR).max(1);
+    let gaps = ledger.numbers().busy().gaps(ledger.space().clip_to_window(span));
+    gaps.max_by_key(|gap| gap.end - gap.start).filter(|gap| gap.end - gap.start >= min_len)
 }

@@ -1,6 +1,7 @@
 //! Questions between nodes about ranges, and their answers. A node keeps nothing between the two.
 
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use netdb_core::records;
 use netdb_gossip_core::{codec::Malformed, identity::NodeId};
@@ -82,6 +83,10 @@ impl Ask {
 }
 
 impl Reply {
+    pub(super) fn later(delay: Duration) -> Self {
+        Self::Later(u32::try_from(delay.as_millis()).unwrap_or(u32::MAX))
+    }
+
     /// The bytes.
     pub fn encode(&self) -> Vec<u8> {
         records::encode(self)

@@ -1,40 +1,54 @@
-//! Allocation without a majority: a ring of ranges, each with one holder.
+//! Allocation without a quorum: a space of numbers is divided into ranges, and each range has one holder.
 //!
-//! One [`Ring`] is one node's part in one space: the addresses of a subnet, the subnets of a pool, VNIs. A
-//! range is a row of a `Cluster` table, and only its holder gives from it. These rules keep a number from
-//! being given twice, whatever is lost, cut off or killed:
+//! A [`Ring`] is one node's allocator for one space: the addresses of a subnet, the subnets of a pool, or VNIs.
+//! A range is a row of a `Cluster` table, and only its holder allocates from it. These rules prevent duplicate
+//! allocations despite message loss, partitions and crashes:
 //!
-//! 1. *One decides.* Only the holder of a range raises its row. It has the standing row before it, and so stamps above
-//!    it. What it gives away is free, and it gives none of it from then on.
-//! 2. *A promise, then a confirmation.* A range moves in two writes. The holder promises it, and confirms that to the
-//!    taker only when the promise is on the holder's disk. The taker then writes that it holds the range, and gives once
-//!    that is on its own disk. Rows travel before they are durable: without the confirmation, a holder that is killed at
-//!    the wrong moment would not know of the promise that the taker relies on.
-//! 3. *A row reaches to its end or to the next row*, so a promise is one row, and atomic. The end written in it is what
-//!    its holder knew, so that a row that has not arrived yet does not make it longer. A change of two rows is written one
-//!    after the other, each on disk before the next, so that nothing is lost in between.
-//! 4. *A node that may be out of date changes no range.* Its disk may be an old copy, or others may have taken over its
-//!    ranges. Before [`Ring::handle_synced`] it does not rewrite, merge, grant or inherit a range; [`Peers`] says when that
-//!    is. It does allocate from the ranges on its disk, after [`Ring::start_allocating`]. That is the only way in which a
-//!    number is allocated twice, and `order` makes it unlikely.
-//! 5. *Ranges that are taken over rest.* An heir waits until all nodes that are not called down have been here for a
-//!    while and the tables are at rest, then accepts. Numbers that endpoints still name stay reserved.
-//! 6. *A minority does not trade with nodes that went missing before it.* So an heir need not wait for a node that failed
-//!    at another time than the lost one: neither has a range of the other.
+//! 1. *A range has one writer.* Only the holder updates the row. The holder has the current row, so its write gets
+//!    a higher stamp. It grants only free numbers, and stops allocating them immediately.
+//! 2. *A transfer is a promise followed by a confirmation.* The holder writes a promise, and confirms it to the
+//!    recipient once it is durable. The recipient then writes itself as the holder, and allocates once that write
+//!    is durable. Rows are replicated before they are durable, so without the confirmation a crash could make the
+//!    holder lose a promise that the recipient relies on.
+//! 3. *A row extends to its `end` or to the next row*, so a promise is a single atomic write. The stored `end`
+//!    keeps a range from appearing longer while the next row has not arrived. A change to two rows writes the
+//!    second only when the first is durable, so a crash in between loses no numbers.
+//! 4. *A node that may be out of date changes no range.* Its disk may be an old copy, or its ranges may have been
+//!    taken over. Before [`Ring::handle_synced`] it does not rewrite, merge, grant or inherit a range; [`Peers`]
+//!    decides when it is in sync. It does allocate from the ranges on its disk, after [`Ring::start_allocating`].
+//!    This is the only source of duplicates, and `order` makes them unlikely.
+//! 5. *Ranges that are taken over are quarantined.* A successor accepts a range only after the row has been
+//!    stable, and all nodes not declared down have been alive, for a while. Numbers of endpoints stay reserved.
+//! 6. *A minority exchanges no ranges with nodes that went missing before it did.* A successor therefore need not
+//!    wait for a node that failed at a different time than the lost node: neither has a range from the other.
+//!
+//! [`Ring`] routes each input to these components:
+//!
+//! | component | responsibility |
+//! | --- | --- |
+//! | `Ledger` | ranges and numbers, and every write to a row (rules 1, 3 and 4) |
+//! | `Members` | the state of the other nodes (rule 6) |
+//! | `Outbox` | queued outputs, and unanswered requests to other nodes |
+//! | `Requests` | pending local allocation requests |
+//! | `AllocationOrder` | the choice of the next free number |
+//! | `Search` | finding free numbers on other nodes |
+//! | `Grants`, `Incoming` | the holder's and the recipient's side of a transfer (rule 2) |
+//! | `Takeover` | inheriting the ranges of lost nodes (rule 5) |
 
-mod asks;
-mod fixed;
-mod give;
 mod grant;
+mod incoming;
 mod io;
+mod ledger;
+mod members;
 mod message;
-mod moves;
 mod numbers;
 mod order;
+mod outbox;
 mod peers;
+mod queries;
 mod ranges;
-mod recycle;
-mod reserve;
+mod released;
+mod requests;
 mod row;
 mod runs;
 mod search;
@@ -43,125 +57,69 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 mod tidy;
+mod writes;
 
-use alloc::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::Arc,
-    vec::Vec,
-};
-use core::{ops::Range, time::Duration};
+use alloc::{collections::BTreeSet, vec::Vec};
+use core::{mem, ops::Range, time::Duration};
 
-use netdb_core::node::Roster;
 use netdb_gossip_core::identity::NodeId;
 pub use netdb_gossip_core::time::Time;
 
 use self::{
-    asks::Asked,
-    give::Request,
-    grant::FollowUp,
-    moves::Confirmation,
-    numbers::Numbers,
-    ranges::Ranges,
-    search::{Exhausted, RangeSearch},
+    grant::Grants,
+    incoming::{Confirmation, Incoming},
+    ledger::Ledger,
+    members::Members,
+    order::AllocationOrder,
+    outbox::{Outbox, Purpose},
+    requests::Requests,
+    search::Search,
+    takeover::Takeover,
+    writes::FollowUp,
 };
 pub use self::{
-    give::MAX_WAITING,
     grant::MAX_ROWS,
     io::{Figures, Output, Refusal, Report, Share, TakeoverError, Usage, Wish},
     message::{Ask, Reply},
     peers::Peers,
+    requests::MAX_WAITING,
     row::{MAX_DOWN, MAX_SPACE_ID, Row, State, key, parse_key},
     space::{Config, DEFAULT_REST, MAX_RESERVED, Space, SpaceError},
     takeover::{Heir, Inherited},
 };
-use crate::collect::CollectSmall;
 
-/// Time between timeouts while something is under way.
-const TICK: Duration = Duration::from_millis(200);
-/// Time between timeouts of a quiet ring.
-const TIDY: Duration = Duration::from_secs(10);
+/// Interval between timeouts while work is in progress, and the default retry delay.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between maintenance runs, which are the only timeouts of an idle ring.
+const TIDY_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of borrowed numbers requested in one round.
+const MAX_TRANSFERS: usize = 8;
 
-/// One node's part in one space. See the module's documentation for the rules.
+/// One node's allocator for one space. The module documentation describes the protocol.
 ///
 /// # Contract
 ///
-/// The owner hands in changes of the table, results of writes, questions, answers and time. After every call that takes
-/// `&mut self` it drains [`poll_output`](Self::poll_output), acts on each output in that order, and then asks
-/// [`poll_timeout`](Self::poll_timeout) when to call [`handle_timeout`](Self::handle_timeout) at the latest. Nothing
-/// that a peer sends makes a call fail.
+/// The caller supplies table changes, write results, requests, responses and the time. After every call that takes
+/// `&mut self`, it drains [`poll_output`](Self::poll_output), acts on the outputs in order, and schedules
+/// [`handle_timeout`](Self::handle_timeout) for [`poll_timeout`](Self::poll_timeout). No message from a peer can
+/// make a call fail.
 #[derive(Debug)]
-#[allow(clippy::struct_excessive_bools, reason = "independent facts, not one state")]
 pub struct Ring {
-    me: NodeId,
-    space: Space,
-    config: Config,
-    ranges: Ranges,
-    numbers: Numbers,
-    /// This node may change its ranges.
-    synced: bool,
-    /// This node allocates from its ranges, whether or not it may change them.
-    allocates: bool,
-    /// This node created the space while it was not in sync, so no other node can know more about it.
-    is_new: bool,
-    /// Ranges that were taken over from nodes that may still use them: sorted and disjoint.
-    taken_over: Vec<Range<u128>>,
-    /// Numbers that users of this node requested, the oldest first.
-    fixed: VecDeque<u128>,
-    leaving: bool,
-    /// All other admitted nodes; of those that are alive, since when.
-    members: BTreeMap<NodeId, Option<Time>>,
-    /// Nodes that left the cluster.
-    left: BTreeSet<NodeId>,
-    /// Nodes that are restarting or suspected. They don't count as alive, but requests wait for them.
-    returning: BTreeSet<NodeId>,
-    /// Nodes that are about to leave the cluster: they take no ranges any more.
-    departing: BTreeSet<NodeId>,
-    roster: Arc<Roster>,
-    /// How many members are not here.
-    absent: usize,
-    /// The tables agree with those of all nodes that are here, however few these are.
-    agrees: bool,
-    /// Where the search for a number that was never used goes on.
-    cursor: u128,
-    /// Own writes that are not durable yet, by row.
-    unsettled: BTreeMap<u128, u64>,
-    /// Rows of those writes, by write.
-    writes: BTreeMap<u64, (u128, Option<Row>)>,
-    /// Rows that the table refused, to be written again.
-    unwritten: BTreeMap<u128, Row>,
-    /// Steps that follow a write once it is durable.
-    follow_ups: BTreeMap<u64, FollowUp>,
-    /// Confirmations of promises to this node, by the first number of the range.
-    confirmations: BTreeMap<u128, Confirmation>,
-    /// Questions that wait for a promise to be durable.
-    awaited: BTreeMap<u128, Vec<u64>>,
-    /// Ranges of this node whose rows it does not remember: they are newer than its disk was.
-    doubtful: BTreeSet<u128>,
-    /// Ranges in which numbers were in use at another node, and when these have rested.
-    resting_ranges: BTreeMap<u128, Time>,
-    /// Ranges that this node is the heir of: the version of the row, and since when it is known.
-    heir_since: BTreeMap<u128, (u64, Time)>,
-    /// The same of ranges that nodes which left did not hand over.
-    stranded_since: BTreeMap<u128, (u64, Time)>,
-    /// Small ranges without a number in use, and since when.
-    idle_since: BTreeMap<u128, Time>,
-    asks: BTreeMap<u64, Asked>,
-    requests: BTreeMap<u64, Request>,
-    search: Option<RangeSearch>,
-    /// Holders that said that they have no free numbers.
-    exhausted: BTreeMap<NodeId, Exhausted>,
-    /// When this node may search ahead of need again.
-    acquire_at: Time,
-    /// It had enough numbers when they were counted last, and none went since.
-    stocked: bool,
-    outputs: VecDeque<Output>,
-    next_id: u64,
-    ticked: Time,
-    tidied: Time,
+    ledger: Ledger,
+    members: Members,
+    outbox: Outbox,
+    requests: Requests,
+    order: AllocationOrder,
+    search: Search,
+    grants: Grants,
+    incoming: Incoming,
+    takeover: Takeover,
+    last_tick: Time,
+    last_tidy: Time,
 }
 
 impl Ring {
-    /// A ring with the rows that are on this node's disk. It allocates nothing before
+    /// Creates a ring from the rows on this node's disk. It allocates nothing before
     /// [`handle_synced`](Self::handle_synced) or [`start_allocating`](Self::start_allocating).
     pub fn new(
         me: NodeId,
@@ -170,346 +128,354 @@ impl Ring {
         now: Time,
         rows: impl IntoIterator<Item = (u128, Row)>,
     ) -> Self {
-        let numbers = Numbers::new(space.reserved(), space.window());
-        let mut ring = Self {
-            me,
-            space,
-            config,
-            ranges: Ranges::default(),
-            numbers,
-            synced: false,
-            allocates: false,
-            is_new: false,
-            taken_over: Vec::new(),
-            fixed: VecDeque::new(),
-            leaving: false,
-            members: BTreeMap::new(),
-            left: BTreeSet::new(),
-            returning: BTreeSet::new(),
-            departing: BTreeSet::new(),
-            roster: Arc::default(),
-            absent: 0,
-            agrees: false,
-            cursor: 0,
-            unsettled: BTreeMap::new(),
-            writes: BTreeMap::new(),
-            unwritten: BTreeMap::new(),
-            follow_ups: BTreeMap::new(),
-            confirmations: BTreeMap::new(),
-            awaited: BTreeMap::new(),
-            doubtful: BTreeSet::new(),
-            resting_ranges: BTreeMap::new(),
-            heir_since: BTreeMap::new(),
-            stranded_since: BTreeMap::new(),
-            idle_since: BTreeMap::new(),
-            asks: BTreeMap::new(),
-            requests: BTreeMap::new(),
-            search: None,
-            exhausted: BTreeMap::new(),
-            acquire_at: now,
-            stocked: false,
-            outputs: VecDeque::new(),
-            next_id: 0,
-            ticked: now,
-            tidied: now,
-        };
-        for (start, row) in rows {
-            if ring.makes_sense(start, &row) {
-                ring.ranges.set(start, Some(row));
+        Self {
+            ledger: Ledger::new(me, space, config.rest, rows),
+            members: Members::new(me),
+            outbox: Outbox::default(),
+            requests: Requests::new(config.patience),
+            order: AllocationOrder::default(),
+            search: Search::new(now, config.patience),
+            grants: Grants::default(),
+            incoming: Incoming::default(),
+            takeover: Takeover::new(config.settle),
+            last_tick: now,
+            last_tidy: now,
+        }
+    }
+
+    /// Bootstraps a space that has no rows, with this node as the holder of all numbers.
+    pub fn found(&mut self) {
+        if self.ledger.ranges().len() == 0 {
+            self.ledger.write_held(0..self.ledger.space().size(), 1, &mut self.outbox);
+        }
+    }
+
+    /// Requests a number and returns the request's ID. The result is an output, within [`Config::patience`].
+    pub fn take(&mut self, now: Time, wish: Wish) -> u64 {
+        let request = self.outbox.next_id();
+        self.ledger.expire_number_quarantine(now);
+        match self.requests.enqueue(now, request, wish, &self.ledger) {
+            Ok(()) => self.advance_and_search(now),
+            Err(why) => self.outbox.push(Output::Refused { request, why }),
+        }
+        request
+    }
+
+    /// Releases a number into quarantine. Returns `false` if this node had not allocated it.
+    pub fn release(&mut self, now: Time, number: u128) -> bool {
+        self.ledger.release(now, number)
+    }
+
+    /// Restores an allocation that predates a restart, or that moved here with its endpoint.
+    pub fn keep(&mut self, number: u128) {
+        if number < self.ledger.space().size() {
+            self.ledger.allocate(number);
+            if !self.is_borrowed(number) {
+                self.order.advance_past(number);
             }
         }
-        // A range that another node claims as well may have been doubtful before the restart.
-        let claimed = |start: &u128| ring.ranges.covered_by(*start).is_some_and(|by| by != me);
-        ring.doubtful =
-            ring.ranges.held_by(me).map(|(start, _)| start).filter(claimed).collect_small();
-        ring
     }
 
-    /// Founds the space: all of it belongs to this node.
-    pub fn found(&mut self) {
-        if self.ranges.len() == 0 {
-            let row = self.held(0..self.space.size(), 1);
-            self.write(0, Some(row));
+    /// Marks a number as explicitly requested by a user of this node, now or before a restart.
+    pub fn keep_fixed(&mut self, now: Time, n: u128) {
+        self.ledger.keep_fixed(now, n);
+    }
+
+    /// Starts a search for spare numbers on other nodes if the local reserve is low. Returns whether it did.
+    pub fn acquire(&mut self, now: Time) -> bool {
+        let seed = self.outbox.last_id();
+        let started = self.search.prefetch(now, seed, &mut self.ledger, &self.members);
+        if started {
+            self.continue_search(now);
+        }
+        started
+    }
+
+    /// Asks the holders of [borrowed](Self::borrowed) numbers to transfer them.
+    pub fn ask_for_borrowed(&mut self) {
+        let holders = self.borrowed().filter_map(|n| Some((n, self.holder_of(n)?)));
+        let due = holders.filter(|(_, holder)| self.members.accepts_ranges(*holder));
+        for (n, holder) in due.take(MAX_TRANSFERS).collect::<Vec<_>>() {
+            self.outbox.ask(holder, &Ask::Exact(n), Purpose::Borrowed);
         }
     }
 
-    /// A row changed in the table, written by any node; `row` is what the table shows now.
+    /// Stops allocating and hands over all ranges, including the numbers of local endpoints, which leave too.
+    ///
+    /// Keep the node running until no [`holdings`](Self::holdings) are left, or the remainder needs a takeover.
+    pub fn leave(&mut self, now: Time) {
+        self.ledger.leave(now);
+        self.search.cancel();
+        self.requests.refuse_all(&Refusal::Leaving, &mut self.outbox);
+        self.tick(now);
+    }
+
+    /// Assigns successors to all ranges of the permanently failed nodes `down`. Returns the number of ranges.
+    ///
+    /// Ranges of nodes that left are included, because their recipient may have failed before its row was replicated.
+    ///
+    /// A number that a node in `down` allocated without replicating it may be allocated again. Concurrent calls on
+    /// different nodes are safe. A node that returns finds that it holds no ranges.
+    ///
+    /// # Errors
+    /// See [`TakeoverError`].
+    pub fn reclaim(&mut self, down: &[NodeId], heir: Heir) -> Result<usize, TakeoverError> {
+        let lost = self.lost_with(down)?;
+        let Self { ledger, members, outbox, .. } = self;
+        for (_, span) in &lost {
+            takeover::reassign(span.start, down, heir, ledger, members, outbox);
+        }
+        Ok(lost.len())
+    }
+
+    /// Replaces the ranges that were taken over from nodes that may return. They may overlap, and have any holder.
+    pub fn set_taken_over(&mut self, ranges: Vec<Range<u128>>) {
+        self.order.set_taken_over(ranges);
+    }
+
+    /// Handles a change to the table by any node. `row` is the current value.
     pub fn handle_row(&mut self, now: Time, start: u128, row: Option<Row>) {
-        // The table may not show this node's own write yet. Once that is durable, the row is looked at again.
-        let known = self.ranges.get(start).map_or(0, |known| known.version);
-        let older = row.as_ref().is_none_or(|row| row.version < known);
-        if !(self.unsettled.contains_key(&start) && older) {
+        if !self.ledger.predates_pending_write(start, row.as_ref()) {
             self.apply_row(now, start, row);
         }
         self.advance(now);
     }
 
-    fn apply_row(&mut self, now: Time, start: u128, row: Option<Row>) {
-        let row = row.filter(|row| self.makes_sense(start, row));
-        if self.ranges.get(start) == row.as_ref() {
-            return;
-        }
-        self.idle_since.remove(&start);
-        self.doubtful.remove(&start);
-        if let Some(Row { holder, state, version, .. }) = &row
-            && *holder == self.me
-        {
-            if matches!(state, State::Inherited { .. }) {
-                self.heir_since.insert(start, (*version, now));
-            } else {
-                self.doubtful.insert(start);
-            }
-        }
-        if let Some(row) = row.as_ref().filter(|row| row.free_bits > 0) {
-            self.forget_exhausted(row.holder);
-        }
-        self.stocked = false;
-        self.ranges.set(start, row);
-    }
-
-    fn makes_sense(&self, start: u128, row: &Row) -> bool {
-        start < row.end && row.end <= self.space.size()
-    }
-
-    /// A write is durable; `shown` is what the table shows of its row by now.
+    /// Handles a write that became durable. `shown` is the row's current value in the table.
     pub fn handle_written(&mut self, now: Time, id: u64, shown: Option<Row>) {
-        let Some((start, _)) = self.writes.remove(&id) else { return };
-        let then = self.follow_ups.remove(&id);
-        if self.unsettled.get(&start) != Some(&id) {
-            return self.drop_follow_up(then);
+        let Some(write) = self.ledger.finish_write(id) else { return };
+        if !write.is_latest {
+            return self.cancel_follow_up(write.follow_up.as_ref());
         }
-        self.unsettled.remove(&start);
-        self.apply_row(now, start, shown);
-        if let Some(then) = then {
-            self.follow_up(start, then);
+        self.apply_row(now, write.start, shown);
+        if let Some(step) = &write.follow_up
+            && !self.ledger.follow_up(write.start, step, &mut self.outbox)
+        {
+            self.cancel_follow_up(Some(step));
         }
-        self.confirm_waiting(start);
-        self.promise_arrived();
-        self.advance(now);
-        self.continue_search(now);
+        self.grants.reply_to_waiting(write.start, &mut self.ledger, &mut self.outbox);
+        self.search.promise_arrived();
+        self.advance_and_search(now);
     }
 
-    /// The table refused a write; `shown` is what it shows of the row.
+    /// Handles a write that the table refused. `shown` is the row's current value in the table.
     pub fn handle_refused(&mut self, now: Time, id: u64, shown: Option<Row>) {
-        let Some((start, wanted)) = self.writes.remove(&id) else { return };
-        let then = self.follow_ups.remove(&id);
-        self.drop_follow_up(then);
-        if self.unsettled.get(&start) == Some(&id) {
-            self.unsettled.remove(&start);
-            // The rest of a range behind a promised piece must not stay without a row.
-            if let Some(row) = wanted.filter(|_| shown.is_none()) {
-                self.unwritten.insert(start, row);
+        let Some(write) = self.ledger.finish_write(id) else { return };
+        self.cancel_follow_up(write.follow_up.as_ref());
+        if write.is_latest {
+            // The remainder of a range after a promised piece must not be left without a row.
+            if let Some(row) = write.row.filter(|_| shown.is_none()) {
+                self.ledger.retry_later(write.start, row);
             }
-            self.apply_row(now, start, shown);
-            for handle in self.awaited.remove(&start).unwrap_or_default() {
-                self.reply(handle, grant::later(TICK));
-            }
+            self.apply_row(now, write.start, shown);
+            self.grants.defer_waiting(write.start, &mut self.outbox);
         }
     }
 
-    /// The table is in sync with a peer's, or no other node is left; and every row was handed in.
+    /// Records the node whose endpoint uses a number, or `None` if no endpoint uses it any more.
+    pub fn handle_user(&mut self, now: Time, number: u128, user: Option<NodeId>) {
+        self.ledger.set_user(now, number, user);
+    }
+
+    /// Handles a request from another node. The response is an output with the same `handle`, emitted immediately
+    /// or when the resulting promise is durable.
+    pub fn handle_ask(&mut self, now: Time, from: NodeId, bytes: &[u8], handle: u64) {
+        let Self { ledger, members, outbox, grants, .. } = self;
+        ledger.expire_number_quarantine(now);
+        let (from, ask) = match Ask::decode(bytes) {
+            Ok(Ask::For { asker, question }) => (asker, Ask::decode(&question)),
+            ask => (from, ask),
+        };
+        let Ok(ask) = ask else { return outbox.reply(handle, Reply::NotMine) };
+        match ask {
+            Ask::Through { to, question } => outbox.relay(from, to, question, handle, members),
+            // A request is relayed at most once.
+            Ask::For { .. } => outbox.reply(handle, Reply::NotMine),
+            Ask::Take { start, version, rests } => {
+                let confirmation = Confirmation { from, version, needs_quarantine: rests };
+                outbox.reply(handle, self.incoming.handle_offer(start, confirmation, ledger));
+            }
+            _ if !ledger.mode.is_active() || !members.may_exchange_with(from) => {
+                outbox.reply(handle, Reply::later(TICK_INTERVAL));
+            }
+            Ask::Share { least, most } => {
+                let promise = grant::share(now, from, least..=most.max(1), ledger, members, outbox);
+                grants.respond(handle, promise, ledger, outbox);
+            }
+            Ask::Exact(n) => {
+                let promise = grant::exact(from, n, ledger, outbox);
+                grants.respond(handle, promise, ledger, outbox);
+            }
+        }
+        self.advance(now);
+    }
+
+    /// Handles the response to an [`Output::Ask`]. `None` means that the request failed or timed out.
+    pub fn handle_answer(&mut self, now: Time, id: u64, answer: Option<&[u8]>) {
+        let Self { ledger, members, outbox, .. } = self;
+        let Some((from, purpose, reply)) = outbox.handle_response(id, answer, members) else {
+            return;
+        };
+        if let Some(Reply::Confirmed { start, version }) = reply
+            && !matches!(purpose, Purpose::Offer(..))
+        {
+            let confirmation = Confirmation { from, version, needs_quarantine: false };
+            self.incoming.insert(start, confirmation, ledger);
+        }
+        self.search.handle_reply(now, from, purpose, reply);
+        match purpose {
+            Purpose::Exact(request) => {
+                self.requests.handle_reply(now, request, from, reply, members, outbox);
+            }
+            Purpose::Offer(start, version) if reply == Some(Reply::NotMine) => {
+                members.mark_departing(from);
+                ledger.revoke_promise(start, version, from, outbox);
+            }
+            _ => {}
+        }
+        self.advance_and_search(now);
+    }
+
+    /// Updates the membership, and with it whether this node is in sync.
+    pub fn handle_peers(&mut self, now: Time, peers: &Peers) {
+        self.handle_members(now, peers.others.iter().map(|(node, alive)| (*node, *alive)));
+        self.members.update_states(peers);
+        let mode = &mut self.ledger.mode;
+        mode.agrees_with_peers = peers.agrees;
+        mode.is_new &= !peers.is_trusted();
+        if peers.is_trusted() || mode.is_new {
+            self.handle_synced(now);
+        } else {
+            self.handle_behind();
+        }
+    }
+
+    /// Replaces the list of admitted nodes, each with whether it is alive.
+    pub fn handle_members(&mut self, now: Time, members: impl IntoIterator<Item = (NodeId, bool)>) {
+        self.members.replace(now, members);
+        // The target size of the reserve depends on the number of members.
+        self.ledger.recheck_reserve();
+    }
+
+    /// Replaces the set of nodes that are about to leave the cluster.
+    pub fn handle_departing(&mut self, nodes: &BTreeSet<NodeId>) {
+        self.members.set_departing(nodes);
+    }
+
+    /// Declares that the ring has received every row, and that the table is in sync with a peer or no peer is left.
     pub fn handle_synced(&mut self, now: Time) {
-        self.allocates = true;
-        if !core::mem::replace(&mut self.synced, true) {
-            self.advance(now);
-            self.continue_search(now);
+        self.ledger.mode.allocates = true;
+        if !mem::replace(&mut self.ledger.mode.synced, true) {
+            self.advance_and_search(now);
         }
     }
 
     /// Stops waiting for other nodes: this node allocates from the ranges on its disk from now on.
     pub fn start_allocating(&mut self, now: Time) {
-        if !core::mem::replace(&mut self.allocates, true) {
-            self.skip_likely_used(now);
-            self.advance(now);
-            self.continue_search(now);
+        if !mem::replace(&mut self.ledger.mode.allocates, true) {
+            self.order.skip_likely_used(now, &self.ledger);
+            self.advance_and_search(now);
         }
     }
 
     /// Declares that this node has just created the space. Its rows can't be out of date, even if other tables are.
     pub fn handle_created(&mut self, now: Time) {
-        self.is_new = !self.synced;
+        self.ledger.mode.is_new = !self.is_synced();
         self.handle_synced(now);
     }
 
-    /// Whether the rows that this node knows may be relied on.
-    pub fn is_synced(&self) -> bool {
-        self.synced
-    }
-
-    /// Others may know more than this node: it changes no range until it is in sync again.
+    /// Declares that the table may be out of date. The ring changes no range until it is in sync again.
     pub fn handle_behind(&mut self) {
-        if core::mem::take(&mut self.synced) {
-            // The holders may have been taken over since they confirmed.
-            self.confirmations.clear();
+        if mem::take(&mut self.ledger.mode.synced) {
+            // The promised ranges may have been taken over since their holders confirmed.
+            self.incoming = Incoming::default();
         }
     }
 
-    /// All other nodes that are admitted to the cluster, and whether each is alive.
-    pub fn handle_members(&mut self, now: Time, members: impl IntoIterator<Item = (NodeId, bool)>) {
-        let before = core::mem::take(&mut self.members);
-        let others = members.into_iter().filter(|(node, _)| *node != self.me);
-        self.members = others
-            .map(|(node, alive)| {
-                let since = before.get(&node).copied().flatten();
-                (node, alive.then(|| since.unwrap_or(now)))
-            })
-            .collect();
-        self.absent = self.members.values().filter(|since| since.is_none()).count();
-        // A fair share is another one now.
-        self.stocked = false;
-    }
-
-    /// An endpoint names a number, and `user` is its node; or no endpoint does any more.
-    pub fn handle_user(&mut self, now: Time, number: u128, user: Option<NodeId>) {
-        if number >= self.space.size() {
-            return;
-        }
-        self.stocked = false;
-        let before = self.numbers.set_user(number, user);
-        if before.is_some() && user.is_none() {
-            self.numbers.rest(number, now + self.config.rest);
-            self.note_released(number);
-        }
-    }
-
-    /// Does what is due.
+    /// Runs the expiries, retries and maintenance that are due.
     pub fn handle_timeout(&mut self, now: Time) {
-        self.ticked = now;
+        self.last_tick = now;
         self.advance(now);
         self.tick(now);
-        if now >= self.tidied + TIDY {
-            self.tidied = now;
-            self.tidy(now);
+        if now >= self.last_tidy + TIDY_INTERVAL {
+            self.last_tidy = now;
+            let Self { ledger, members, outbox, .. } = self;
+            if ledger.mode.is_active() {
+                tidy::run(now, ledger, members, outbox);
+                self.takeover.claim_stranded(now, ledger, members, outbox);
+            }
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) must be called at the latest.
+    /// The deadline for the next call to [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Time {
-        let busy = !self.requests.is_empty()
-            || self.search.is_some()
-            || self.leaving
-            || !self.doubtful.is_empty()
-            || !self.unwritten.is_empty()
-            || self.ranges.held_by(self.me).any(|(_, row)| row.state != State::Held);
-        if busy { (self.ticked + TICK).min(self.tidied + TIDY) } else { self.tidied + TIDY }
+        let busy =
+            !self.requests.is_empty() || self.search.is_running() || self.ledger.needs_tick();
+        let next_tidy = self.last_tidy + TIDY_INTERVAL;
+        if busy { next_tidy.min(self.last_tick + TICK_INTERVAL) } else { next_tidy }
     }
 
-    /// The next output; `None` when there is none left.
+    /// Returns the next output, or `None` when all outputs are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
+        self.outbox.pop()
     }
 
-    /// All rows as this node knows them.
-    pub fn rows(&self) -> impl Iterator<Item = (u128, &Row)> {
-        self.ranges.iter()
+    fn apply_row(&mut self, now: Time, start: u128, row: Option<Row>) {
+        let me = self.ledger.me();
+        let Some(row) = self.ledger.apply_row(start, row) else { return };
+        if row.holder == me {
+            self.takeover.handle_own_row(now, start, row);
+        }
+        self.search.handle_row(row);
     }
 
-    /// Called after every change: takes promised ranges and serves waiting requests. No other node is asked here, or
-    /// all nodes would ask at once when a row changes.
+    /// Responds to the requests that were waiting for a promise that will not be written.
+    fn cancel_follow_up(&mut self, step: Option<&FollowUp>) {
+        if let Some(FollowUp::Promise { piece, .. }) = step {
+            self.grants.reply_to_waiting(piece.start, &mut self.ledger, &mut self.outbox);
+        }
+    }
+
+    /// Accepts promised ranges and serves pending requests after a change. This must send no requests, or a
+    /// changed row would make all nodes send theirs simultaneously.
     fn advance(&mut self, now: Time) {
-        self.numbers.wake(now);
-        self.resting_ranges.retain(|_, until| *until > now);
-        self.take_promised(now);
-        self.serve(now);
+        let Self { ledger, members, outbox, .. } = self;
+        ledger.expire_quarantine(now);
+        self.incoming.accept(now, ledger, members, outbox);
+        let next_free = |ledger: &Ledger| self.order.next_free(ledger, members.is_minority());
+        let is_exhausted = self.requests.serve(next_free, ledger, outbox);
+        if is_exhausted {
+            self.search.start(now, outbox.last_id(), ledger);
+        }
     }
 
-    /// Writes a row. This node counts it as written at once, and gives nothing from it before it is durable.
-    fn write(&mut self, start: u128, row: Option<Row>) -> u64 {
-        let id = self.number();
-        self.writes.insert(id, (start, row.clone()));
-        self.unsettled.insert(start, id);
-        self.doubtful.remove(&start);
-        self.unwritten.remove(&start);
-        self.idle_since.remove(&start);
-        self.stocked = false;
-        self.ranges.set(start, row.clone());
-        self.outputs.push_back(Output::Write { id, start, row });
-        id
+    fn advance_and_search(&mut self, now: Time) {
+        self.advance(now);
+        self.continue_search(now);
     }
 
-    fn number(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id
+    /// Sends the requests that are due, both for specific numbers and for free ranges.
+    fn continue_search(&mut self, now: Time) {
+        let Self { ledger, members, outbox, requests, .. } = self;
+        if ledger.mode.allocates {
+            requests.ask_holders(now, ledger, members, outbox);
+            self.search.advance(now, requests, ledger, members, outbox);
+        }
     }
 
-    fn reply(&mut self, handle: u64, reply: Reply) {
-        self.outputs.push_back(Output::Reply { handle, bytes: reply.encode() });
-    }
-
-    /// The row of a range that this node gives from.
-    fn held(&self, span: Range<u128>, version: u64) -> Row {
-        let free_bits = self.free_bits(&span);
-        Row { end: span.end, version, holder: self.me, state: State::Held, free_bits }
-    }
-
-    fn in_window(&self, span: &Range<u128>) -> Range<u128> {
-        let window = self.space.window();
-        span.start.max(window.start)..span.end.min(window.end)
-    }
-
-    fn free_bits(&self, span: &Range<u128>) -> u8 {
-        let free = self.numbers.busy().free(self.in_window(span));
-        u8::try_from(u128::BITS - free.leading_zeros()).unwrap_or(u8::MAX)
-    }
-
-    /// Whether this node may change a range of its own now.
-    fn is_usable(&self, start: u128, row: &Row) -> bool {
-        self.synced && self.is_allocatable(start, row)
-    }
-
-    /// The same, whether or not numbers in it still rest.
-    fn is_settled(&self, start: u128, row: &Row) -> bool {
-        self.synced && self.is_held(start, row)
-    }
-
-    /// Whether this node may allocate from a range now.
-    fn is_allocatable(&self, start: u128, row: &Row) -> bool {
-        self.allocates && self.is_held(start, row) && !self.resting_ranges.contains_key(&start)
-    }
-
-    /// Whether this node's disk says that it holds a range, and no change to the range is in progress.
-    fn is_held(&self, start: u128, row: &Row) -> bool {
-        row.holder == self.me
-            && row.state == State::Held
-            && !self.unsettled.contains_key(&start)
-            && (!self.doubtful.contains(&start) || self.is_undisputed(start))
-            && !self.follow_ups.values().any(|then| then.concerns(start))
-    }
-
-    /// Whether a doubtful range may be allocated from. A power cut can lose a write that a peer has, and only a node that is
-    /// in sync can write the row again. Until then it is enough that no range of another node reaches into this one.
-    fn is_undisputed(&self, start: u128) -> bool {
-        let before = self.ranges.iter().take_while(|(other, _)| *other < start);
-        let mut covering = before.filter(|(_, row)| row.end > start);
-        !self.synced
-            && self.agrees
-            && covering.all(|(_, row)| row.holder == self.me && row.state == State::Held)
-    }
-
-    /// The ranges that this node may change now.
-    fn usable(&self) -> impl Iterator<Item = (u128, Range<u128>)> {
-        self.allocatable().filter(|_| self.synced)
-    }
-
-    /// The ranges that this node may allocate from now.
-    fn allocatable(&self) -> impl Iterator<Item = (u128, Range<u128>)> {
-        self.ranges
-            .held_by(self.me)
-            .filter(|(start, row)| self.is_allocatable(*start, row))
-            .filter_map(|(start, _)| Some((start, self.ranges.span(start)?)))
-    }
-
-    fn is_alive(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_some_and(Option::is_some)
-    }
-
-    /// Whether a node takes ranges that it is promised.
-    fn takes_ranges(&self, node: NodeId) -> bool {
-        self.is_alive(node) && !self.departing.contains(&node) && self.may_trade_with(node)
-    }
-
-    /// Rule 6.
-    fn may_trade_with(&self, node: NodeId) -> bool {
-        self.roster.has_majority || self.recorded_at(node).is_none()
+    /// Expires or retries the work in progress.
+    fn tick(&mut self, now: Time) {
+        let Self { ledger, members, outbox, .. } = self;
+        self.requests.expire(now, || self.search.refusal(ledger, members), ledger, outbox);
+        if ledger.mode.synced {
+            ledger.repair(now, outbox);
+            self.takeover.accept_inherited(now, ledger, members, outbox);
+            if ledger.mode.leaving {
+                grant::hand_over(ledger, members, outbox);
+            }
+            grant::send_offers(ledger, members, outbox);
+        }
+        self.search.tick(now);
+        self.continue_search(now);
     }
 }

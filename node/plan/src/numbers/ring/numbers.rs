@@ -1,11 +1,16 @@
 //! Numbers that are not free: reserved, given here, named by an endpoint anywhere, or resting.
 
-use alloc::collections::{BTreeMap, BTreeSet};
-use core::ops::Range;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use core::{ops::Range, time::Duration};
 
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
-use super::{recycle::Released, runs::Runs};
+use super::{released::Released, runs::Runs};
+
+/// Maximum number of fixed addresses in a ring. Beyond it, the oldest becomes an ordinary address.
+const MAX_FIXED: usize = 256;
+/// Longer than any process runs.
+const INDEFINITELY: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The reasons why one number is not free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,6 +39,8 @@ pub(super) struct Numbers {
     released: Released,
     /// Busy numbers and released ones.
     recent: Runs,
+    /// Numbers that users of this node requested explicitly, oldest first.
+    fixed: VecDeque<u128>,
 }
 
 impl Numbers {
@@ -129,8 +136,36 @@ impl Numbers {
         });
     }
 
-    pub(super) fn end_rest(&mut self, n: u128) {
+    fn end_rest(&mut self, n: u128) {
         self.change(n, |status| status.rests = None);
+    }
+
+    /// Marks an address as fixed, which keeps it available to the container that had it.
+    ///
+    /// A released fixed address is quarantined indefinitely. Its range therefore stays on this node, and the container
+    /// can restart while other nodes are off. Another node can still obtain the address by requesting it explicitly,
+    /// or when no other address is left.
+    pub(super) fn keep_fixed(&mut self, now: Time, n: u128) {
+        self.fixed.retain(|other| *other != n);
+        self.fixed.push_back(n);
+        if !self.is_given(n) {
+            self.rest(n, now + INDEFINITELY);
+        }
+        if let Some(oldest) = self.fixed.front().copied().filter(|_| self.fixed.len() > MAX_FIXED) {
+            self.forget_fixed(oldest);
+        }
+    }
+
+    pub(super) fn forget_fixed(&mut self, n: u128) {
+        if let Some(index) = self.fixed.iter().position(|fixed| *fixed == n) {
+            self.fixed.remove(index);
+            self.end_rest(n);
+        }
+    }
+
+    /// How long a number is quarantined after its release.
+    pub(super) fn quarantine_period(&self, n: u128, default: Duration) -> Duration {
+        if self.fixed.contains(&n) { INDEFINITELY } else { default }
     }
 
     /// Sets the node whose endpoint names the number, if one does. Returns the one before.
@@ -174,6 +209,10 @@ impl Numbers {
     pub(super) fn users_in(&self, within: Range<u128>, me: NodeId) -> impl Iterator<Item = NodeId> {
         let user = move |status: &Status| if status.given { Some(me) } else { status.user };
         self.status.range(within).filter_map(move |(_, status)| user(status))
+    }
+
+    pub(super) fn any_used_or_quarantined(&self, within: &Range<u128>) -> bool {
+        self.used_in(within.clone()) > 0 || self.rests_in(within)
     }
 
     /// Whether a number of a range rests that is not in use.

@@ -1,15 +1,18 @@
-//! The order of allocation that makes duplicates unlikely while some node is out of date.
+//! Chooses the next number to allocate from this node's ranges.
 //!
-//! A node that was given up may still run, and go on allocating from its former ranges. Its heirs therefore use those ranges
-//! last, and from the other end:
+//! VNIs and subnets are allocated lowest first. Addresses are allocated least recently used first, because caches may
+//! still refer to the previous user: unused addresses come first, and then released addresses in order of release.
 //!
-//! | space | a node that is cut off | its heirs, when nothing else is left |
+//! The order also makes duplicates unlikely while a node is out of date. An expired node may still be running and
+//! allocating from its former ranges. Its successors therefore use those ranges last, and from the other end:
+//!
+//! | space | a node that is cut off | its successors, when nothing else is left |
 //! | --- | --- | --- |
 //! | addresses | upwards, as always | the highest free address |
 //! | VNIs and subnets | downwards, from the top quarter | the lowest free number |
 //!
-//! The two kinds differ because heirs of earlier releases take the lowest VNI, while running containers occupy the low end of
-//! an address range.
+//! The two kinds differ because successors running earlier releases take the lowest VNI, while running containers
+//! occupy the low end of an address range.
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -17,14 +20,21 @@ use core::ops::Range;
 use netdb_core::rendezvous;
 use netdb_gossip_core::time::Time;
 
-use super::Ring;
+use super::{ledger::Ledger, runs::Runs};
 
-/// A node that starts without its peers skips at least this part of its longest range of addresses.
-const SKIPPED_PART: u128 = 8;
+/// A node that starts without its peers skips at least `1 / SKIP_DIVISOR` of its longest address range.
+const SKIP_DIVISOR: u128 = 8;
 
-impl Ring {
-    /// Replaces the ranges that were taken over from nodes that may return. They may overlap, and have any holder.
-    pub fn set_taken_over(&mut self, mut ranges: Vec<Range<u128>>) {
+#[derive(Debug, Default)]
+pub(super) struct AllocationOrder {
+    /// The position at which the scan for a never-used number resumes.
+    cursor: u128,
+    /// Ranges that were taken over from nodes that may still use them, sorted and disjoint.
+    taken_over: Vec<Range<u128>>,
+}
+
+impl AllocationOrder {
+    pub(super) fn set_taken_over(&mut self, mut ranges: Vec<Range<u128>>) {
         ranges.retain(|range| !range.is_empty());
         ranges.sort_unstable_by_key(|range| range.start);
         ranges.dedup_by(|next, kept| {
@@ -37,40 +47,64 @@ impl Ring {
         self.taken_over = ranges;
     }
 
-    /// The number for a request that names none, from this node's own ranges.
-    pub(super) fn next_free(&mut self) -> Option<u128> {
-        let all = |ring: &Self| -> Vec<_> {
-            ring.allocatable().map(|(_, span)| ring.in_window(&span)).collect()
+    pub(super) fn advance_past(&mut self, n: u128) {
+        self.cursor = self.cursor.max(n + 1);
+    }
+
+    /// Moves the cursor to the numbers that are safest if the disk is a restored backup. Since the backup, this node has
+    /// allocated from the low end of its range, and has granted the upper half to nodes that begin at its low end. It may
+    /// also have started alone before, so the exact position is randomised with `now`, which never has the same
+    /// microsecond twice.
+    pub(super) fn skip_likely_used(&mut self, now: Time, ledger: &Ledger) {
+        let longest = self.preferred(ledger).into_iter().max_by_key(|span| span.end - span.start);
+        let Some(span) = longest else { return };
+        let part = (span.end - span.start) / SKIP_DIVISOR;
+        let random =
+            u128::from(rendezvous::bid(&now.0.to_be_bytes(), &ledger.me())) % (2 * part).max(1);
+        self.cursor =
+            if ledger.space().recycles() { span.start + part + random } else { span.end - random };
+    }
+
+    /// Chooses the number for a dynamic request.
+    pub(super) fn next_free(&mut self, ledger: &Ledger, is_minority: bool) -> Option<u128> {
+        let busy = ledger.numbers().busy();
+        let all = || -> Vec<_> {
+            ledger.allocatable().map(|span| ledger.space().clip_to_window(&span)).collect()
         };
-        if self.space.recycles() {
-            return self.longest_free().or_else(|| self.highest_free(&all(self)));
+        if ledger.space().recycles() {
+            return self.least_recently_used(ledger).or_else(|| highest_free(busy, &all()));
         }
-        let preferred = self.preferred();
-        let is_cut_off = !self.synced || self.roster.lease_ends.is_some();
-        let found = if is_cut_off {
+        let preferred = self.preferred(ledger);
+        let found = if !ledger.mode.synced || is_minority {
             let below_cursor = preferred.iter().map(|span| span.start..span.end.min(self.cursor));
             let below_cursor: Vec<_> = below_cursor.filter(|span| !span.is_empty()).collect();
-            self.highest_free(&below_cursor).or_else(|| self.highest_free(&preferred))
+            highest_free(busy, &below_cursor).or_else(|| highest_free(busy, &preferred))
         } else {
-            self.lowest_free(&preferred)
+            lowest_free(busy, &preferred)
         };
-        found.or_else(|| self.lowest_free(&all(self)))
+        found.or_else(|| lowest_free(busy, &all()))
     }
 
-    fn lowest_free(&self, spans: &[Range<u128>]) -> Option<u128> {
-        spans.iter().find_map(|span| self.numbers.busy().first_gap(span))
-    }
-
-    fn highest_free(&self, spans: &[Range<u128>]) -> Option<u128> {
-        let last_gap = |span: &Range<u128>| self.numbers.busy().gaps(span.clone()).last();
-        spans.iter().rev().find_map(last_gap).map(|gap| gap.end - 1)
+    /// The number that has been free longest, excluding numbers that are quarantined or were taken over.
+    fn least_recently_used(&mut self, ledger: &Ledger) -> Option<u128> {
+        let (spans, numbers) = (self.preferred(ledger), ledger.numbers());
+        let unused_from = |first: u128| {
+            let recent = numbers.recent();
+            spans.iter().find_map(|span| recent.first_gap(&(span.start.max(first)..span.end)))
+        };
+        if let Some(n) = unused_from(self.cursor).or_else(|| unused_from(0)) {
+            self.cursor = n + 1;
+            return Some(n);
+        }
+        let is_free = |n: &u128| numbers.busy().end_of(*n).is_none() && !self.is_taken_over(*n);
+        numbers.released().filter(is_free).find(|n| ledger.can_allocate_dynamically(*n))
     }
 
     /// The parts of this node's ranges that were not taken over, in ascending order.
-    pub(super) fn preferred(&self) -> Vec<Range<u128>> {
+    fn preferred(&self, ledger: &Ledger) -> Vec<Range<u128>> {
         let mut parts = Vec::new();
-        for (_, span) in self.allocatable() {
-            let Range { mut start, end } = self.in_window(&span);
+        for span in ledger.allocatable() {
+            let Range { mut start, end } = ledger.space().clip_to_window(&span);
             let first = self.taken_over.partition_point(|taken| taken.end <= start);
             for taken in self.taken_over.iter().skip(first).take_while(|taken| taken.start < end) {
                 parts.push(start..taken.start);
@@ -82,22 +116,16 @@ impl Ring {
         parts
     }
 
-    pub(super) fn is_taken_over(&self, n: u128) -> bool {
-        let place = self.taken_over.partition_point(|taken| taken.end <= n);
-        self.taken_over.get(place).is_some_and(|taken| taken.contains(&n))
+    fn is_taken_over(&self, n: u128) -> bool {
+        let index = self.taken_over.partition_point(|taken| taken.end <= n);
+        self.taken_over.get(index).is_some_and(|taken| taken.contains(&n))
     }
+}
 
-    /// Moves the cursor to the numbers that are safest if the disk is a restored backup. Since the backup, this node has
-    /// allocated from the low end of its range, and has granted the upper half to nodes that begin at its low end. It may
-    /// also have started alone before, so the exact place is random: the timer that leads here never fires at the same
-    /// microsecond.
-    pub(super) fn skip_likely_used(&mut self, now: Time) {
-        let longest = self.preferred().into_iter().max_by_key(|span| span.end - span.start);
-        let Some(span) = longest else { return };
-        let part = (span.end - span.start) / SKIPPED_PART;
-        let random =
-            u128::from(rendezvous::bid(&now.0.to_be_bytes(), &self.me)) % (2 * part).max(1);
-        self.cursor =
-            if self.space.recycles() { span.start + part + random } else { span.end - random };
-    }
+fn lowest_free(busy: &Runs, spans: &[Range<u128>]) -> Option<u128> {
+    spans.iter().find_map(|span| busy.first_gap(span))
+}
+
+fn highest_free(busy: &Runs, spans: &[Range<u128>]) -> Option<u128> {
+    spans.iter().rev().find_map(|span| busy.gaps(span.clone()).last()).map(|gap| gap.end - 1)
 }

@@ -7,21 +7,19 @@ use alloc::{
 };
 
 use netdb_core::node::{MemberState, NetworkInfo, Roster};
-use netdb_gossip_core::{identity::NodeId, time::Time};
-
-use super::{Ring, Wish};
+use netdb_gossip_core::identity::NodeId;
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
     /// All others that have not left, and whether each is alive.
-    others: BTreeMap<NodeId, bool>,
+    pub(super) others: BTreeMap<NodeId, bool>,
     /// All others that have left.
-    left: BTreeSet<NodeId>,
+    pub(super) left: BTreeSet<NodeId>,
     /// The other nodes that are restarting or suspected.
-    returning: BTreeSet<NodeId>,
-    roster: Arc<Roster>,
-    agrees: bool,
+    pub(super) returning: BTreeSet<NodeId>,
+    pub(super) roster: Arc<Roster>,
+    pub(super) agrees: bool,
     trusted: bool,
 }
 
@@ -70,47 +68,6 @@ impl Peers {
     /// Whether the cluster still admits a node, even if it was given up.
     pub fn may_return(&self, node: NodeId) -> bool {
         self.roster.nodes.get(&node).is_some_and(|entry| !entry.has_left)
-    }
-}
-
-impl Ring {
-    /// The cluster looks like this from now on.
-    pub fn handle_peers(&mut self, now: Time, peers: &Peers) {
-        self.handle_members(now, peers.others.iter().map(|(node, alive)| (*node, *alive)));
-        self.left.clone_from(&peers.left);
-        self.returning.clone_from(&peers.returning);
-        (self.roster, self.agrees) = (Arc::clone(&peers.roster), peers.agrees);
-        self.is_new &= !peers.trusted;
-        if peers.trusted || self.is_new {
-            self.handle_synced(now);
-        } else {
-            self.handle_behind();
-        }
-    }
-
-    /// These nodes are about to leave the cluster.
-    pub fn handle_departing(&mut self, nodes: &BTreeSet<NodeId>) {
-        self.departing.clone_from(nodes);
-    }
-
-    /// Whether a request may have to wait for a holder that is restarting or suspected. A caller that has a choice can try
-    /// another number or space first.
-    pub fn awaits_holder(&self, wish: Wish) -> bool {
-        match wish {
-            Wish::Exact(n) => {
-                self.holder_of(n).is_some_and(|holder| self.returning.contains(&holder))
-            }
-            Wish::Any => {
-                self.returning.iter().any(|holder| self.unused_at(*holder).is_some())
-                    && self.free() == 0
-            }
-        }
-    }
-
-    /// Whether a node that does not answer now may answer before a request times out. Requests never wait for a failed
-    /// node, which may be switched off for days.
-    pub(super) fn may_answer_soon(&self, node: NodeId) -> bool {
-        self.is_alive(node) || self.returning.contains(&node)
     }
 }
 

@@ -77,6 +77,22 @@ impl Ranges {
         )
     }
 
+    pub(super) fn spans<'a>(
+        &self,
+        rows: impl Iterator<Item = (u128, &'a Row)>,
+    ) -> impl Iterator<Item = Range<u128>> {
+        rows.filter_map(|(start, _)| self.span(start))
+    }
+
+    pub(super) fn get_with_span(&self, start: u128) -> Option<(&Row, Range<u128>)> {
+        self.get(start).zip(self.span(start))
+    }
+
+    /// The version of a row, or 0 if the row does not exist.
+    pub(super) fn version(&self, start: u128) -> u64 {
+        self.get(start).map_or(0, |row| row.version)
+    }
+
     /// The range that a number is in.
     pub(super) fn of(&self, n: u128) -> Option<(u128, &Row)> {
         let (start, row) = self.rows.range(..=n).next_back()?;

@@ -62,6 +62,10 @@ impl Row {
         let too_many = matches!(&row.state, State::Inherited { down, .. } if down.len() > MAX_DOWN);
         if too_many || row.version == u64::MAX { Err(Malformed) } else { Ok(row) }
     }
+
+    pub(super) fn is_promise(&self, from: NodeId, to: NodeId, version: u64) -> bool {
+        self.holder == from && self.version == version && self.state == State::Promised(to)
+    }
 }
 
 /// The key of a range's row.

@@ -5,6 +5,8 @@ use core::{ops::Range, time::Duration};
 
 /// The most numbers that may be reserved one by one.
 pub const MAX_RESERVED: usize = 4096;
+/// The number of blocks that each have one successor: enough to spread a space evenly over a few nodes.
+const SUCCESSOR_BLOCKS: u128 = 32;
 
 /// A space of numbers from 0: the addresses of a subnet, the subnets of a pool, VNIs.
 ///
@@ -93,6 +95,21 @@ impl Space {
     pub fn dynamic(&self) -> u128 {
         let reserved = self.reserved.range(self.window.clone()).count();
         (self.window.end - self.window.start) - u128::try_from(reserved).unwrap_or(u128::MAX)
+    }
+
+    /// Whether a range is non-empty and lies within the space.
+    pub(super) fn contains_range(&self, span: Range<u128>) -> bool {
+        span.start < span.end && span.end <= self.size
+    }
+
+    pub(super) fn clip_to_window(&self, span: &Range<u128>) -> Range<u128> {
+        span.start.max(self.window.start)..span.end.min(self.window.end)
+    }
+
+    /// The hash key for choosing a range's successor. Adjacent ranges get the same successor, which merges them.
+    /// Otherwise the space would fragment into as many pieces as there have ever been nodes.
+    pub(super) fn block_key(&self, start: u128) -> [u8; 16] {
+        (start / (self.dynamic() / SUCCESSOR_BLOCKS).max(1)).to_be_bytes()
     }
 }
 

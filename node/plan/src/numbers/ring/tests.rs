@@ -1,6 +1,7 @@
 //! Rings among themselves: the ordinary cases here, everything that can go wrong in `laws`.
 
 mod alone;
+mod components;
 mod laws;
 mod net;
 mod recycling;
@@ -143,7 +144,8 @@ fn what_a_leaver_used_rests_wherever_it_goes() {
     net.run(Duration::from_secs(2));
     assert_eq!(net.ring(1).holdings(), 0);
     // All others can be given at once.
-    let resting: Vec<u128> = net.ring(2).resting_ranges.keys().copied().collect();
+    let resting: Vec<u128> =
+        (0..64).filter(|n| net.ring(2).ledger.quarantined_until(*n).is_some()).collect();
     assert_eq!((resting, net.ring(2).free()), (vec![used], 63));
     let given = net.take(2, Wish::Any).unwrap();
     assert_ne!(given, used);
@@ -225,7 +227,7 @@ fn two_administrators_reclaim_at_once() {
 
 /// The majority has recorded that a host failed at this second.
 fn record_absence(ring: &mut Ring, host: usize, second: u64) {
-    let entry = Arc::make_mut(&mut ring.roster).nodes.entry(node(host)).or_default();
+    let entry = ring.members.roster_mut().nodes.entry(node(host)).or_default();
     let at = |second| Some(netdb_gossip_core::time::Wall(second * 1_000_000));
     (entry.down_since, entry.recorded_at) = (at(second), at(second + 15));
 }
@@ -251,7 +253,7 @@ fn a_minority_trades_with_no_host_that_went_missing_before_it() {
         let mut net = Net::new(2, &space(64));
         net.with(knows, |ring, _| record_absence(ring, missing, 0));
         assert!(net.take(1, Wish::Any).is_err() && net.take(1, Wish::Exact(3)).is_err());
-        net.with(knows, |ring, _| Arc::make_mut(&mut ring.roster).has_majority = true);
+        net.with(knows, |ring, _| ring.members.roster_mut().has_majority = true);
         assert!(net.take(1, Wish::Any).is_ok());
     }
 }
@@ -260,7 +262,7 @@ fn a_minority_trades_with_no_host_that_went_missing_before_it() {
 fn a_minority_gives_the_numbers_that_its_heirs_would_give_last() {
     let mut net = Net::new(1, &space(64));
     let ends = Some(netdb_gossip_core::time::Wall(1));
-    net.with(0, |ring, _| Arc::make_mut(&mut ring.roster).lease_ends = ends);
+    net.with(0, |ring, _| ring.members.roster_mut().lease_ends = ends);
     assert_eq!([net.take(0, Wish::Any), net.take(0, Wish::Any)], [Ok(63), Ok(62)]);
 }
 
@@ -277,9 +279,7 @@ fn what_a_leaver_gave_to_a_lost_node_is_found_without_word_of_either() {
         net.kill(0);
         net.kill(2);
         net.run(Duration::from_secs(31));
-        net.with(1, |ring, _| ring.left = [node(0)].into());
-        let absent = net.with(1, |ring, _| ring.members.remove(&node(0)));
-        assert!(absent.is_some());
+        assert!(net.with(1, |ring, _| ring.members.mark_left(node(0))));
         assert!(net.ring(1).rows().any(|(_, row)| row.holder == node(0)), "{:?}", net.ring(1));
         assert!(net.with(1, |ring, _| ring.reclaim(&[node(2)], Heir::Anyone)).unwrap() > 0);
         assert!(net.ring(1).rows().all(|(_, row)| row.holder == node(1)), "{:?}", net.ring(1));
@@ -377,7 +377,7 @@ fn bounds_hold() {
         let take = Ask::Take { start: u128::from(version % 16), version, rests: false };
         ring.handle_ask(Time(0), node(1), &take.encode(), 1);
     }
-    assert!(ring.confirmations.len() <= 16);
+    assert!(ring.incoming.len() <= 16);
 }
 
 #[test]

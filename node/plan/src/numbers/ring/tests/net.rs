@@ -147,7 +147,7 @@ impl Net {
                         );
                     }
                     self.hosts[host].given.insert(number);
-                    let mark = self.ring(host).held(number..number + 1, 1);
+                    let mark = self.ring(host).ledger.held_row(number..number + 1, 1);
                     self.put(host, Key::Endpoint(number, host), Some(&mark));
                     self.answers.insert((host, request), Ok(number));
                 }
@@ -233,7 +233,7 @@ impl Net {
     pub(super) fn fsync(&mut self, host: usize) {
         let entry = &mut self.hosts[host];
         entry.disk = entry.replica.clone();
-        for (id, start) in core::mem::take(&mut entry.writes) {
+        for (id, start) in mem::take(&mut entry.writes) {
             let shown = self.shown(host, start);
             let now = self.now;
             if let Some(ring) = self.hosts[host].ring.as_mut() {
@@ -289,11 +289,12 @@ impl Net {
         let now = self.now;
         if let Some(ring) = self.hosts[host].ring.as_mut() {
             ring.handle_members(now, members);
-            ring.left.extend(gone.into_iter().map(node));
+            for host in gone {
+                ring.members.mark_left(node(host));
+            }
             ring.handle_departing(&departing);
             for left in &self.left {
-                Arc::make_mut(&mut ring.roster).nodes.entry(node(*left)).or_default().has_left =
-                    true;
+                ring.members.roster_mut().nodes.entry(node(*left)).or_default().has_left = true;
             }
         }
     }
@@ -307,7 +308,7 @@ impl Net {
         for (_, (asker, id, _)) in self.handles.extract_if(.., |_, (_, _, asked)| *asked == host) {
             self.wire.push_back((asker, asker, Message::Answer(id, None)));
         }
-        for (from, to, message) in core::mem::take(&mut self.wire) {
+        for (from, to, message) in mem::take(&mut self.wire) {
             match message {
                 Message::Answer(..) if to == host => {}
                 Message::Answer(id, _) if from == host => {

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::{
-    super::{recycle::MAX_RELEASED, *},
+    super::{released::MAX_RELEASED, *},
     net::Net,
 };
 
@@ -47,7 +47,7 @@ fn resting_addresses_come_after_free_ones_of_any_host() {
 
 #[test]
 fn the_order_of_a_limited_number_is_kept() {
-    let mut released = recycle::Released::default();
+    let mut released = released::Released::default();
     let dropped: Vec<u128> =
         (0..).take(MAX_RELEASED + 2).filter_map(|n| released.push(n)).collect();
     assert_eq!((dropped.as_slice(), released.iter().count()), (&[0, 1][..], MAX_RELEASED));

@@ -1,5 +1,6 @@
 //! Requests for numbers whose holder restarts, stalls or is switched off.
 
+use alloc::sync::Arc;
 use core::time::Duration;
 
 use netdb_core::node::MemberState;
@@ -74,7 +75,7 @@ fn a_holder_that_stays_silent_is_named_at_the_timeout() {
         let mut net = two_nodes();
         net.apart = Some((0, 1));
         let request = request(&mut net, wish);
-        net.run(Config::default().patience + TICK);
+        net.run(Config::default().patience + TICK_INTERVAL);
         assert!(is_silent(net.answer(1, request)), "{wish:?}");
     }
 }

@@ -1,0 +1,222 @@
+//! The queue of local allocation requests. Each request is served from this node's ranges, possibly after waiting
+//! for a transfer, or is refused.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::time::Duration;
+
+use netdb_gossip_core::{identity::NodeId, time::Time};
+
+use super::{
+    Ask, Output, Refusal, Reply, State, TICK_INTERVAL, Wish,
+    ledger::Ledger,
+    members::Members,
+    outbox::{Outbox, Purpose},
+};
+
+/// Maximum number of pending allocation requests. Additional requests are refused.
+pub const MAX_WAITING: usize = 1024;
+
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    wish: Wish,
+    deadline: Time,
+    /// When to ask the holder of a specific number next. `None` while a response is outstanding.
+    ask_at: Option<Time>,
+}
+
+/// Pending allocation requests by ID, which is their order of arrival.
+#[derive(Debug)]
+pub(super) struct Requests {
+    timeout: Duration,
+    pending: BTreeMap<u64, Request>,
+}
+
+impl Requests {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { timeout, pending: BTreeMap::new() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// The IDs of the requests that accept any number.
+    pub(super) fn dynamic(&self) -> impl Iterator<Item = u64> {
+        self.pending.iter().filter(|(_, request)| request.wish == Wish::Any).map(|(id, _)| *id)
+    }
+
+    pub(super) fn enqueue(
+        &mut self,
+        now: Time,
+        id: u64,
+        wish: Wish,
+        ledger: &Ledger,
+    ) -> Result<(), Refusal> {
+        if ledger.mode.leaving {
+            return Err(Refusal::Leaving);
+        }
+        check_satisfiable(wish, ledger)?;
+        if self.pending.len() >= MAX_WAITING {
+            return Err(Refusal::Busy);
+        }
+        self.pending.insert(id, Request { wish, deadline: now + self.timeout, ask_at: Some(now) });
+        Ok(())
+    }
+
+    /// Serves requests from this node's ranges. Returns `true` if `next_free` ran out of numbers.
+    pub(super) fn serve(
+        &mut self,
+        mut next_free: impl FnMut(&Ledger) -> Option<u128>,
+        ledger: &mut Ledger,
+        outbox: &mut Outbox,
+    ) -> bool {
+        if !ledger.mode.allocates || self.is_empty() {
+            return false;
+        }
+        let mut exhausted = false;
+        self.pending.retain(|&request, &mut Request { wish, .. }| {
+            if let Err(why) = check_satisfiable(wish, ledger) {
+                outbox.push(Output::Refused { request, why });
+                return false;
+            }
+            let found = match wish {
+                Wish::Any if exhausted => None,
+                Wish::Any => next_free(ledger),
+                Wish::Exact(n) => Some(n).filter(|n| ledger.can_allocate(*n)),
+            };
+            let Some(number) = found else {
+                exhausted |= wish == Wish::Any;
+                return true;
+            };
+            ledger.allocate(number);
+            outbox.push(Output::Given { request, number });
+            false
+        });
+        exhausted
+    }
+
+    /// Serves dynamic requests with quarantined numbers, as a last resort when no node has a free number. Returns
+    /// whether all of them were served.
+    pub(super) fn serve_from_quarantine(
+        &mut self,
+        ledger: &mut Ledger,
+        outbox: &mut Outbox,
+    ) -> bool {
+        let waiting: Vec<u64> = self.dynamic().collect();
+        let numbers = ledger.numbers().resting().filter(|n| ledger.can_allocate_dynamically(*n));
+        let numbers: Vec<u128> = numbers.take(waiting.len()).collect();
+        for (&request, &number) in waiting.iter().zip(&numbers) {
+            ledger.forget_fixed(number);
+            ledger.allocate(number);
+            self.pending.remove(&request);
+            outbox.push(Output::Given { request, number });
+        }
+        numbers.len() == waiting.len()
+    }
+
+    /// Asks other holders for the specific numbers that requests are waiting for.
+    pub(super) fn ask_holders(
+        &mut self,
+        now: Time,
+        ledger: &Ledger,
+        members: &Members,
+        outbox: &mut Outbox,
+    ) {
+        self.pending.retain(|&id, request| {
+            if let Wish::Exact(n) = request.wish
+                && request.ask_at.is_some_and(|at| at <= now)
+                && let Some((_, row)) = ledger.ranges().of(n)
+                && row.holder != ledger.me()
+                && row.state == State::Held
+            {
+                if members.is_alive(row.holder) {
+                    request.ask_at = None;
+                    outbox.ask(row.holder, &Ask::Exact(n), Purpose::Exact(id));
+                } else if !members.may_respond_soon(row.holder) {
+                    let why = Refusal::HolderSilent(row.holder);
+                    outbox.push(Output::Refused { request: id, why });
+                    return false;
+                }
+            }
+            true
+        });
+    }
+
+    /// Handles a holder's reply to [`Self::ask_holders`].
+    pub(super) fn handle_reply(
+        &mut self,
+        now: Time,
+        id: u64,
+        from: NodeId,
+        reply: Option<Reply>,
+        members: &Members,
+        outbox: &mut Outbox,
+    ) {
+        let Some(request) = self.pending.get_mut(&id) else { return };
+        match reply {
+            None if !members.may_respond_soon(from) => {
+                self.refuse(id, Refusal::HolderSilent(from), outbox);
+            }
+            Some(Reply::Taken(by)) => self.refuse(id, Refusal::Taken(by), outbox),
+            _ => request.ask_at = Some(now + TICK_INTERVAL),
+        }
+    }
+
+    /// Refuses the requests that have timed out, each with the reason why it had to wait.
+    pub(super) fn expire(
+        &mut self,
+        now: Time,
+        why_none_free: impl Fn() -> Refusal,
+        ledger: &Ledger,
+        outbox: &mut Outbox,
+    ) {
+        for (id, request) in self.pending.extract_if(.., |_, request| request.deadline <= now) {
+            let why = match request.wish {
+                _ if !ledger.mode.allocates => Refusal::NotSynced,
+                Wish::Any => why_none_free(),
+                Wish::Exact(n) => match ledger.ranges().of(n) {
+                    Some((_, row)) if row.holder == ledger.me() => {
+                        Refusal::Unsettled(ledger.figures())
+                    }
+                    Some((_, row)) if row.state == State::Held => Refusal::HolderSilent(row.holder),
+                    _ => Refusal::HolderUnknown,
+                },
+            };
+            // Holders reply `Later` for as long as they are not in sync.
+            let needs_sync = !ledger.mode.synced
+                && !ledger.has_blocked_ranges()
+                && matches!(why, Refusal::Unsettled(_) | Refusal::HolderUnknown);
+            let why = if needs_sync { Refusal::NotSynced } else { why };
+            outbox.push(Output::Refused { request: id, why });
+        }
+    }
+
+    pub(super) fn refuse_all(&mut self, why: &Refusal, outbox: &mut Outbox) {
+        while let Some((request, _)) = self.pending.pop_first() {
+            outbox.push(Output::Refused { request, why: why.clone() });
+        }
+    }
+
+    pub(super) fn refuse_dynamic(&mut self, why: &Refusal, outbox: &mut Outbox) {
+        for (request, _) in self.pending.extract_if(.., |_, request| request.wish == Wish::Any) {
+            outbox.push(Output::Refused { request, why: why.clone() });
+        }
+    }
+
+    fn refuse(&mut self, request: u64, why: Refusal, outbox: &mut Outbox) {
+        self.pending.remove(&request);
+        outbox.push(Output::Refused { request, why });
+    }
+}
+
+/// Fails if no node could satisfy the request.
+fn check_satisfiable(wish: Wish, ledger: &Ledger) -> Result<(), Refusal> {
+    let Wish::Exact(n) = wish else { return Ok(()) };
+    if n >= ledger.space().size() {
+        return Err(Refusal::OutOfRange(ledger.space().size()));
+    }
+    if ledger.space().reserved().contains(&n) {
+        return Err(Refusal::Reserved);
+    }
+    ledger.user_of(n).map_or(Ok(()), |user| Err(Refusal::Taken(user)))
+}
