@@ -1,4 +1,4 @@
-//! What a name of ours costs to look up, as a sandbox sees it: one network of 10,000 endpoints and 1,000 services.
+//! Benchmarks DNS lookups from a sandbox, on a network with 10,000 endpoints and 1,000 services.
 
 #![allow(missing_docs, reason = "criterion makes functions")]
 #![allow(clippy::unwrap_used, reason = "a bench that can't be set up has failed")]

@@ -4,18 +4,18 @@
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 use core::{borrow::Borrow, cmp::Ordering, fmt, ops::Index};
 
-/// The most entries of a chunk. Larger ones make changes dearer, smaller ones snapshots.
+/// Maximum number of entries in a chunk. Larger chunks make changes slower and snapshots faster.
 const MAX_CHUNK: usize = 64;
 
 type Chunk<K, V> = Arc<Vec<(K, Arc<V>)>>;
 
 /// A map from keys to shared values, in the order of its keys.
 pub struct CowMap<K, V> {
-    /// Sorted, as what is in them is, and never empty.
+    /// Non-empty, sorted chunks in key order.
     chunks: Vec<Chunk<K, V>>,
 }
 
-/// A key, its value before, and its value now.
+/// A key with its old and new values.
 pub type Difference<'a, K, V> = (&'a K, Option<&'a V>, Option<&'a V>);
 
 impl<K, V> CowMap<K, V> {
@@ -24,7 +24,7 @@ impl<K, V> CowMap<K, V> {
         Self { chunks: Vec::new() }
     }
 
-    /// Whether it has no entry.
+    /// Whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
     }
@@ -65,7 +65,7 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         self.locate(key).1.is_ok()
     }
 
-    /// The entries from this key on.
+    /// Iterates over the entries whose keys are at least `key`.
     pub fn from_key<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
         let (at, Ok(place) | Err(place)) = self.locate(key);
         let entries = self.chunks.iter().skip(at).flat_map(|chunk| chunk.iter());
@@ -80,12 +80,12 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         Self { chunks: kept.chunks(MAX_CHUNK).map(|chunk| Arc::new(chunk.to_vec())).collect() }
     }
 
-    /// Gives a key a value.
+    /// Inserts or replaces the value of a key.
     pub fn insert(&mut self, key: K, value: V) {
         self.insert_shared(key, Arc::new(value));
     }
 
-    /// Gives a key a value that others have as well.
+    /// Inserts or replaces a value without copying it out of its `Arc`.
     pub fn insert_shared(&mut self, key: K, value: Arc<V>) {
         let (at, place) = self.locate(&key);
         let Some(chunk) = self.chunks.get_mut(at).map(Arc::make_mut) else {
@@ -107,7 +107,7 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         }
     }
 
-    /// Takes all entries of another map, and shares their values.
+    /// Inserts all entries of another map, sharing their values.
     pub fn insert_all(&mut self, other: &Self) {
         for (key, value) in other.chunks.iter().flat_map(|chunk| chunk.iter()) {
             self.insert_shared(key.clone(), Arc::clone(value));
@@ -126,8 +126,8 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         Some(value)
     }
 
-    /// The keys whose value was put, replaced or removed since the other was a copy of this one, sorted. A value that was
-    /// replaced by an equal one counts as changed.
+    /// The entries that were inserted, replaced or removed since the snapshot `before`, in key order. Values
+    /// are compared by pointer, so replacing a value with an equal value counts as a change.
     pub fn changes_since<'a>(&'a self, before: &'a Self) -> Vec<Difference<'a, K, V>> {
         let mut changes = Vec::new();
         let (mut old, mut new) = (Cursor::new(before), Cursor::new(self));
@@ -150,7 +150,7 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         }
     }
 
-    /// The same without values that are equal to what they were.
+    /// Like [`Self::changes_since`], but omits values that compare equal.
     pub fn differences<'a>(&'a self, before: &'a Self) -> Vec<Difference<'a, K, V>>
     where
         V: PartialEq,
@@ -160,7 +160,7 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         changes
     }
 
-    /// The chunk that a key belongs to, and its place there, or where it would be.
+    /// Returns the index of the chunk for a key, and the result of a binary search within that chunk.
     fn locate<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
     where
         K: Borrow<Q>,
@@ -174,7 +174,7 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
 }
 
 impl<K: Clone + Ord, V: Clone> CowMap<K, V> {
-    /// The value of a key, to be changed. It is copied first if it is shared.
+    /// Returns a mutable reference to a value, copying the value first if it is shared.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let (at, place) = self.locate(key);
         let place = place.ok()?;
@@ -182,7 +182,7 @@ impl<K: Clone + Ord, V: Clone> CowMap<K, V> {
         chunk.get_mut(place).map(|(_, value)| Arc::make_mut(value))
     }
 
-    /// Changes the value of a key, which begins as the default.
+    /// Modifies the value of a key, starting from the default if the key is missing.
     pub fn update<T>(&mut self, key: K, change: impl FnOnce(&mut V) -> T) -> T
     where
         V: Default,
@@ -196,7 +196,7 @@ impl<K: Clone + Ord, V: Clone> CowMap<K, V> {
         outcome
     }
 
-    /// All values, to be changed. Those that are shared are copied.
+    /// Iterates mutably over all values, copying the shared values.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         let entries = self.chunks.iter_mut().flat_map(|chunk| Arc::make_mut(chunk).iter_mut());
         entries.map(|(_, value)| Arc::make_mut(value))
@@ -206,7 +206,7 @@ impl<K: Clone + Ord, V: Clone> CowMap<K, V> {
 /// A position in a map.
 struct Cursor<'a, K, V> {
     chunks: &'a [Chunk<K, V>],
-    /// In the first of them.
+    /// The index within the first remaining chunk.
     place: usize,
 }
 
@@ -228,7 +228,8 @@ impl<'a, K, V> Cursor<'a, K, V> {
         Some(entry)
     }
 
-    /// Moves both past a chunk that they share. It has the same keys in both, so they get to it together.
+    /// Advances both cursors past a shared chunk. Its keys are the same in both maps, so the cursors reach it
+    /// together.
     fn skip_shared(&mut self, other: &mut Self) -> bool {
         let both = self.chunks.first().zip(other.chunks.first());
         let is_shared = both.is_some_and(|(one, other)| Arc::ptr_eq(one, other));
@@ -299,7 +300,7 @@ impl<'a, K: Send + Sync, V: Send + Sync> IntoIterator for &'a CowMap<K, V> {
     }
 }
 
-/// For tests.
+/// A convenience for tests, which panics if the key is missing.
 impl<K: Clone + Ord, V> Index<&K> for CowMap<K, V> {
     type Output = V;
 

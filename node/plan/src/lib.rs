@@ -1,12 +1,13 @@
-//! What a node decides from what its tables hold, as plain state machines: no socket, clock or kernel.
+//! The decision logic of a node, as sans-IO state machines that derive the desired state from the replicated
+//! tables.
 //!
-//! | module | what it owns | uses |
+//! | module | contents | uses |
 //! | --- | --- | --- |
-//! | [`records`] | the formats of rows | |
-//! | [`numbers`] | who gives which number: addresses, subnets, VNIs | `records` |
-//! | [`tables`] | what the tables say: networks, services, endpoints | `numbers` |
-//! | [`wireguard`] | the ways between hosts behind NAT | |
-//! | [`host`] | what a host is to have: links, packet filters, routing, names | `tables`, `wireguard` |
+//! | [`records`] | row formats | |
+//! | [`numbers`] | allocation of addresses, subnets and VNIs | `records` |
+//! | [`tables`] | decoded networks, services and endpoints | `numbers` |
+//! | [`wireguard`] | paths between hosts behind NAT | |
+//! | [`host`] | the desired state of a host: links, packet filters, routes and DNS | `tables`, `wireguard` |
 #![no_std]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 

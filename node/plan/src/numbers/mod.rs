@@ -1,10 +1,10 @@
-//! Address, subnet and VNI allocation, without a quorum. Each module uses only those before it.
+//! Address, subnet and VNI allocation (IPAM) without a quorum. Each module uses only the modules before it.
 //!
-//! | module | what it owns |
+//! | module | contents |
 //! | --- | --- |
-//! | `ring` | the ranges of one space, and the node that holds each |
-//! | `spaces` | the spaces that there are |
-//! | `usage` | how full a space is |
+//! | `ring` | the ranges of one space, and their holders |
+//! | `spaces` | the mapping of addresses, subnets and VNIs to numbers |
+//! | `usage` | usage statistics and warnings |
 //! | `used` | the numbers that the rows of a table use |
 //! | `allocator` | all rings of a node, as one state machine |
 

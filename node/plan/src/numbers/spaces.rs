@@ -1,7 +1,7 @@
-//! The spaces of numbers, and the address, subnet or identifier that each number stands for.
+//! Defines the allocation spaces, and maps their numbers to addresses, subnets and VNIs.
 //!
-//! A [`ring`](crate::numbers::ring) allocates numbers from 0. All nodes must read them alike, so nothing here depends on the
-//! node.
+//! A [`ring`](crate::numbers::ring) allocates numbers from 0. All nodes must interpret them identically, so
+//! nothing here depends on the node.
 
 use alloc::vec::Vec;
 
@@ -13,12 +13,12 @@ use crate::{
 };
 use core::net::IpAddr;
 
-/// The lowest VNI that is allocated automatically. Lower ones are for users, and for other software on the same UDP
-/// port that counts from the bottom: Docker swarm begins at 4097, Calico has 4096, and a kernel has each VNI once.
-/// Nobody knows yet which host will run these one day.
+/// The lowest VNI that is allocated automatically. Lower VNIs are left to users and to other software that
+/// any host may later run on the same UDP port, because VNIs must be unique in a kernel. Docker swarm starts
+/// at 4097, and Calico uses 4096.
 pub const FIRST_VNI: u32 = 1 << 20;
 
-/// One space of numbers, the same on all nodes.
+/// The cluster-wide identifier of an allocation space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceId {
     /// Subnets from the IPv4 pool.
@@ -27,12 +27,12 @@ pub enum SpaceId {
     Pool6,
     /// VXLAN network identifiers.
     Vni,
-    /// The addresses of a subnet, which is known by its place among the network's subnets.
+    /// The addresses of a subnet, identified by its index among the network's subnets.
     Subnet(NetworkId, u8),
 }
 
 impl SpaceId {
-    /// Its encoding in the keys of ranges.
+    /// Encodes the ID for use in row keys.
     pub fn to_bytes(self) -> Vec<u8> {
         match self {
             Self::Pool4 => b"pool4".to_vec(),
@@ -42,7 +42,7 @@ impl SpaceId {
         }
     }
 
-    /// Decodes what [`SpaceId::to_bytes`] made.
+    /// Decodes the output of [`SpaceId::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         match bytes {
             b"pool4" => Some(Self::Pool4),
@@ -60,15 +60,15 @@ impl SpaceId {
 /// The space of VNIs.
 ///
 /// # Errors
-/// None: the type is that of all spaces.
+/// Never fails. The return type matches the other space constructors.
 pub fn vnis() -> Result<Space, SpaceError> {
     let size = u128::from(MAX_VNI) + 1;
     Space::new(size, u128::from(FIRST_VNI)..size, [0])
 }
 
-/// The addresses of a subnet. Those in its range are allocated automatically. Never allocated are the network's
-/// address, the broadcast address, the first of the range (which looks like a network's address to people, and to
-/// Docker), the gateway and the auxiliary addresses.
+/// The address space of a subnet, with its IP range as the dynamic window. The network, broadcast, gateway
+/// and auxiliary addresses are reserved. So is the first address of the range, which looks like a network
+/// address to users and to Docker.
 ///
 /// # Errors
 /// The subnet is all of IPv6.
@@ -93,26 +93,26 @@ pub fn addresses(subnet: &Subnet) -> Result<Space, SpaceError> {
 )]
 pub struct NoRoom(pub IpNet);
 
-/// Checks that a new network's subnet has an address for an endpoint that requests none.
+/// Checks that a new subnet has at least one address for dynamic allocation.
 ///
 /// # Errors
-/// It has none.
+/// All addresses are reserved.
 pub fn check_room(subnet: &Subnet) -> Result<(), NoRoom> {
     let room = addresses(subnet).map_or(0, |space| space.dynamic());
     if room > 0 { Ok(()) } else { Err(NoRoom(subnet.range.unwrap_or(subnet.prefix))) }
 }
 
 impl Pool {
-    /// The space of its subnets.
+    /// The allocation space of the pool's subnets.
     ///
     /// # Errors
-    /// None: the type is that of all spaces.
+    /// Never fails. The return type matches the other space constructors.
     pub fn space(&self) -> Result<Space, SpaceError> {
         Space::plain(self.count())
     }
 }
 
-/// Whether the first address of a range looks like a network's.
+/// Whether the first address of a range looks like a network address.
 fn looks_like_network(range: &IpNet) -> bool {
     range.prefix_len() + 1 < range.max_prefix_len()
 }

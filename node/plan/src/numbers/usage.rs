@@ -1,7 +1,6 @@
-//! How much of a space is in use: put together from each node's report on its own part, and when that is worth a
-//! warning.
+//! Aggregates the usage of a space from per-node reports, and decides when to warn.
 //!
-//! Only nodes that are attached to a network see its endpoints, so the total is known only by asking.
+//! Only nodes that are attached to a network see its endpoints, so the total requires a request to each node.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -19,46 +18,46 @@ use crate::{
     },
 };
 
-/// The most spaces in one question: the answer fits a message between nodes.
+/// Maximum number of spaces in one request, so that the response fits in a message.
 pub const MAX_ASKED: usize = 1024;
 
-/// Percent in use from which there is a warning.
+/// The threshold for the first warning.
 const FILLING: u8 = 75;
-/// Percent in use from which there is a second warning.
+/// The threshold for the second warning.
 const SCARCE: u8 = 90;
-/// Percent by which usage must fall below a level before reaching it again is worth a warning.
+/// How far usage must fall below a threshold before its warning can repeat.
 const SLACK: u8 = 5;
 
-/// A space as a whole.
+/// The cluster-wide usage of a space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Numbers that are allocated automatically.
+    /// The count of numbers available for dynamic allocation.
     pub size: u128,
-    /// Those of them in use.
+    /// How many of the dynamic numbers are in use.
     pub used: u128,
-    /// Numbers that the nodes which answered could allocate now.
+    /// How many numbers the responding nodes could allocate now.
     pub free: u128,
-    /// Number of its ranges.
+    /// The number of ranges in the space.
     pub ranges: u64,
-    /// Nodes that hold or use a part of it.
+    /// The nodes that hold or use a part of the space.
     pub nodes: BTreeMap<NodeId, Part>,
 }
 
-/// One node's part.
+/// One node's usage of a space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Part {
-    /// Numbers that it uses: by its report, or else by the tables here.
+    /// How many numbers the node uses, according to its report or else to the local tables.
     pub used: u128,
-    /// Numbers that it may allocate.
+    /// The total length of the node's ranges.
     pub holds: u128,
-    /// Number of ranges that these are in.
+    /// The number of ranges that the node holds.
     pub ranges: u64,
-    /// Numbers that it could allocate now, if it answered.
+    /// How many numbers the node could allocate now, or `None` if it did not respond.
     pub free: Option<u128>,
 }
 
 impl Totals {
-    /// Puts together what the tables here say and what nodes reported.
+    /// Combines the local view with the nodes' reports, which take precedence.
     pub fn new(known: &Usage, reports: &BTreeMap<NodeId, Report>) -> Self {
         let mut all = Self { size: known.total.size, ..Self::default() };
         let nodes: BTreeSet<NodeId> = known
@@ -88,7 +87,7 @@ impl Totals {
         all
     }
 
-    /// Percent of it in use, rounded down.
+    /// The percentage of the space in use, rounded down.
     pub fn percent(&self) -> u8 {
         percent(self.used, self.size)
     }
@@ -106,12 +105,12 @@ pub fn percent(used: u128, size: u128) -> u8 {
 /// How scarce numbers are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Nothing has to be done.
+    /// Usage is below the warning thresholds.
     #[default]
     Enough,
-    /// Three quarters are in use: time to plan.
+    /// At least 75% is in use, so the operator should plan for more.
     Filling,
-    /// Nine tenths are in use: time to act.
+    /// At least 90% is in use, so the operator should act.
     Scarce,
 }
 
@@ -131,7 +130,7 @@ impl Level {
 pub struct Alarm(Level);
 
 impl Alarm {
-    /// Takes the present usage. Returns the level if it is worth a warning.
+    /// Records the current usage, and returns the level if a warning is due.
     pub fn see(&mut self, used: u128, size: u128) -> Option<Level> {
         let percent = percent(used, size);
         let level = Level::of(percent);
@@ -145,13 +144,13 @@ impl Alarm {
     }
 }
 
-/// Encodes a question about these spaces, [`MAX_ASKED`] at most.
+/// Encodes a usage request for at most [`MAX_ASKED`] spaces.
 pub fn question(spaces: &[SpaceId]) -> Vec<u8> {
     let spaces: Vec<Vec<u8>> = spaces.iter().map(|space| space.to_bytes()).collect();
     records::encode(&spaces)
 }
 
-/// Decodes a question.
+/// Decodes a usage request.
 ///
 /// # Errors
 /// The bytes are malformed, or there are too many spaces.
@@ -163,12 +162,12 @@ pub fn asked(question: &[u8]) -> Result<Vec<SpaceId>, Malformed> {
     spaces.iter().map(|bytes| SpaceId::from_bytes(bytes).ok_or(Malformed)).collect()
 }
 
-/// Encodes an answer, in the order of the question; `None` for a space that this node doesn't know.
+/// Encodes a response, with one report per requested space, in order. An unknown space has `None`.
 pub fn answer(reports: &[Option<Report>]) -> Vec<u8> {
     records::encode(&reports)
 }
 
-/// Decodes an answer.
+/// Decodes a usage response.
 ///
 /// # Errors
 /// The bytes are malformed.

@@ -1,5 +1,5 @@
-//! The numbers that the rows of a table use, such as subnets, VNIs and virtual addresses. After a change to one row the
-//! allocator is told of that row's numbers, and not of all.
+//! Indexes the subnets, VNIs and addresses that the rows of a table use, so that a changed row produces only
+//! incremental updates for the allocator.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -10,14 +10,14 @@ use netdb_gossip_core::identity::NodeId;
 
 use crate::numbers::spaces::SpaceId;
 
-/// Numbers of each space with the node whose row uses them now; `None`: no row does any more.
+/// The changed numbers of each space with their new users. `None` means that no row uses the number any more.
 pub type Changes = BTreeMap<SpaceId, Vec<(u128, Option<NodeId>)>>;
 
 /// The numbers in use, and the rows that use them, which have keys of type `K`.
 #[derive(Clone, Debug)]
 pub struct UsedNumbers<K> {
     rows: BTreeMap<K, (NodeId, BTreeSet<(SpaceId, u128)>)>,
-    /// More than one row uses a number if two nodes that were apart gave it, or if two subnets overlap.
+    /// Several rows use a number if partitioned nodes both allocated it, or if two subnets overlap.
     users: BTreeMap<(SpaceId, u128), BTreeSet<K>>,
 }
 
@@ -28,8 +28,8 @@ impl<K> Default for UsedNumbers<K> {
 }
 
 impl<K: Copy + Ord> UsedNumbers<K> {
-    /// Notes what a row uses, and the node that wrote it; `None`: the row is gone. What the allocator has to be told is
-    /// added to `changes`.
+    /// Records a row's writer and numbers, or `None` for a deleted row. Appends the updates for the allocator
+    /// to `changes`.
     pub fn handle_row(
         &mut self,
         key: K,

@@ -1,7 +1,7 @@
-//! Aliases of an endpoint that its row can't hold: long ones, and more than 32.
+//! Stores the DNS aliases that are too long or too numerous (over 32) for an endpoint's row.
 //!
-//! The endpoint's row must stay readable for earlier releases, so it has the first short aliases only. If there are others,
-//! the whole list is in rows of a table of its own, in parts that fit a row.
+//! The endpoint's row must stay readable by earlier releases, so it contains only the first short aliases. If
+//! there are more, the full list is split across rows of a separate table.
 
 use alloc::{string::String, sync::Arc, vec::Vec};
 use core::fmt;
@@ -11,32 +11,35 @@ use serde::{Deserialize, Serialize};
 
 use super::{EndpointId, MAX_ALIASES, Record};
 
-/// The most bytes of an alias (RFC 1035, section 2.3.4).
+/// Maximum length of an alias, in bytes (RFC 1035, section 2.3.4).
 pub const MAX_ALIAS_LEN: usize = 253;
-/// The most aliases of an endpoint.
+/// Maximum number of aliases of an endpoint.
 pub const MAX_ALL_ALIASES: usize = 1024;
-/// The most aliases in one row: the longest ones fill half of it.
+/// Maximum number of aliases in one row. At maximum length, they fill half of the row.
 const PER_PART: usize = 128;
-/// The most rows of one endpoint.
+/// Maximum number of alias rows per endpoint.
 pub const MAX_ALIAS_PARTS: u8 = 8;
 
-/// A further name of an endpoint: like a [`Name`], but of up to [`MAX_ALIAS_LEN`] bytes. Clones share the text.
+/// An additional name of an endpoint: like a [`Name`], but up to [`MAX_ALIAS_LEN`] bytes long. Clones share
+/// the text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Alias(Arc<str>);
 
-/// All aliases of an endpoint. On disk it is a part of the endpoint, whose `aliases` earlier releases read.
+/// All aliases of an endpoint. They are stored inside the endpoint on disk, where earlier releases read the
+/// `aliases` field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Aliases {
-    /// Those in the endpoint's row.
+    /// The aliases that fit in the endpoint's row.
     #[serde(rename = "aliases")]
     short: Vec<Name>,
-    /// All of them in their order; empty if the endpoint's row has all.
+    /// The full list, in order. Empty if `short` is complete.
     #[serde(rename = "all_aliases", default, skip_serializing_if = "Vec::is_empty")]
     all: Vec<Alias>,
 }
 
-/// A part of an endpoint's aliases. The row's key is [`aliases_key`], its owner the node that the endpoint is on.
+/// One part of an endpoint's alias list. The row's key is [`aliases_key`], and its owner is the endpoint's
+/// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AliasesRecord {
     /// How many parts there are.
@@ -45,18 +48,18 @@ pub struct AliasesRecord {
     pub aliases: Vec<Alias>,
 }
 
-/// Why aliases are invalid.
+/// The reason why aliases are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AliasError {
-    /// Not an [`Alias`].
+    /// The text is not a valid [`Alias`].
     #[error(
         "an alias must be 1 to {MAX_ALIAS_LEN} characters long and contain only letters, digits, '.', '_' and '-'"
     )]
     Text,
-    /// Over [`MAX_ALL_ALIASES`].
+    /// There are more than [`MAX_ALL_ALIASES`] aliases.
     #[error("too many aliases for one endpoint: {0} (maximum {MAX_ALL_ALIASES})")]
     TooMany(usize),
-    /// Too many parts, or too many aliases in one.
+    /// There are too many parts, or too many aliases in one part.
     #[error(
         "invalid alias record: expected 1 to {MAX_ALIAS_PARTS} parts with at most {PER_PART} aliases each"
     )]
@@ -75,10 +78,10 @@ pub(crate) fn parse_aliases_key(key: &[u8]) -> Option<(EndpointId, u8)> {
 }
 
 impl Aliases {
-    /// These aliases, in this order.
+    /// Creates an alias list, preserving the order.
     ///
     /// # Errors
-    /// There are too many.
+    /// There are too many aliases.
     pub fn new(mut all: Vec<Alias>) -> Result<Self, AliasError> {
         if all.len() > MAX_ALL_ALIASES {
             return Err(AliasError::TooMany(all.len()));
@@ -91,25 +94,26 @@ impl Aliases {
         Ok(Self { short, all })
     }
 
-    /// The aliases of an endpoint's row and of these parts, which are in order; `None` while a part is missing.
+    /// Reassembles the list from the endpoint's row and the ordered `parts`. Returns `None` if a part is
+    /// missing.
     pub fn of_rows(short: &[Name], parts: &[&AliasesRecord]) -> Option<Self> {
         let is_whole = parts.iter().all(|part| usize::from(part.parts) == parts.len());
         let all = parts.iter().flat_map(|part| &part.aliases).cloned();
         is_whole.then(|| Self { short: short.to_vec(), all: all.collect() })
     }
 
-    /// All of them, in their order.
+    /// Iterates over all aliases in order.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         let short = self.short.iter().filter(|_| self.all.is_empty());
         short.map(Name::as_str).chain(self.all.iter().map(Alias::as_str))
     }
 
-    /// Those for the endpoint's row.
+    /// The aliases to store in the endpoint's row.
     pub fn short(&self) -> &[Name] {
         &self.short
     }
 
-    /// The further rows, each with the number of its part.
+    /// The additional rows to write, each with its part number.
     pub fn records(&self) -> impl Iterator<Item = (u8, AliasesRecord)> {
         let chunks = self.all.chunks(PER_PART);
         let parts = u8::try_from(chunks.len()).unwrap_or(u8::MAX).min(MAX_ALIAS_PARTS);
@@ -118,14 +122,14 @@ impl Aliases {
 }
 
 impl From<Vec<Name>> for Aliases {
-    /// The aliases of an endpoint's row alone.
+    /// Creates a list from the aliases in an endpoint's row only.
     fn from(short: Vec<Name>) -> Self {
         Self { short, all: Vec::new() }
     }
 }
 
 impl Alias {
-    /// The text.
+    /// The alias as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }

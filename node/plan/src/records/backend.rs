@@ -1,4 +1,5 @@
-//! The role of an endpoint in a service.
+//! The part of an endpoint's record that makes it a backend of a service: weight, health and administrative
+//! state.
 
 use core::{fmt, str::FromStr};
 
@@ -16,11 +17,11 @@ pub struct Backend {
     pub service: Name,
     /// This backend's name within the service.
     pub task: Name,
-    /// Its share of new connections beside the other backends, 0 to [`MAX_WEIGHT`]; with 0 it gets none.
+    /// The relative share of new connections, from 0 (none) to [`MAX_WEIGHT`].
     pub weight: u16,
-    /// Its health, as its checks report it.
+    /// The result of the health checks.
     pub health: Health,
-    /// Its state, as an operator sets it.
+    /// The administrative state, which an operator sets.
     pub state: BackendState,
 }
 
@@ -34,7 +35,7 @@ impl Backend {
         Self { service, task, weight: Self::DEFAULT_WEIGHT, health, state }
     }
 
-    /// Whether it accepts new connections.
+    /// Whether the backend accepts new connections.
     pub fn takes_new(&self) -> bool {
         let Self { weight, health, state, .. } = self;
         *weight > 0 && *health == Health::Healthy && *state == BackendState::Ready
@@ -44,29 +45,29 @@ impl Backend {
 /// The health of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Health {
-    /// It answers.
+    /// The backend responds.
     Healthy,
-    /// It doesn't answer, or not yet.
+    /// The backend does not respond, or has not responded yet.
     Unhealthy,
 }
 
 /// The state of a backend, as an operator sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum BackendState {
-    /// It serves.
+    /// The backend is in service.
     Ready,
-    /// It keeps its connections and gets no new ones.
+    /// The backend keeps its existing connections, but receives no new connections.
     Draining,
-    /// It gets no connections, and existing ones may be cut off.
+    /// The backend receives no new connections, and existing connections may be cut off.
     Disabled,
 }
 
-/// Not a [`Health`].
+/// The text could not be parsed as a [`Health`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected healthy or unhealthy")]
 pub struct ParseHealthError;
 
-/// Not a [`BackendState`].
+/// The text could not be parsed as a [`BackendState`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected ready, draining or disabled")]
 pub struct ParseBackendStateError;

@@ -1,4 +1,5 @@
-//! The drivers of networks, and what each can do. Other modules ask for a property, and don't match on the driver.
+//! Network drivers and their capabilities. Other modules query a capability instead of matching on the
+//! driver.
 
 use core::fmt;
 
@@ -9,56 +10,57 @@ use serde::{Deserialize, Serialize, Serializer};
 pub enum Driver {
     /// VXLAN between hosts.
     Overlay,
-    /// One host's bridge.
+    /// A Linux bridge on a single host.
     Bridge,
-    /// Interfaces with hardware addresses of their own, on an interface of the host.
+    /// Subinterfaces of a host interface, each with its own MAC address.
     Macvlan,
     /// The host's own namespace.
     Host,
-    /// Nothing but loopback.
+    /// Only the loopback interface.
     None,
-    /// A program outside of netnode, named by [`NetworkRecord::program`](super::NetworkRecord::program). Rows have it as a
-    /// macvlan with a label.
+    /// An external driver, named by [`NetworkRecord::program`](super::NetworkRecord::program). It is stored
+    /// as a macvlan with a label.
     #[serde(skip)]
     Program,
 }
 
 impl Driver {
-    /// The drivers that people choose by their names.
+    /// The drivers that netnode implements itself.
     pub const BUILT_IN: [Self; 5] =
         [Self::Overlay, Self::Bridge, Self::Macvlan, Self::Host, Self::None];
 
-    /// Whether its endpoints have addresses.
+    /// Whether endpoints are assigned addresses.
     pub fn has_subnets(self) -> bool {
         !matches!(self, Self::Host | Self::None)
     }
 
-    /// Whether its packets go through tunnels between hosts. Its containers get out by the host's gateway.
+    /// Whether packets are tunnelled between hosts. Containers then reach the outside through the host's
+    /// gateway.
     pub fn is_tunnelled(self) -> bool {
         self == Self::Overlay
     }
 
-    /// Whether the host has routes to its subnets, and is their gateway.
+    /// Whether the host has routes to the network's subnets, and is their gateway.
     pub fn is_routed(self) -> bool {
         self == Self::Bridge
     }
 
-    /// Whether its endpoints are on a LAN beside the hosts, whose addresses they share.
+    /// Whether endpoints are directly on the hosts' LAN, and share its address space.
     pub fn is_on_wire(self) -> bool {
         matches!(self, Self::Macvlan | Self::Program)
     }
 
-    /// Whether netnode makes its interfaces on one of the host, which the option `parent` names.
+    /// Whether netnode creates the interfaces on the host interface named by the `parent` option.
     pub fn needs_parent(self) -> bool {
         self == Self::Macvlan
     }
 
-    /// Whether ports of the host can lead to its endpoints.
+    /// Whether host ports can be forwarded to endpoints.
     pub fn publishes_ports(self) -> bool {
         self.is_tunnelled() || self.is_routed()
     }
 
-    /// The driver as rows have it.
+    /// The driver that is written to the row.
     pub(super) fn stored(self) -> Self {
         if self == Self::Program { Self::Macvlan } else { self }
     }

@@ -1,4 +1,5 @@
-//! An endpoint: one sandbox's interface on one network, and where packets for it have to go.
+//! The record of an endpoint, from which other hosts learn a sandbox's names and addresses and where to send
+//! its packets.
 
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::IpAddr;
@@ -11,41 +12,42 @@ use super::{
     Backend, MAX_MTU, MAX_WEIGHT, MIN_MTU, Mac, NetworkId, PeerError, Record, peer::check_tunnels,
 };
 
-/// The most aliases in an endpoint's row.
+/// Maximum number of aliases in an endpoint's row.
 pub const MAX_ALIASES: usize = 32;
-/// The most addresses of an endpoint.
+/// Maximum number of addresses of an endpoint.
 pub const MAX_ADDRESSES: usize = 16;
-/// The most bytes of a sandbox's id.
+/// Maximum length of a sandbox ID, in bytes.
 pub const MAX_SANDBOX: usize = 128;
 
-/// A sandbox's interface on a network. The row's key is the endpoint's id, its owner the node that the endpoint is
-/// on.
+/// A sandbox's interface on a network. The row's key is the endpoint ID, and its owner is the endpoint's
+/// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRecord {
-    /// The network that it is on.
+    /// The network that the endpoint is attached to.
     pub network: NetworkId,
-    /// Its name there.
+    /// The endpoint's DNS name on that network.
     pub name: Name,
-    /// Further names: the first short ones. [`AliasesRecord`](super::AliasesRecord)s have all, if there are others.
+    /// The first short aliases. If there are more, [`AliasesRecord`](super::AliasesRecord)s contain the full
+    /// list.
     pub aliases: Vec<Name>,
-    /// Its addresses, each with the prefix length of its subnet.
+    /// The IP addresses, each with the prefix length of its subnet.
     pub addresses: Vec<IpNet>,
-    /// Its hardware address.
+    /// The MAC address of the interface.
     pub mac: Mac,
-    /// The sandbox, as the container runtime calls it.
+    /// The container runtime's identifier for the sandbox.
     pub netns: String,
-    /// Tunnel addresses of its node, the preferred one first; none on a network without tunnels.
+    /// The node's tunnel addresses, in order of preference. Empty on a network without tunnels.
     pub tunnels: Vec<IpAddr>,
-    /// Number of its moves to another node: the row with the highest number wins.
+    /// How often the endpoint has moved to another node. The row with the highest count wins.
     pub moves: u32,
-    /// The MTU that its node allows for it, in bytes.
+    /// The MTU that the node allows for the endpoint, in bytes.
     pub mtu: u32,
-    /// Its role in a service, if it is a backend.
+    /// The endpoint's role in a service, if it is a backend.
     pub backend: Option<Backend>,
 }
 
-/// The row that counts if several nodes have one for an endpoint: that with the most moves, then that of the highest
-/// node id.
+/// Selects the winner among several nodes' rows for one endpoint: the highest move count, then the highest
+/// node ID.
 pub(crate) fn latest<T>(
     rows: &BTreeMap<NodeId, T>,
     moves: impl Fn(&T) -> u32,
@@ -54,31 +56,31 @@ pub(crate) fn latest<T>(
     latest.map(|(node, row)| (*node, row))
 }
 
-/// Why an endpoint is invalid.
+/// The reason why an endpoint is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
-    /// It has no address, or too many.
+    /// The endpoint has no addresses, or too many.
     #[error("an endpoint must have 1 to {MAX_ADDRESSES} addresses, but this endpoint has {0}")]
     Addresses(usize),
-    /// Not an address that one interface can have.
+    /// The address is multicast, loopback or unspecified.
     #[error("{0} is not a valid endpoint address")]
     Address(IpNet),
-    /// A multicast address, or all zero.
+    /// The MAC address is multicast or all zeros.
     #[error("{0} is not a valid unicast MAC address")]
     Mac(Mac),
-    /// Over [`MAX_ALIASES`].
+    /// There are more than [`MAX_ALIASES`] aliases.
     #[error("too many aliases: {0} (maximum {MAX_ALIASES})")]
     TooManyAliases(usize),
-    /// Over [`MAX_SANDBOX`].
+    /// The sandbox ID is longer than [`MAX_SANDBOX`].
     #[error("the network namespace ID is too long: {0} bytes (maximum {MAX_SANDBOX})")]
     Sandbox(usize),
-    /// No link has such an MTU.
+    /// The MTU is out of range.
     #[error("invalid MTU {0}: must be between {MIN_MTU} and {MAX_MTU}")]
     Mtu(u32),
-    /// Over [`MAX_WEIGHT`].
+    /// The weight exceeds [`MAX_WEIGHT`].
     #[error("invalid weight {0}: must be between 0 and {MAX_WEIGHT}")]
     Weight(u16),
-    /// A tunnel address of its node.
+    /// The node's tunnel addresses are invalid.
     #[error(transparent)]
     Tunnel(#[from] PeerError),
 }

@@ -1,20 +1,20 @@
-//! Which backends get connections from outside the cluster.
+//! A service's external traffic policy, which selects the backends for connections from outside the cluster.
 
 use core::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// The backends that get connections to a port in the mode ingress.
+/// Selects the backends that receive connections to a port in ingress mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ExternalTraffic {
     /// All backends of the cluster.
     #[default]
     Cluster,
-    /// Those of the node that a connection comes to. Without any it is refused.
+    /// Only backends on the node that receives the connection. If there are none, the connection is refused.
     Local,
 }
 
-/// Not an [`ExternalTraffic`].
+/// The text could not be parsed as an [`ExternalTraffic`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected cluster or local")]
 pub struct ParseExternalTrafficError;

@@ -1,4 +1,4 @@
-//! The versions of IP.
+//! The IP address family, for state that is kept separately for IPv4 and IPv6.
 
 use core::net::IpAddr;
 

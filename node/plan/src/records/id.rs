@@ -1,4 +1,4 @@
-//! The random ids of networks, endpoints and services: names may change or clash, these don't.
+//! The random IDs of networks, endpoints and services. Unlike names, IDs never change or conflict.
 
 use alloc::string::String;
 use core::{fmt, str::FromStr};
@@ -46,27 +46,27 @@ macro_rules! random_id {
 }
 
 random_id! {
-    /// Identifies a network for ever.
+    /// The permanent identifier of a network.
     NetworkId
 }
 random_id! {
-    /// Identifies an endpoint for ever, also when it moves to another node. Its last bytes are the time when the
-    /// endpoint was attached: being part of the row's key, that is the same on every node and after every restart.
+    /// The permanent identifier of an endpoint, even across moves to other nodes. The last bytes are the
+    /// attach time. As part of the row key, this time is the same on every node and after every restart.
     EndpointId
 }
 random_id! {
-    /// Identifies a service for ever.
+    /// The permanent identifier of a service.
     ServiceId
 }
 
-/// The last bytes of the id of an encrypted network.
+/// The last bytes of the ID of an encrypted network.
 const ENCRYPTED: [u8; 4] = *b"nesp";
-/// The last bytes of the id of a bridge network. Ids of earlier releases are random throughout.
+/// The last bytes of the ID of a bridge network. IDs of earlier releases are random throughout.
 const BRIDGE: [u8; 4] = *b"nnbr";
 
 impl NetworkId {
-    /// The id of a new network. That it is encrypted is part of the id, so that nobody can take it back: its row may be
-    /// overwritten by any member of the cluster.
+    /// Creates the ID of a new network. The ID records whether the network is encrypted, so that a member
+    /// can't disable encryption by overwriting the row.
     #[must_use]
     pub fn new(mut random: [u8; 16], encrypted: bool) -> Self {
         if let Some(last) = random.last_chunk_mut().filter(|_| encrypted) {
@@ -75,7 +75,7 @@ impl NetworkId {
         Self(random)
     }
 
-    /// The id of a new bridge network.
+    /// The ID of a new bridge network.
     #[must_use]
     pub fn of_bridge(mut random: [u8; 16]) -> Self {
         if let Some(last) = random.last_chunk_mut() {
@@ -89,27 +89,29 @@ impl NetworkId {
         self.0.ends_with(&BRIDGE)
     }
 
-    /// Whether the network is encrypted, whatever its row says. Networks of earlier releases have only their row.
+    /// Whether the ID marks the network as encrypted, regardless of its row. Earlier releases record
+    /// encryption only in the row.
     pub fn is_encrypted(&self) -> bool {
         self.0.ends_with(&ENCRYPTED)
     }
 }
 
-/// Precedes the time in an endpoint's id. Ids of earlier releases are random throughout: one in 65,536 has it, too.
+/// Precedes the timestamp in an endpoint ID. IDs from earlier releases are fully random, so 1 in 65,536
+/// matches by chance.
 const TIME_FOLLOWS: u128 = 0x6174;
-/// Number of bits of the time, which are the last.
+/// The width of the timestamp at the end of an endpoint ID.
 const TIME: u32 = 48;
 
 impl EndpointId {
-    /// The id of an endpoint that is attached at `now_ms`, in milliseconds since the Unix epoch by cluster time. The
-    /// first half is random, since links are named by it and people type its first digits.
+    /// Creates the ID of an endpoint attached at `now_ms`, in milliseconds since the Unix epoch by cluster
+    /// time. The first half is random, because link names and abbreviated IDs use the first digits.
     pub fn new(random: [u8; 8], now_ms: u64) -> Self {
         let random = u128::from(u64::from_be_bytes(random)) << 64;
         let time = u128::from(now_ms) % (1 << TIME);
         Self((random | TIME_FOLLOWS << TIME | time).to_be_bytes())
     }
 
-    /// When the endpoint was first attached, in milliseconds since the Unix epoch; `None` for ids of earlier
+    /// When the endpoint was first attached, in milliseconds since the Unix epoch; `None` for IDs of earlier
     /// releases.
     pub fn attached_ms(&self) -> Option<u64> {
         let last = u128::from_be_bytes(self.0) % (1 << 64);

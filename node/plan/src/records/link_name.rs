@@ -1,17 +1,17 @@
-//! The name of a network interface, as the kernel takes it.
+//! Network interface names, validated against the kernel's rules.
 
 use alloc::string::String;
 use core::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// 1 to 15 bytes without `/`, `:` and space (`dev_valid_name` in Linux's net/core/dev.c). Control characters and
-/// characters beyond ASCII are refused as well, since nobody means them.
+/// An interface name: 1 to 15 bytes without `/`, `:` or spaces (`dev_valid_name` in Linux's net/core/dev.c).
+/// Control and non-ASCII characters are also rejected, because they are never intended.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LinkName(String);
 
-/// Why a text is not a [`LinkName`].
+/// The reason why a text is not a [`LinkName`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkNameError {
     /// Empty, `.` or `..`.
@@ -20,16 +20,16 @@ pub enum LinkNameError {
     /// Longer than the kernel allows.
     #[error("the interface name is too long: {0} bytes (maximum 15)")]
     TooLong(usize),
-    /// A character that such a name can't have.
+    /// The name contains a forbidden character.
     #[error("{0:?} is not allowed in an interface name")]
     Character(char),
 }
 
 impl LinkName {
-    /// The most bytes of a name: IFNAMSIZ less the closing zero.
+    /// Maximum length in bytes: IFNAMSIZ minus the terminating NUL.
     pub const MAX_LEN: usize = 15;
 
-    /// Checks a name.
+    /// Validates an interface name.
     pub fn new(text: &str) -> Result<Self, LinkNameError> {
         if matches!(text, "" | "." | "..") {
             return Err(LinkNameError::Empty);
@@ -44,7 +44,7 @@ impl LinkName {
         }
     }
 
-    /// The text.
+    /// The name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! The hardware address of an endpoint.
+//! Derives, parses and formats the MAC addresses of endpoints.
 
 use core::{fmt, net::IpAddr, str::FromStr};
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NetworkId;
 
-/// An EUI-48.
+/// A 48-bit MAC address (EUI-48).
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Mac(pub [u8; 6]);
 
@@ -16,9 +16,9 @@ pub struct Mac(pub [u8; 6]);
 pub struct ParseMacError;
 
 impl Mac {
-    /// The hardware address for an IP address of a network. An endpoint that is created again with its IP address
-    /// also has the same hardware address, so neighbour entries stay right. No two IPv4 addresses of a network share
-    /// one.
+    /// Derives a MAC address from a network and an IP address. An endpoint that is recreated with the same IP
+    /// address gets the same MAC address, so neighbour entries stay valid. IPv4 addresses of one network
+    /// never collide.
     pub fn of(network: NetworkId, address: IpAddr) -> Self {
         let last: [u8; 4] = match address {
             IpAddr::V4(address) => address.octets(),
@@ -39,7 +39,7 @@ impl Mac {
         Self(bytes)
     }
 
-    /// Whether an interface may have it: neither multicast nor all zero.
+    /// Whether the address is valid for an interface, meaning that it is neither multicast nor all zeros.
     pub fn is_an_interfaces(self) -> bool {
         let [first, ..] = self.0;
         first & 1 == 0 && self.0 != [0; 6]

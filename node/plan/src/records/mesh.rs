@@ -1,4 +1,5 @@
-//! A node's share of a service's connections from outside the cluster, and where it takes them.
+//! The records of the routing mesh, in which each node advertises its backend weights, ingress ports and host
+//! addresses.
 
 use alloc::vec::Vec;
 use core::net::IpAddr;
@@ -14,55 +15,56 @@ pub const MAX_MESH_WEIGHT: u32 = 1 << 20;
 /// backends that accept new connections count: a node whose backends all drain publishes weights of 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshRecord {
-    /// Over IPv4.
+    /// The total weight of the backends reachable over IPv4.
     pub v4: u32,
-    /// Over IPv6.
+    /// The total weight of the backends reachable over IPv6.
     pub v6: u32,
 }
 
-/// The same weights, and the ports of the node's address on the ingress network that lead to these backends.
+/// A node's weights for a service, and the ports on its ingress address that forward to its backends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressRecord {
-    /// The weights.
+    /// The total weights of the node's backends.
     pub share: MeshRecord,
-    /// One port for each port of the backends.
+    /// One ingress port for each target port.
     pub ports: Vec<IngressPort>,
 }
 
-/// A port of a node's address on the ingress network. It leads to one port of one service's backends there.
+/// A port on a node's ingress address, which forwards to one target port of a service's local backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressPort {
     /// TCP or UDP.
     pub protocol: Protocol,
     /// The port of the backends.
     pub target: u16,
-    /// The port that leads there.
+    /// The port on the ingress address.
     pub port: u16,
 }
 
-/// The most addresses that a node publishes of its host.
+/// Maximum number of host addresses that a node publishes.
 pub const MAX_HOST_ADDRESSES: usize = 256;
 
-/// The addresses of a node's host. A connection from one of them that is led back there needs another source.
+/// The addresses of a node's host. A connection from such an address needs SNAT if it is forwarded back to
+/// that host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressesRecord {
-    /// In ascending order.
+    /// The host's addresses, in ascending order.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Why one of these records is invalid.
+/// The reason why a routing mesh record is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MeshError {
-    /// Over [`MAX_MESH_WEIGHT`].
+    /// A weight exceeds [`MAX_MESH_WEIGHT`].
     #[error("the total backend weight is too high: {0} (maximum {MAX_MESH_WEIGHT})")]
     Weight(u32),
-    /// A service has no more than [`MAX_PORTS`].
+    /// There are more than [`MAX_PORTS`] ports.
     #[error("too many routing mesh ports for one service: {0} (maximum {MAX_PORTS})")]
     Ports(usize),
-    /// There is no port 0.
+    /// A port number is 0.
     #[error("port 0 is not valid in the routing mesh")]
     NoPort,
-    /// Over [`MAX_HOST_ADDRESSES`].
+    /// There are more than [`MAX_HOST_ADDRESSES`] addresses.
     #[error("too many addresses for one host: {0} (maximum {MAX_HOST_ADDRESSES})")]
     Addresses(usize),
 }

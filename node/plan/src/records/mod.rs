@@ -1,19 +1,19 @@
-//! The rows that drivers work with: their meaning, their encoding, and what is refused.
+//! The record formats of the replicated tables, with their encoding and validation.
 //!
 //! | table | where | lifetime | key | row |
 //! | --- | --- | --- | --- | --- |
-//! | [`NETWORKS`] | cluster network | cluster | network id | [`NetworkRecord`] |
-//! | [`ENDPOINTS`] | the network | owner | endpoint id | [`EndpointRecord`] |
-//! | [`ENDPOINT_ALIASES`] | the network | owner | endpoint id, part | [`AliasesRecord`] |
-//! | [`SERVICES`] | cluster network | cluster | service id | [`ServiceRecord`] |
+//! | [`NETWORKS`] | cluster network | cluster | network ID | [`NetworkRecord`] |
+//! | [`ENDPOINTS`] | the network | owner | endpoint ID | [`EndpointRecord`] |
+//! | [`ENDPOINT_ALIASES`] | the network | owner | endpoint ID, part | [`AliasesRecord`] |
+//! | [`SERVICES`] | cluster network | cluster | service ID | [`ServiceRecord`] |
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`] |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
-//! | [`LOST`] | cluster network | cluster | node id | the node's name |
-//! | [`BORROWED`](crate::numbers::allocator::BORROWED) | cluster network | cluster | space, number, node id | nothing |
+//! | [`LOST`] | cluster network | cluster | node ID | the node's name |
+//! | [`BORROWED`](crate::numbers::allocator::BORROWED) | cluster network | cluster | space, number, node ID | nothing |
 //! | [`DEPARTING`] | cluster network | owner | [`DEPARTING_KEY`] | nothing |
 //! | [`PEERS`] | the network | owner | [`PEER_KEY`] | [`PeerRecord`] |
-//! | [`MESH`] | the ingress network | owner | service id | [`MeshRecord`] |
-//! | [`INGRESS_PORTS`] | the ingress network | owner | service id, or [`ANNOUNCES`] | [`IngressRecord`] |
+//! | [`MESH`] | the ingress network | owner | service ID | [`MeshRecord`] |
+//! | [`INGRESS_PORTS`] | the ingress network | owner | service ID, or [`ANNOUNCES`] | [`IngressRecord`] |
 //! | [`INGRESS_HOSTS`] | the ingress network | owner | [`PEER_KEY`] | [`AddressesRecord`] |
 //!
 //! A row comes from another node, which may be faulty or malicious. Everything that this module decodes has been
@@ -83,7 +83,7 @@ pub use subnet::{MAX_AUX, Subnet, SubnetError};
 pub const NETWORKS: &str = "networks";
 /// Table of [`EndpointRecord`]s.
 pub const ENDPOINTS: &str = "endpoints";
-/// Table of [`AliasesRecord`]s. Nodes of earlier releases pass it on unread.
+/// Table of [`AliasesRecord`]s. Nodes of earlier releases replicate it without decoding it.
 pub const ENDPOINT_ALIASES: &str = "endpoint-aliases";
 /// Table of [`PeerRecord`]s.
 pub const PEERS: &str = "peers";
@@ -91,11 +91,12 @@ pub const PEERS: &str = "peers";
 pub const PEER_KEY: &[u8] = b"self";
 /// Table of [`MeshRecord`]s.
 pub const MESH: &str = "mesh";
-/// Table of [`IngressRecord`]s. Nodes of earlier releases pass it on unread.
+/// Table of [`IngressRecord`]s. Nodes of earlier releases replicate it without decoding it.
 pub const INGRESS_PORTS: &str = "ingress-ports";
-/// Table of [`AddressesRecord`]s. Nodes of earlier releases pass it on unread.
+/// Table of [`AddressesRecord`]s. Nodes of earlier releases replicate it without decoding it.
 pub const INGRESS_HOSTS: &str = "ingress-hosts";
-/// Key of an empty row in [`INGRESS_PORTS`] that each node has which announces its ports there. It is no service's id.
+/// The key of an empty row in [`INGRESS_PORTS`], which marks a node as advertising its ports in that table.
+/// No service has this ID.
 pub const ANNOUNCES: ServiceId = ServiceId([0; 16]);
 /// Table of [`ServiceRecord`]s.
 pub const SERVICES: &str = "services";
@@ -110,35 +111,35 @@ pub const ROUTES: &str = "routes";
 /// Key of a node's only row in [`ROUTES`].
 pub const ROUTES_KEY: &[u8] = b"self";
 
-/// Table of nodes that are down for good.
+/// Table of nodes that were declared permanently down.
 pub const LOST: &str = "lost";
 
-/// Table of nodes that are about to leave the cluster, and take no ranges of numbers any more.
+/// Table of nodes that are about to leave the cluster, and accept no more ranges.
 pub const DEPARTING: &str = "departing";
 /// Key of a node's only row in [`DEPARTING`].
 pub const DEPARTING_KEY: &[u8] = b"self";
 
 const VERSION: u8 = 1;
 
-/// A record in one of these tables.
+/// A value that is stored in a table row and validated when it is decoded.
 pub trait Record: Serialize + DeserializeOwned {
-    /// Why a record is invalid.
+    /// The reason why a record is invalid.
     type Error: Into<RecordError>;
 
-    /// Checks that its parts fit together.
+    /// Checks that the fields are valid and consistent.
     ///
     /// # Errors
-    /// The first part that doesn't.
+    /// Returns the first violation.
     fn check(&self) -> Result<(), Self::Error>;
 }
 
-/// Why bytes are not a record.
+/// The reason why a record could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// A node of another release wrote it.
+    /// The record has the format version of another release.
     #[error("record version {0} is not supported by this release of netnode")]
     Version(u8),
-    /// Incomplete or wrong bytes.
+    /// The bytes are truncated or corrupt.
     #[error("malformed record")]
     Malformed,
     /// An invalid network.
@@ -153,7 +154,7 @@ pub enum RecordError {
     /// An invalid peer.
     #[error(transparent)]
     Peer(#[from] PeerError),
-    /// An invalid share of the mesh.
+    /// An invalid routing mesh record.
     #[error(transparent)]
     Mesh(#[from] MeshError),
     /// An invalid service.
@@ -172,10 +173,10 @@ pub fn encode<T: Record>(record: &T) -> Vec<u8> {
     codec::encode(&(VERSION, record))
 }
 
-/// Decodes and checks the bytes of a row. Later releases add fields at the end, which are ignored here.
+/// Decodes and validates a row. Trailing fields that later releases add are ignored.
 ///
 /// # Errors
-/// Another version, not a whole record, or parts that don't fit together.
+/// The version is unsupported, the bytes are malformed, or validation fails.
 pub fn decode<T: Record>(bytes: &[u8]) -> Result<T, RecordError> {
     let version = bytes.first().copied().ok_or(RecordError::Malformed)?;
     if version != VERSION {

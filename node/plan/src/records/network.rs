@@ -16,36 +16,37 @@ use super::{Driver, LinkName, Record, Subnet, SubnetError};
 /// Name of the network that gives endpoints of overlays access to the outside, as Docker's `docker_gwbridge` does.
 /// Create it yourself beforehand to configure it.
 pub const GATEWAY: &str = "netnode_gwbridge";
-/// Name of the network on which nodes hand each other connections from outside, as in Docker.
+/// Name of the network over which nodes forward external connections to each other, as in Docker.
 pub const INGRESS: &str = "ingress";
-/// The label with the name of the program that is a network's driver; those of its options begin so.
+/// The label that names a network's external driver, and the prefix of the labels that store the driver's
+/// options.
 pub const PROGRAM_LABEL: &str = "netnode.program";
-/// The most subnets of a network.
+/// Maximum number of subnets of a network.
 pub const MAX_SUBNETS: usize = 16;
-/// The most labels of a network or a service.
+/// Maximum number of labels of a network or a service.
 pub const MAX_LABELS: usize = 64;
-/// The most bytes of a label, its key and its value each.
+/// Maximum length of a label's key and of its value, in bytes.
 pub const MAX_LABEL: usize = 256;
-/// The least MTU that IPv4 can live with (RFC 791), in bytes.
+/// The minimum MTU for IPv4 (RFC 791), in bytes.
 pub const MIN_MTU: u32 = 68;
-/// The least MTU of a link that carries IPv6 (RFC 8200, section 5), in bytes.
+/// The minimum MTU for IPv6 (RFC 8200, section 5), in bytes.
 pub const MIN_MTU_V6: u32 = 1280;
-/// The most bytes in an IP packet.
+/// The maximum size of an IP packet, in bytes.
 pub const MAX_MTU: u32 = 65_535;
 /// The highest VXLAN network identifier: 24 bits (RFC 7348, section 5).
 pub const MAX_VNI: u32 = 0x00ff_ffff;
-/// The highest id of an IEEE 802.1Q VLAN; 4095 is reserved, 0 means none.
+/// The highest ID of an IEEE 802.1Q VLAN; 4095 is reserved, 0 means none.
 const MAX_VLAN: u16 = 4094;
 
 /// How macvlan endpoints on one parent reach each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MacvlanMode {
-    /// Directly.
+    /// Endpoints communicate directly.
     #[default]
     Bridge,
-    /// Not at all.
+    /// Endpoints are isolated from each other.
     Private,
-    /// Through the switch outside, which has to send frames back.
+    /// Frames go through the external switch, which must support hairpin forwarding.
     Vepa,
 }
 
@@ -62,17 +63,17 @@ impl fmt::Display for MacvlanMode {
 /// A host's interface, and the VLAN on it if there is one: `eth0`, `eth0.41`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Parent {
-    /// The interface, as the option names it.
+    /// The full interface name from the `parent` option.
     pub name: LinkName,
-    /// The interface below it and the VLAN id, if the name has one.
+    /// The underlying interface and the VLAN ID, if the name has a VLAN suffix.
     pub vlan: Option<(LinkName, u16)>,
 }
 
 impl Parent {
-    /// Parses the option: `NAME` or `NAME.VLAN`.
+    /// Parses `NAME` or `NAME.VLAN`.
     ///
     /// # Errors
-    /// [`NetworkError::Parent`] for what is neither.
+    /// [`NetworkError::Parent`] for any other text.
     pub fn new(text: &str) -> Result<Self, NetworkError> {
         let bad = || NetworkError::Parent(text.into());
         let name = LinkName::new(text).map_err(|_| bad())?;
@@ -83,18 +84,18 @@ impl Parent {
     }
 }
 
-/// The options of a network, beside its subnets.
+/// The settings of a network other than its subnets.
 #[allow(clippy::struct_excessive_bools, reason = "options, each on its own")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkOptions {
-    /// MTU, in bytes; if not set, as much as the underlay of every node lets through.
+    /// The MTU in bytes. Defaults to the largest MTU that every node's underlay supports.
     pub mtu: Option<u32>,
     /// VXLAN network identifier of an overlay.
     pub vni: Option<u32>,
     /// Whether packets between hosts are encrypted.
     pub encrypted: bool,
-    /// Of the routing mesh's network: whether connections between nodes get the node's address in place of the
-    /// client's.
+    /// Whether the routing mesh replaces the client's address with the node's when forwarding between nodes.
+    /// Applies only to the ingress network.
     pub masquerade: bool,
     /// Whether endpoints have no access to the outside.
     pub internal: bool,
@@ -104,37 +105,37 @@ pub struct NetworkOptions {
     pub parent: Option<Parent>,
     /// How a macvlan's endpoints reach each other.
     pub mode: MacvlanMode,
-    /// Labels that users set.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// The definition of a network. The row's key is the network's id.
+/// The definition of a network. The row's key is the network's ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct NetworkRecord {
-    /// Its name. If two networks have the same, the older one wins.
+    /// The network's name. If two networks have the same name, the older network wins.
     pub name: Name,
-    /// The driver that implements it.
+    /// The driver that implements the network.
     #[serde(serialize_with = "Driver::serialize_stored")]
     pub driver: Driver,
-    /// Its subnets, at most [`MAX_SUBNETS`].
+    /// At most [`MAX_SUBNETS`] non-overlapping subnets.
     pub subnets: Vec<Subnet>,
-    /// All other options.
+    /// Driver options, flags and labels.
     pub options: NetworkOptions,
-    /// When it was created, microseconds since the Unix epoch by cluster time.
+    /// The creation time, in microseconds since the Unix epoch by cluster time.
     pub created_us: u64,
 }
 
-/// Why a network is invalid.
+/// The reason why a network is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
-    /// Over [`MAX_SUBNETS`].
+    /// There are more than [`MAX_SUBNETS`] subnets.
     #[error("too many subnets: {0} (maximum {MAX_SUBNETS})")]
     TooManySubnets(usize),
-    /// The driver's endpoints have addresses, and there is no subnet.
+    /// The driver requires a subnet, but none was specified.
     #[error("the {0} driver requires a subnet")]
     NoSubnet(Driver),
-    /// The driver's endpoints have no addresses.
+    /// A subnet was specified for a driver that assigns no addresses.
     #[error("the {0} driver does not support subnets")]
     UselessSubnet(Driver),
     /// A subnet is invalid.
@@ -143,7 +144,7 @@ pub enum NetworkError {
     /// Two subnets share addresses.
     #[error("subnets {0} and {1} overlap")]
     Overlap(IpNet, IpNet),
-    /// No link has such an MTU.
+    /// The MTU is out of range.
     #[error("invalid MTU {mtu}: must be between {least} and {MAX_MTU}{why}", why = if *.least == MIN_MTU_V6 { " for an IPv6 network" } else { "" })]
     Mtu {
         /// The requested MTU.
@@ -151,7 +152,7 @@ pub enum NetworkError {
         /// The lowest MTU that works.
         least: u32,
     },
-    /// Outside 24 bits, or 0, which the kernel takes for any.
+    /// The VNI exceeds 24 bits or is 0, which the kernel treats as a wildcard.
     #[error("invalid VNI {0}: must be between 1 and {MAX_VNI}")]
     Vni(u32),
     /// The option belongs to another driver.
@@ -162,12 +163,12 @@ pub enum NetworkError {
         /// The network's driver.
         driver: Driver,
     },
-    /// Neither an interface nor a VLAN on one.
+    /// The parent is neither an interface name nor a VLAN subinterface.
     #[error(
         "invalid parent {0:?}: expected an interface name, or INTERFACE.VLAN with a VLAN ID between 1 and 4094"
     )]
     Parent(String),
-    /// Over [`MAX_LABELS`] or [`MAX_LABEL`].
+    /// The labels exceed [`MAX_LABELS`] or [`MAX_LABEL`].
     #[error("a network can have at most {MAX_LABELS} labels of up to {MAX_LABEL} bytes each")]
     Labels,
 }
@@ -185,18 +186,18 @@ impl<'de> Deserialize<'de> for NetworkRecord {
 }
 
 impl NetworkRecord {
-    /// The name of its driver, if that is a program.
+    /// The name of the external driver, if the network uses an external driver.
     pub fn program(&self) -> Option<&str> {
         let parent = self.options.parent.as_ref()?.name.as_str();
         self.options.labels.get(PROGRAM_LABEL).map(String::as_str).filter(|name| *name == parent)
     }
 
-    /// The name of its driver, for people.
+    /// The display name of the built-in or external driver.
     pub fn driver_name(&self) -> String {
         self.program().map_or_else(|| self.driver.to_string(), Into::into)
     }
 
-    /// Recognises the network of a program in the macvlan that stands for it.
+    /// Restores [`Driver::Program`] for an external driver's network, which is stored as a macvlan.
     pub(crate) fn with_program(self) -> Self {
         let is_program = self.driver == Driver::Macvlan && self.program().is_some();
         if is_program { Self { driver: Driver::Program, ..self } } else { self }
@@ -258,7 +259,7 @@ impl NetworkRecord {
     }
 }
 
-/// Whether there are no more than [`MAX_LABELS`], and none is over [`MAX_LABEL`].
+/// Whether the labels are within [`MAX_LABELS`] and [`MAX_LABEL`].
 pub(super) fn labels_fit(labels: &BTreeMap<String, String>) -> bool {
     let fits = |label: &String| label.len() <= MAX_LABEL;
     labels.len() <= MAX_LABELS && labels.iter().all(|(key, value)| fits(key) && fits(value))

@@ -1,4 +1,4 @@
-//! A node that takes part in a network: its tunnel addresses, and the MTU of its tunnels.
+//! The record in which a node advertises its tunnel addresses and MTU to the other nodes on a network.
 
 use alloc::vec::Vec;
 use core::net::IpAddr;
@@ -7,28 +7,28 @@ use serde::{Deserialize, Serialize};
 
 use super::{MAX_MTU, MIN_MTU, Record};
 
-/// The most tunnel addresses of a node.
+/// Maximum number of tunnel addresses of a node.
 pub const MAX_TUNNELS: usize = 4;
 
-/// How a node can be reached by the others of a network.
+/// The tunnel parameters of a node on one network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRecord {
-    /// Its tunnel addresses, the preferred one first.
+    /// The node's tunnel addresses, in order of preference.
     pub tunnels: Vec<IpAddr>,
-    /// MTU inside of its tunnels, in bytes: that of its underlay without the overhead.
+    /// The inner MTU in bytes: the underlay MTU minus the tunnel overhead.
     pub mtu: u32,
 }
 
-/// Why a peer is invalid.
+/// The reason why a peer is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// Over [`MAX_TUNNELS`].
+    /// There are more than [`MAX_TUNNELS`] addresses.
     #[error("too many tunnel addresses: {0} (maximum {MAX_TUNNELS})")]
     TooMany(usize),
-    /// No packet can be sent there.
+    /// The address is unspecified or multicast.
     #[error("{0} is not a valid tunnel address")]
     Address(IpAddr),
-    /// No link has such an MTU.
+    /// The MTU is out of range.
     #[error("invalid MTU {0}: must be between {MIN_MTU} and {MAX_MTU}")]
     Mtu(u32),
 }

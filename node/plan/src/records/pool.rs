@@ -1,4 +1,4 @@
-//! Pools of subnets, and addresses by their number in a subnet.
+//! Subnet pools, and conversions between the allocator's numbers and subnets or addresses.
 
 use alloc::{collections::BTreeSet, format, string::String, vec, vec::Vec};
 use core::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
@@ -9,25 +9,25 @@ use serde::{Deserialize, Serialize};
 use super::Record;
 use crate::collect::CollectSmall;
 
-/// The most subnets of a pool, as a power of two.
+/// The base-2 logarithm of the maximum number of subnets in a pool.
 const MAX_POOL_BITS: u8 = 16;
 
-/// Addresses that are divided into equal subnets, for networks that name none.
+/// An address block that is divided into equal subnets, for networks created without a subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     base: IpNet,
     len: u8,
 }
 
-/// Why a setting is not a pool.
+/// The reason why a pool setting could not be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParsePoolError {
-    /// The setting has another form.
+    /// The text is not of the form `ADDRESS/PREFIX/SUBNET_PREFIX`.
     #[error(
         "expected ADDRESS/PREFIX/SUBNET_PREFIX, for example 10.0.0.0/8/20 to divide 10.0.0.0/8 into /20 subnets"
     )]
     Form,
-    /// Bits are set behind the prefix.
+    /// The address has host bits set.
     #[error("{base}/{len} has host bits set; did you mean {}/{len}?", base.trunc())]
     HostBits {
         /// The addresses of the pool, as written.
@@ -68,10 +68,10 @@ impl fmt::Display for Pool {
     }
 }
 
-/// Why a pool is invalid.
+/// The reason why a pool is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// The prefix length of subnets exceeds that of an address, or is below that of the pool.
+    /// The subnet prefix is too long, or is shorter than the pool's prefix.
     #[error("cannot divide {base} into /{len} subnets")]
     Length {
         /// The addresses of the pool.
@@ -92,14 +92,14 @@ pub enum PoolError {
 /// The pools of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pools {
-    /// For subnets of IPv4.
+    /// The pool for IPv4 subnets.
     pub v4: Pool,
-    /// For subnets of IPv6.
+    /// The pool for IPv6 subnets.
     pub v6: Pool,
 }
 
 impl Pool {
-    /// The subnets with prefixes of `len` bits in `base`.
+    /// Divides `base` into subnets with the prefix length `len`.
     ///
     /// # Errors
     /// See [`PoolError`].
@@ -118,7 +118,7 @@ impl Pool {
         self.base
     }
 
-    /// The pool as a setting has it: `10.0.0.0/8/20`.
+    /// Formats the pool in the syntax of the setting, such as `10.0.0.0/8/20`.
     pub fn to_setting(&self) -> String {
         format!("{}/{}", self.base, self.len)
     }
@@ -141,9 +141,9 @@ impl Pool {
         self.base.contains(&subnet).then_some(subnet)
     }
 
-    /// The numbers of the subnets to choose from. None shares addresses with `taken`. Of the others, it is those
-    /// without a route or, if all have one, those with the widest `routes`: the narrower a route is, the more it says
-    /// of what is in use.
+    /// The numbers of the best candidate subnets, which never overlap `taken`. Subnets outside all `routes`
+    /// are preferred. Failing that, subnets under the widest routes are chosen, because a narrow route is
+    /// stronger evidence of use.
     pub fn choices(
         &self,
         taken: impl IntoIterator<Item = IpNet>,
@@ -184,7 +184,7 @@ impl Pool {
     }
 }
 
-/// The number of an address in a subnet.
+/// The offset of an address within a subnet.
 pub fn number_in(prefix: &IpNet, address: IpAddr) -> Option<u128> {
     if !prefix.contains(&address) {
         return None;
@@ -192,7 +192,7 @@ pub fn number_in(prefix: &IpNet, address: IpAddr) -> Option<u128> {
     Some(bits(address) - bits(prefix.network()))
 }
 
-/// The address with this number in a subnet.
+/// The address at an offset within a subnet.
 pub fn address_in(prefix: &IpNet, number: u128) -> Option<IpAddr> {
     let address = bits(prefix.network()).checked_add(number)?;
     let address = match prefix {
@@ -249,7 +249,7 @@ mod tests {
             assert_eq!(choices(&[], &[default_in_disguise, "128.0.0.0/1"]), all);
         }
         assert_eq!(choices(&[], &["10.0.0.0/9", "10.128.0.0/9"]), all);
-        // Subnets with narrow routes are avoided, whatever the wide ones.
+        // Subnets under narrow routes are avoided, regardless of wider routes.
         assert_eq!(
             choices(&[], &["10.16.5.0/24", "0.0.0.0/1", "10.32.0.0/11"]),
             [0, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]

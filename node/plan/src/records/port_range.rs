@@ -1,7 +1,8 @@
-//! Ranges of published ports: their limits, and their place in the row of a service.
+//! The limits of published port ranges, and their encoding in a service's row.
 //!
-//! The row keeps the form that earlier releases read and write back. It lists the first port of a range, and a reserved
-//! label has the number of ports: `netnode.range.30000:30000/udp=10000`. Decoding takes these labels out again.
+//! The row keeps a format that earlier releases can read and write back. It lists the first port of a range,
+//! and stores the length in a reserved label: `netnode.range.30000:30000/udp=10000`. Decoding removes these
+//! labels.
 
 use alloc::{
     collections::BTreeMap,
@@ -14,35 +15,35 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{PublishMode, PublishedPort, ServiceError, ServiceRecord};
 
-/// The most ports in a range: as many as there are dynamic ports (RFC 6335), which TURN servers use by default.
+/// Maximum number of ports in a range: as many as there are dynamic ports (RFC 6335), which TURN servers use by default.
 pub const MAX_RANGE: u16 = 16_384;
 
-/// The most ports in shifted ranges, such as `8000-8009:9000-9009`, of one service or endpoint. nftables can't add to a
+/// Maximum number of ports in shifted ranges, such as `8000-8009:9000-9009`, of one service or endpoint. nftables can't add to a
 /// port number, so each of them is an element of a map.
 pub const MAX_SHIFTED: usize = 1024;
 
-/// The start of the labels that have the lengths of ranges.
+/// The prefix of the labels that store range lengths.
 pub const RANGE_LABEL: &str = "netnode.range.";
 
 /// Consecutive port numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortRange {
-    /// The lowest.
+    /// The lowest port number.
     pub first: u16,
-    /// How many: 1 for a single port.
+    /// The number of ports, which is 1 for a single port.
     pub count: u16,
 }
 
-/// Why ranges can't be published.
+/// The reason why ranges can't be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RangeError {
-    /// Empty, or over [`MAX_RANGE`].
+    /// The range is empty or longer than [`MAX_RANGE`].
     #[error("a port range must contain 1 to {MAX_RANGE} ports, but this range contains {0}")]
     Count(u16),
-    /// It ends beyond the highest port.
+    /// The range extends beyond port 65535.
     #[error("a range of {} ports starting at {} extends beyond port 65535", .0.count, .0.first)]
     End(PortRange),
-    /// Over [`MAX_SHIFTED`].
+    /// Shifted ranges contain more than [`MAX_SHIFTED`] ports.
     #[error(
         "too many ports in ranges that map to different port numbers: {0} (maximum {MAX_SHIFTED}); use the same \
          range on the host and in the container"
@@ -51,25 +52,25 @@ pub enum RangeError {
 }
 
 impl PortRange {
-    /// The highest number.
+    /// The highest port in the range.
     pub fn last(self) -> u16 {
         self.first.saturating_add(self.count.saturating_sub(1))
     }
 
-    /// Whether a number is among them.
+    /// Whether the range includes a port.
     pub fn contains(self, port: u16) -> bool {
         (self.first..=self.last()).contains(&port)
     }
 
-    /// Whether they have a number in common.
+    /// Whether the two ranges have a port in common.
     pub fn overlaps(self, other: Self) -> bool {
         self.first <= other.last() && other.first <= self.last()
     }
 
-    /// Checks the ranges of one service or endpoint, each with the first port that it leads to.
+    /// Validates the ranges of one service or endpoint, each paired with its first target port.
     ///
     /// # Errors
-    /// The first limit that they exceed.
+    /// Returns the first limit that is exceeded.
     pub fn check_all(all: impl IntoIterator<Item = (Self, u16)>) -> Result<(), RangeError> {
         let mut shifted = 0;
         for (range, target) in all {
@@ -98,23 +99,24 @@ impl fmt::Display for PortRange {
 }
 
 impl PublishedPort {
-    /// Whether it is more than one port.
+    /// Whether more than one port is published.
     pub fn is_range(&self) -> bool {
         self.count > 1
     }
 
-    /// Its numbers on the hosts.
+    /// The ports that are opened on the hosts.
     pub fn numbers(&self) -> PortRange {
         PortRange { first: self.published, count: self.count }
     }
 
-    /// Its numbers on the backends.
+    /// The target ports on the backends.
     pub fn targets(&self) -> PortRange {
         PortRange { first: self.target, count: self.count }
     }
 
-    /// Whether one is a range with a number of the other, at whatever address. Nodes hand each other connections to a
-    /// range by its own numbers, so in the routing mesh these can lead to one place only.
+    /// Whether two ingress ports overlap and at least one is a range, regardless of bind addresses. The
+    /// routing mesh forwards a range between nodes on its published port numbers, so these can have only one
+    /// destination.
     pub fn shares_range(&self, other: &Self) -> bool {
         (self.is_range() || other.is_range())
             && (self.mode, other.mode) == (PublishMode::Ingress, PublishMode::Ingress)
@@ -122,7 +124,7 @@ impl PublishedPort {
             && self.numbers().overlaps(other.numbers())
     }
 
-    /// The part that earlier releases know.
+    /// The first port of the range, which is all that earlier releases see.
     pub(super) fn first(&self) -> Self {
         Self { count: 1, ..*self }
     }
@@ -133,11 +135,12 @@ impl PublishedPort {
 }
 
 impl ServiceRecord {
-    /// Checks what must hold before the row is written, beyond [`Record::check`](super::Record::check). Rows that are read
-    /// may fail this: an earlier release adds a port inside of a range without knowing.
+    /// Runs the checks that apply only before a write, in addition to
+    /// [`Record::check`](super::Record::check). Received rows may fail them, because an earlier release can
+    /// add a port inside a range.
     ///
     /// # Errors
-    /// A range overlaps with another port of the service, or a label is reserved.
+    /// A range overlaps another port of the service, or a label is reserved.
     pub fn check_ranges(&self) -> Result<(), ServiceError> {
         if self.labels.keys().any(|name| name.starts_with(RANGE_LABEL)) {
             return Err(ServiceError::ReservedLabel);
@@ -157,7 +160,7 @@ impl ServiceRecord {
         Ok(())
     }
 
-    /// Its labels as the row has them.
+    /// The user's labels plus the labels that store range lengths.
     pub(super) fn stored_labels(&self) -> BTreeMap<String, String> {
         let ranges = self.ports.iter().filter(|port| port.is_range());
         let mut labels = self.labels.clone();
@@ -168,7 +171,7 @@ impl ServiceRecord {
 
 impl Serialize for ServiceRecord {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // The derived function, which `serde(remote = "Self")` makes an inherent one.
+        // Calls the derived function, which `serde(remote = "Self")` turns into an inherent method.
         Self::serialize(&Self { labels: self.stored_labels(), ..self.clone() }, serializer)
     }
 }
@@ -181,7 +184,7 @@ impl<'de> Deserialize<'de> for ServiceRecord {
                 let count = record.labels.get(&port.label()).and_then(|count| count.parse().ok());
                 port.count = count.unwrap_or(1);
             }
-            // Also those of ports that an earlier release has unpublished.
+            // This also removes the labels of ports that an earlier release has unpublished.
             record.labels.retain(|name, _| !name.starts_with(RANGE_LABEL));
         }
         Ok(record)
@@ -218,7 +221,7 @@ mod tests {
         assert_eq!(encode(&record), encode(&earlier));
         assert_eq!(decode(&encode(&record)), Ok(record));
         assert_eq!(earlier.check_ranges(), Err(ServiceError::ReservedLabel));
-        // They may add a port inside of the range, or unpublish it.
+        // Earlier releases may add a port inside the range, or unpublish the range.
         earlier.ports.push(range(30_005, 80, 1));
         let read: ServiceRecord = decode(&encode(&earlier)).unwrap();
         let told = read.check_ranges().unwrap_err().to_string();

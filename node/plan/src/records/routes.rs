@@ -1,4 +1,5 @@
-//! The routes of a node's host, as far as they matter to the pools of subnets.
+//! The host routes that a node advertises, so that other nodes can avoid them when allocating subnets from a
+//! pool.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 use core::cmp::Reverse;
@@ -9,31 +10,31 @@ use serde::{Deserialize, Serialize};
 use super::{Pool, Record};
 use crate::collect::CollectSmall;
 
-/// The most routes that a node publishes: if there are more, those to the largest networks.
+/// Maximum number of routes that a node publishes. Beyond it, the largest networks are kept.
 pub const MAX_ROUTES: usize = 256;
-/// The part of a pool that the published routes of one host may cover, as a power of two: a quarter. Some nodes treat
-/// such subnets as taken.
+/// One host's routes may cover at most a quarter of a pool, because some nodes treat covered subnets as
+/// taken.
 const TOLD_OF_POOL: u32 = 2;
 
-/// Networks that a host reaches by routes of its own. Other nodes avoid subnets that overlap with them if they can:
-/// the host's containers on such a subnet would not get there.
+/// The networks that a host has its own routes to. Other nodes avoid overlapping subnets where possible,
+/// because the host's containers on such a subnet could not reach these networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutesRecord {
-    /// Destinations, none within another.
+    /// Non-overlapping route destinations.
     pub routes: Vec<IpNet>,
 }
 
-/// Why a record of routes is invalid.
+/// The reason why a record of routes is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoutesError {
-    /// Over [`MAX_ROUTES`].
+    /// There are more than [`MAX_ROUTES`] routes.
     #[error("too many routes: {0} (maximum {MAX_ROUTES})")]
     TooMany(usize),
 }
 
 impl RoutesRecord {
-    /// Selects the routes that say something about single subnets of a pool: the narrowest, up to a quarter of the
-    /// pool. A wide one, as VPNs set it, tells other nodes nothing.
+    /// Selects the narrowest routes that overlap each pool, up to a quarter of the pool. Wide routes, such as
+    /// those of VPNs, don't show which subnets are in use.
     pub fn new(routes: impl IntoIterator<Item = IpNet>, pools: &[Pool]) -> Self {
         let routes = routes.into_iter().map(|route| (Reverse(route.prefix_len()), route));
         let routes: BTreeSet<(Reverse<u8>, IpNet)> = routes.collect_small();

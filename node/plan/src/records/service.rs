@@ -11,51 +11,53 @@ use super::{
     network::labels_fit,
 };
 
-/// The most ports that a service publishes. A range counts as one.
+/// Maximum number of ports that a service publishes. A range counts as one.
 pub const MAX_PORTS: usize = 64;
 
-/// The label with further names of a service on its network, separated by commas. Names of services are unique in the
-/// cluster, and each Compose project calls its service `web`.
+/// The label that lists a service's aliases on its network, separated by commas. Service names are unique in
+/// the cluster, but several Compose projects may each need the name `web`.
 pub const ALIASES: &str = "netnode.aliases";
 
-/// A service. The row's key is the service's id. Endpoints say themselves that they are its backends.
+/// The definition of a service, keyed by service ID. Backends are not listed here, because each endpoint
+/// names its service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct ServiceRecord {
-    /// Its name. If two services have the same, the older one wins.
+    /// The service's name. If two services have the same name, the older service wins.
     pub name: Name,
-    /// The network on which its name resolves, and which its virtual addresses are from.
+    /// The network on which the name resolves, and from which the virtual IPs are allocated.
     pub network: NetworkId,
-    /// What its name resolves to.
+    /// Whether the name resolves to virtual IPs or to the backends.
     pub mode: ServiceMode,
-    /// Its virtual addresses: one, or one of each family; none in the mode [`ServiceMode::DnsRr`].
+    /// The virtual IPs, at most one per address family. Empty in [`ServiceMode::DnsRr`].
     pub vips: Vec<IpAddr>,
-    /// Ports that it publishes on hosts, at most [`MAX_PORTS`].
+    /// The ports published on hosts, at most [`MAX_PORTS`].
     pub ports: Vec<PublishedPort>,
-    /// Labels that users set.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
     /// Whether clients get a backend of their own node, as long as one is ready.
     pub prefers_local: bool,
-    /// Which backends get connections to its ports in the mode ingress.
+    /// Selects the backends that receive connections to ingress ports.
     pub external: ExternalTraffic,
-    /// The label, `NAME` or `NAME=VALUE`, of the nodes that open its ports in the mode ingress; if not set, all do.
+    /// Restricts ingress ports to nodes with this label, written as `NAME` or `NAME=VALUE`. By default all
+    /// nodes open them.
     pub publish_on: Option<String>,
     /// A TCP port on which each node reports by HTTP whether it has backends for connections from outside.
     pub health_port: Option<u16>,
-    /// When it was created, microseconds since the Unix epoch by cluster time.
+    /// The creation time, in microseconds since the Unix epoch by cluster time.
     pub created_us: u64,
 }
 
-/// What the name of a service resolves to.
+/// Determines the addresses that a service's name resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ServiceMode {
-    /// One virtual address of each family, with the backends behind it.
+    /// One virtual IP per address family, which is load-balanced across the backends.
     Vip,
     /// The addresses of all backends, in random order.
     DnsRr,
 }
 
-/// A port that hosts open for a service, or a range of ports that begins with it.
+/// A port or port range that hosts open for a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// TCP or UDP.
@@ -64,11 +66,13 @@ pub struct PublishedPort {
     pub published: u16,
     /// The port of the backends.
     pub target: u16,
-    /// Which hosts open it.
+    /// Selects the hosts that open the port.
     pub mode: PublishMode,
-    /// The host address on which it is open: all if not set; `0.0.0.0` and `::` are all of their family.
+    /// The host address to bind to. `None` means all addresses, and `0.0.0.0` or `::` means all addresses of
+    /// one family.
     pub bind: Option<IpAddr>,
-    /// The number of ports: 1 unless it is a range. The row has it in a label: see `port_range.rs`.
+    /// The number of consecutive ports, which is 1 except for a range. It is stored in a label; see
+    /// `port_range.rs`.
     #[serde(skip, default = "one")]
     pub count: u16,
 }
@@ -77,64 +81,64 @@ fn one() -> u16 {
     1
 }
 
-/// Which hosts open a published port.
+/// Selects the hosts that open a published port.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum PublishMode {
-    /// All hosts, and it leads to all backends.
+    /// All hosts open the port, and forward to any backend.
     #[default]
     Ingress,
-    /// Hosts with a backend, and it leads to that one.
+    /// Only hosts with a backend open the port, and forward to that backend.
     Host,
 }
 
 /// A protocol that has ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Protocol {
-    /// RFC 9293.
+    /// TCP (RFC 9293).
     Tcp,
-    /// RFC 768.
+    /// UDP (RFC 768).
     Udp,
-    /// RFC 9260. Endpoints publish such ports; services don't.
+    /// SCTP (RFC 9260), which endpoints can publish but services can't.
     Sctp,
 }
 
-/// Why a service is invalid.
+/// The reason why a service is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
-    /// Its name would resolve to nothing.
+    /// A service in VIP mode has no virtual IP.
     #[error("the service requires a virtual IP, but its network has no subnets")]
     NoVip,
-    /// Its name resolves to the backends.
+    /// A service in DNS round-robin mode has a virtual IP.
     #[error("cannot assign {0}: a service in dnsrr mode has no virtual IP")]
     UselessVip(IpAddr),
-    /// More than one of a family.
+    /// Two virtual IPs have the same address family.
     #[error(
         "a service can have only one virtual IP per IP version, but both {0} and {1} were specified"
     )]
     TwoVips(IpAddr, IpAddr),
-    /// Not an address of one host.
+    /// The virtual IP is multicast, loopback or unspecified.
     #[error("{0} is not a valid virtual IP")]
     Vip(IpAddr),
-    /// Over [`MAX_PORTS`].
+    /// There are more than [`MAX_PORTS`] ports.
     #[error("too many published ports: {0} (maximum {MAX_PORTS})")]
     TooManyPorts(usize),
-    /// There is no port 0.
+    /// A port number is 0.
     #[error("cannot publish {0}: ports must be between 1 and 65535")]
     Port(PublishedPort),
-    /// Earlier releases could not read the row.
+    /// The port uses SCTP, which would make the row unreadable for earlier releases.
     #[error(
         "cannot publish {0}: services support only TCP and UDP; for SCTP, publish the port on each endpoint"
     )]
     Sctp(PublishedPort),
-    /// No host has this address.
+    /// The bind address is multicast.
     #[error("cannot publish a port on {0}: it is not a valid host address")]
     Bind(IpAddr),
-    /// Some packets would match both.
+    /// Two published ports would match the same packets.
     #[error("{0} and {1} publish the same host port")]
     TwicePublished(PublishedPort, PublishedPort),
-    /// A range has a number of another port.
+    /// A range overlaps another published port.
     #[error("published ports {0} and {1} overlap")]
     Overlap(PublishedPort, PublishedPort),
     /// A range exceeds a limit.
@@ -143,15 +147,15 @@ pub enum ServiceError {
     /// A label of a user begins with [`RANGE_LABEL`].
     #[error("labels that begin with {RANGE_LABEL} are reserved")]
     ReservedLabel,
-    /// All hosts lead to its virtual address, and there is none.
+    /// Ingress mode forwards to a virtual IP, but the service has none.
     #[error("cannot publish {0}: a service in dnsrr mode can publish ports only with mode=host")]
     IngressWithoutVip(PublishedPort),
-    /// The service publishes this port itself.
+    /// The health check port is also a published port.
     #[error(
         "cannot use port {0} as the health check port because the service already publishes it"
     )]
     HealthPort(u16),
-    /// Over [`MAX_LABELS`] or [`MAX_LABEL`].
+    /// The labels exceed [`MAX_LABELS`] or [`MAX_LABEL`].
     #[error(
         "a service can have at most {MAX_LABELS} labels of up to {MAX_LABEL} bytes each; each port range counts as \
          one label"
@@ -224,7 +228,7 @@ impl ServiceRecord {
 }
 
 impl ServiceRecord {
-    /// Further names of the service on its network.
+    /// Additional DNS names of the service on its network.
     pub fn aliases(&self) -> impl Iterator<Item = &str> {
         let all = self.labels.get(ALIASES).into_iter().flat_map(|label| label.split(','));
         all.map(str::trim).filter(|alias| !alias.is_empty())
@@ -268,7 +272,7 @@ impl Record for ServiceRecord {
 }
 
 impl PublishedPort {
-    /// Whether some packet to a host would match both.
+    /// Whether a packet to a host could match both ports.
     pub fn clashes(&self, other: &Self) -> bool {
         let same = self.protocol == other.protocol && self.numbers().overlaps(other.numbers());
         same && match (self.bind, other.bind) {
@@ -282,7 +286,7 @@ impl PublishedPort {
 }
 
 impl Protocol {
-    /// IANA's number.
+    /// The IANA protocol number.
     pub fn number(self) -> u8 {
         match self {
             Self::Tcp => 6,
@@ -292,17 +296,17 @@ impl Protocol {
     }
 }
 
-/// Not a [`ServiceMode`].
+/// The text could not be parsed as a [`ServiceMode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected vip or dnsrr")]
 pub struct ParseServiceModeError;
 
-/// Not a [`PublishMode`].
+/// The text could not be parsed as a [`PublishMode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected ingress or host")]
 pub struct ParsePublishModeError;
 
-/// Not a [`Protocol`].
+/// The text could not be parsed as a [`Protocol`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected tcp, udp or sctp")]
 pub struct ParseProtocolError;
@@ -372,7 +376,7 @@ impl FromStr for Protocol {
     }
 }
 
-/// As users write it: `[BIND:]PUBLISHED:TARGET/PROTOCOL`.
+/// Formats the port as `[BIND:]PUBLISHED:TARGET/PROTOCOL`.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.bind {

@@ -7,71 +7,71 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 use serde::{Deserialize, Serialize};
 
-/// The most auxiliary addresses of a subnet.
+/// Maximum number of auxiliary addresses of a subnet.
 pub const MAX_AUX: usize = 64;
 
 /// A subnet of a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subnet {
-    /// Its prefix.
+    /// The network address and prefix length.
     pub prefix: IpNet,
-    /// Its gateway, if it has one.
+    /// The gateway address, which must be inside the prefix.
     pub gateway: Option<IpAddr>,
     /// The range from which endpoints get addresses; the whole subnet if not set.
     pub range: Option<IpNet>,
-    /// Addresses that other devices use, by the device's name. They are never given to an endpoint.
+    /// Addresses that other devices use, by device name. They are never allocated to an endpoint.
     pub aux: BTreeMap<Name, IpAddr>,
 }
 
-/// Why a subnet is invalid.
+/// The reason why a subnet is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetError {
-    /// Bits are set behind the prefix.
+    /// The prefix has host bits set.
     #[error("{0} has host bits set; did you mean {network}?", network = .0.trunc())]
     HostBits(IpNet),
-    /// Not addresses for endpoints.
+    /// The prefix is multicast, loopback, unspecified or link-local.
     #[error(
         "cannot use {0} as a subnet: multicast, loopback, unspecified and link-local addresses are not allowed"
     )]
     Unusable(IpNet),
-    /// No room for an endpoint beside a gateway.
+    /// The subnet can't hold both a gateway and an endpoint.
     #[error("subnet {0} is too small to hold an endpoint")]
     TooSmall(IpNet),
-    /// The gateway lies elsewhere.
+    /// The gateway is outside the subnet.
     #[error("gateway {gateway} is outside subnet {prefix}")]
     GatewayOutside {
-        /// The gateway.
+        /// The rejected gateway address.
         gateway: IpAddr,
-        /// The subnet.
+        /// The subnet that must contain the gateway.
         prefix: IpNet,
     },
-    /// The range lies elsewhere.
+    /// The IP range is outside the subnet.
     #[error("ip-range {range} is outside subnet {prefix}")]
     RangeOutside {
-        /// The range.
+        /// The rejected range.
         range: IpNet,
-        /// The subnet.
+        /// The subnet that must contain the range.
         prefix: IpNet,
     },
-    /// An auxiliary address lies elsewhere.
+    /// An auxiliary address is outside the subnet.
     #[error("aux-address {name}={address} is outside subnet {prefix}")]
     AuxOutside {
         /// The device's name.
         name: Name,
-        /// The address.
+        /// The rejected address.
         address: IpAddr,
-        /// The subnet.
+        /// The subnet that must contain the address.
         prefix: IpNet,
     },
-    /// The network's own or the broadcast address.
+    /// The gateway is the network or broadcast address.
     #[error("cannot use {address}: it is the network or broadcast address of {prefix}")]
     Reserved {
-        /// The address.
+        /// The rejected address.
         address: IpAddr,
-        /// The subnet.
+        /// The subnet in which the address is reserved.
         prefix: IpNet,
     },
-    /// Over [`MAX_AUX`].
+    /// There are more than [`MAX_AUX`] auxiliary addresses.
     #[error("too many auxiliary addresses: {0} (maximum {MAX_AUX})")]
     TooManyAux(usize),
 }
@@ -82,7 +82,7 @@ impl Subnet {
         Self { prefix, gateway: None, range: None, aux: BTreeMap::new() }
     }
 
-    /// Whether they share addresses.
+    /// Whether the two subnets have addresses in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.prefix.contains(&other.prefix) || other.prefix.contains(&self.prefix)
     }

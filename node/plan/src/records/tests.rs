@@ -1,4 +1,4 @@
-//! Invalid records are refused, and any bytes are decoded without harm.
+//! Tests that invalid records are rejected, and that decoding arbitrary bytes never panics.
 
 use alloc::{string::ToString, vec, vec::Vec};
 
@@ -188,7 +188,7 @@ proptest! {
         if let Some(first) = bytes.first_mut() {
             *first = VERSION;
         }
-        // Nearly right bytes get further than random ones.
+        // A mutated valid record exercises more of the decoder than random bytes do.
         let mut near = encode(&endpoint());
         if let Some(at) = near.get_mut(place) {
             *at = byte;

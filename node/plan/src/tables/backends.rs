@@ -1,5 +1,5 @@
-//! The backends on a network: from the rows of its endpoints, and as a node with these rows reports them to one
-//! without.
+//! Lists the backends on a network, and defines the messages with which a node that lacks the network's rows
+//! requests that list.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -16,38 +16,38 @@ use crate::{
     tables::services::Tally,
 };
 
-/// The most bytes of backends in an answer: with the rest it fits a message between nodes.
+/// Maximum size of the backend list in a response, in bytes, so that the response fits in a message.
 pub const MAX_TOLD: usize = 48 * 1024;
 
 /// A backend, and the node that it is on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Serving {
-    /// Its endpoint.
+    /// The ID of the backend's endpoint.
     pub id: EndpointId,
-    /// The node that it is on.
+    /// The node that hosts the endpoint.
     pub node: NodeId,
-    /// The state of that node.
+    /// The liveness of the hosting node.
     pub standing: NodeStatus,
-    /// Number of its moves from one node to another.
+    /// How often the endpoint has moved between nodes.
     pub moves: u32,
-    /// Its endpoint's name.
+    /// The endpoint's DNS name.
     pub name: Name,
-    /// Its addresses, each with the prefix length of its subnet.
+    /// The endpoint's addresses, each with the prefix length of its subnet.
     pub addresses: Vec<IpNet>,
-    /// Its role in the service.
+    /// The endpoint's role in the service.
     pub backend: Backend,
 }
 
 /// The state of a backend's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeStatus {
-    /// It answers.
+    /// The node responds.
     Alive,
-    /// It may have failed.
+    /// The node may have failed.
     Suspect,
-    /// It announced a restart.
+    /// The node has announced a restart.
     Restarting,
-    /// It failed.
+    /// The node was declared failed.
     Failed,
 }
 
@@ -63,7 +63,7 @@ impl From<OwnerState> for NodeStatus {
 }
 
 impl Serving {
-    /// The backend of an endpoint's row, if it is one.
+    /// Converts an endpoint's row. Returns `None` if the endpoint is not a backend.
     pub fn new(
         id: EndpointId,
         node: NodeId,
@@ -75,7 +75,7 @@ impl Serving {
     }
 }
 
-/// Keeps one row of each endpoint. One that moves has two for a while: the later node counts.
+/// Deduplicates by endpoint. A moving endpoint briefly has two rows, of which the new node's row wins.
 pub fn settle(all: impl IntoIterator<Item = Serving>) -> Vec<Serving> {
     let mut places: BTreeMap<EndpointId, Serving> = BTreeMap::new();
     for serving in all {
@@ -97,12 +97,12 @@ pub fn tally<'a>(all: impl IntoIterator<Item = &'a Serving>) -> Tally {
     tally
 }
 
-/// Encodes a question for the backends on a network, of one service or of all.
+/// Encodes a request for the backends on a network, optionally limited to one service.
 pub fn question(network: NetworkId, service: Option<&Name>) -> Vec<u8> {
     records::encode(&(network, service))
 }
 
-/// Decodes a question.
+/// Decodes a request for backends.
 ///
 /// # Errors
 /// The bytes are malformed.
@@ -110,7 +110,7 @@ pub fn asked(question: &[u8]) -> Result<(NetworkId, Option<Name>), Malformed> {
     records::decode(question)
 }
 
-/// Encodes an answer, with as many backends as [`MAX_TOLD`] bytes hold.
+/// Encodes a response, truncating the list to [`MAX_TOLD`] bytes.
 pub fn answer(all: &[Serving]) -> Vec<u8> {
     let mut size = 0;
     let fit = all.iter().take_while(|serving| {
@@ -121,7 +121,7 @@ pub fn answer(all: &[Serving]) -> Vec<u8> {
     records::encode(&(told.len() == all.len(), told))
 }
 
-/// Decodes an answer: whether it is complete, and its backends.
+/// Decodes a response into a completeness flag and the backends.
 ///
 /// # Errors
 /// The bytes are malformed.

@@ -1,5 +1,5 @@
-//! Everything that the tables say, as records: networks, services, the rows of networks, and the numbers that all these
-//! use. A change costs what it changes, and a snapshot a few microseconds.
+//! An incrementally updated cache of all decoded rows, which also reports the numbers in use to the
+//! allocator. The cost of an update is proportional to the change, and a snapshot takes a few microseconds.
 
 #[cfg(test)]
 mod tests;
@@ -27,15 +27,15 @@ use crate::{
     },
 };
 
-/// An input for the allocator. They are to be handed on in their order, and before the snapshot that they lead to is
-/// published: whoever sees a record may rely on the allocator to know its numbers.
+/// An update for the allocator. Deliver updates in order and before publishing the corresponding snapshot, so
+/// that the allocator knows the numbers of every visible record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// A network came: its subnets are spaces of addresses.
+    /// A network was added, so the address spaces of its subnets must be opened.
     Open(NetworkId, Listed),
-    /// A network went.
+    /// A network was removed.
     Close(NetworkId, Listed),
-    /// Numbers of a space, each with the node whose row uses it; `None`: no row of this source does any more.
+    /// The users of these numbers changed. `None` means that no row of this source uses the number any more.
     Users(SpaceId, Source, Vec<(u128, Option<NodeId>)>),
 }
 
@@ -52,13 +52,13 @@ pub struct TableCache {
     of_networks: UsedNumbers<NetworkId>,
     of_services: UsedNumbers<ServiceId>,
     of_endpoints: UsedNumbers<(NetworkId, Holder)>,
-    /// Changes of users that are in no output yet.
+    /// User changes that have not been moved to `outputs` yet.
     users: BTreeMap<Source, Changes>,
     outputs: Vec<Output>,
 }
 
 impl TableCache {
-    /// Takes a row that changed, and the node that wrote it.
+    /// Applies a row change that `writer` made.
     pub fn handle_row(&mut self, change: RowChange, writer: NodeId) {
         match change {
             RowChange::Network(id, record) => {
@@ -79,12 +79,12 @@ impl TableCache {
         }
     }
 
-    /// Takes a network of this host alone; `None`: it was removed.
+    /// Adds or updates a host-local network, or removes it if `record` is `None`.
     pub fn handle_own_network(&mut self, id: NetworkId, record: Option<NetworkRecord>) {
         self.put_network(id, record.map(|record| (Scope::Local, record)));
     }
 
-    /// Takes the pools of the cluster, once they are known.
+    /// Sets the cluster's subnet pools, once they are known.
     pub fn handle_pools(&mut self, pools: Option<Pools>) {
         self.pools = pools;
         for id in self.network_writers.keys().copied().collect::<Vec<_>>() {
@@ -136,7 +136,7 @@ impl TableCache {
         }
     }
 
-    /// Notes the VNI that a network of the cluster uses, and the subnets of the pools that its own lie in.
+    /// Records the VNI of a cluster network, and the pool subnets that the network overlaps.
     fn note_network(&mut self, id: NetworkId) {
         let row = self.network_writers.get(&id).zip(self.catalog.get(id)).map(|(node, listed)| {
             let mut numbers = BTreeSet::new();
@@ -152,7 +152,7 @@ impl TableCache {
         self.of_networks.handle_row(id, row, self.users.entry(Source::Networks).or_default());
     }
 
-    /// Notes the virtual addresses of a service. On a network that is not known it has none.
+    /// Records the virtual IPs of a service, provided that its network is known.
     fn note_service(&mut self, id: ServiceId) {
         let row = self.service_writers.get(&id).zip(self.services.get(id));
         let row = row.and_then(|(node, service)| {
@@ -162,7 +162,7 @@ impl TableCache {
         self.of_services.handle_row(id, row, self.users.entry(Source::Services).or_default());
     }
 
-    /// Notes the addresses of an endpoint. On a network that is not known it has none.
+    /// Records the addresses of an endpoint, provided that its network is known.
     fn note_endpoint(&mut self, network: NetworkId, holder: Holder) {
         let row = self.tables.of(network).and_then(|rows| rows.endpoint(holder));
         let row = row.zip(self.catalog.get(network)).map(|((record, _), listed)| {

@@ -1,10 +1,10 @@
-//! All networks, of the cluster and of this host alone, and which of them has a name, VNI or subnet that several claim.
+//! The catalogue of cluster and host-local networks, which resolves conflicts over names, VNIs and subnets.
 //!
-//! The older creation has it, on every node. The other network shows the conflict, and keeps working by its id if
-//! it lost only the name.
+//! The older network wins on every node. The other network reports the conflict, and remains usable by ID if
+//! it lost only its name.
 //!
-//! A host's own networks come after those of the cluster, so that a name means the same on every host that does not use it
-//! for a network of its own.
+//! Cluster networks take precedence over host-local networks, so that a cluster network's name means the same
+//! on every host.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use core::{fmt, net::IpAddr, str::FromStr};
@@ -21,16 +21,16 @@ use crate::{
     tables::claims::{self, Claims, find_id, lower_case},
 };
 
-/// Where a network is. In Docker's words: `swarm` and `local`.
+/// The extent of a network. Docker calls these scopes `swarm` and `local`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
     /// On every node of the cluster.
     Cluster,
-    /// On one host, which gives its addresses without asking others.
+    /// On a single host, which allocates the addresses independently.
     Local,
 }
 
-/// Not a [`Scope`].
+/// The text could not be parsed as a [`Scope`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected cluster (or swarm) or local")]
 pub struct ParseScopeError;
@@ -56,14 +56,15 @@ impl FromStr for Scope {
     }
 }
 
-/// Something that only one network can have.
+/// A resource that only one network can hold.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Claim {
-    /// The name.
+    /// The network's name.
     Name(Name),
     /// The VXLAN network identifier, by which hosts tell the packets of networks apart.
     Vni(u32),
-    /// The addresses of a macvlan's subnet. Names of parents don't tell which wires are one, so all count as the same.
+    /// The addresses of a macvlan's subnet. Parent names don't identify physical LANs, so all macvlans count
+    /// as sharing one LAN.
     Subnet(IpNet),
 }
 
@@ -99,19 +100,19 @@ impl claims::Claim for Claim {
 /// A claim that an older network holds.
 pub type Conflict = claims::Conflict<Claim, NetworkId>;
 
-/// One network.
+/// A network in the catalogue, with its conflicts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Where it is.
+    /// Whether the network is cluster-wide or host-local.
     pub scope: Scope,
-    /// Its row.
+    /// The network's definition.
     pub record: NetworkRecord,
-    /// What it claims and an older one has.
+    /// The claims that this network has lost to older networks.
     pub conflicts: Vec<Conflict>,
 }
 
 impl Listed {
-    /// Addresses as numbers of the allocator's spaces. One that is in no subnet has none.
+    /// Converts addresses to the allocator's numbers, skipping addresses outside the network's subnets.
     pub fn numbers(
         &self,
         id: NetworkId,
@@ -128,29 +129,30 @@ impl Listed {
     }
 }
 
-/// Two networks on one wire, or with routes on one host, would have the same addresses.
+/// Two networks would have overlapping subnets on one LAN or in one host's routing table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("subnet {subnet} overlaps {other} of network {name}")]
 pub struct Overlap {
-    /// Of the new network.
+    /// The subnet of the new network.
     pub subnet: IpNet,
-    /// Of the one that is there.
+    /// The subnet of the existing network.
     pub other: IpNet,
-    /// The name of the one that is there.
+    /// The name of the existing network.
     pub name: Name,
 }
 
-/// A network whose VNI or subnet another one has: their packets or addresses would mix.
+/// A network that has lost its VNI or subnet to another network. Using both would mix their packets or
+/// addresses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("network {name} conflicts with network {holder}, which already uses {claim}; {}", self.remedy())]
 pub struct Displaced {
-    /// Its id.
+    /// The ID of the losing network.
     pub id: NetworkId,
-    /// Its name.
+    /// The name of the losing network.
     pub name: Name,
-    /// The claim that it lost.
+    /// The contested VNI or subnet.
     pub claim: Claim,
-    /// The name of the other one.
+    /// The name of the winning network.
     pub holder: Name,
 }
 
@@ -175,16 +177,16 @@ impl Displaced {
     }
 }
 
-/// All networks, by id. A copy costs a few microseconds, however many there are.
+/// All networks, by ID. Cloning takes a few microseconds regardless of their number.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     networks: CowMap<NetworkId, Listed>,
-    /// By scope and creation.
+    /// Claims are ranked by scope, then by creation time.
     claims: Claims<Claim, (Scope, u64), NetworkId>,
 }
 
 impl Catalog {
-    /// The networks of the cluster and this host's own, in any order.
+    /// Builds a catalogue from cluster networks and host-local networks, in any order.
     pub fn new(
         rows: impl IntoIterator<Item = (NetworkId, NetworkRecord)>,
         own: impl IntoIterator<Item = (NetworkId, NetworkRecord)>,
@@ -198,8 +200,8 @@ impl Catalog {
         catalog
     }
 
-    /// Puts what a network is now in place of what it was; `None`: it was removed. That costs what it changes, and not
-    /// what there is.
+    /// Inserts or replaces a network, or removes it if `row` is `None`. Only the affected networks are
+    /// recomputed.
     pub fn handle_row(&mut self, id: NetworkId, row: Option<(Scope, NetworkRecord)>) {
         let before = self.get(id).map(|listed| claims(&listed.record)).unwrap_or_default();
         let now = row.as_ref().map(|(scope, record)| ((*scope, record.created_us), claims(record)));
@@ -220,8 +222,8 @@ impl Catalog {
         self.networks.insert(id, Listed { scope, record, conflicts });
     }
 
-    /// The networks that came, went or changed since the other was a copy of this one: what they were, and what they are.
-    /// One that was removed and came back as it was is among them.
+    /// The networks that were added, removed or changed since the snapshot `before`, with their old and new
+    /// values. A network that was removed and restored unchanged is included.
     pub fn changes_since<'a>(
         &'a self,
         before: &'a Self,
@@ -230,29 +232,30 @@ impl Catalog {
         changes.map(|(id, old, new)| (*id, old, new))
     }
 
-    /// All of them, by id.
+    /// Iterates over all networks in order of ID.
     pub fn iter(&self) -> impl Iterator<Item = (NetworkId, &Listed)> {
         self.networks.iter().map(|(id, listed)| (*id, listed))
     }
 
-    /// One of them.
+    /// Looks up a network by its full ID.
     pub fn get(&self, id: NetworkId) -> Option<&Listed> {
         self.networks.get(&id)
     }
 
-    /// The network that has something.
+    /// The network that holds a name, VNI or subnet.
     pub fn holder(&self, claim: &Claim) -> Option<NetworkId> {
         self.claims.holder(claim)
     }
 
-    /// The networks that have this name in any case, the oldest first. Each is still found by its own spelling.
+    /// The networks whose names match case-insensitively, oldest first. Each can still be found by its exact
+    /// name.
     pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (NetworkId, &Listed)> + use<'_> {
         let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
         all.filter_map(|id| Some((id, self.get(id)?)))
     }
 
-    /// The network that a new one of this name would be mistaken for: DNS ignores case. No other spelling keeps netnode
-    /// from creating its own networks.
+    /// Finds an existing network whose name conflicts with a new name, ignoring case as DNS does. For
+    /// netnode's built-in networks, only an exact match conflicts.
     pub fn in_the_way(&self, name: &Name, scope: Option<Scope>) -> Option<NetworkId> {
         let is_netnodes = [INGRESS, GATEWAY].contains(&name.as_str());
         let all = self.called_like(name).filter(|(_, it)| scope.is_none_or(|of| of == it.scope));
@@ -269,11 +272,11 @@ impl Catalog {
         Some(Displaced { id, name: record.name.clone(), claim: lost.claim.clone(), holder })
     }
 
-    /// Whether the subnets of a new network may be beside those of the others: macvlans share the wire
-    /// outside, and the host has one route to each address of its bridges. Overlays are apart.
+    /// Checks a new network's subnets against existing networks. Macvlans share the physical LAN, and bridges
+    /// share the host's routing table. Overlays are isolated and may overlap.
     ///
     /// # Errors
-    /// The first that overlaps.
+    /// Returns the first overlap.
     pub fn check_overlaps(&self, record: &NetworkRecord) -> Result<(), Overlap> {
         let meets = |other: Driver| {
             (record.driver.is_routed() && other.is_routed())
@@ -291,14 +294,14 @@ impl Catalog {
         Ok(())
     }
 
-    /// The network with this name, or else with this id, of which [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS) are
-    /// enough.
+    /// Finds a network by name, or else by an ID prefix of at least
+    /// [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS).
     ///
     /// # Errors
-    /// There is none, or more than one.
+    /// No network matches, or the prefix is ambiguous.
     pub fn find(&self, text: &str) -> Result<NetworkId, FindError> {
         let by_name = Name::new(text).ok().and_then(|name| self.holder(&Claim::Name(name)));
-        // Programs say the whole id: that takes no look at all of them.
+        // API clients pass the full ID, which needs no scan.
         let by_id = || text.parse().ok().filter(|id| self.get(*id).is_some());
         by_name
             .or_else(by_id)
@@ -310,7 +313,7 @@ fn claims(record: &NetworkRecord) -> Vec<Claim> {
     core::iter::once(Claim::Name(record.name.clone())).chain(claimed_numbers(record)).collect()
 }
 
-/// The claims of a network beside its name.
+/// The VNI and subnets that a network claims.
 pub fn claimed_numbers(record: &NetworkRecord) -> BTreeSet<Claim> {
     let on_wire = record.subnets.iter().filter(|_| record.driver.is_on_wire());
     let subnets = on_wire.map(|subnet| Claim::Subnet(subnet.prefix));
@@ -400,7 +403,7 @@ mod tests {
                 catalog.handle_row(id(n), row.clone());
                 rows.remove(&id(n));
                 rows.extend(row.map(|row| (id(n), row)));
-                // Whoever knew what was before knows by the changes what is.
+                // Applying the changes to the old snapshot must yield the new snapshot.
                 let mut known: BTreeMap<_, _> = before.iter().collect();
                 for (id, old, new) in catalog.changes_since(&before) {
                     prop_assert_eq!(known.remove(&id), old);

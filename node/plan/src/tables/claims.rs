@@ -1,8 +1,8 @@
-//! Claims to what only one can have, such as a name, an address or a port: which claimant holds it, and which are in
-//! conflict with the holder. Also finds the network or service that a name or the start of an id means.
+//! Resolves conflicting claims to exclusive resources, such as names, addresses and ports, for networks and
+//! services. Also resolves ID prefixes.
 //!
-//! The oldest claimant holds it. Every node comes to the same verdict from the same rows, in whatever order they come,
-//! without asking anybody. A claimant in conflict loses nothing else, and learns which one holds what it claims.
+//! The oldest claimant wins. Every node reaches the same result from the same rows, in any order and without
+//! communication. A loser keeps its other claims, and the conflict identifies the winner.
 
 use alloc::{
     collections::BTreeSet,
@@ -15,35 +15,35 @@ use netdb_gossip_core::identity::Name;
 
 use crate::{collect::CollectSmall, cow_map::CowMap};
 
-/// The fewest digits of an id that stand for it.
+/// The minimum length of an ID prefix.
 pub const MIN_ID_DIGITS: usize = 4;
 
-/// A claim to something that only one can have.
+/// A claim to an exclusive resource.
 pub trait Claim: Clone {
-    /// What two claims have in common if they clash.
+    /// Groups the claims that may conflict with each other.
     type Key: Clone + Ord;
 
-    /// Only claims of the same place can clash.
+    /// Returns the claim's key. Only claims with equal keys can conflict.
     fn place(&self) -> Self::Key;
 
-    /// Whether two claims of the same place exclude each other; the same in either order.
+    /// Whether two claims with equal keys conflict. Must be symmetric.
     fn clashes(&self, other: &Self) -> bool;
 }
 
-/// A claim in conflict with an older one.
+/// A claim that conflicts with an older claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict<C, I> {
-    /// What is claimed.
+    /// The losing claim.
     pub claim: C,
-    /// The claimant that holds it, or something that clashes with it.
+    /// The claimant that holds the winning claim.
     pub with: I,
 }
 
-/// All claims of all claimants, which have an age of type `A` and an id of type `I`. Copies share what they have in
-/// common.
+/// An index of all claims. A claimant has an age of type `A` and an ID of type `I`. Clones share unchanged
+/// data.
 #[derive(Debug)]
 pub(crate) struct Claims<C: Claim, A, I> {
-    /// Of each place the oldest claimant's first.
+    /// The claims for each key, oldest claimant first.
     places: CowMap<C::Key, Vec<Claimed<C, A, I>>>,
 }
 
@@ -52,7 +52,7 @@ struct Claimed<C, A, I> {
     age: A,
     id: I,
     claim: C,
-    /// The claimant that it is in conflict with; `None` if it holds what it claims.
+    /// The winning claimant, or `None` if this claim has no conflict.
     with: Option<I>,
 }
 
@@ -69,8 +69,8 @@ impl<C: Claim, A, I> Clone for Claims<C, A, I> {
 }
 
 impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
-    /// Puts what a claimant claims `now`, with its age, in place of what it claimed `before`. The other claimants whose
-    /// conflicts have changed by that.
+    /// Replaces a claimant's claims `before` with its age and claims `now`. Returns the other claimants whose
+    /// conflicts changed.
     pub(crate) fn replace(&mut self, id: I, before: &[C], now: Option<(A, Vec<C>)>) -> BTreeSet<I> {
         let (age, now) = now.unzip();
         let now = now.unwrap_or_default();
@@ -83,7 +83,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
                 there.extend(age.clone().map(|age| Claimed { age, id, claim, with: None }));
             }
             there.sort_by(|one, other| (&one.age, one.id).cmp(&(&other.age, other.id)));
-            // Thousands of subnets share a place, and settling compares each with all others.
+            // Skip the quadratic resolution where possible, because thousands of subnets share one key.
             let is_rival = |of: &Claimed<C, A, I>| {
                 let mut own = before.iter().chain(&now).filter(|claim| claim.place() == place);
                 of.id != id && own.any(|claim| claim.clashes(&of.claim))
@@ -101,17 +101,17 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
         changed
     }
 
-    /// The claimant that holds something, or what clashes with it: the oldest of several.
+    /// The oldest claimant that holds this resource or a conflicting resource.
     pub(crate) fn holder(&self, claim: &C) -> Option<I> {
         holder(self.places.get(&claim.place())?, claim, None)
     }
 
-    /// The claimants of a claim's place, whether they clash with it or not; the oldest first.
+    /// All claimants with the same key as `claim`, oldest first, whether or not they conflict with it.
     pub(crate) fn claimants_beside(&self, claim: &C) -> impl Iterator<Item = I> + use<'_, C, A, I> {
         self.places.get(&claim.place()).into_iter().flat_map(|there| there.iter().map(|of| of.id))
     }
 
-    /// Which of these claims are in conflict if `id` makes them.
+    /// The conflicts that claimant `id` would have with these claims.
     pub(crate) fn conflicts(&self, id: Option<I>, claims: Vec<C>) -> Vec<Conflict<C, I>> {
         let conflict = |claim: C| {
             let with = holder(self.places.get(&claim.place())?, &claim, id)?;
@@ -120,7 +120,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
         claims.into_iter().filter_map(conflict).collect()
     }
 
-    /// The claimants of this place and those after it, whether they hold it or not.
+    /// The claimants of this key and all greater keys, including losers.
     pub(crate) fn claimants_from(&self, place: &C::Key) -> BTreeSet<I> {
         self.places.from_key(place).flat_map(|(_, there)| there.iter().map(|of| of.id)).collect()
     }
@@ -131,7 +131,7 @@ pub fn lower_case(name: &Name) -> Name {
     Name::new(&name.as_str().to_ascii_lowercase()).unwrap_or_else(|_| name.clone())
 }
 
-/// Decides which claims of one place are in conflict. Notes the claimants for which something has `changed`.
+/// Recomputes the conflicts among the claims of one key, and adds the affected claimants to `changed`.
 fn settle<C: Claim, A, I: Copy + Ord>(there: &mut [Claimed<C, A, I>], changed: &mut BTreeSet<I>) {
     for at in 0..there.len() {
         let (older, [this, ..]) = there.split_at_mut(at) else { return };
@@ -144,7 +144,7 @@ fn settle<C: Claim, A, I: Copy + Ord>(there: &mut [Claimed<C, A, I>], changed: &
     }
 }
 
-/// The oldest claimant other than `but` that holds something which clashes with a claim.
+/// The oldest claimant, other than `except`, that holds a conflicting claim.
 fn holder<C: Claim, A, I: Copy + Ord>(
     there: &[Claimed<C, A, I>],
     claim: &C,
@@ -154,31 +154,31 @@ fn holder<C: Claim, A, I: Copy + Ord>(
     held.find(|of| of.claim.clashes(claim)).map(|of| of.id)
 }
 
-/// A name or id that means nothing, or several things.
+/// A name or ID prefix did not match exactly one object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FindError {
-    /// There is no such name or id.
+    /// There is no such name or ID.
     #[error("no {kind} found with name or ID {text}")]
     Unknown {
-        /// What was looked for: a network, a service.
+        /// The kind of object, such as "network" or "service".
         kind: &'static str,
-        /// The text that was to name it.
+        /// The name or ID that was looked up.
         text: String,
     },
-    /// Several ids start with it.
+    /// Several IDs start with the prefix.
     #[error("ID prefix {text} is ambiguous ({count} matches); specify more characters")]
     Ambiguous {
-        /// What was looked for: a network, a service.
+        /// The kind of object, such as "network" or "service".
         kind: &'static str,
-        /// The text that was to name it.
+        /// The prefix that was looked up.
         text: String,
-        /// How many ids start with it.
+        /// The number of matching IDs.
         count: usize,
     },
 }
 
 impl FindError {
-    /// What was looked for.
+    /// The kind of object that was looked up.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Unknown { kind, .. } | Self::Ambiguous { kind, .. } => kind,
@@ -186,10 +186,10 @@ impl FindError {
     }
 }
 
-/// The one of these ids that starts with a text of [`MIN_ID_DIGITS`] at least.
+/// Finds the only ID that starts with `text`, which must have at least [`MIN_ID_DIGITS`] digits.
 ///
 /// # Errors
-/// There is none, or more than one.
+/// No ID matches, or the prefix is ambiguous.
 pub fn find_id<I: Copy + fmt::Display>(
     kind: &'static str,
     ids: impl IntoIterator<Item = I>,
@@ -213,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    /// A claim to a number of a place; 0 is all of its numbers.
+    /// A key and a number. The number 0 conflicts with all numbers.
     #[derive(Clone, Debug, PartialEq, Eq)]
     struct Of(u8, u8);
 
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn a_claim_in_conflict_is_in_nobodys_way() {
         let mut all = Claims::default();
-        // The second clashes with both, and the third with the second alone.
+        // Claim `b` conflicts with both `a` and `c`, which don't conflict with each other.
         for (age, id, claim) in [(2, 'b', Of(7, 0)), (3, 'c', Of(7, 2)), (1, 'a', Of(7, 1))] {
             all.replace(id, &[], Some((age, [claim].into())));
         }
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(all.conflicts(Some('b'), [Of(7, 0)].into()), [conflict]);
         assert_eq!(all.holder(&Of(7, 2)), Some('c'));
         assert_eq!((all.holder(&Of(7, 3)), all.holder(&Of(8, 0))), (None, None));
-        // When the first goes, the second has what it claims, and the third no longer.
+        // Once `a` is removed, `b` wins and `c` loses.
         assert_eq!(all.replace('a', &[Of(7, 1)], None), ['b', 'c'].into());
         assert_eq!(all.holder(&Of(7, 2)), Some('b'));
     }

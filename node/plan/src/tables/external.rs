@@ -1,7 +1,8 @@
-//! Networks whose driver is a program outside of netnode.
+//! Encodes the networks of external drivers.
 //!
-//! Their rows are those of macvlans on an interface that has the program's name, and labels say what they are. So a
-//! release that knows no such drivers refuses to plug anything in, instead of making another network of it.
+//! Such a network is stored as a macvlan whose parent has the driver's name, and labels identify it. A
+//! release without external drivers therefore refuses to attach endpoints, instead of building the wrong kind
+//! of network.
 
 use alloc::{
     collections::BTreeMap,
@@ -18,7 +19,8 @@ use crate::{
 const PARENT: &str = "parent";
 const MTU: &str = "mtu";
 
-/// Makes a request one for a network of this driver, which alone knows the options.
+/// Rewrites a request for an external driver. Options other than the MTU are opaque, and are stored as
+/// labels.
 pub fn request(wanted: NetworkRequest, driver: &LinkName) -> NetworkRequest {
     let (own, theirs): (Vec<_>, Vec<_>) =
         wanted.options.into_iter().partition(|(name, _)| name == MTU);
@@ -30,7 +32,7 @@ pub fn request(wanted: NetworkRequest, driver: &LinkName) -> NetworkRequest {
     NetworkRequest { driver: Driver::Macvlan, options, labels, ..wanted }
 }
 
-/// The options and the labels of a network, as they were asked for.
+/// Recovers a network's options and labels as the user specified them.
 pub fn options_and_labels(
     record: &NetworkRecord,
 ) -> (BTreeMap<String, String>, BTreeMap<String, String>) {

@@ -1,4 +1,4 @@
-//! Rows with their owners, and which of several endpoints has what they all claim.
+//! Pairs rows with their owners, and defines the precedence among conflicting endpoints.
 
 use core::cmp::Reverse;
 
@@ -6,14 +6,14 @@ use netdb_gossip_core::identity::NodeId;
 
 use crate::records::EndpointId;
 
-/// A row as the view shows it.
+/// A borrowed record, with its owner and the owner's liveness.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'a, T> {
-    /// The node that wrote it.
+    /// The node that wrote the row.
     pub owner: NodeId,
     /// False if the owner failed. Its host may still be up.
     pub live: bool,
-    /// Its content.
+    /// The decoded value.
     pub record: &'a T,
 }
 
@@ -23,8 +23,8 @@ pub type Holder = (NodeId, EndpointId);
 /// Precedence of an endpoint: the greater one wins.
 pub(crate) type Precedence = (bool, Reverse<Option<u64>>, u32, Holder);
 
-/// The precedence of an endpoint among those that claim the same. Endpoints of unknown age are from an earlier
-/// release, so they are older than all others; among themselves they have the order of that release.
+/// Ranks an endpoint among conflicting endpoints. Endpoints without an attach time come from an earlier
+/// release, so they count as oldest and keep that release's order among themselves.
 pub(crate) fn precedence(place: Holder, live: bool, moves: u32) -> Precedence {
     (live, Reverse(place.1.attached_ms()), moves, place)
 }

@@ -1,9 +1,9 @@
-//! The host's own networks and routes, without ours. A subnet of ours that shares addresses with them may cut the
-//! host off.
+//! The host's networks and routes that netnode does not manage. A subnet that overlaps them may disconnect
+//! the host.
 //!
-//! A route says little about single subnets. A VPN often leads half of the world into its tunnel, which is a default
-//! route in disguise, or all private addresses, of which few are in use. So routes are a reason to prefer another
-//! subnet, and never a reason to have none. Only a network that the host itself is on is refused.
+//! A route is weak evidence that a subnet is in use: VPNs often route half of the address space, or all
+//! private addresses. Routes therefore only affect which subnet is preferred. A subnet is refused only if it
+//! overlaps a directly connected network.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 use core::net::IpAddr;
@@ -12,14 +12,14 @@ use ipnet::IpNet;
 
 use crate::records::{LinkName, NetworkRecord};
 
-/// The addresses and routes of a host, without those of our networks.
+/// The addresses and routes of a host, excluding netnode's networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostNets {
-    /// The addresses of its links, each with the prefix length of the network there.
+    /// The interface addresses, with their prefix lengths.
     pub addresses: Vec<(LinkName, IpNet)>,
-    /// Next hops of its routes.
+    /// The next hops of the host's routes.
     pub gateways: BTreeSet<IpAddr>,
-    /// Destinations of its routes, default routes excepted.
+    /// The destinations of the host's routes, excluding default routes.
     pub routes: Vec<IpNet>,
     /// This node's tunnel address.
     pub tunnel: Option<IpAddr>,
@@ -35,20 +35,20 @@ pub struct OwnLan {
     pub subnet: IpNet,
     /// The host's link.
     pub link: LinkName,
-    /// Its address there.
+    /// The host's address on that link.
     pub address: IpNet,
 }
 
 impl HostNets {
-    /// Checks whether a network can be on this host. `plugs_host`: the host itself is to be an endpoint. A macvlan is
-    /// meant to be on the host's LAN.
+    /// Checks that a network can exist on this host. Set `plugs_host` if the host itself will be an endpoint.
+    /// A macvlan may overlap the host's LAN.
     ///
     /// # Errors
-    /// The first of its subnets that would cut something off.
+    /// Returns the first subnet that would break connectivity.
     pub fn check(&self, record: &NetworkRecord, plugs_host: bool) -> Result<(), OwnLan> {
         let meets = |subnet: &IpNet, address: &IpNet| {
-            // An overlay has a namespace of its own and takes nothing from the host, but its containers need the
-            // host's uplink.
+            // An overlay has its own namespace and does not affect the host's routes, but its containers need
+            // the host's uplink.
             if record.driver.is_tunnelled() && !plugs_host {
                 return self.needed_on(address).any(|needed| subnet.contains(&needed));
             }
@@ -62,17 +62,18 @@ impl HostNets {
         Ok(())
     }
 
-    /// The networks on its links.
+    /// The host's directly connected networks.
     pub fn lans(&self) -> impl Iterator<Item = IpNet> {
         self.addresses.iter().map(|(_, address)| address.trunc())
     }
 
-    /// The addresses through which it reaches other hosts, on all links: no subnet of an overlay may contain one.
+    /// The local and gateway addresses through which the host reaches other hosts. Overlay subnets must not
+    /// contain them.
     pub fn needed(&self) -> impl Iterator<Item = IpNet> {
         self.addresses.iter().flat_map(|(_, net)| self.needed_on(net)).map(IpNet::from)
     }
 
-    /// Its own address on a link and the gateways there, if the link leads to other hosts.
+    /// The host's address and the gateways on one link, if the link is used to reach other hosts.
     fn needed_on(&self, address: &IpNet) -> impl Iterator<Item = IpAddr> {
         let gateways = self.gateways.iter().copied().filter(|hop| address.contains(hop));
         let gateways: Vec<IpAddr> = gateways.collect();
@@ -129,7 +130,7 @@ mod tests {
         }
         assert_eq!(told(Driver::Bridge, "172.17.0.0/24", false), Err("docker0".into()));
         assert_eq!(told(Driver::Bridge, "10.79.0.0/16", false), Ok(()));
-        // An overlay is apart from the host, but its containers need the host's gateways and tunnels.
+        // An overlay is isolated from the host, but its containers need the host's gateways and tunnels.
         assert_eq!(told(Driver::Overlay, "10.78.0.0/24", false), Err("eth0".into()));
         assert_eq!(told(Driver::Overlay, "10.78.0.128/25", false), Err("eth0".into()));
         assert_eq!(told(Driver::Overlay, "10.99.0.0/24", false), Err("eth1".into()));

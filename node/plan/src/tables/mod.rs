@@ -1,18 +1,19 @@
-//! Rows of the tables, decoded into records. Each module uses only those before it.
+//! Decodes table rows into indexed records for the planner and the API. Each module uses only the modules
+//! before it.
 //!
-//! | module | what it owns |
+//! | module | contents |
 //! | --- | --- |
 //! | `holder` | rows with their owners, and the precedence of endpoints |
 //! | `rows` | the decoder, and the records of each network |
-//! | `claims` | names, ports and numbers that only one row can have |
+//! | `claims` | conflicts over names, ports and numbers |
 //! | `catalog` | all networks |
 //! | `services` | all services |
-//! | `backends` | the backends of a service, as nodes tell each other |
-//! | `request` | from a request for a network to its record |
-//! | `external` | the same for networks whose driver is a program |
-//! | `host_nets` | the subnets that a host is on by itself |
-//! | `own_networks` | networks of one host alone |
-//! | `cache` | all of that, kept up row by row |
+//! | `backends` | backend lists, and the messages that exchange them |
+//! | `request` | conversion of a network creation request to a record |
+//! | `external` | the encoding of external drivers' networks |
+//! | `host_nets` | the host's unmanaged networks and routes |
+//! | `own_networks` | creation of host-local networks |
+//! | `cache` | the incrementally updated cache of all records |
 
 pub mod backends;
 pub mod cache;

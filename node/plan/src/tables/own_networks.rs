@@ -1,4 +1,4 @@
-//! A network for this host alone: its name and subnets must be free here.
+//! Creates the record of a host-local network, checking that its name and subnets are free on this host.
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// The pools of this host's own networks, for those that name no subnet, and the subnets that the host uses itself.
+/// The subnet pools for host-local networks, and the host's existing networks to avoid.
 #[derive(Clone, Debug)]
 pub struct SubnetPools {
     /// The IPv4 pool.
@@ -24,24 +24,24 @@ pub struct SubnetPools {
     pub host: HostNets,
 }
 
-/// Why a network can't be created on this host.
+/// The reason why a network can't be created on this host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LocalError {
-    /// Its parts don't fit together.
+    /// The request is invalid.
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The name is taken, here or in the cluster.
     #[error("network {name} already exists (ID {id})")]
     Exists {
-        /// The name.
+        /// The requested name.
         name: Name,
-        /// The network that has it.
+        /// The existing network with that name.
         id: NetworkId,
     },
-    /// Another network has some of its addresses.
+    /// A subnet overlaps another network.
     #[error(transparent)]
     Overlaps(#[from] Overlap),
-    /// The host is on one of its subnets.
+    /// A subnet overlaps a network that the host is connected to.
     #[error(transparent)]
     OwnLan(#[from] OwnLan),
     /// A subnet has no address left for endpoints.
@@ -135,7 +135,7 @@ mod tests {
         let catalog = Catalog::new([], [(NetworkId([1; 16]), first)]);
         let next = record(request("two", Driver::Bridge, &[]), true, &pools, &catalog, 2).unwrap();
         assert_eq!(prefixes(&next), ["172.18.16.0/20", "fd00:1:0:1::/64"]);
-        // VPNs to everywhere and to all private addresses leave room, but the narrower route is avoided.
+        // Broad VPN routes don't exhaust the pool, but the narrower route is avoided.
         let routes = ["128.0.0.0/1", "172.16.0.0/12", "172.18.0.0/16"];
         let mut vpn = pools.clone();
         vpn.host.routes = routes.iter().map(|route| route.parse().unwrap()).collect();

@@ -1,7 +1,7 @@
-//! A request to create a network, in Docker's terms, and the record that follows from it.
+//! Converts a Docker-style request to create a network into a record.
 //!
-//! Options come one by one, as on `docker network create`. This module finds out which subnet a gateway, a range or
-//! an auxiliary address belongs to.
+//! As with `docker network create`, gateways, ranges and auxiliary addresses are specified separately from
+//! subnets. This module assigns each of them to its subnet.
 
 use alloc::{
     collections::BTreeMap,
@@ -25,13 +25,13 @@ use crate::{
 /// A request to create a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkRequest {
-    /// Its name.
+    /// The name of the new network.
     pub name: Name,
-    /// Its driver.
+    /// The driver that will implement the network.
     pub driver: Driver,
-    /// Its scope; the driver's default if not set.
+    /// The scope, or `None` for the driver's default.
     pub scope: Option<Scope>,
-    /// Its subnets.
+    /// The subnets from `--subnet`.
     pub subnets: Vec<IpNet>,
     /// Ranges from which endpoints get addresses, at most one in each subnet.
     pub ranges: Vec<IpNet>,
@@ -45,11 +45,11 @@ pub struct NetworkRequest {
     pub internal: bool,
     /// Whether all endpoints may be attached, not only those of services.
     pub attachable: bool,
-    /// Labels that users set.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Why a request is refused.
+/// The reason why a request is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// An address or range is in none of the subnets.
@@ -57,17 +57,17 @@ pub enum RequestError {
         "{what} {place} is not in any of the network's subnets; specify a matching subnet with --subnet"
     )]
     Homeless {
-        /// The option.
+        /// The command-line flag, such as `--gateway`.
         what: &'static str,
-        /// Its value.
+        /// The rejected address or range.
         place: String,
     },
     /// An option is given twice for one subnet.
     #[error("{what} was specified twice for subnet {subnet}: {first} and {second}")]
     Twice {
-        /// The option.
+        /// The command-line flag, such as `--gateway`.
         what: &'static str,
-        /// The subnet.
+        /// The subnet that contains both values.
         subnet: IpNet,
         /// The first value.
         first: String,
@@ -82,17 +82,17 @@ pub enum RequestError {
     /// The option doesn't take this value.
     #[error("invalid option {option}={value}: expected {wanted}")]
     Value {
-        /// The option.
+        /// The name of the driver option.
         option: &'static str,
-        /// Its value.
+        /// The rejected value.
         value: String,
-        /// The values that it takes.
+        /// A description of the valid values.
         wanted: &'static str,
     },
     /// The driver doesn't support the scope.
     #[error("the {driver} driver does not support {scope} scope")]
     Scope {
-        /// The driver.
+        /// The requested driver.
         driver: Driver,
         /// The requested scope.
         scope: Scope,
@@ -100,12 +100,12 @@ pub enum RequestError {
     /// A macvlan needs a parent interface.
     #[error("a macvlan network requires a parent interface; specify it with -o parent=INTERFACE")]
     NoParent,
-    /// The parts are well formed, but don't fit together.
+    /// The resulting record fails validation.
     #[error(transparent)]
     Network(#[from] NetworkError),
 }
 
-/// Not the name of a driver.
+/// The text does not name a built-in driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected overlay, bridge, macvlan, host, none, or the name of an external driver running on this host"
@@ -159,7 +159,7 @@ impl NetworkRequest {
         self.subnets.iter().any(|subnet| subnet.addr().is_ipv6() == v6)
     }
 
-    /// Whether its endpoints have addresses.
+    /// Whether the network's endpoints are assigned addresses.
     pub fn is_addressed(&self) -> bool {
         self.driver.has_subnets()
     }
@@ -167,15 +167,15 @@ impl NetworkRequest {
     /// Whether packets between hosts are to be encrypted.
     pub fn is_encrypted(&self) -> bool {
         let mut options = NetworkOptions::default();
-        // Whatever is wrong with them is told when the record is made.
+        // Invalid options are reported later, by `into_record`.
         self.options.iter().for_each(|(name, value)| drop(set_option(&mut options, name, value)));
         options.encrypted
     }
 
-    /// The record of a network created at `created_us`, microseconds since the Unix epoch by cluster time.
+    /// Builds the record. `created_us` is in microseconds since the Unix epoch by cluster time.
     ///
     /// # Errors
-    /// The first part that is invalid, or doesn't fit the others.
+    /// Returns the first invalid or inconsistent setting.
     pub fn into_record(self, created_us: u64) -> Result<NetworkRecord, RequestError> {
         let subnets = self.place()?;
         let mut options = NetworkOptions {
@@ -256,7 +256,7 @@ fn first_free(subnet: &Subnet) -> Option<IpAddr> {
     addresses.find(|address| subnet.has_room_for(*address) && !taken(address))
 }
 
-/// Sets one option, by our name for it or by Docker's.
+/// Sets one option, accepting both netnode's and Docker's name for it.
 fn set_option(options: &mut NetworkOptions, name: &str, value: &str) -> Result<(), RequestError> {
     let bad = |option, wanted| RequestError::Value { option, value: value.into(), wanted };
     match name {
@@ -288,7 +288,7 @@ fn set_option(options: &mut NetworkOptions, name: &str, value: &str) -> Result<(
     Ok(())
 }
 
-/// The driver's options that are set, by our names, as a request has them.
+/// The non-default driver options, under netnode's names and in the syntax of a request.
 pub fn options_of(options: &NetworkOptions) -> BTreeMap<String, String> {
     let mode = (options.mode != MacvlanMode::default()).then(|| options.mode.to_string());
     let set = [

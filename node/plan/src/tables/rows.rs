@@ -1,4 +1,5 @@
-//! The one decoder of rows, and the records of the networks that a node takes part in.
+//! Decodes table events into typed changes, and stores the records of the networks that this node is attached
+//! to.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
@@ -20,14 +21,14 @@ use crate::{
     },
 };
 
-/// A row that changed, and what it says from now on: `None` if there is none any more.
+/// A changed row with its new value, which is `None` if the row was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowChange {
     /// A network of the cluster.
     Network(NetworkId, Option<NetworkRecord>),
     /// A service.
     Service(ServiceId, Option<ServiceRecord>),
-    /// An endpoint, as one node says it has it.
+    /// One node's row for an endpoint.
     Endpoint(NetworkId, Holder, Option<OwnedRow<EndpointRecord>>),
     /// A part of an endpoint's aliases, by its number.
     Aliases(NetworkId, (Holder, u8), Option<OwnedRow<AliasesRecord>>),
@@ -35,18 +36,18 @@ pub enum RowChange {
     Peer(NetworkId, NodeId, Option<OwnedRow<PeerRecord>>),
     /// A node's share of a service in the routing mesh.
     Share(NetworkId, (NodeId, ServiceId), Option<OwnedRow<MeshRecord>>),
-    /// The ports by which a node takes connections to a service in the routing mesh.
+    /// The ports on which a node accepts a service's connections in the routing mesh.
     IngressPorts(NetworkId, (NodeId, ServiceId), Option<OwnedRow<IngressRecord>>),
     /// The addresses of a node's host in the routing mesh.
     Addresses(NetworkId, NodeId, Option<OwnedRow<AddressesRecord>>),
 }
 
-/// A row that its owner may take along.
+/// A row whose lifetime is tied to its owner node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnedRow<T> {
-    /// How its owner is doing.
+    /// The liveness of the owner.
     pub state: OwnerState,
-    /// What it says.
+    /// The decoded value.
     pub record: Arc<T>,
 }
 
@@ -57,15 +58,15 @@ impl<T> OwnedRow<T> {
 }
 
 impl RowChange {
-    /// The change of an event, if it is about one of these tables. With an error if the row is not understood: then the
-    /// change is that there is none.
+    /// Decodes an event, or returns `None` for an unrelated table. An invalid row is returned as a removal,
+    /// together with the error.
     pub fn of_event(event: &Event) -> Option<(Self, Option<RecordError>)> {
         let entry = event.kind.entry()?;
         let value = entry.value.as_deref().filter(|_| event.kind.standing().is_some());
         Self::of_value(&event.network, &entry.row, value, event.owner_state)
     }
 
-    /// The same of a row and its value, if it has one.
+    /// Like [`Self::of_event`], for a row key and an optional value.
     pub fn of_value(
         scope: &Name,
         row: &RowKey,
@@ -154,7 +155,7 @@ pub struct Rows {
 pub struct Tables(CowMap<NetworkId, Rows>);
 
 impl Tables {
-    /// Takes a change. Whether it makes a difference.
+    /// Applies a change, and returns whether the tables were modified.
     pub fn handle(&mut self, change: RowChange) -> bool {
         match change {
             RowChange::Network(..) | RowChange::Service(..) => false,
@@ -194,7 +195,7 @@ impl Tables {
         changed
     }
 
-    /// The rows that changed since the other was a copy of this one; an endpoint's aliases before its own row.
+    /// The rows that changed since the snapshot `before`. An endpoint's aliases precede its own row.
     pub fn changes_since(&self, before: &Self) -> Vec<RowChange> {
         fn of<K: Copy + Ord, T: Clone + PartialEq>(
             (was, is): (&CowMap<K, T>, &CowMap<K, T>),
@@ -234,7 +235,7 @@ impl Tables {
     }
 }
 
-/// The rows whose keys begin with `first`. `least` is the least that the rest of a key can be.
+/// The rows whose keys begin with `first`. `least` must be the minimum value of the key's second component.
 fn under<A: Copy + Ord, B: Clone + Ord, T>(
     rows: &CowMap<(A, B), T>,
     first: A,
@@ -244,39 +245,39 @@ fn under<A: Copy + Ord, B: Clone + Ord, T>(
 }
 
 impl Rows {
-    /// Endpoints, each as the nodes say that have it.
+    /// All endpoint rows, by node and endpoint ID.
     pub fn endpoints(&self) -> BTreeMap<Holder, Row<'_, EndpointRecord>> {
         self.endpoints.iter().map(|(place, held)| (*place, held.row(place.0))).collect()
     }
 
-    /// What is said of endpoints, those of failed nodes among them.
+    /// Iterates over all endpoint records, including those of failed nodes.
     pub fn records(&self) -> impl Iterator<Item = (&Holder, &EndpointRecord)> {
         self.endpoints.iter().map(|(place, held)| (place, &*held.record))
     }
 
-    /// The same, each with the state of its node.
+    /// Like [`Self::records`], with the liveness of each owner.
     pub fn with_states(&self) -> impl Iterator<Item = (Holder, &EndpointRecord, OwnerState)> {
         self.endpoints.iter().map(|(place, held)| (*place, &*held.record, held.state))
     }
 
-    /// What one node says of an endpoint, and how that node is doing.
+    /// One node's record for an endpoint, and the liveness of that node.
     pub fn endpoint(&self, place: Holder) -> Option<(&EndpointRecord, OwnerState)> {
         self.endpoints.get(&place).map(|held| (&*held.record, held.state))
     }
 
-    /// All aliases of an endpoint as one node has it; `None` while a row is missing.
+    /// All aliases in one node's rows for an endpoint, or `None` while a row is missing.
     pub fn aliases(&self, place: Holder) -> Option<Aliases> {
         let parts: Vec<_> = self.alias_parts(place).map(|(_, record)| record).collect();
         Aliases::of_rows(&self.endpoint(place)?.0.aliases, &parts)
     }
 
-    /// The further rows with an endpoint's aliases, each with the number of its part.
+    /// An endpoint's alias rows, each with its part number.
     pub fn alias_parts(&self, place: Holder) -> impl Iterator<Item = (u8, &AliasesRecord)> {
         let parts = under(&self.aliases, place, 0);
         parts.map(|((_, part), held)| (*part, &*held.record))
     }
 
-    /// The endpoints that one node has rows of, some of them several times.
+    /// The endpoints for which a node has endpoint or alias rows. IDs may repeat.
     pub fn endpoints_of(&self, node: NodeId) -> impl Iterator<Item = EndpointId> {
         let aliases = self.aliases.from_key(&((node, EndpointId([0; 16])), 0));
         let aliases = aliases.take_while(move |(((of, _), _), _)| *of == node);
@@ -284,7 +285,7 @@ impl Rows {
         places.chain(aliases.map(|((place, _), _)| place)).map(|(_, id)| *id)
     }
 
-    /// What one node says of itself, if it takes part.
+    /// A node's tunnel parameters, if it is attached to the network.
     pub fn peer(&self, node: NodeId) -> Option<&PeerRecord> {
         self.peers.get(&node).map(|held| &*held.record)
     }
@@ -294,7 +295,7 @@ impl Rows {
         self.addresses.get(&node).map(|held| &*held.record)
     }
 
-    /// The nodes that take part.
+    /// The peer records of all attached nodes.
     pub fn peers(&self) -> Vec<Row<'_, PeerRecord>> {
         self.peers.iter().map(|(owner, held)| held.row(*owner)).collect()
     }
@@ -305,7 +306,8 @@ impl Rows {
         shares.map(|((_, id), held)| (*id, *held.record)).collect()
     }
 
-    /// The ports by which a node takes connections to each service, if this is the network of the routing mesh.
+    /// The ports on which a node accepts each service's connections, if this is the network of the routing
+    /// mesh.
     pub fn entrances(&self, node: NodeId) -> impl Iterator<Item = (ServiceId, &IngressRecord)> {
         let announced = under(&self.announced, node, ServiceId([0; 16]));
         announced.map(|((_, id), held)| (*id, &*held.record))

@@ -1,8 +1,9 @@
-//! All services, which of them has a name, address or port that several claim, and the state that each is in.
+//! The catalogue of services, which resolves conflicts over names, virtual IPs and ports, and derives each
+//! service's state.
 //!
-//! A service is the set of endpoints that name it, on any node. Its row says how it is reached, and there may be
-//! endpoints without one. What several services claim is the older creation's, on every node; the other shows the
-//! conflict, and keeps the rest.
+//! A service's backends are the endpoints that name it, on any node. Its row defines how it is reached, and
+//! backends may exist before the row does. In a conflict, the older service wins on every node. The other
+//! service reports the conflict and keeps its remaining claims.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::{fmt, net::IpAddr};
@@ -16,23 +17,24 @@ use crate::{
     tables::claims::{self, Claims, find_id, lower_case},
 };
 
-/// Something that only one service can have.
+/// A resource that only one service can hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The name, in all networks.
+    /// The service's name, which is unique across all networks.
     Name(Name),
     /// A virtual address on a network.
     Vip(NetworkId, IpAddr),
-    /// A port of all hosts. Ports in the mode `host` are open on some of them, and clash only there.
+    /// A port that is open on all hosts. Ports in `host` mode are not claimed, because they conflict only per
+    /// host.
     Port(PublishedPort),
 }
 
-/// What claims that clash have in common.
+/// Groups the claims that may conflict with each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     /// One name, in lower case.
     Name(Name),
-    /// One address.
+    /// One virtual IP on one network.
     Vip(NetworkId, IpAddr),
     /// The ports of one protocol: a range may overlap with any of them.
     Ports(Protocol),
@@ -70,27 +72,27 @@ impl fmt::Display for Claim {
 /// A claim that an older service holds.
 pub type Conflict = claims::Conflict<Claim, ServiceId>;
 
-/// One service.
+/// A service in the catalogue, with its conflicts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Its row.
+    /// The service's definition.
     pub record: ServiceRecord,
-    /// What it claims and an older one has.
+    /// The claims that this service has lost to older services.
     pub conflicts: Vec<Conflict>,
 }
 
-/// All services, by id. A copy costs a few microseconds, however many there are.
+/// All services, by ID. Cloning takes a few microseconds regardless of their number.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     entries: CowMap<ServiceId, Listed>,
-    /// The same entries by network.
+    /// An index of `entries` by network.
     of_networks: CowMap<(NetworkId, ServiceId), Listed>,
-    /// By creation.
+    /// Claims are ranked by creation time.
     claims: Claims<Claim, u64, ServiceId>,
 }
 
 impl Services {
-    /// The services that these rows are about, in any order.
+    /// Builds the catalogue from rows in any order.
     pub fn new(rows: impl IntoIterator<Item = (ServiceId, ServiceRecord)>) -> Self {
         let mut services = Self::default();
         for (id, record) in rows {
@@ -99,8 +101,8 @@ impl Services {
         services
     }
 
-    /// Puts what a service is now in place of what it was; `None`: it was removed. That costs what it changes, and not
-    /// what there is.
+    /// Inserts or replaces a service, or removes it if `row` is `None`. Only the affected services are
+    /// recomputed.
     pub fn handle_row(&mut self, id: ServiceId, row: Option<ServiceRecord>) {
         let before = self.get(id).map(|listed| (listed.record.network, claims(&listed.record)));
         let (network, before) = before.unzip();
@@ -127,7 +129,8 @@ impl Services {
         self.entries.insert_shared(id, listed);
     }
 
-    /// The services that came, went or changed since the other was a copy of this one: what they were, and what they are.
+    /// The services that were added, removed or changed since the snapshot `before`, with their old and new
+    /// values.
     pub fn changes_since<'a>(
         &'a self,
         before: &'a Self,
@@ -136,28 +139,29 @@ impl Services {
         changes.map(|(id, old, new)| (*id, old, new))
     }
 
-    /// All of them, by id.
+    /// Iterates over all services in order of ID.
     pub fn iter(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
         self.entries.iter().map(|(id, listed)| (*id, listed))
     }
 
-    /// One of them.
+    /// Looks up a service by its full ID.
     pub fn get(&self, id: ServiceId) -> Option<&Listed> {
         self.entries.get(&id)
     }
 
-    /// The service that has something, or what clashes with it.
+    /// The service that holds this resource or a conflicting resource.
     pub fn holder(&self, claim: &Claim) -> Option<ServiceId> {
         self.claims.holder(claim)
     }
 
-    /// The service that has a name.
+    /// Looks up the service that holds a name.
     pub fn named(&self, name: &Name) -> Option<(ServiceId, &Listed)> {
         let id = self.holder(&Claim::Name(name.clone()))?;
         Some((id, self.get(id)?))
     }
 
-    /// The services that have this name in any case, the oldest first. Each has its own backends, address and ports.
+    /// The services whose names match case-insensitively, oldest first. Each has its own backends, address
+    /// and ports.
     pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (ServiceId, &Listed)> + use<'_> {
         let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
         all.filter_map(|id| Some((id, self.get(id)?)))
@@ -176,19 +180,20 @@ impl Services {
         ids.into_iter().filter_map(|id| Some((id, self.get(id)?)))
     }
 
-    /// What such a service would claim that others have. `id` is its own, if it is there already.
+    /// The conflicts that `record` would have with other services. Pass `id` when updating an existing
+    /// service.
     pub fn taken(&self, id: Option<ServiceId>, record: &ServiceRecord) -> Vec<Conflict> {
         self.claims.conflicts(id, claims(record))
     }
 
-    /// The service with this name, or else with this id, of which [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS) are
-    /// enough.
+    /// Finds a service by name, or else by an ID prefix of at least
+    /// [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS).
     ///
     /// # Errors
-    /// There is none, or more than one.
+    /// No service matches, or the prefix is ambiguous.
     pub fn find(&self, text: &str) -> Result<ServiceId, FindError> {
         let by_name = Name::new(text).ok().and_then(|name| self.holder(&Claim::Name(name)));
-        // Programs say the whole id: that takes no look at all of them.
+        // API clients pass the full ID, which needs no scan.
         let by_id = || text.parse().ok().filter(|id| self.get(*id).is_some());
         by_name
             .or_else(by_id)
@@ -204,37 +209,37 @@ fn claims(record: &ServiceRecord) -> Vec<Claim> {
     name.chain(vips).chain(ports.map(Claim::Port)).collect()
 }
 
-/// How many of a service's backends there are.
+/// The backend counts of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Backends that accept new connections.
     pub ready: usize,
-    /// All of them.
+    /// All backends, whether ready or not.
     pub all: usize,
 }
 
 impl Tally {
-    /// Counts one; whose node is `here` or known to be down.
+    /// Counts a backend. `here` is `false` if its node is known to be down.
     pub fn add(&mut self, backend: &Backend, here: bool) {
         self.all += 1;
         self.ready += usize::from(here && backend.takes_new());
     }
 }
 
-/// How a service stands.
+/// The status of a service, as shown to users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Somebody serves it.
+    /// The service has a ready backend, or its backends are not known on this node.
     Ready,
-    /// Nobody does, and why.
+    /// The service can't accept connections, for the stated reason.
     Pending(&'static str),
-    /// An older service has what it claims.
+    /// The service has lost a claim to an older service.
     Conflict(Conflict),
 }
 
 impl Listed {
-    /// How it stands; `network_is_there`: its network was not removed. `tally`: its backends, if they are
-    /// known here.
+    /// Derives the status from the conflicts, whether the network still exists, and the backend counts if
+    /// they are known.
     pub fn state(&self, network_is_there: bool, tally: Option<Tally>) -> State {
         if let Some(conflict) = self.conflicts.first() {
             return State::Conflict(conflict.clone());

@@ -1,7 +1,7 @@
-//! Addresses inside of WireGuard. They follow from a node's id, so nobody has to give them.
+//! Addresses inside WireGuard. They are derived from the node ID, so they need no allocator.
 //!
-//! They are in the reserved range 240.0.0.0/4, which Linux routes and no LAN uses, apart from the blocks of Ubuntu's fan
-//! networks and of Istio. IPv6 would have more room, but some hosts have it switched off.
+//! They are in the reserved range 240.0.0.0/4, which Linux routes and no LAN uses, and avoid the blocks of
+//! Ubuntu's fan networks and of Istio. IPv6 would have more room, but some hosts have it disabled.
 
 use core::net::{IpAddr, Ipv4Addr};
 
@@ -11,22 +11,24 @@ use sha2::{Digest, Sha256};
 
 /// All addresses inside of WireGuard.
 pub const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 0), 6);
-/// The cluster addresses.
+/// The range that contains every host's [cluster address](Addresses::cluster).
 pub const CLUSTER_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 0), 7);
-/// The link addresses.
+/// The range that contains every host's [link address](Addresses::link).
 pub const LINK_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(246, 0, 0, 0), 7);
 
-/// How many addresses a node can choose from. With more, it could aim at that of another node without a new identity.
+/// The number of candidate addresses per node. With more, a node could target another node's address without
+/// generating a new identity.
 pub(super) const DRAWS: u8 = 8;
 /// Addresses in each range, without its first and last.
 const HOSTS: u32 = (1 << 25) - 2;
 
-/// The two addresses of a host.
+/// A host's cluster address and link address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Addresses(u32);
 
 impl Addresses {
-    /// Those of a node. It takes a later draw if another node has the same.
+    /// Derives a node's addresses. `draw` selects a candidate, and changes after a collision with another
+    /// node.
     pub fn of(node: NodeId, draw: u8) -> Self {
         let hash = Sha256::new().chain_update(b"netnode wireguard address");
         let hash: [u8; 32] = hash.chain_update(node.0).chain_update([draw]).finalize().into();
@@ -34,7 +36,7 @@ impl Addresses {
         Self(u32::from_be_bytes([a, b, c, d]) % HOSTS + 1)
     }
 
-    /// Those of the host that has one of them; `None` outside of [`RANGE`].
+    /// Recovers both addresses from either of them. Returns `None` outside [`RANGE`].
     pub fn with(address: Ipv4Addr) -> Option<Self> {
         RANGE.contains(&address).then(|| Self((address & LINK_RANGE.hostmask()).to_bits()))
     }
@@ -44,20 +46,20 @@ impl Addresses {
         CLUSTER_RANGE.network() | Ipv4Addr::from_bits(self.0)
     }
 
-    /// The address that is reached directly or not at all.
+    /// The address for path messages, which is never routed through a relay.
     pub fn link(self) -> Ipv4Addr {
         LINK_RANGE.network() | Ipv4Addr::from_bits(self.0)
     }
 
-    /// A port for a host that shares its router with another one. The router would give the second host with the same port
-    /// another one for each destination, and no hole could be punched.
+    /// An alternative port for a host that shares its router with another host. If both used the same port,
+    /// the router would map the second host to a different port per destination, which defeats hole punching.
     pub fn spare_port(self) -> u16 {
         const FIRST: u16 = 20_000;
         FIRST + u16::try_from(self.0 % 10_000).unwrap_or_default()
     }
 }
 
-/// Whether an address can be one of the internet.
+/// Whether an address may be routable on the internet.
 pub fn is_public(address: IpAddr) -> bool {
     /// Carrier NAT (RFC 6598), 464XLAT and DS-Lite (RFC 7335), and benchmarking (RFC 2544), which proxies use for their tunnels.
     const SPECIAL: [Ipv4Net; 3] = [
@@ -76,7 +78,7 @@ pub fn is_public(address: IpAddr) -> bool {
     }
 }
 
-/// Whether an address is inside of WireGuard. As an endpoint it would make a loop.
+/// Whether an address is inside WireGuard. Using it as a peer's endpoint would create a routing loop.
 pub fn is_inside(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(v4) if RANGE.contains(&v4))
 }

@@ -1,7 +1,8 @@
-//! What a host announces about its WireGuard link. Any member can write any row, so the value is signed.
+//! The record in which a host announces its WireGuard key, endpoints and relays. Any member can write any
+//! row, so the value is signed.
 //!
-//! The WireGuard key signs as well, in its Edwards form (RFC 7748, section 4.1): a member that announced the key of another
-//! one would take over that peer in every kernel.
+//! The WireGuard key also signs, in its Edwards form (RFC 7748, section 4.1). Otherwise a member could
+//! announce another member's key, and hijack that peer in every kernel.
 
 use alloc::{
     string::{String, ToString},
@@ -23,76 +24,78 @@ use super::{
     stage::Stage,
 };
 
-/// The most addresses of a host's own links.
+/// Maximum number of local interface addresses in an announcement.
 pub const MAX_LOCAL: usize = 4;
-/// The bounds of the link's MTU, in bytes: room for VXLAN around the least of IPv4, and what a path of the internet leaves.
+/// The minimum link MTU in bytes, which fits the minimum IPv4 datagram size plus VXLAN.
 pub const MIN_MTU: u32 = 626;
-/// See [`MIN_MTU`].
+/// The maximum link MTU in bytes, which fits an internet path after WireGuard's overhead.
 pub const MAX_MTU: u32 = 1420;
-/// The most bytes of a host name with its port.
+/// Maximum length of a host name with its port, in bytes.
 pub const MAX_NAME: usize = 259;
-/// The most observed endpoints: one for each IP version.
+/// Maximum number of observed endpoints: one for each IP version.
 const MAX_OBSERVED: usize = 2;
-/// The most relays that a host prefers.
+/// Maximum number of relays that a host prefers.
 pub(super) const MAX_RELAYS: usize = 3;
-/// The most relays for hosts that have none of those.
+/// Maximum number of additional relays, for reaching hosts that share none of the preferred relays.
 pub(super) const MAX_MORE_RELAYS: usize = 8;
-/// The most bytes of a row, with room for fields of later releases.
+/// Maximum size of a row in bytes, with room for fields of later releases.
 const MAX_ROW: usize = 2048;
 /// The flag for [`Announcement::spreads`].
 const SPREADS: u8 = 1;
 const SIGNATURE: usize = 64;
 const LABEL: &[u8] = b"netnode wireguard v1";
 
-/// The row of one host.
+/// The information that other hosts need to reach a host over WireGuard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "independent facts in a wire format")]
 pub struct Announcement {
     identity: PublicIdentity,
     /// The WireGuard key, in its Edwards form.
     key: [u8; 32],
-    /// Grows with each change. Of two announcements the higher one counts.
+    /// Increases with each change. The announcement with the highest serial wins.
     pub serial: u64,
-    /// When the host first had a link, in Unix seconds. Older hosts are preferred as relays, so a new one changes no way.
+    /// When the host first had a link, in Unix seconds. Older hosts are preferred as relays, so a new host
+    /// changes no paths.
     pub since: u64,
-    /// Which of its [addresses](Addresses::of) it has.
+    /// The index of the candidate [addresses](Addresses::of) that the host uses.
     pub draw: u8,
-    /// How far it is inside of WireGuard.
+    /// The host's progress in migrating to WireGuard.
     pub stage: Stage,
-    /// The UDP port of its link.
+    /// The UDP port on which WireGuard listens.
     pub port: u16,
-    /// The port of its gossip, and for joining.
+    /// The port for gossip and for joining.
     pub gossip_port: u16,
-    /// The MTU that its uplink leaves for the link, in bytes.
+    /// The link MTU that the host's uplink allows, in bytes.
     pub mtu: u32,
-    /// Addresses of its own links, the likeliest first.
+    /// The host's interface addresses, with the most likely to be reachable first.
     pub local: Vec<IpAddr>,
-    /// The endpoints that others see its packets come from, if a router translates them.
+    /// The host's endpoints after NAT, as observed by other hosts.
     pub observed: Vec<SocketAddr>,
-    /// A host name or address at which it is reached, with or without a port.
+    /// A host name or address at which the host is reachable, with an optional port.
     pub name: Option<String>,
-    /// Whether hosts on the internet are likely to reach it without its help.
+    /// Whether the host is likely to be reachable from the internet without hole punching.
     pub is_public: bool,
-    /// Whether it forwards for others.
+    /// Whether the host acts as a relay.
     pub forwards: bool,
-    /// Whether a packet filter of its own drops what it forwards. It can still pass messages on.
+    /// Whether the host's firewall drops forwarded packets. The host can still relay path messages.
     pub is_filtered: bool,
-    /// The best relays that it has a direct way to.
+    /// The best relays to which the host has a direct path.
     pub relays: Vec<NodeId>,
-    /// Further ones, which it shares with hosts that have none of those.
+    /// Additional relays, shared with hosts that use none of `relays`.
     pub more_relays: Vec<NodeId>,
-    /// Whether it spreads its relayed paths over all equally good relays. This is a flag in a byte after the record.
+    /// Whether the host spreads its relayed paths over all equally good relays. Encoded in a flags byte after
+    /// the record.
     #[serde(skip)]
     pub(super) spreads: bool,
 }
 
-/// Why bytes are no announcement of a node.
+/// The reason why an announcement was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
-    /// Incomplete or wrong bytes, or more than an announcement has room for.
+    /// The bytes are truncated or corrupt, or a field exceeds its limit.
     #[error("malformed WireGuard announcement")]
     Malformed,
-    /// It is not signed by the node and by its WireGuard key, or is for another cluster.
+    /// The signature of the node or of its WireGuard key is invalid, or is for another cluster.
     #[error("the WireGuard announcement has an invalid signature")]
     Forged,
 }
@@ -106,7 +109,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Derives the WireGuard key from the node's own, so there is no further secret to store or lose.
+    /// Derives the WireGuard key from the node's identity, so there is no additional secret to store or lose.
     pub fn new(cluster: ClusterId, identity: &Identity) -> Self {
         let wireguard = SigningKey::from_bytes(&identity.derive_secret(LABEL));
         Self { cluster, identity: identity.clone(), wireguard }
@@ -117,7 +120,7 @@ impl Keys {
         self.wireguard.to_scalar_bytes()
     }
 
-    /// The announcement of a host that knows nothing of its surroundings yet.
+    /// Creates an initial announcement, without endpoints or relays.
     pub fn announcement(&self, since: u64, port: u16) -> Announcement {
         Announcement {
             identity: self.identity.public(),
@@ -141,7 +144,7 @@ impl Keys {
         }
     }
 
-    /// The value of a row: the announcement, and both signatures.
+    /// Encodes an announcement and appends both signatures.
     pub fn sign(&self, announcement: &Announcement) -> Vec<u8> {
         let mut body = codec::encode(announcement);
         body.extend(announcement.spreads.then_some(SPREADS));
@@ -192,24 +195,24 @@ impl Announcement {
         (1..=MAX_NAME).contains(&text.len()) && text.chars().all(fits)
     }
 
-    /// The node that made it.
+    /// The node that signed the announcement.
     pub fn node(&self) -> NodeId {
         self.identity.node_id()
     }
 
-    /// Its addresses inside of WireGuard.
+    /// The host's addresses inside WireGuard.
     pub fn addresses(&self) -> Addresses {
         Addresses::of(self.node(), self.draw)
     }
 
-    /// Its public key, as WireGuard has it.
+    /// The host's public key in the Montgomery form that WireGuard uses.
     pub fn key(&self) -> Key {
-        // A key that has signed can be decoded.
+        // Decoding can't fail for a key that has produced a valid signature.
         let key = VerifyingKey::from_bytes(&self.key).map(|key| key.to_montgomery().to_bytes());
         Key(key.unwrap_or_default())
     }
 
-    /// Takes the next addresses for which `is_free` holds; returns whether there are any.
+    /// Switches to the next candidate addresses that satisfy `is_free`. Returns `false` if there are none.
     pub fn redraw(&mut self, is_free: impl Fn(Addresses) -> bool) -> bool {
         let (node, mut later) = (self.node(), (1..DRAWS).map(|step| (self.draw + step) % DRAWS));
         let free = later.find(|draw| is_free(Addresses::of(node, *draw)));
@@ -217,12 +220,12 @@ impl Announcement {
         free.is_some()
     }
 
-    /// Whether it is behind NAT, and nobody can dial it.
+    /// Whether the host is behind NAT and accepts no unsolicited handshakes.
     pub fn is_behind_nat(&self) -> bool {
         !self.is_public && !self.observed.is_empty()
     }
 
-    /// The host name or address at which a new host is likeliest to reach it.
+    /// The name or address at which a joining host is most likely to reach this host.
     pub fn outside(&self) -> Option<String> {
         let public = self.local.iter().copied().filter(|at| at.is_ipv4() && is_public(*at));
         let observed = self.observed.iter().map(SocketAddr::ip).filter(|_| self.is_public);
@@ -230,12 +233,12 @@ impl Announcement {
         self.name.clone().or_else(|| Some(address?.to_string()))
     }
 
-    /// Whether both are behind one router, as far as is known.
+    /// Whether both hosts have been observed at the same external IP address.
     pub fn shares_router(&self, other: &Self) -> bool {
         self.observed.iter().any(|own| other.observed.iter().any(|at| at.ip() == own.ip()))
     }
 
-    /// Whether it has a direct way to this relay.
+    /// Whether the host announces a direct path to this relay.
     pub(super) fn lists(&self, relay: NodeId) -> bool {
         self.relays.contains(&relay) || self.more_relays.contains(&relay)
     }

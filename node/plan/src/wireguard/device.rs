@@ -1,4 +1,5 @@
-//! The peers of the kernel's WireGuard link, and the changes that they need.
+//! Models the peers of the kernel's WireGuard device, and computes the changes that reach the desired
+//! configuration.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -12,18 +13,18 @@ use crate::collect::CollectSmall;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key(pub [u8; 32]);
 
-/// A peer as the kernel has it.
+/// The kernel's state for one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Where its last authentic packet came from, or what was set since.
+    /// The source of the last authenticated packet, unless an endpoint was set since.
     pub endpoint: Option<SocketAddr>,
     /// Seconds between persistent keepalives; 0 for none.
     pub keepalive: u16,
-    /// Its allowed IPs. An address belongs to one peer at most.
+    /// The peer's allowed IPs. An address belongs to at most one peer.
     pub allowed: BTreeSet<Ipv4Addr>,
-    /// Bytes received from it.
+    /// Bytes received from the peer.
     pub received: u64,
-    /// Bytes sent to it.
+    /// Bytes sent to the peer.
     pub sent: u64,
 }
 
@@ -43,19 +44,19 @@ pub enum DeviceChange {
 /// A change of one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerChange {
-    /// The peer.
+    /// The public key that identifies the peer.
     pub key: Key,
-    /// Its endpoint, if that changes.
+    /// The new endpoint, or `None` to keep the current endpoint.
     pub endpoint: Option<SocketAddr>,
     /// Seconds between persistent keepalives; 0 for none.
     pub keepalive: u16,
-    /// Allowed IPs that it gets. Other peers lose them.
+    /// Allowed IPs to add. The kernel removes them from other peers.
     pub allowed: Vec<Ipv4Addr>,
-    /// Whether it loses all others.
+    /// Whether the peer's existing allowed IPs are removed first.
     pub replaces_allowed: bool,
 }
 
-/// A peer as it should be.
+/// The desired configuration of a peer.
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
     pub(super) keepalive: u16,
@@ -63,20 +64,20 @@ pub(super) struct Wanted {
     pub(super) reset: Option<Reset>,
 }
 
-/// A peer begins anew. The kernel waits 5 s between two handshakes with one peer and repeats them for 90 s: only removing
-/// the peer ends that.
+/// A change to a peer's endpoint or session. The kernel waits 5 s between handshakes with a peer and retries
+/// for 90 s, and only removing the peer resets these timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reset {
-    /// With this endpoint.
+    /// Recreate the peer with this endpoint.
     Dial(SocketAddr),
-    /// Without an endpoint: it is sent nothing until it dials.
+    /// Recreate the peer without an endpoint, so that nothing is sent until the other host dials.
     Listen,
-    /// With this endpoint, and without ending its session.
+    /// Set this endpoint and keep the session.
     Move(SocketAddr),
 }
 
 impl Device {
-    /// Does what the kernel does.
+    /// Applies a change to the model in the same way as the kernel would.
     pub fn apply(&mut self, change: &DeviceChange) {
         let change = match change {
             DeviceChange::Remove(key) => return drop(self.0.remove(key)),
@@ -95,8 +96,8 @@ impl Device {
         peer.keepalive = change.keepalive;
     }
 
-    /// The changes that lead to these peers. An address moves from one peer to another in one step, and those that stay
-    /// are not touched.
+    /// Computes the changes that produce the `wanted` peers. An address moves between peers atomically, and
+    /// other addresses are not touched.
     pub(super) fn changes(&self, wanted: &BTreeMap<Key, Wanted>) -> Vec<DeviceChange> {
         let gone = self.0.keys().filter(|key| !wanted.contains_key(key));
         let mut changes: Vec<DeviceChange> = gone.map(|key| DeviceChange::Remove(*key)).collect();
@@ -104,7 +105,8 @@ impl Device {
         for (key, Wanted { keepalive, allowed, reset }) in wanted {
             let mut seen = self.0.get(key);
             let is_removed = |seen: &mut &Peer| match reset {
-                // Even without an endpoint: a keepalive starts a handshake to nowhere, which would block this one.
+                // Remove even a peer without an endpoint: its keepalive may have started a handshake that
+                // would block the new handshake.
                 Some(Reset::Dial(_)) => true,
                 Some(Reset::Listen) => seen.endpoint.is_some(),
                 Some(Reset::Move(_)) | None => false,
@@ -140,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    /// Peers by the place of each address: 0 is none.
+    /// Builds peers from a list that maps each address to its peer, where 0 means no peer.
     fn wanted(places: &[u8]) -> BTreeMap<Key, Wanted> {
         let mut all: BTreeMap<Key, Wanted> = BTreeMap::new();
         for (address, peer) in (0..).zip(places).filter(|(_, peer)| **peer > 0) {

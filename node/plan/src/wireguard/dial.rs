@@ -1,11 +1,12 @@
-//! Attempts to find a direct path to one host.
+//! NAT hole punching: the attempts to establish a direct path to one host.
 //!
-//! WireGuard has one endpoint for a peer, so they are tried one after the other. Two hosts behind NAT take turns: the
-//! handshakes of the first open its router for those of the second.
+//! WireGuard has one endpoint per peer, so candidates are tried sequentially. Two hosts behind NAT take
+//! turns: the first host's handshakes open its router for the second host's handshakes.
 //!
-//! A router that accepts packets itself remembers the first host's handshake, and then gives its own host another port. So
-//! that host has to be first. Such a router answers a probe from another port with "port unreachable", and the host that gets
-//! this answer lets the other one begin. Routers that reject packets answer too, so the hosts also alternate at being first.
+//! A router that accepts packets addressed to itself tracks the incoming handshake, and then maps its own
+//! host to a different port. The host behind such a router must therefore dial first. The router answers a
+//! probe from another port with "port unreachable", so a host that receives this error lets the other host
+//! begin. Routers that reject packets send the same error, so the hosts also alternate at dialling first.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -19,30 +20,30 @@ use super::{device::Reset, message::Relayed, pair::Pair};
 pub(super) struct Dial {
     /// Attempts that failed in a row.
     round: u8,
-    /// When the next one is due.
+    /// When the next attempt is due.
     due: Time,
-    /// The other host has passed the turn; true if it has dialled already.
+    /// Set when the other host passes the turn. The value is whether that host has already dialled.
     turn: Option<bool>,
     walk: Option<Walk>,
-    /// Whether the two could take turns at the last look.
+    /// Whether the hosts could coordinate through a relay at the last check.
     could_talk: bool,
-    /// Whether this host had a direct way to a public one then.
+    /// Whether this host had a direct path to a public host at the last check.
     was_anchored: bool,
 }
 
-/// This host's turn.
+/// One pass over the other host's candidate endpoints.
 #[derive(Debug)]
 struct Walk {
-    /// The endpoints that are left, the next one last.
+    /// The remaining endpoints, in reverse order.
     left: Vec<SocketAddr>,
     next: Time,
     /// Whether it is the other host's turn afterwards.
     passes_turn: bool,
-    /// Something has changed since the endpoints were chosen.
+    /// A restart was requested after the endpoints were chosen.
     is_outdated: bool,
     /// The other host's router, until the first endpoint is dialled.
     probed: Option<SocketAddr>,
-    /// That router has answered the probe.
+    /// The router has answered the probe with "port unreachable".
     is_refused: bool,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct Step {
 }
 
 impl Dial {
-    /// Something has changed: the next attempt is the first, and is due at once, or right after the one under way.
+    /// Resets the backoff. The next attempt starts immediately, or as soon as the current attempt ends.
     pub(super) fn restart(&mut self, now: Time) {
         (self.round, self.due) = (0, self.due.min(now));
         if let Some(walk) = &mut self.walk {
@@ -63,10 +64,11 @@ impl Dial {
         }
     }
 
-    /// Restarts if the pair has gained or lost its relay, or this host its last public one.
+    /// Restarts if the pair has gained or lost its relay, or if this host has lost its last path to a public
+    /// host.
     fn follow(&mut self, now: Time, pair: &Pair<'_>) {
         let is_anchored = pair.unanchored.is_none();
-        // Without its last public host, this one may have no way to most others.
+        // Without a public host, most other hosts may be unreachable.
         let is_stranded = core::mem::replace(&mut self.was_anchored, is_anchored) && !is_anchored;
         let could_talk = core::mem::replace(&mut self.could_talk, pair.can_talk());
         if is_stranded || could_talk != pair.can_talk() {
@@ -84,7 +86,7 @@ impl Dial {
         self.round > 0 && self.walk.is_none()
     }
 
-    /// Since when an attempt waits for its start. The other host's turns come first.
+    /// The time since which an attempt has been due. Turns passed by the other host sort first.
     pub(super) fn waiting_since(
         &mut self,
         now: Time,
@@ -96,7 +98,7 @@ impl Dial {
         due.filter(|_| self.walk.is_none())
     }
 
-    /// Handles that the other host passes the turn.
+    /// Handles a message in which the other host passes the turn.
     pub(super) fn handle_turn(&mut self, round: u8, is_last: bool) {
         self.round = round;
         match &mut self.walk {
@@ -105,7 +107,7 @@ impl Dial {
         }
     }
 
-    /// Handles that a probe was answered with "port unreachable".
+    /// Handles a "port unreachable" response to a probe.
     pub(super) fn handle_refused(&mut self, at: SocketAddr) {
         if let Some(walk) = &mut self.walk {
             walk.is_refused |= walk.probed == Some(at);
@@ -121,7 +123,7 @@ impl Dial {
         let mut left = pair.endpoints(last);
         left.reverse();
         let passes_turn = turn.map_or(pair.can_talk(), |is_last| !is_last);
-        // Only one of the two probes in a round, so they can't pass the turn back and forth.
+        // Only one host sends a probe in each round, so the turn can't bounce back and forth.
         let probed = pair.router().filter(|_| passes_turn && pair.is_first(self.round));
         let next = if probed.is_some() { now + pair.options.handshake_timeout } else { now };
         let (is_outdated, is_refused) = (false, false);
@@ -149,11 +151,12 @@ impl Dial {
             return Step { reset: Some(Reset::Dial(at)), ..Step::default() };
         }
         if walk.is_outdated {
-            // The turn stays: this host's router may not be open yet for the handshakes of the other.
+            // Keep the turn, because this host's router may not be open for the other host's handshakes yet.
             self.walk = None;
             return Step { reset: Some(Reset::Listen), ..Step::default() };
         }
-        // The other's handshakes would come before this host's router is open for them. Its announcement restarts the attempt.
+        // The other host's handshakes would arrive before this host's router is open. Its next announcement
+        // restarts the attempt.
         let is_early = self.round == 0 && pair.lacks_router();
         let passes_turn = walk.passes_turn && !is_early;
         let say = passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
@@ -164,7 +167,7 @@ impl Dial {
     fn end(&mut self, now: Time, pair: &Pair<'_>) {
         self.walk = None;
         self.due = now + pair.pause(self.round);
-        // Goes on alternating at its end.
+        // On overflow, keep alternating between odd and even rounds.
         self.round = self.round.checked_add(1).unwrap_or(u8::MAX - 1);
     }
 }

@@ -1,4 +1,5 @@
-//! The latest valid announcement of each node. A row that is deleted, broken or turned back changes nothing here.
+//! Stores the latest valid announcement of each node, so that deleting, corrupting or replaying a row has no
+//! effect.
 
 use alloc::{collections::BTreeMap, sync::Arc};
 
@@ -14,15 +15,15 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// An empty one.
+    /// Creates an empty directory that accepts announcements for `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
         Self { cluster, all: BTreeMap::new() }
     }
 
-    /// Takes the value of a row, unless a later one of its node is known. Returns that node.
+    /// Verifies and stores a row, unless a newer announcement of its node is known. Returns that node.
     ///
     /// # Errors
-    /// It is no announcement.
+    /// The row is malformed or has an invalid signature.
     pub fn insert(&mut self, row: &[u8]) -> Result<NodeId, Invalid> {
         let found = Announcement::open(self.cluster, row)?;
         let node = found.node();
@@ -32,7 +33,7 @@ impl Directory {
         Ok(node)
     }
 
-    /// Forgets a node.
+    /// Removes a node's announcement.
     pub fn remove(&mut self, node: NodeId) {
         self.all.remove(&node);
     }
@@ -42,7 +43,7 @@ impl Directory {
         self.all.get(&node).map(|(_, announcement)| announcement)
     }
 
-    /// The same as the value of its row.
+    /// A node's announcement in its encoded, signed form.
     pub fn row(&self, node: NodeId) -> Option<&Arc<[u8]>> {
         self.all.get(&node).map(|(row, _)| row)
     }

@@ -1,8 +1,8 @@
-//! The direct way to one host: whether it works, and whether both ends use it.
+//! Tracks whether the direct path to one host works, and whether both ends use it.
 //!
-//! It works while the kernel's counter of received bytes grows, so a host whose netnode is stopped keeps it. It is taken
-//! into use after a pong, and given up only when the other end says through a relay that it does so, too: a host that
-//! doesn't answer there can't change its end.
+//! The path counts as working while the kernel's receive counter grows, so it survives a stopped netnode on
+//! the other host. It is activated by a pong. It is abandoned only when the other end agrees through a relay,
+//! because an unresponsive host can't reconfigure its end.
 
 use alloc::vec::Vec;
 use core::{mem, net::SocketAddr, time::Duration};
@@ -17,33 +17,34 @@ use super::{
     upgrade::Upgrade,
 };
 
-/// After so long without an answer to what was sent, pings ask for one.
+/// Pings start when sent traffic has been unanswered for this long.
 const DOUBT: Duration = Duration::from_millis(400);
-/// After so long the way doesn't work.
+/// The path counts as broken when sent traffic has been unanswered for this long.
 const SILENCE: Duration = Duration::from_millis(2_400);
-/// For how many ticks pings wait for a pong. No clock measures that: while this host stalls, the pong waits unread.
+/// The number of ticks to wait for a pong. Elapsed time would be misleading, because a pong stays unread
+/// while this host stalls.
 const CHECK_TICKS: u8 = 3;
-/// How long the other end may take to close a way.
+/// How long the other end may take to close a path.
 const CLOSING: Duration = Duration::from_millis(1_400);
-/// Bytes of a keepalive, which gets no answer.
+/// The size of a keepalive, which gets no response.
 const KEEPALIVE: u64 = 32;
-/// How long a direct way is kept after it was last needed.
+/// How long a direct path is kept after it was last needed.
 const IDLE: Duration = Duration::from_mins(5);
-/// How often a host that is not alive is told of a lost way.
+/// Maximum number of times that a lost path is reported to a host that is not alive.
 const TELLS: u32 = 4;
 
-/// The state of a direct way.
+/// The state of a direct path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// It is used, and works.
+    /// The path is in use and works.
     Up,
-    /// It is used, but nothing arrives.
+    /// The path is in use, but nothing arrives.
     Silent,
-    /// It is not used.
+    /// The path is not in use, and traffic goes through a relay.
     Relayed,
 }
 
-/// What a link has to say.
+/// A message or probe that is queued for sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Say {
     Direct(Direct),
@@ -56,7 +57,7 @@ pub(super) enum Say {
 #[derive(Clone, Copy, Debug, Default)]
 struct Check {
     ticks: u8,
-    /// The other end has said that the way is lost.
+    /// The other end has reported the path as lost.
     is_disputed: bool,
 }
 
@@ -67,19 +68,21 @@ pub(super) struct Link {
     upgrade: Upgrade,
     /// The endpoint at which the other host sees this one.
     pub(super) observed: Option<SocketAddr>,
-    /// The other's endpoint: in the kernel, in the last ping, in the last one that was answered, and when the way last worked.
+    /// The peer's current endpoint in the kernel. The next fields hold its value at the last ping, at the
+    /// last answered ping, and when the path last worked.
     endpoint: Option<SocketAddr>,
     pinged: Option<SocketAddr>,
     told: Option<SocketAddr>,
     last: Option<SocketAddr>,
     /// The kernel's counters: received, sent.
     counted: (u64, u64),
-    /// Since when what was sent has no answer.
+    /// The time since which sent traffic has been unanswered.
     unanswered: Option<Time>,
     check: Option<Check>,
-    /// While the other end may still use the way: when it is told next, and how often it was.
+    /// The time of the next loss report and the number sent so far. Set while the other end may still use the
+    /// path.
     tell: Option<(Time, u32)>,
-    /// The way is not closed before that.
+    /// The earliest time at which the path may be closed as idle.
     kept_until: Time,
     /// The peer is reset at the next tick, when its last message has left.
     is_closing: bool,
@@ -88,7 +91,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// `is_used`: the kernel uses the direct way, from before netnode started.
+    /// Creates a link. Set `is_used` if the kernel was already using the direct path before netnode started.
     pub(super) fn new(now: Time, is_used: bool) -> Self {
         Self {
             state: if is_used { State::Up } else { State::Relayed },
@@ -102,7 +105,7 @@ impl Link {
             counted: (0, 0),
             unanswered: None,
             check: None,
-            // The other end may use a direct way from before this host restarted.
+            // The other end may use a direct path from before this host restarted.
             tell: (!is_used).then_some((now, 0)),
             kept_until: now + IDLE,
             is_closing: false,
@@ -116,18 +119,18 @@ impl Link {
         self.endpoint
     }
 
-    /// Whether an attempt may begin: it would end a session that is being checked.
+    /// Whether dialling may start. Dialling would destroy a session that is up or being checked.
     pub(super) fn may_dial(&self) -> bool {
         self.state != State::Up && self.check.is_none()
     }
 
-    /// Begins an attempt to find a direct way.
+    /// Begins an attempt to find a direct path.
     pub(super) fn start_dialling(&mut self, now: Time, pair: &Pair<'_>) {
         let step = self.dial.start(now, pair, self.last.filter(|_| self.state == State::Silent));
         self.take(step);
     }
 
-    /// Handles what the kernel has of the peer.
+    /// Updates the state from the kernel's endpoint and counters for the peer.
     pub(super) fn handle_peer(&mut self, now: Time, peer: &Peer) {
         let (received, sent) = mem::replace(&mut self.counted, (peer.received, peer.sent));
         self.endpoint = peer.endpoint;
@@ -150,7 +153,7 @@ impl Link {
         }
     }
 
-    /// Handles the passing of time. `is_wanted`: this host needs the direct way.
+    /// Runs the timers. `is_wanted` is whether this host needs the direct path.
     pub(super) fn handle_tick(&mut self, now: Time, pair: &Pair<'_>, is_wanted: bool) {
         if let Some(check) = self.check.take_if(|check| check.ticks >= CHECK_TICKS) {
             if check.is_disputed {
@@ -176,7 +179,7 @@ impl Link {
         {
             (self.reset, self.endpoint, self.told) = (Some(Reset::Move(next)), Some(next), None);
         }
-        // A ping tells the other end where it is seen, and its pong tells this one.
+        // A ping and its pong report to each end the endpoint at which it is observed.
         let has_news = self.told != self.endpoint || self.observed.is_none();
         let is_in_doubt = has_news || unanswered.is_some_and(|span| span >= DOUBT);
         if self.check.is_some() || (self.state == State::Up && is_in_doubt) {
@@ -193,7 +196,7 @@ impl Link {
         }
     }
 
-    /// Tells the other end of a lost way, if that is due; returns whether it was.
+    /// Reports a lost path to the other end if a report is due. Returns whether it did.
     pub(super) fn tell_loss(&mut self, now: Time, pair: &Pair<'_>) -> bool {
         let is_due = |(at, times): &(Time, u32)| *at <= now && (pair.is_live || *times < TELLS);
         let Some((_, times)) = self.tell.filter(|tell| pair.has_relay && is_due(tell)) else {
@@ -205,7 +208,7 @@ impl Link {
         true
     }
 
-    /// Handles a message that came by the direct way.
+    /// Handles a message received over the direct path.
     pub(super) fn handle_direct(&mut self, now: Time, message: Direct, is_wanted: bool) {
         match message {
             Direct::Ping(observed) => {
@@ -239,7 +242,8 @@ impl Link {
             self.dial.handle_turn(round, is_last);
         }
         match self.state {
-            // It may be late, or made up by a relay that wants to read along: the way stays if a pong comes.
+            // The message may be stale, or forged by a relay that wants to eavesdrop. Keep the path if a pong
+            // arrives.
             State::Up => return self.begin_check(true),
             State::Silent => self.give_up(now),
             State::Relayed => self.tell = None,
@@ -253,7 +257,7 @@ impl Link {
         self.upgrade = Upgrade::default();
     }
 
-    /// Both ends use the relay from now on.
+    /// Switches to the relay, which the other end already uses.
     fn give_up(&mut self, now: Time) {
         (self.state, self.tell) = (State::Relayed, None);
         if self.check.is_none() && !self.dial.is_walking() {
@@ -275,12 +279,12 @@ impl Link {
         self.says.extend(say.map(Say::Relayed).into_iter().chain(probe.map(Say::Probe)));
         self.reset = reset.or(self.reset);
         if let Some(Reset::Dial(_)) = reset {
-            // The kernel holds it back until the handshake is done.
+            // The kernel queues the ping until the handshake completes.
             self.says.push(Say::Direct(Direct::Ping(None)));
         }
     }
 
-    /// The reset that is due. The kernel's counters begin at zero after it, unless the peer only moves.
+    /// Takes the pending reset. Every reset except `Move` zeroes the kernel's counters.
     pub(super) fn take_reset(&mut self) -> Option<Reset> {
         let reset = self.reset.take()?;
         if !matches!(reset, Reset::Move(_)) {

@@ -1,4 +1,5 @@
-//! Messages between link addresses. WireGuard proves their sender, and they may be lost.
+//! The messages with which two hosts agree on a path. They are unreliable datagrams between link addresses,
+//! and WireGuard authenticates their sender.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -9,35 +10,36 @@ use serde::{Deserialize, Serialize};
 /// One datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
-    /// About the direct way that it came by.
+    /// A message about the direct path on which it arrived.
     Direct(Direct),
-    /// The receiver is a relay, and passes this on to a node.
+    /// Asks the receiving relay to forward a message to the specified node.
     To(NodeId, Relayed),
-    /// The sender is a relay, and says that a node sent this. Nothing proves that.
+    /// A message that a relay forwards from the specified node. The origin is not authenticated.
     From(NodeId, Relayed),
 }
 
-/// What two hosts say directly.
+/// A message sent over the direct path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Direct {
-    /// Asks for a pong. It has the endpoint at which the sender sees the receiver.
+    /// Requests a pong, and carries the endpoint at which the sender observes the receiver.
     Ping(Option<SocketAddr>),
-    /// Shows that packets pass both ways. It has the same.
+    /// Proves connectivity in both directions, and carries the endpoint at which the sender observes the
+    /// receiver.
     Pong(Option<SocketAddr>),
-    /// The sender doesn't need the direct way.
+    /// The sender doesn't need the direct path.
     Idle,
-    /// Neither needs it, and the sender has closed it.
+    /// Neither host needs the direct path, and the sender has closed it.
     Closed,
 }
 
-/// What two hosts say through a relay. Each means that the sender has no direct way.
+/// A message sent through a relay. Every variant implies that the sender has no direct path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Relayed {
     /// Asks the receiver to use the relay.
     Lost,
     /// The sender uses the relay.
     Agreed,
-    /// It is the receiver's turn to dial.
+    /// Passes the turn to dial to the receiver.
     Turn {
         /// The number of attempts before this one.
         round: u8,
@@ -51,7 +53,7 @@ impl Message {
         codec::encode(&self)
     }
 
-    /// Fields of later releases are ignored, and so are their messages.
+    /// Decodes a datagram, ignoring fields and message types from later releases.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         codec::decode_prefix(bytes).ok().map(|(message, _later)| message)
     }

@@ -1,24 +1,26 @@
-//! Hosts behind NAT: the WireGuard link of a host, and the way of its packets to each other host.
+//! NAT traversal: configures a host's WireGuard link, and selects a direct or relayed path to every other
+//! host.
 //!
-//! A host has two addresses on that link. Its *cluster address* is the one that it advertises, so gossip, tunnels and IPsec
-//! never notice that a way changes. WireGuard's allowed IPs send it to the host's own peer, or to a relay, which forwards
-//! in its kernel. Its *link address* always belongs to its own peer, and carries the few messages by which two hosts find a
-//! direct way. WireGuard takes a source address from one peer only, so both ends have to agree on the way.
+//! A host has two addresses on that link. It advertises its *cluster address*, so path changes are invisible
+//! to gossip, tunnels and IPsec. WireGuard's allowed IPs route this address either to the host's own peer or
+//! to a relay, which forwards in its kernel. The *link address* always belongs to the host's own peer, and
+//! carries the messages that negotiate a direct path. WireGuard accepts a source address from only one peer,
+//! so both ends must agree on the path.
 //!
-//! | module | what it owns |
+//! | module | contents |
 //! | --- | --- |
 //! | `address` | the two addresses of a host |
-//! | `stage` | the steps by which a running cluster moves into WireGuard and back |
+//! | `stage` | the migration of a running cluster into WireGuard and back |
 //! | `announcement` | the signed row of a host |
 //! | `directory` | the latest announcement of each host |
-//! | `device` | the kernel's peers, and the changes that they need |
-//! | `message` | what hosts say to each other at their link addresses |
-//! | `relays` | which host forwards for a pair |
-//! | `pair` | the endpoints of another host, and the order of the two hosts |
-//! | `dial` | the attempts to reach them |
-//! | `upgrade` | the move of a working path to a preferred endpoint |
-//! | `link` | whether the direct way to one host works and is used |
-//! | `peers` | all of this for one host |
+//! | `device` | the kernel's peers, and changes to them |
+//! | `message` | path messages between link addresses |
+//! | `relays` | relay selection |
+//! | `pair` | candidate endpoints, dialling order and backoff |
+//! | `dial` | hole punching |
+//! | `upgrade` | moving a working path to a preferred endpoint |
+//! | `link` | the state of the direct path to one host |
+//! | `peers` | the state machine that combines these modules |
 
 mod address;
 mod announcement;
@@ -45,20 +47,21 @@ pub use stage::{Other, Stage};
 
 /// The name of the WireGuard link.
 pub const LINK: &str = "nn-wg";
-/// The UDP port of WireGuard, unless the host has a reason for another one.
+/// The default UDP port on which WireGuard listens.
 pub const DEFAULT_PORT: u16 = 7941;
-/// The UDP port of messages, at link addresses. Users can't bind it.
+/// The UDP port for path messages on link addresses. Unprivileged users can't bind it.
 pub const MESSAGE_PORT: u16 = 741;
 /// Bytes that WireGuard adds to a packet over IPv6. Over IPv4 it is 20 less, but a peer can change between the two.
 pub const OVERHEAD: u32 = 80;
-/// The first version of the protocol with WireGuard. Older releases can't join a cluster that follows it.
+/// The first protocol version with WireGuard. Older releases can't join a cluster that uses this version.
 pub const SINCE_VERSION: u8 = 5;
 
-/// The least time between two announcements of a host: the ways to its relays come up within that.
+/// The minimum interval between a host's announcements, which gives the paths to its relays time to come up.
 pub const SPACING: core::time::Duration = core::time::Duration::from_millis(250);
 
-/// Table of the cluster network with an [`Announcement`] under each node's id, and [`SWITCH_KEY`]. Its lifetime is `Cluster`:
+/// Table of the cluster network with an [`Announcement`] under each node's ID, and [`SWITCH_KEY`]. Its lifetime is `Cluster`:
 /// a host that returns after weeks has to be known.
 pub const TABLE: &str = "wireguard";
-/// Key of the row that switches the cluster: one byte, 1 for on and 0 for off. Without it each host stays as it is.
+/// Key of the row that enables (byte 1) or disables (byte 0) WireGuard for the cluster. Without the row, each
+/// host keeps its stage.
 pub const SWITCH_KEY: &[u8] = b"switch";

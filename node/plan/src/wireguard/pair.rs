@@ -1,4 +1,5 @@
-//! What follows from the announcements of two hosts: the endpoints to dial, which host dials first, and the pauses.
+//! Derives the dialling policy from two hosts' announcements: the candidate endpoints, which host dials
+//! first, and the backoff.
 
 use alloc::vec::Vec;
 use core::{
@@ -14,7 +15,7 @@ use super::{
     announcement::Announcement,
 };
 
-/// The most endpoints in one attempt.
+/// Maximum number of endpoints in one attempt.
 const MAX_ENDPOINTS: usize = 8;
 /// The shortest pause between two attempts of hosts behind NAT. A Linux router that has changed a port reuses that port for
 /// new flows until the old flow has expired (30 s) and has been collected (up to 60 s later).
@@ -38,7 +39,7 @@ impl Default for Options {
 /// The known state of two hosts.
 #[derive(Clone, Copy)]
 pub(super) struct Pair<'a> {
-    /// This node, and the other one.
+    /// The local and the remote node.
     pub(super) nodes: (NodeId, NodeId),
     pub(super) own: &'a Announcement,
     pub(super) other: &'a Announcement,
@@ -46,15 +47,15 @@ pub(super) struct Pair<'a> {
     pub(super) named: &'a [SocketAddr],
     /// The other node is alive.
     pub(super) is_live: bool,
-    /// Both announce one relay.
+    /// The two hosts announce a common relay.
     pub(super) has_relay: bool,
-    /// For how long this host has had no direct way to a public one.
+    /// How long this host has been without a direct path to a public host.
     pub(super) unanchored: Option<Duration>,
     pub(super) options: &'a Options,
 }
 
 impl Pair<'_> {
-    /// Whether the two can take turns.
+    /// Whether the hosts can coordinate their turns through a relay.
     pub(super) fn can_talk(&self) -> bool {
         self.is_live && self.has_relay
     }
@@ -63,7 +64,8 @@ impl Pair<'_> {
         self.other.is_public || !self.named.is_empty()
     }
 
-    /// Whether the other host may be behind a router that it has not announced yet, so that this one can't dial it.
+    /// Whether the other host can't be dialled yet, because it may be behind a router that it has not
+    /// announced.
     pub(super) fn lacks_router(&self) -> bool {
         self.own.is_behind_nat() && self.other.observed.is_empty() && !self.is_dialable()
     }
@@ -84,8 +86,8 @@ impl Pair<'_> {
         other.observed.iter().copied().find(|at| is_apart && self.may_dial(*at))
     }
 
-    /// The endpoints that are better than any other: in a private network that this host names, or in the LAN that it shares
-    /// with a public host.
+    /// The endpoints to prefer over all others: in a private network from this host's settings, or in a LAN
+    /// shared with a public host.
     pub(super) fn preferred(&self) -> impl Iterator<Item = SocketAddr> {
         let is_in_lan = self.other.is_public && self.own.shares_router(self.other);
         let is_preferred = move |at: &&IpAddr| {
@@ -96,8 +98,8 @@ impl Pair<'_> {
         local.map(|at| SocketAddr::new(*at, self.other.port)).filter(|at| self.may_dial(*at))
     }
 
-    /// The LAN's broadcast address, if nobody can tell this host where the other one is. Only the host with the right key answers
-    /// a handshake.
+    /// The LAN's broadcast address, as a fallback when no host can report the other host's endpoint. Only the
+    /// host with the right key answers the handshake.
     fn broadcast(&self) -> Option<SocketAddr> {
         let is_in_lan = |host: &Announcement| {
             !host.is_public && host.local.iter().any(|at| at.is_ipv4() && !is_public(*at))
@@ -107,9 +109,9 @@ impl Pair<'_> {
             .then(|| (Ipv4Addr::BROADCAST, self.other.port).into())
     }
 
-    /// The endpoints to try, the likeliest first. `last` is the one that worked before.
+    /// The endpoints to try, most promising first. `last` is the endpoint that worked before.
     pub(super) fn endpoints(&self, last: Option<SocketAddr>) -> Vec<SocketAddr> {
-        /// For so long a host waits for a relay before it dials routers out of turn.
+        /// How long a host waits for a relay before it dials routers without coordination.
         const PATIENCE: Duration = Duration::from_secs(10);
         let Self { own, other, .. } = self;
         let is_apart = !own.shares_router(other) && !other.observed.is_empty();
@@ -149,7 +151,7 @@ impl Pair<'_> {
         let has_open_end = self.is_dialable() || self.own.is_public;
         let (first, most) = match (self.can_talk(), self.unanchored.is_some()) {
             (true, _) if has_open_end => (2, 300),
-            // The pauses grow only after four attempts: one lost packet spoils an attempt.
+            // The backoff grows only after four attempts, because a single lost packet makes an attempt fail.
             (true, _) => (FORGOTTEN_S / 4, 600),
             (false, true) if self.is_dialable() => (1, 1),
             (false, true) => (2, 16),
@@ -157,12 +159,13 @@ impl Pair<'_> {
             (false, false) => (2, 120),
         };
         let least = if self.can_talk() && !has_open_end { FORGOTTEN_S } else { 1 };
-        // Two handshakes that cross each other both fail: the two ends must not stay in step.
+        // Simultaneous handshakes both fail, so the two ends must not stay synchronised.
         let ([own, ..], [other, ..]) = (self.nodes.0.0, self.nodes.1.0);
         let is_late = (self.nodes.0 < self.nodes.1) == (own ^ other ^ round).is_multiple_of(2);
         let jitter = Duration::from_millis(u64::from(is_late) * 1_000);
         let pause = Duration::from_secs((first << round.min(8)).clamp(least, most));
-        // A failed attempt with one host can spoil the port for another. If the pairs stayed in step, that would never end.
+        // A failed attempt with one host can change the port mapping for another. Per-pair jitter keeps that
+        // from repeating indefinitely.
         let share = if least == FORGOTTEN_S && round >= 3 { own ^ other } else { 0 };
         pause + jitter + pause * u32::from(share) / 1024
     }

@@ -1,7 +1,8 @@
-//! The ways from one host to all others.
+//! The state machine that maintains the paths from this host to all other hosts.
 //!
-//! Call [`Peers::handle_tick`] every [`TICK`], and the other `handle_*` functions when there is news. After each call, carry
-//! out [`Peers::poll_output`] in its order until there is none left, and publish [`Peers::own`] if it has changed.
+//! Call [`Peers::handle_tick`] every [`TICK`], and the other `handle_*` functions when their inputs change.
+//! After each call, drain [`Peers::poll_output`] and perform the outputs in order, then publish
+//! [`Peers::own`] if it has changed.
 
 use alloc::{
     collections::{BTreeMap, VecDeque},
@@ -26,36 +27,36 @@ use super::{
     relays::{self, Relays, SMALL_CLUSTER},
 };
 
-/// The time between two looks at the kernel's counters.
+/// The interval for polling the kernel's counters.
 pub const TICK: Duration = Duration::from_millis(500);
 /// The time between two calls of [`Peers::handle_sent`].
 pub const SENT_PERIOD: Duration = Duration::from_secs(2);
-/// Seconds between keepalives on a direct way. Routers forget a flow after 30 s at the earliest (RFC 4787 asks for 120 s).
+/// Seconds between keepalives on a direct path. Routers forget a flow after 30 s at the earliest (RFC 4787 asks for 120 s).
 const KEEPALIVE_S: u16 = 25;
-/// The most hosts that are dialled at a time; further ones wait.
+/// Maximum number of hosts that are dialled concurrently.
 const MAX_DIALLED: usize = 8;
-/// The most hosts that are told of a lost way in one tick; further ones wait.
+/// Maximum number of hosts that are notified of a lost path in one tick.
 const MAX_TOLD: usize = 16;
-/// The longest time between two comparisons with the kernel's peers, which somebody else may have changed.
+/// Maximum interval between reconciliations of the kernel's peers, which another process may have changed.
 const COMPARE: Duration = Duration::from_secs(5);
-/// A host is busy after packets in so many periods in a row, or after so many packets in one.
+/// A host is busy after traffic in this many consecutive periods, or after `BUSY_PACKETS` in one period.
 const BUSY_PERIODS: u8 = 3;
 const BUSY_PACKETS: u64 = 100;
-/// How long it stays busy.
+/// How long a host continues to count as busy.
 const BUSY: Duration = Duration::from_mins(1);
 
 /// Another member with a WireGuard link.
 #[derive(Clone, Debug)]
 pub struct Member {
-    /// What it announces.
+    /// The member's latest announcement.
     pub announcement: Arc<Announcement>,
-    /// Whether its node is alive, or only suspected.
+    /// Whether the node is alive. A suspected node counts as alive.
     pub is_live: bool,
-    /// What its host names lead to.
+    /// The addresses that the member's host names resolve to.
     pub named: Vec<SocketAddr>,
 }
 
-/// What has to be done.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Change the kernel's peers.
@@ -66,7 +67,7 @@ pub enum Output {
     Probe(SocketAddr),
 }
 
-/// The way to another host.
+/// The current path to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     /// Directly, to this endpoint.
@@ -77,12 +78,13 @@ pub enum Way {
     None,
 }
 
-/// Why a way goes through a relay.
+/// The reason why a path is relayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detour {
-    /// In a large cluster, hosts behind NAT keep direct ways only to those that they talk to.
+    /// The path is idle. In a large cluster, hosts behind NAT keep direct paths only while they exchange
+    /// traffic.
     Idle,
-    /// A direct way is being tried.
+    /// A direct path is being tried.
     Trying,
     /// No endpoint answered. They are tried again later.
     Failed,
@@ -94,14 +96,14 @@ struct Host {
     key: Key,
     addresses: Addresses,
     link: Link,
-    /// This host needs a direct way to it.
+    /// Whether a direct path to the host is needed.
     is_wanted: bool,
-    /// Packets sent to it in all, and in how many periods in a row there were some.
+    /// The total number of packets sent to the host, and the number of consecutive periods with traffic.
     sent: (u64, u8),
     busy_until: Time,
 }
 
-/// The state machine of one host.
+/// Selects and maintains this host's WireGuard paths to all other members.
 #[derive(Debug)]
 pub struct Peers {
     node: NodeId,
@@ -112,17 +114,17 @@ pub struct Peers {
     /// All hosts in the order of their ranks as relays.
     ranked: Vec<NodeId>,
     relays: Relays,
-    /// Since when there is no direct way to a public host.
+    /// The time since which there has been no direct path to a public host.
     unanchored: Option<Time>,
     /// The kernel's peers at the last tick, with the changes since.
     device: Device,
-    /// When they are compared with what is wanted, even if nothing happens.
+    /// The deadline for the next periodic reconciliation.
     compare_at: Time,
     outputs: VecDeque<Output>,
 }
 
 impl Peers {
-    /// For a host whose kernel has these peers. Direct ways from before the start stay in use.
+    /// Starts from the kernel's current peers. Direct paths that predate the start stay in use.
     pub fn new(own: Announcement, device: Device, options: Options) -> Self {
         Self {
             node: own.node(),
@@ -139,17 +141,18 @@ impl Peers {
         }
     }
 
-    /// What this host has to announce, but for the serial.
+    /// The announcement to publish. The caller sets the serial.
     pub fn own(&self) -> &Announcement {
         &self.own
     }
 
-    /// Changes what this host announces. With other addresses or another port, all hosts without a direct way are dialled.
+    /// Modifies this host's announcement. If the addresses or port change, all hosts without a direct path
+    /// are dialled again.
     pub fn update_own(&mut self, now: Time, change: impl FnOnce(&mut Announcement)) {
         let before = self.own.clone();
         change(&mut self.own);
         if before.local != self.own.local {
-            // What others have seen may be the former address.
+            // Earlier observations may refer to the previous address.
             self.hosts.values_mut().for_each(|host| host.link.observed = None);
         }
         if endpoints(&before) != endpoints(&self.own) {
@@ -157,7 +160,8 @@ impl Peers {
         }
     }
 
-    /// Replaces the other members. Of two with the same addresses, the one that had them here keeps them.
+    /// Replaces the other members. If two members have the same addresses, the member that was known first
+    /// keeps them.
     pub fn handle_members(&mut self, now: Time, mut members: BTreeMap<NodeId, Member>) {
         members.remove(&self.node);
         self.hosts.retain(|node, host| {
@@ -187,7 +191,8 @@ impl Peers {
     fn add(&mut self, now: Time, node: NodeId, member: Member) {
         let (key, addresses) = (member.announcement.key(), member.announcement.addresses());
         if addresses == self.own.addresses() {
-            // The higher id yields, while it can still tell those who knew it first.
+            // The node with the higher ID changes its addresses, while it can still reach the hosts that knew
+            // it first.
             let is_free = |addresses| !self.by_address.contains_key(&addresses);
             if node > self.node || !self.own.redraw(is_free) {
                 return;
@@ -203,13 +208,13 @@ impl Peers {
         self.hosts.insert(node, host);
     }
 
-    /// Whether [`Self::handle_sent`] matters: in a small cluster all direct ways are kept.
+    /// Whether [`Self::handle_sent`] matters: in a small cluster all direct paths are kept.
     pub fn needs_sent(&self) -> bool {
         self.hosts.len() >= SMALL_CLUSTER
     }
 
-    /// Handles how many packets this host has sent to each cluster address so far. `None`: that can't be counted, and all
-    /// hosts count as busy.
+    /// Updates the cumulative packet counts per cluster address. Pass `None` if counting is unavailable,
+    /// which marks all hosts as busy.
     pub fn handle_sent(&mut self, now: Time, sent: Option<&BTreeMap<Ipv4Addr, u64>>) {
         for host in self.hosts.values_mut() {
             let (before, periods) = host.sent;
@@ -222,7 +227,7 @@ impl Peers {
         }
     }
 
-    /// Handles the kernel's peers, as they are right now.
+    /// Runs the timers, given the current state of the kernel's peers.
     pub fn handle_tick(&mut self, now: Time, device: Device) {
         self.device = device;
         let (mut waiting, mut dialled, mut told) = (Vec::new(), 0, 0);
@@ -281,27 +286,28 @@ impl Peers {
         if has_changed {
             self.settle(now);
         }
-        // The answer takes the relay that the message came by: the other end may have lost the better one.
+        // Reply through the relay that delivered the message, because the other end may have lost the
+        // preferred relay.
         self.outputs.extend(says.into_iter().filter_map(|say| send(say, (about, to), Some(from))));
     }
 
-    /// Handles that an [`Output::Probe`] was answered with "port unreachable".
+    /// Handles a "port unreachable" response to an [`Output::Probe`].
     pub fn handle_refused(&mut self, at: SocketAddr) {
         self.hosts.values_mut().for_each(|host| host.link.dial.handle_refused(at));
     }
 
-    /// The next thing to do.
+    /// Returns the next output, or `None` when all outputs are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// The way to each other host.
+    /// The current path to every other host.
     pub fn ways(&self) -> impl Iterator<Item = (NodeId, Way)> {
         self.hosts.iter().map(|(node, host)| (*node, self.way(*node, host)))
     }
 
-    /// The smallest MTU that this host's public relays announce: larger packets would be fragmented on their way there.
-    /// `None` while the cluster has public hosts and none is reached.
+    /// The smallest MTU of this host's public relays, above which packets to them would be fragmented. `None`
+    /// while the cluster has public hosts but none is reachable.
     pub fn mtu_of_relays(&self) -> Option<u32> {
         let relays = self
             .own
@@ -313,7 +319,7 @@ impl Peers {
         least.or((!has_public).then_some(MAX_MTU))
     }
 
-    /// Whether the direct way to a public host works.
+    /// Whether the direct path to a public host works.
     pub fn reaches_public(&self) -> bool {
         self.relays.has_public
     }
@@ -331,23 +337,23 @@ impl Peers {
         }
     }
 
-    /// Whether this host's router gives it another port for each destination, as far as two other hosts have seen.
+    /// Whether other hosts have observed this host at different ports, which indicates a symmetric NAT.
     pub fn has_varying_port(&self) -> bool {
         let seen: Vec<SocketAddr> = self.observations().map(|(at, _)| at).collect();
         let differs = |own: &SocketAddr| seen.iter().any(|at| at.ip() == own.ip() && at != own);
         self.own.observed.iter().any(differs)
     }
 
-    /// Whether this host should take its [spare port](Addresses::spare_port): its router has not kept the present one,
-    /// or forwards it to a public host.
+    /// Whether this host should switch to its [spare port](Addresses::spare_port), because its router has
+    /// remapped the current port or forwards it to a public host.
     pub fn needs_spare_port(&self) -> bool {
         let is_taken = || self.routers_of_neighbours().any(|at| at.port() == self.own.port);
         !self.own.is_public
             && (self.own.observed.iter().any(|at| at.port() != self.own.port) || is_taken())
     }
 
-    /// The outside endpoints of public hosts that see this one at a private address. These are behind the same router, so they
-    /// can't see this host's outside address.
+    /// The external endpoints of public hosts that observe this host at a private address. They are behind
+    /// the same router, so they can't observe this host's external address.
     fn routers_of_neighbours(&self) -> impl Iterator<Item = SocketAddr> {
         let is_neighbour = |Host { member, link, .. }: &&Host| {
             let is_near = link.observed.is_some_and(|at| !is_public(at.ip()));
@@ -358,7 +364,8 @@ impl Peers {
         outside.copied().filter(|at| is_public(at.ip()))
     }
 
-    /// The endpoints at which others see this host, each with whether that other one is public; the best relay's first.
+    /// The endpoints at which other hosts observe this host, each with whether the observer is public, in
+    /// relay rank order.
     fn observations(&self) -> impl Iterator<Item = (SocketAddr, bool)> {
         let hosts = self.ranked.iter().filter_map(|node| self.hosts.get(node));
         let up = hosts.filter(|host| host.link.state == State::Up);
@@ -367,7 +374,8 @@ impl Peers {
         all.filter(|(at, _)| !is_inside(at.ip()))
     }
 
-    /// Works out relays and own endpoints again, and puts out what follows.
+    /// Recomputes the relays and this host's observed endpoints, and emits the resulting kernel changes and
+    /// messages.
     fn settle(&mut self, now: Time) {
         let hosts = self.ranked.iter().filter_map(|node| {
             let Host { member, link, .. } = self.hosts.get(node)?;
@@ -378,7 +386,8 @@ impl Peers {
         let is_anchored =
             self.relays.has_public || self.own.is_public && !self.relays.preferred.is_empty();
         self.unanchored = (!is_anchored).then(|| self.unanchored.unwrap_or(now));
-        // The flag stays when the cluster shrinks, so that pairs keep their relays. After a restart, the other hosts have it.
+        // The flag stays set when the cluster shrinks, so that pairs keep their relays. After a restart it is
+        // recovered from other hosts.
         self.own.spreads |= self.hosts.len() >= SMALL_CLUSTER
             || self.hosts.values().any(|host| host.member.announcement.spreads);
         self.own.relays.clone_from(&self.relays.preferred);
@@ -394,7 +403,8 @@ impl Peers {
         self.send_all();
     }
 
-    /// This host's translated endpoint of one IP version. The last one stays while no public host can tell.
+    /// This host's endpoint after NAT, for one IP version. The previous value is kept while no public host
+    /// observes this host.
     fn observed(&self, is_v4: bool) -> Option<SocketAddr> {
         let all = || self.observations().filter(|(at, _)| at.is_ipv4() == is_v4);
         let translated = || all().map(|(at, _)| at).filter(|at| !self.own.local.contains(&at.ip()));
@@ -446,7 +456,7 @@ impl Peers {
     }
 }
 
-/// The datagram that says something to a node with this link address.
+/// Builds the output for a queued message. Returns `None` if the message needs a relay and there is none.
 fn send(say: Say, (node, link): (NodeId, Ipv4Addr), relay: Option<Ipv4Addr>) -> Option<Output> {
     Some(match say {
         Say::Direct(message) => Output::Send(link, Message::Direct(message).encode()),
@@ -455,12 +465,12 @@ fn send(say: Say, (node, link): (NodeId, Ipv4Addr), relay: Option<Ipv4Addr>) -> 
     })
 }
 
-/// The parts of an announcement that say where its host is.
+/// The fields of an announcement that determine how its host is dialled.
 fn endpoints(host: &Announcement) -> impl PartialEq + '_ {
     (host.port, &host.local, &host.observed, host.is_public)
 }
 
-/// What all pairs with this host have in common.
+/// The local state from which each `Pair` is built.
 struct Context<'a> {
     node: NodeId,
     own: &'a Announcement,
@@ -484,11 +494,11 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Whether a direct way is needed in a large cluster, though no container may use it.
+    /// Whether a large cluster needs this direct path even without container traffic.
     fn needs(&self, pair: &Pair<'_>) -> bool {
         let Pair { nodes: (_, node), own, other, .. } = pair;
         let is_relay = self.relays.wanted.contains(node) || other.lists(self.node);
-        // Gossip of a site or a data centre doesn't depend on one host.
+        // Gossip within a site or data centre must not depend on a single relay.
         let is_near = own.shares_router(other) || !own.is_behind_nat() && !other.is_behind_nat();
         let is_stranded = !pair.has_relay && !own.relays.is_empty();
         is_relay || pair.is_live && (is_stranded || is_near && pair.has_relay)

@@ -1,10 +1,10 @@
-//! The relay of a pair of hosts: the best one that both announce.
+//! Selects the relay for a pair of hosts, which is the best relay that both announce.
 //!
-//! All hosts rank relays alike, so both ends find the same one without a word. When it fails, each drops it from its own
-//! list, and both find the next one before any row has spread.
+//! All hosts rank relays identically, so both ends agree without negotiation. When a relay fails, each end
+//! drops it locally, and both select the next relay before any row has propagated.
 //!
-//! In a large cluster, most gossip is relayed. There each pair has its own order among relays that are equally good, so the
-//! relays share the load.
+//! In a large cluster, most gossip is relayed. Each pair then has its own order among equally good relays,
+//! which spreads the load.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
@@ -12,10 +12,10 @@ use netdb_gossip_core::identity::NodeId;
 
 use super::announcement::{Announcement, MAX_MORE_RELAYS, MAX_RELAYS};
 
-/// Up to so many hosts, each keeps a direct way to every other one, and any of them can be a relay.
+/// Up to this many hosts, the cluster keeps a full mesh of direct paths, and any host can be a relay.
 pub(super) const SMALL_CLUSTER: usize = 32;
 
-/// The place of a host among the relays; the lowest is the best.
+/// The sort key of a host as a relay. Lower is better.
 pub(super) fn rank(node: NodeId, host: &Announcement) -> impl Ord + use<> {
     (class(host), host.since, node)
 }
@@ -27,46 +27,46 @@ fn class(host: &Announcement) -> Class {
     (!host.is_public, host.is_filtered)
 }
 
-/// The place of a relay in the order of one pair, by rendezvous hashing. Node ids are hashes already.
+/// The rendezvous hash of a relay for one pair. Node IDs are already hashes.
 fn weight(pair: [NodeId; 2], relay: NodeId) -> u128 {
     let number = |node: NodeId| u128::from_be_bytes(node.0);
     let [one, other] = pair.map(number);
     (one ^ other).wrapping_mul(number(relay) | 1)
 }
 
-/// Another host, as far as relays depend on it.
+/// The facts about another host that relay selection uses.
 #[derive(Clone, Copy)]
 pub(super) struct Host<'a> {
     pub(super) node: NodeId,
     pub(super) announcement: &'a Announcement,
-    /// The direct way works.
+    /// The direct path works.
     pub(super) is_up: bool,
-    /// Its node is alive.
+    /// Gossip reports the node as alive.
     pub(super) is_live: bool,
 }
 
 /// The relays of this host.
 #[derive(Debug, Default)]
 pub(super) struct Relays {
-    /// What it announces first.
+    /// The best reachable relays, which are announced first.
     pub(super) preferred: Vec<NodeId>,
-    /// What it announces for hosts that have none of these.
+    /// Additional relays, for hosts that use none of `preferred`.
     pub(super) more: Vec<NodeId>,
-    /// Both, the best first.
+    /// The union of `preferred` and `more`, best first.
     ranked: Vec<(NodeId, Class)>,
-    /// Hosts that would be among them if the direct way worked, and those that are.
+    /// The current relays, and the hosts that would be relays if their direct paths worked.
     pub(super) wanted: BTreeSet<NodeId>,
-    /// Whether the direct way to a public host works.
+    /// Whether the direct path to a public host works.
     pub(super) has_public: bool,
 }
 
 impl Relays {
-    /// Chooses among all other hosts, which come in the order of their ranks.
+    /// Chooses relays from all other hosts, which must be sorted by rank.
     pub(super) fn choose(hosts: &[Host<'_>]) -> Self {
         let forwarding = || hosts.iter().filter(|host| host.announcement.forwards);
         let has_public = forwarding().any(|host| host.is_up && host.announcement.is_public);
         let mut relays = Self { has_public, ..Self::default() };
-        // Hundreds of direct ways would be too much to ask of a host behind NAT, while a public one is there.
+        // Don't burden a host behind NAT with hundreds of direct paths while a public host is available.
         let takes_any = hosts.len() < SMALL_CLUSTER || !has_public;
         for host in forwarding().filter(|host| takes_any || host.announcement.is_public) {
             relays.wanted.insert(host.node);
@@ -97,7 +97,8 @@ impl Relays {
         relays
     }
 
-    /// The relay between this host and another one. One that announces none is new, and about to reach the best.
+    /// The relay between this host and another host. A host that announces no relays is new, and is assumed
+    /// to reach the best relay soon.
     pub(super) fn between(
         &self,
         (own_node, own): (NodeId, &Announcement),
@@ -120,7 +121,8 @@ mod tests {
 
     use super::{super::tests::host, *};
 
-    /// The relay of each pair of 40 hosts, which both ends must agree on. The first `spreading` hosts have that flag.
+    /// Selects the relay for each pair of 40 hosts, and asserts that both ends agree. The first `spreading`
+    /// hosts set `spreads`.
     fn relays_of_pairs(relays: &[Announcement], spreading: u16) -> Vec<NodeId> {
         fn up(announcement: &Announcement) -> Host<'_> {
             Host { node: announcement.node(), announcement, is_up: true, is_live: true }
@@ -159,7 +161,7 @@ mod tests {
             *counts.entry(*relay).or_default() += 1;
         }
         assert!(counts.values().all(|count| (200..320).contains(count)), "{counts:?}");
-        // Only the pairs of a relay that gets worse move.
+        // When a relay is demoted, only its own pairs move.
         relays[2].is_filtered = true;
         let worse = relays[2].node();
         let mut pairs = all.iter().zip(relays_of_pairs(&relays, 40));

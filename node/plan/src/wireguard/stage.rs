@@ -1,29 +1,30 @@
-//! Moving a running cluster into WireGuard and back. Each host takes its next step when all live hosts have taken the one
-//! before, so any two of them have a way for their tunnels at all times.
+//! Migrates a running cluster into WireGuard and back. A host advances only when all live hosts have
+//! completed the previous stage, so every pair always has a path for its tunnels.
 
 use serde::{Deserialize, Serialize};
 
-/// How far a host is inside of WireGuard.
+/// A host's progress in migrating to WireGuard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
-    /// It has no WireGuard link.
+    /// The host has no WireGuard link.
     #[default]
     Off,
-    /// It has the link and finds ways, but doesn't use them.
+    /// The host has the link and establishes paths, but doesn't use them.
     Ready,
-    /// It advertises its cluster address as a further one. Tunnels use that where it answers.
+    /// The host advertises its cluster address as a secondary address. Tunnels use that address where it is
+    /// reachable.
     Both,
-    /// It advertises its cluster address alone.
+    /// The host advertises only its cluster address.
     On,
 }
 
-/// Another live host.
+/// The migration state of another live host.
 #[derive(Clone, Copy, Debug)]
 pub struct Other {
-    /// Its stage.
+    /// The stage that the host announces.
     pub stage: Stage,
-    /// Whether gossip reaches it at its cluster address.
+    /// Whether gossip reaches the host at its cluster address.
     pub answers_inside: bool,
 }
 

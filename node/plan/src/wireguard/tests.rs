@@ -1,4 +1,4 @@
-//! One host, with the others played by hand. The simulator's scenario `routers` has whole clusters.
+//! Tests of one host against scripted peers. The simulator's `routers` scenario tests whole clusters.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -23,7 +23,7 @@ pub(super) fn host(seed: u16) -> Announcement {
     host
 }
 
-/// A host that has a direct way to a public one, by which all others are reached.
+/// A host with a direct path to a public relay, through which it reaches all other hosts.
 struct Rig {
     peers: Peers,
     device: Device,
@@ -77,14 +77,14 @@ impl Rig {
         self.carry_out();
     }
 
-    /// A message arrives, which gives its sender's peer an endpoint.
+    /// Delivers a message, and sets the sender's endpoint as the kernel would.
     fn hear(&mut self, from: &Announcement, message: Message) {
         let at = from.observed.first().copied().unwrap_or((from.local[0], from.port).into());
         self.device.0.get_mut(&from.key()).unwrap().endpoint = Some(at);
         self.read(from, message);
     }
 
-    /// A message is read that has waited in the socket.
+    /// Delivers a message that was queued in the socket, without setting an endpoint.
     fn read(&mut self, from: &Announcement, message: Message) {
         self.peers.handle_message(self.now, from.addresses().link(), &message.encode());
         self.carry_out();
@@ -127,7 +127,7 @@ impl Rig {
         }
     }
 
-    /// Whether the kernel takes the cluster address of a host from that host itself.
+    /// Whether a host's cluster address is among the allowed IPs of its own peer.
     fn is_direct(&self, host: &Announcement) -> bool {
         self.device.0[&host.key()].allowed.contains(&host.addresses().cluster())
     }
@@ -213,7 +213,7 @@ fn a_large_cluster_has_direct_ways_only_for_hosts_that_talk() {
     assert!(!rig.is_direct(busy) && rig.device.0[&busy.key()].keepalive == 0);
 }
 
-/// Two hosts with the same addresses, the one with the lower id first.
+/// Two hosts with the same addresses, the one with the lower ID first.
 fn namesakes() -> [Announcement; 2] {
     let mut seen = BTreeMap::new();
     let mut all = (2..u16::MAX).map(host).flat_map(|host| {
@@ -260,7 +260,7 @@ fn a_former_member_has_no_peer_and_no_address_at_the_relay() {
     assert_eq!(left, [[relay.cluster(), relay.link()].into()]);
 }
 
-/// A host behind a router of its own, which dials before this one in the first round, or after it.
+/// A host behind its own router. `is_first` is whether it dials before the local host in the first round.
 fn behind_router(is_first: bool) -> Announcement {
     let own = host(0).node();
     let mut other = (2..u16::MAX).map(host).find(|other| (other.node() < own) == is_first).unwrap();
@@ -268,7 +268,7 @@ fn behind_router(is_first: bool) -> Announcement {
     other
 }
 
-/// A host as it announces itself before a public one has seen it.
+/// A host's announcement before any public host has observed it.
 fn unobserved(mut host: Announcement) -> Announcement {
     host.observed.clear();
     host
@@ -328,7 +328,7 @@ fn a_pong_that_waits_while_this_host_stalls_is_in_time() {
     assert_eq!(rig.ways()[&other.node()], Way::Direct(Some(other.observed[0])));
 }
 
-/// The kernel counts nothing for a peer without an endpoint, so no silence would show it.
+/// The kernel counts no traffic for a peer without an endpoint, so the silence timeout would never fire.
 #[test]
 fn messages_of_a_session_that_has_ended_keep_no_way_up() {
     let mut other = host(2);

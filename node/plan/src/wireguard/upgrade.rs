@@ -1,7 +1,8 @@
-//! Moves a working path to a preferred endpoint, such as one in a private network.
+//! Moves a working path to a preferred endpoint, for example in a private network.
 //!
-//! A peer has one endpoint, so the only test is to set it and send a ping. Without a pong it is set back at the next tick. Any
-//! packet of the other host sets it back sooner, so a failed attempt loses few packets.
+//! A peer has only one endpoint, so the only test is to set it and send a ping. Without a pong, the endpoint
+//! is restored at the next tick. Any packet from the other host restores it sooner, so a failed attempt loses
+//! few packets.
 
 use core::{net::SocketAddr, time::Duration};
 
@@ -9,12 +10,12 @@ use netdb_gossip_core::time::Time;
 
 use super::pair::Pair;
 
-/// The pause after the first attempts. Packets that cross the ping can undo one.
+/// The initial retry delay. An attempt can fail merely because an incoming packet crosses the ping.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
-/// The pause doubles after every second attempt, up to this.
+/// The upper limit for the delay, which doubles after every second attempt.
 const MAX_PAUSE: Duration = Duration::from_mins(15);
 
-/// The attempts for one host.
+/// The state of the upgrade attempts for one host.
 #[derive(Debug, Default)]
 pub(super) struct Upgrade {
     attempts: u16,
@@ -24,7 +25,7 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
-    /// The endpoint to set at this tick, given the present one.
+    /// Returns the endpoint to set at this tick, if it should change from `present`.
     pub(super) fn step(
         &mut self,
         now: Time,

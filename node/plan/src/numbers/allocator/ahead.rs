@@ -1,5 +1,5 @@
-//! Numbers ahead of need: every node holds free numbers of every space before anybody asks it for one, so that it can
-//! go on alone.
+//! Schedules prefetches. Every node keeps a reserve of free numbers in every space, so that it can allocate
+//! while isolated.
 
 use core::time::Duration;
 
@@ -8,15 +8,15 @@ use netdb_gossip_core::time::Time;
 
 use super::Allocator;
 
-/// How often a node looks whether a space of its is short of numbers, at least.
+/// The base interval between checks for a space whose reserve is low.
 pub(super) const LOOK: Duration = Duration::from_secs(1);
-/// All nodes together begin about a hundred searches in a second, however many join at once.
+/// Limits the whole cluster to about 100 searches per second, however many nodes join simultaneously.
 const PACE_PER_NODE: Duration = Duration::from_millis(10);
-/// With so many ranges in all spaces together none is split ahead of need: every node keeps a row for each.
+/// Prefetching stops at this total number of ranges, because every node stores a row for each range.
 const MAX_RANGES_AHEAD: usize = 131_072;
 
 impl<Q, T> Allocator<Q, T> {
-    /// Has the first ring that is short of numbers look for some, if it is time to.
+    /// If a check is due, starts a prefetch in the first ring whose reserve is low.
     pub(super) fn look_ahead(&mut self, now: Time) {
         if now < self.look_at {
             return;
@@ -32,7 +32,7 @@ impl<Q, T> Allocator<Q, T> {
                 self.drain(now, id);
             }
         }
-        // Nodes that started together don't ask together.
+        // Add jitter, so that nodes that started together don't send their requests together.
         let part = rendezvous::bid(&now.0.to_be_bytes(), &self.me) % 256;
         self.look_at = now + wait / 2 + wait / 256 * u32::try_from(part).unwrap_or(0);
     }

@@ -1,7 +1,9 @@
-//! Borrowed numbers: in use on this node, and in a range of another, as the addresses of an endpoint that moved here.
+//! Tracks borrowed numbers, which this node uses although another node holds their range. An example is the
+//! address of an endpoint that moved here.
 //!
-//! The holder is asked to transfer each. Until it has, a row of the table [`BORROWED`] keeps it and its heirs from giving
-//! the number again. Unlike the endpoint's own row, that one is on every node's disk.
+//! The holder is asked to transfer each number. Until then, a row in [`BORROWED`] prevents the holder and its
+//! successors from allocating the number again. Unlike the endpoint's row, this row is stored on every node's
+//! disk.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -12,17 +14,19 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 use super::{Allocator, Output, Source};
 use crate::numbers::{ring, spaces::SpaceId};
 
-/// The table in the cluster network. A key is the space, the number and its user; values are empty.
+/// The table of borrowed numbers in the cluster network. A key is the space, the number and its user; values
+/// are empty.
 pub const BORROWED: &str = "borrowed";
-/// How often the rows are compared with the numbers in use. After a start, those are known by then.
+/// Interval for reconciling the rows with the numbers in use. Allocations are restored within this time after
+/// a start.
 pub(super) const REVIEW: Duration = Duration::from_secs(10);
 
-/// A row of the table.
+/// The decoded key of a row: space, number and user.
 pub(super) type Loan = (SpaceId, u128, NodeId);
 
 impl<Q, T> Allocator<Q, T> {
-    /// All rows of the table [`BORROWED`]: at the start, when they change, and before the ranges after
-    /// [`Output::ReadRanges`].
+    /// Replaces the contents of [`BORROWED`]. Call this at startup, after each change, and before supplying
+    /// the ranges for [`Output::ReadRanges`].
     pub fn handle_borrowed(&mut self, now: Time, rows: impl IntoIterator<Item = Arc<Entry>>) {
         let loans: BTreeSet<Loan> = rows.into_iter().filter_map(|row| loan_in(&row)).collect();
         let before = core::mem::replace(&mut self.loans, loans);
@@ -35,7 +39,8 @@ impl<Q, T> Allocator<Q, T> {
         !self.borrowing.is_empty()
     }
 
-    /// Tells the rings the present users of these numbers. A ring knows this node's own without a row.
+    /// Reports the current users of these numbers to the rings, which already track this node's own
+    /// allocations.
     pub(super) fn tell_borrowers(&mut self, now: Time, loans: Vec<Loan>) {
         for (id, number, _) in loans {
             let all = self.loans.range((id, number, NodeId([0; 16]))..=(id, number, LAST));

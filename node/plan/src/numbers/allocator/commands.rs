@@ -1,4 +1,4 @@
-//! What the services of a node ask of the [`Allocator`].
+//! The commands with which the daemon opens spaces in the [`Allocator`], and allocates and releases numbers.
 
 use alloc::{string::String, vec::Vec};
 
@@ -11,7 +11,7 @@ use crate::numbers::{
 };
 
 impl<Q, T> Allocator<Q, T> {
-    /// Takes part in a space that people call so. False if it is open already.
+    /// Opens a space, with `called` as its display name. Returns `false` if it is already open.
     pub fn open(
         &mut self,
         now: Time,
@@ -49,7 +49,7 @@ impl<Q, T> Allocator<Q, T> {
         true
     }
 
-    /// Takes no part in a space any more; `erase` deletes the rows of its ranges, because it is gone.
+    /// Closes a space. Set `erase` if the space was removed, to also delete the rows of its ranges.
     pub fn close(&mut self, id: SpaceId, erase: bool) {
         if let Some(open) = self.spaces.remove(&id) {
             self.due.remove(&(open.due, id));
@@ -63,7 +63,7 @@ impl<Q, T> Allocator<Q, T> {
         }));
     }
 
-    /// Asks for a number; an output tells what came of it.
+    /// Requests a number. The result is an output that carries `taker`.
     ///
     /// # Errors
     /// The space is not open.
@@ -75,12 +75,12 @@ impl<Q, T> Allocator<Q, T> {
         Ok(())
     }
 
-    /// Gives a number back; it rests a while.
+    /// Releases a number into quarantine.
     pub fn release(&mut self, now: Time, id: SpaceId, number: u128) {
         self.with(now, id, |open| open.ring.release(now, number));
     }
 
-    /// These numbers are in use on this node: it gave them before it started, or they moved here with their endpoint.
+    /// Restores allocations that predate a restart, or that moved here with their endpoint.
     pub fn keep(&mut self, now: Time, id: SpaceId, numbers: Vec<u128>) {
         if self.spaces.contains_key(&id) {
             self.with(now, id, |open| numbers.iter().for_each(|number| open.ring.keep(*number)));
@@ -90,12 +90,13 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// Keeps a number that a user requested on this node, also after its release.
+    /// Keeps an explicitly requested number on this node, even after its release.
     pub fn keep_fixed(&mut self, now: Time, id: SpaceId, number: u128) {
         self.with(now, id, |open| open.ring.keep_fixed(now, number));
     }
 
-    /// Sets the users of single numbers, as one source knows them; `None`: it knows no user any more.
+    /// Updates the users of individual numbers according to one source. `None` means that the source no
+    /// longer has a user.
     pub fn change_users(
         &mut self,
         now: Time,

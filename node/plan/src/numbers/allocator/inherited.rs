@@ -1,7 +1,8 @@
-//! Ranges that were taken over from nodes that may still run, and that every holder therefore uses last.
+//! Records the ranges that were taken over from nodes that may still be running. Every holder allocates from
+//! these ranges last.
 //!
-//! They have a table of their own, so the information survives merges, transfers and restarts of the ranges, and nodes of
-//! earlier releases replicate it without a new protocol version.
+//! A separate table lets the information survive merges, transfers and restarts, and lets earlier releases
+//! replicate it without a new protocol version.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
@@ -17,9 +18,10 @@ use crate::numbers::{
     spaces::SpaceId,
 };
 
-/// The table in the cluster network. A key is the space, the first number and the former holder. The value is the end.
+/// The table of inherited ranges in the cluster network. A key is the space, the first number and the former
+/// holder. The value is the end of the range.
 pub const INHERITED: &str = "inherited";
-/// The most rows of one space. The oldest are deleted first: with spot machines, no former holder ever returns.
+/// Maximum number of rows per space. The oldest rows are deleted first, because spot instances never return.
 const MAX_PER_SPACE: usize = 64;
 
 /// The value of a row, and its stamp.
@@ -53,7 +55,7 @@ impl<Q, T> Allocator<Q, T> {
         self.inheritances.range((id, 0, NodeId([0; 16]))..=(id, u128::MAX, LAST))
     }
 
-    /// Writes the row for a range that this node is the heir of. The heir allocates from the range much later.
+    /// Writes the row for a range that this node inherits, long before the node can allocate from the range.
     pub(super) fn record_inheritance(&mut self, (id, start): (SpaceId, u128), row: &Row) {
         let State::Inherited { from, .. } = row.state else { return };
         let key = (id, start, from);
@@ -63,8 +65,8 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// Deletes rows that are no longer needed. A node that has returned deletes those that name it, after it has recorded
-    /// the numbers that it still uses as borrowed. The holder of a range deletes the others.
+    /// Deletes obsolete rows. A node that has returned deletes the rows for its former ranges, after
+    /// recording the numbers that it still uses as borrowed. The holder of a range deletes all other rows.
     pub(super) fn review_inheritances(&mut self) {
         let mut expired = Vec::new();
         for key @ (id, start, from) in self.inheritances.keys() {

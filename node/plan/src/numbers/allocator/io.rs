@@ -1,4 +1,4 @@
-//! What comes out of an [`Allocator`], as plain data.
+//! The outputs of an [`Allocator`], which the daemon or the simulator carries out.
 
 use alloc::{string::String, vec::Vec};
 
@@ -8,80 +8,79 @@ use netdb_gossip_core::identity::NodeId;
 use super::{Allocator, RANGES};
 use crate::numbers::{ring::Refusal, spaces::SpaceId};
 
-/// What the owner has to do, in this order.
+/// An action for the caller to perform. Outputs must be handled in order.
 #[derive(Debug)]
 pub enum Output<Q, T> {
-    /// Write this row of the table [`RANGES`] (`None`: delete it), after all that were to be written before. Then call
-    /// [`Allocator::handle_write`].
+    /// Write a row of [`RANGES`] after all earlier writes, then call [`Allocator::handle_write`].
     Write {
-        /// Names the write.
+        /// The ticket to pass back with the result.
         write: Ticket,
-        /// Which row.
+        /// The row key: the space and the start of the range.
         key: Vec<u8>,
-        /// What it becomes.
+        /// The new value; `None` deletes the row.
         value: Option<Vec<u8>>,
     },
     /// Write or delete a row of a `Cluster` table. Nothing waits for the result.
     Annotate {
         /// [`BORROWED`](super::BORROWED) or [`INHERITED`](super::INHERITED).
         table: &'static str,
-        /// Which row.
+        /// The row key: space, number and node.
         key: Vec<u8>,
         /// The new value; `None` deletes the row.
         value: Option<Vec<u8>>,
     },
-    /// Ask a node under the topic [`RANGES`], then call [`Allocator::handle_answer`].
+    /// Send a request with the topic [`RANGES`], then call [`Allocator::handle_answer`].
     Ask {
-        /// Names the question.
+        /// The ticket to pass back with the response.
         ask: Ticket,
-        /// The node.
+        /// The destination node.
         to: NodeId,
-        /// The question.
+        /// The encoded request.
         question: Vec<u8>,
     },
-    /// Answer a question of another node.
+    /// Respond to a request from another node.
     Reply {
-        /// What came with the question.
+        /// The reply handle that was passed in with the request.
         to: Q,
-        /// The answer.
+        /// The encoded response.
         answer: Vec<u8>,
     },
-    /// A number is given. If nobody waits for it any more, release it.
+    /// A number was allocated. Release it if the requester is no longer waiting.
     Given {
-        /// What came with the request.
+        /// The token that was passed to [`Allocator::take`].
         taker: T,
-        /// The space.
+        /// The space that the number belongs to.
         space: SpaceId,
-        /// The number.
+        /// The allocated number.
         number: u128,
     },
-    /// A number is not given.
+    /// An allocation request failed.
     Refused {
-        /// What came with the request.
+        /// The token that was passed to [`Allocator::take`].
         taker: T,
-        /// The reason.
+        /// The cause of the failure.
         why: Refusal,
     },
-    /// All of a new space is this node's, and that is on disk.
+    /// This node has durably bootstrapped a new space, and holds all its numbers.
     Founded(SpaceId),
-    /// A space is filling up. Told once for each level.
+    /// A space is filling up. Emitted once for each warning level.
     Warn {
-        /// What people call the space.
+        /// The display name of the space.
         called: String,
         /// Numbers in use.
         used: u128,
-        /// Numbers that may be given unasked.
+        /// The count of numbers available for dynamic allocation.
         size: u128,
     },
     /// Read the whole table [`RANGES`] now, and call [`Allocator::handle_ranges`].
     ReadRanges,
 }
 
-/// Names a write or a question of one space.
+/// Matches the result of a write or request to the ring that issued it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket {
     pub(super) space: SpaceId,
-    /// Which opening of the space: a ring that was closed no longer hears of what it began.
+    /// Distinguishes reopenings of a space, so that results for a closed ring are ignored.
     pub(super) opening: u64,
     pub(super) id: u64,
 }

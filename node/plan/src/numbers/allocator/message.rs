@@ -1,17 +1,17 @@
-//! What nodes ask each other about ranges: the question of a ring, and before it the space that it is about.
+//! Frames a ring's request with its space ID, so that all rings can share one request topic.
 
 use alloc::vec::Vec;
 
 use crate::numbers::spaces::SpaceId;
 
-/// A question with its space.
+/// Prefixes a request with the length-delimited space ID.
 pub(super) fn question_about(space: SpaceId, question: &[u8]) -> Vec<u8> {
     let space = space.to_bytes();
     let length = u8::try_from(space.len()).unwrap_or(u8::MAX);
     [&[length], space.as_slice(), question].concat()
 }
 
-/// The space and the ring's question in what a node asked.
+/// Splits a received request into the space ID and the ring's request.
 pub fn question_in(body: &[u8]) -> Option<(SpaceId, &[u8])> {
     let (length, rest) = body.split_first()?;
     let (space, question) = rest.split_at_checked(usize::from(*length))?;

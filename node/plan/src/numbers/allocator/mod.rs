@@ -1,17 +1,17 @@
-//! Address, subnet and VNI allocation of one node: the same policy in the daemon and in the simulator.
+//! One node's allocation of addresses, subnets and VNIs, shared by the daemon and the simulator.
 //!
-//! A [`Ring`] decides about the numbers of one space. The [`Allocator`] owns the rings of all spaces and decides when
-//! each is fed, trusted, reminded and closed. It has no socket, clock or task of its own.
+//! A [`Ring`] allocates the numbers of one space. The [`Allocator`] owns the rings of all spaces, routes
+//! inputs to them and schedules their timeouts. It performs no I/O.
 //!
-//! | module | what it owns |
+//! | module | contents |
 //! | --- | --- |
-//! | `ahead` | when a node looks for numbers before anybody asks it for one |
-//! | `borrowed` | numbers in use here that are in ranges of other nodes |
-//! | `commands` | what the services of the node ask for: spaces, numbers, their users |
+//! | `borrowed` | numbers in use here that belong to other nodes' ranges |
+//! | `commands` | opening spaces, and allocating and releasing numbers |
 //! | `inherited` | ranges that were taken over from nodes that may return |
-//! | `message` | what nodes ask each other, with the space that it is about |
-//! | `open` | one space that this node takes part in: its ring, who waits, who uses which number |
-//! | `takeover` | ranges that go to other nodes: taken over, or handed over before this one leaves |
+//! | `message` | the framing of requests between nodes |
+//! | `open` | the state of one open space: its ring, requesters and users |
+//! | `prefetch` | the schedule for refilling reserves |
+//! | `takeover` | takeovers and handovers across all spaces |
 
 mod ahead;
 mod borrowed;
@@ -53,23 +53,25 @@ use crate::numbers::{
 
 /// The table of ranges in the cluster network, and the topic under which nodes ask each other about them.
 pub const RANGES: &str = "ranges";
-/// How often the owner hands in the cluster without an event: the roster also changes as time passes.
+/// How often to call [`Allocator::handle_cluster`] without an event, because the roster also changes with
+/// time.
 pub const ROSTER_PERIOD: core::time::Duration = core::time::Duration::from_secs(5);
-/// How long a node that starts waits for its peers before it allocates from the ranges on its disk. A peer that is up answers
-/// sooner, and tells the node which of these ranges it has lost.
+/// How long a starting node waits for its peers before it allocates from the ranges on its disk. A live peer
+/// responds sooner, and reveals which of these ranges the node has lost.
 pub const STARTUP_WAIT: core::time::Duration = core::time::Duration::from_secs(3);
-/// Questions of other nodes that wait for an answer. The oldest goes first; its asker asks again.
+/// Maximum number of peer requests awaiting a response. Beyond it, the oldest is dropped and its sender
+/// retries.
 pub const MAX_QUESTIONS: usize = 1024;
 
-/// The rings of all spaces that a node takes part in.
+/// The rings of all spaces that are open on a node.
 ///
-/// `Q` is what the owner answers another node's question by, `T` stands for somebody who waits for a number, and is
-/// dropped when the space is closed.
+/// `Q` is the caller's handle for responding to a peer's request. `T` is the token of a pending allocation,
+/// which is dropped if the space is closed.
 ///
 /// # Contract
 ///
-/// After every call that takes `&mut self` the owner drains [`poll_output`](Self::poll_output), and then asks
-/// [`poll_timeout`](Self::poll_timeout) when to call [`handle_timeout`](Self::handle_timeout) at the latest.
+/// After every call that takes `&mut self`, the caller drains [`poll_output`](Self::poll_output) and
+/// schedules [`handle_timeout`](Self::handle_timeout) for [`poll_timeout`](Self::poll_timeout).
 #[derive(Debug)]
 pub struct Allocator<Q, T> {
     me: NodeId,
@@ -77,29 +79,29 @@ pub struct Allocator<Q, T> {
     spaces: BTreeMap<SpaceId, Open<T>>,
     /// How many spaces were opened so far.
     openings: u64,
-    /// When each ring is due.
+    /// The next timeout of each ring.
     due: BTreeSet<(Time, SpaceId)>,
-    /// The table of ranges as this node shows it, also of spaces that are not open.
+    /// The local copy of [`RANGES`], including spaces that are not open.
     rows: BTreeMap<(SpaceId, u128), Row>,
     /// The table of borrowed numbers.
     loans: BTreeSet<borrowed::Loan>,
     /// The spaces in which this node has borrowed numbers, whether or not their rows could be written.
     borrowing: BTreeSet<SpaceId>,
-    /// When to compare it with the numbers in use.
+    /// When to reconcile `loans` with the numbers in use.
     review_at: Time,
     /// The table [`INHERITED`].
     inheritances: BTreeMap<borrowed::Loan, inherited::Inheritance>,
     /// When this node stops waiting for its peers; `None` once it has.
     startup_ends: Option<Time>,
-    /// The cluster as the rings know it.
+    /// The cluster snapshot last passed to the rings.
     peers: Peers,
-    /// Nodes that are about to leave it.
+    /// Nodes that are about to leave the cluster.
     departing: BTreeSet<NodeId>,
-    /// The cluster as it is, while the table is read.
+    /// A newer snapshot, held back until [`RANGES`] has been read.
     next_peers: Option<Peers>,
-    /// When to look for numbers ahead of need.
+    /// When to check for low reserves next.
     look_at: Time,
-    /// Numbers in use from before the start, of spaces that are not open yet.
+    /// Restored allocations for spaces that are not open yet.
     kept: BTreeMap<SpaceId, Vec<u128>>,
     questions: BTreeMap<u64, Q>,
     next_question: u64,
@@ -107,8 +109,8 @@ pub struct Allocator<Q, T> {
 }
 
 impl<Q, T> Allocator<Q, T> {
-    /// An allocator without spaces. Hand in what the disk has of the table [`RANGES`] before any is opened: a ring knows
-    /// its own ranges by it, and does not doubt them.
+    /// Creates an allocator with no spaces. Supply the stored rows of [`RANGES`] before opening a space, or
+    /// its ring will treat its own ranges as unverified.
     pub fn new(me: NodeId, config: Config, now: Time) -> Self {
         Self {
             me,
@@ -133,7 +135,7 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// The next thing to do; `None` when everything was said.
+    /// Returns the next output, or `None` when all outputs are drained.
     pub fn poll_output(&mut self) -> Option<Output<Q, T>> {
         self.outputs.pop_front()
     }
@@ -144,7 +146,7 @@ impl<Q, T> Allocator<Q, T> {
         [ring_due, self.startup_ends].into_iter().flatten().fold(self.look_at, Time::min)
     }
 
-    /// Does what is due.
+    /// Runs the ring timeouts, prefetches and reconciliation that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         if self.startup_ends.take_if(|end| *end <= now).is_some() {
             self.spaces.values_mut().for_each(|open| open.ring.start_allocating(now));
@@ -159,7 +161,7 @@ impl<Q, T> Allocator<Q, T> {
         self.review_loans(now);
     }
 
-    /// Whether this node allocates from its ranges. That is at most [`STARTUP_WAIT`] after its start.
+    /// Whether this node allocates from its ranges, which begins at most [`STARTUP_WAIT`] after startup.
     pub fn is_allocating(&self) -> bool {
         self.startup_ends.is_none() || self.is_trusted()
     }
@@ -174,14 +176,14 @@ impl<Q, T> Allocator<Q, T> {
         self.spaces.get(&id).map(|open| &open.ring)
     }
 
-    /// A row of the table [`RANGES`] changed.
+    /// Handles a change to a row of [`RANGES`].
     pub fn handle_event(&mut self, now: Time, event: &Event) {
         if let Some(place) = event.kind.entry().and_then(|entry| place_of(entry)) {
             self.row_changed(now, place, event.kind.standing().and_then(|entry| row_in(entry)));
         }
     }
 
-    /// All rows of the table [`RANGES`], read after [`Output::ReadRanges`].
+    /// Replaces the contents of [`RANGES`], in response to [`Output::ReadRanges`].
     pub fn handle_ranges(&mut self, now: Time, rows: impl IntoIterator<Item = Arc<Entry>>) {
         let rows = rows.into_iter().filter_map(|row| Some((place_of(&row)?, row_in(&row)?)));
         let rows: BTreeMap<_, _> = rows.collect();
@@ -219,7 +221,7 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// The cluster looks like this from now on: `cluster` says how its network stands here, and was read after
+    /// Updates the membership. `cluster` is the sync state of the cluster network, and must be read after
     /// `members` and `roster`.
     pub fn handle_cluster(
         &mut self,
@@ -230,7 +232,7 @@ impl<Q, T> Allocator<Q, T> {
     ) {
         let peers = Peers::new(self.me, cluster, members, roster);
         if peers.is_trusted() && !self.peers.is_trusted() {
-            // The rows that this node is in sync by may not have been told yet.
+            // Events for the rows that brought this node in sync may not have been delivered yet.
             self.next_peers = Some(peers);
             self.outputs.push_back(Output::ReadRanges);
         } else {
@@ -251,8 +253,8 @@ impl<Q, T> Allocator<Q, T> {
         self.drain_all(now);
     }
 
-    /// Another node asks something under the topic [`RANGES`]. A question about a space that is not open here gets no
-    /// answer.
+    /// Handles a peer's request with the topic [`RANGES`]. A request for a space that is not open gets no
+    /// response.
     pub fn handle_question(&mut self, now: Time, from: NodeId, question: &[u8], asker: Q) {
         let Some((id, question)) = question_in(question) else { return };
         let Some(open) = self.spaces.get_mut(&id).filter(|open| !open.alone) else { return };
@@ -265,7 +267,7 @@ impl<Q, T> Allocator<Q, T> {
         self.drain(now, id);
     }
 
-    /// The answer to a question, or none.
+    /// Handles the response to an [`Output::Ask`]. `None` means that the request failed or timed out.
     pub fn handle_answer(&mut self, now: Time, ask: Ticket, answer: Option<&[u8]>) {
         let open = self.spaces.get_mut(&ask.space).filter(|open| open.opening == ask.opening);
         if let Some(open) = open {
@@ -274,7 +276,8 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// A row is durable or, if not `taken`, was refused by the table; `shown` is what the table shows of it by now.
+    /// Handles the result of a write, which is durable if `taken` and was refused otherwise. `shown` is the
+    /// row's current value in the table.
     pub fn handle_write(&mut self, now: Time, write: Ticket, taken: bool, shown: Option<&Entry>) {
         let shown = shown.and_then(row_in);
         let open = self.spaces.get_mut(&write.space);
@@ -290,7 +293,7 @@ impl<Q, T> Allocator<Q, T> {
         self.drain(now, write.space);
     }
 
-    /// Calls an open space, and takes what its ring puts out.
+    /// Runs `call` on an open space, then drains the outputs of its ring.
     fn with<R>(
         &mut self,
         now: Time,
@@ -349,7 +352,7 @@ impl<Q, T> Allocator<Q, T> {
     }
 }
 
-/// The space and the first number that a row of the table is about.
+/// Decodes the space and the start of the range from an entry's key.
 fn place_of(entry: &Entry) -> Option<(SpaceId, u128)> {
     let (space, start) = ring::parse_key(&entry.row.key)?;
     Some((SpaceId::from_bytes(space)?, start))

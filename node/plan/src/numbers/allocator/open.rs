@@ -1,4 +1,4 @@
-//! One space that this node takes part in.
+//! The allocator's state for one open space: its ring, pending requesters, and the users of its numbers.
 
 use alloc::{collections::BTreeMap, string::String};
 
@@ -6,47 +6,48 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use crate::numbers::{ring::Ring, usage::Alarm};
 
-/// Whose rows say that a number is in use. One number is in use as long as any of them says so.
+/// A kind of row that can use numbers. A number is in use as long as any source uses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
-    /// Networks, of pools and VNIs; and routes of hosts.
+    /// Networks, which use pool subnets and VNIs, and the routes of hosts.
     Networks,
-    /// Endpoints, of addresses.
+    /// Endpoints, which use addresses.
     Endpoints,
-    /// Services, of virtual addresses.
+    /// Services, which use virtual IPs.
     Services,
     /// Rows of the table [`BORROWED`](super::BORROWED).
     Borrowed,
 }
 
-/// What this node is to a space.
+/// This node's role in bootstrapping a space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Another node founds the space, or has done so.
+    /// Another node bootstraps the space, or has done so.
     Member,
-    /// The space is new, and all of it becomes this node's as soon as it is certain that no other has founded it.
+    /// This node bootstraps the space once it is certain that no other node has done so.
     Founder,
-    /// This node has just chosen the id of the space, so it founds the space without waiting for other nodes.
+    /// This node has just generated the space's ID, so it bootstraps the space without waiting for other
+    /// nodes.
     Creator,
-    /// No other node knows the space. Nobody is asked, and nothing of it is written down, so the numbers in use have to
-    /// be told after each start.
+    /// The space is local to this node. Nothing is replicated or stored, so the caller must restore the
+    /// allocations after each start.
     Owner,
 }
 
-/// A space that is open. `T` stands for somebody who waits for a number.
+/// An open space. `T` is the token of a pending allocation.
 #[derive(Debug)]
 pub(super) struct Open<T> {
     pub(super) ring: Ring,
-    /// What people call the space.
+    /// The name used in warnings.
     pub(super) called: String,
     pub(super) alone: bool,
-    /// Which opening of a space this is, of all.
+    /// A sequence number that distinguishes reopenings of the same space.
     pub(super) opening: u64,
-    /// When the ring is due, as the allocator has noted it.
+    /// The ring's entry in the allocator's timeout queue.
     pub(super) due: Time,
-    /// By the ring's requests.
+    /// The tokens of pending allocations, by the ring's request ID.
     pub(super) takers: BTreeMap<u64, T>,
-    /// The space is still to be founded.
+    /// This node has yet to bootstrap the space.
     found: bool,
     /// The first row of the space is being written.
     pub(super) is_founding: bool,
@@ -72,8 +73,8 @@ impl<T> Open<T> {
         open
     }
 
-    /// Founds the space if that is to be done. It waits until this node's rows are as new as those of its peers: another
-    /// node may have founded the space.
+    /// Bootstraps the space if necessary. This waits until the ring is in sync, because another node may have
+    /// done it.
     pub(super) fn found(&mut self) {
         if self.found && self.ring.is_synced() {
             (self.found, self.is_founding) = (false, true);
@@ -81,7 +82,7 @@ impl<T> Open<T> {
         }
     }
 
-    /// Numbers in use and numbers in all, if people are to be warned that the space fills up.
+    /// Returns the used and total counts if a usage warning is due.
     pub(super) fn alarm(&mut self) -> Option<(u128, u128)> {
         let (used, size) = self.ring.fill();
         self.alarm.see(used, size).map(|_| (used, size))

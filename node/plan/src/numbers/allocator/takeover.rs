@@ -1,4 +1,5 @@
-//! Ranges of all spaces that go to other nodes: a takeover, and handing over before this node leaves.
+//! Applies a takeover from lost nodes, or the handover before this node leaves, to the rings of all shared
+//! spaces.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
@@ -10,21 +11,21 @@ use crate::numbers::{
     spaces::SpaceId,
 };
 
-/// A range that is taken over from a node that is down for good.
+/// A range that is taken over from a permanently failed node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Takeover {
-    /// The space.
+    /// The space that contains the range.
     pub space: SpaceId,
-    /// Whose it was.
+    /// The previous holder.
     pub from: NodeId,
-    /// Who is to have it, once that is said.
+    /// The successor, if it has been assigned.
     pub heir: Option<NodeId>,
-    /// How many numbers it has.
+    /// The length of the range.
     pub numbers: u128,
 }
 
 impl<Q, T> Allocator<Q, T> {
-    /// What would be taken over if these nodes were called down for good.
+    /// Lists the ranges that would be taken over if these nodes were declared permanently down.
     ///
     /// # Errors
     /// See [`TakeoverError`].
@@ -43,12 +44,12 @@ impl<Q, T> Allocator<Q, T> {
         Ok(all)
     }
 
-    /// Names heirs for all that these nodes held, in all spaces or in none.
+    /// Assigns successors to all ranges of these nodes, either in all spaces or in none.
     ///
     /// # Errors
     /// See [`TakeoverError`].
     pub fn reclaim(&mut self, now: Time, down: &[NodeId], heir: Heir) -> Result<(), TakeoverError> {
-        // What stands in the way of one ring is found before any is touched.
+        // Validate every ring before changing any.
         self.lost_with(down)?;
         let mut shared = self.spaces.values_mut().filter(|open| !open.alone);
         let done = shared.try_for_each(|open| open.ring.reclaim(down, heir).map(|_| ()));
@@ -56,12 +57,12 @@ impl<Q, T> Allocator<Q, T> {
         done
     }
 
-    /// The members that heirs of these nodes wait for.
+    /// The absent members that block a takeover from the `lost` nodes.
     pub fn awaited_for(&self, lost: &[NodeId]) -> Vec<NodeId> {
         self.shared().take(1).flat_map(|(_, ring)| ring.awaited_for(lost)).collect()
     }
 
-    /// What waits for its heirs.
+    /// The ranges that have been assigned to a successor but not yet accepted.
     pub fn inherited(&self) -> Vec<Takeover> {
         let of_ring = |(space, ring): (SpaceId, &Ring)| {
             let ranges = ring.inherited().map(move |range| {
@@ -73,7 +74,7 @@ impl<Q, T> Allocator<Q, T> {
         self.shared().flat_map(of_ring).collect()
     }
 
-    /// Gives nothing more, and hands everything over to others. How many ranges this node still has.
+    /// Stops allocating and hands over all ranges. Returns how many ranges this node still holds.
     pub fn leave(&mut self, now: Time) -> usize {
         let shared = self.spaces.values_mut().filter(|open| !open.alone);
         shared.for_each(|open| open.ring.leave(now));
@@ -81,12 +82,13 @@ impl<Q, T> Allocator<Q, T> {
         self.shared().map(|(_, ring)| ring.holdings()).sum()
     }
 
-    /// Whether live nodes promise ranges to this one. If it leaves now, they learn late that it doesn't take them.
+    /// Whether live nodes have promised ranges to this node. Leaving before declining them would delay their
+    /// reassignment.
     pub fn is_promised_ranges(&self) -> bool {
         self.shared().any(|(_, ring)| ring.is_promised_ranges())
     }
 
-    /// These nodes are about to leave the cluster.
+    /// Replaces the set of nodes that are about to leave the cluster.
     pub fn handle_departing(&mut self, now: Time, nodes: BTreeSet<NodeId>) {
         if self.departing != nodes {
             let shared = self.spaces.values_mut().filter(|open| !open.alone);

@@ -1,4 +1,4 @@
-//! One node with a table that takes every write at once.
+//! Tests of a single allocator, with a table that commits every write immediately.
 
 use alloc::vec;
 use core::time::Duration;
@@ -46,7 +46,7 @@ impl Host {
         Self { allocator, table: BTreeMap::new(), now }
     }
 
-    /// The cluster network is in sync, or not yet; another node is alive.
+    /// Sets the sync state of a cluster that has one live peer.
     fn sync(&mut self, synced: bool) {
         let name = Name::new(CLUSTER_NETWORK).unwrap();
         let (alone, entries, bytes, tombstones, aside, hash, peers) = (false, 0, 0, 0, 0, 0, 1);
@@ -56,7 +56,7 @@ impl Host {
         self.allocator.handle_cluster(self.now, Some(&info), members, Arc::default());
     }
 
-    /// Does what is to be done, and says what is left for people and other nodes.
+    /// Performs table reads and writes, and returns the remaining outputs.
     fn drain(&mut self) -> Vec<Output<u64, u64>> {
         let mut others = Vec::new();
         while let Some(output) = self.allocator.poll_output() {
@@ -105,7 +105,7 @@ fn a_space_is_founded_once_its_table_may_be_relied_on() {
 fn what_another_node_founded_is_read_before_this_one_gives() {
     let mut host = Host::new();
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder);
-    // The row is in the table, and no event has told of it.
+    // The row is in the table, but its event has not been delivered.
     host.table.extend([held_by(OTHER, 8)]);
     host.sync(true);
     assert!(host.drain().is_empty());
@@ -114,7 +114,7 @@ fn what_another_node_founded_is_read_before_this_one_gives() {
         host.allocator.ring(ID).unwrap().usage().holders.keys().collect::<Vec<_>>(),
         [&OTHER]
     );
-    // In sync all the time, it reads no more than what changes.
+    // A node that stays in sync does not read the whole table again.
     host.sync(true);
     assert!(host.allocator.poll_output().is_none());
 }
@@ -136,7 +136,7 @@ fn a_space_that_is_closed_takes_along_what_waits_for_it() {
     assert!(host.table.is_empty(), "its rows are erased");
     host.allocator.handle_ranges(host.now, []);
     assert_eq!(host.allocator.take(host.now, ID, Wish::Any, 7), Err(7));
-    // The answer is not taken for one to a question of the next opening.
+    // A late response must not reach the reopened space.
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder);
     host.allocator.handle_answer(host.now, ask, None);
     assert!(matches!(host.drain()[..], [Output::Founded(ID)]));

@@ -1,4 +1,4 @@
-//! Everything that goes into and comes out of a [`Ring`](super::Ring), as plain data.
+//! The inputs, outputs, errors and statistics of a [`Ring`](super::Ring).
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -10,89 +10,90 @@ use serde::{Deserialize, Serialize};
 /// The number that a caller asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// Any number of the window: the lowest that is free here, or of addresses the one that was free longest.
+    /// Any number in the window: the lowest free number or, for addresses, the least recently used.
     Any,
-    /// This number.
+    /// A specific number, which may be outside the window.
     Exact(u128),
 }
 
-/// What the owner has to do. Drain after every input.
+/// An action for the caller to perform. Drain all outputs after every input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Write this row (`None`: delete it), at once and in this order; then call `handle_written` when it is
-    /// durable, or `handle_refused` if the table did not take it.
+    /// Write a row immediately, preserving the order of writes. Call `handle_written` when the write is
+    /// durable, or `handle_refused` if the table rejects it.
     Write {
-        /// Names the write.
+        /// The ID to pass back with the result.
         id: u64,
-        /// Which row.
+        /// The first number of the range, which identifies the row.
         start: u128,
-        /// What it becomes.
+        /// The new value, or `None` to delete the row.
         row: Option<Row>,
     },
-    /// Ask a node; then call `handle_answer` with what it says, or that it does not.
+    /// Send a request to a node, then call `handle_answer` with the response or the failure.
     Ask {
-        /// Names the question.
+        /// The ID to pass back with the response.
         id: u64,
-        /// The node.
+        /// The destination node.
         to: NodeId,
-        /// The question.
+        /// An encoded [`Ask`](super::Ask).
         bytes: Vec<u8>,
     },
-    /// Answer the question that `handle_ask` was given with this handle.
+    /// Respond to a request from another node.
     Reply {
-        /// The handle.
+        /// The handle that was passed to `handle_ask`.
         handle: u64,
-        /// The answer.
+        /// An encoded [`Reply`](super::Reply).
         bytes: Vec<u8>,
     },
-    /// A number is given. Must be on disk as given before anybody uses it, so that a restart can say so.
+    /// A number was allocated. Persist the allocation before using it, so that it can be restored after a
+    /// restart.
     Given {
-        /// The request.
+        /// The ID that `take` returned.
         request: u64,
-        /// The number.
+        /// The allocated number.
         number: u128,
     },
-    /// A number is not given.
+    /// An allocation request failed.
     Refused {
-        /// The request.
+        /// The ID that `take` returned.
         request: u64,
-        /// The reason.
+        /// The cause of the failure.
         why: Refusal,
     },
 }
 
-/// The reason why a number is not given. Nothing changed.
+/// The reason why an allocation failed. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Everything that may be given unasked is given, on all nodes.
+    /// The dynamic window is fully allocated on all nodes.
     #[error("the pool is exhausted ({0})")]
     Full(Figures),
-    /// This node's share is used up, and these nodes, who hold more, do not answer.
+    /// This node's ranges are exhausted, and other holders do not respond.
     #[error("this host's ranges are exhausted, and {} other host(s) that own ranges are not responding ({figures})", silent.len())]
     Silent {
-        /// Those nodes.
+        /// The unresponsive holders.
         silent: Vec<NodeId>,
         /// Totals of the space.
         figures: Figures,
     },
-    /// Ranges are on their way between nodes, or what is free rests. Trying again helps.
+    /// The remaining numbers are being transferred or are quarantined. A retry may succeed.
     #[error(
         "the rest of the pool is temporarily quarantined or is being transferred between hosts ({0})"
     )]
     Unsettled(Figures),
-    /// The number is in use.
+    /// The number is in use on the specified node.
     #[error("it is already in use on host {0}")]
     Taken(NodeId),
-    /// The number is the gateway, an auxiliary address or such.
+    /// The number is reserved, for example as a gateway or auxiliary address.
     #[error("it is reserved")]
     Reserved,
     /// The space has no such number.
     #[error("it is outside the pool (offset {0})")]
     OutOfRange(u128),
-    /// The number's holder does not answer.
+    /// The number's holder does not respond.
     #[error("it is in a range owned by host {0}, which is not responding")]
     HolderSilent(NodeId),
-    /// Nobody is known to hold the number: its range is on its way, or this node has not heard yet.
+    /// The number has no known holder, because its range is being transferred or its row has not arrived.
     #[error("the host that owns its range is not known yet")]
     HolderUnknown,
     /// This node needs a range of another node, and ranges don't move until it is in sync.
@@ -104,7 +105,7 @@ pub enum Refusal {
     /// This node is leaving.
     #[error("this host is leaving the cluster")]
     Leaving,
-    /// As many requests as may wait are waiting.
+    /// The queue of pending requests is full.
     #[error("too many allocation requests are pending")]
     Busy,
 }
@@ -112,13 +113,13 @@ pub enum Refusal {
 /// Totals of a space, as far as this node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Numbers that may be given unasked.
+    /// The count of numbers available for dynamic allocation.
     pub size: u128,
-    /// Numbers in use by this node or, as their endpoints say, by others.
+    /// The count of numbers allocated by this node or used by endpoints of other nodes.
     pub used: u128,
-    /// What this node holds.
+    /// The count of numbers that this node holds.
     pub here: u128,
-    /// What others hold.
+    /// The count of numbers that other nodes hold.
     pub elsewhere: u128,
 }
 
@@ -132,38 +133,38 @@ impl core::fmt::Display for Figures {
 /// The ranges and users of a space, by node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The whole space.
+    /// Totals for the whole space.
     pub total: Figures,
-    /// By holder.
+    /// The share of each holder.
     pub holders: BTreeMap<NodeId, Share>,
-    /// How many of the numbers that may be given unasked each node uses.
+    /// How many numbers of the dynamic window each node uses.
     pub users: BTreeMap<NodeId, u128>,
-    /// Numbers without a row: on their way, or not heard of yet.
+    /// The count of numbers whose row is missing, because it has not been replicated yet.
     pub holes: u128,
 }
 
 /// The ranges of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Share {
-    /// Numbers.
+    /// The total length of the ranges.
     pub numbers: u128,
-    /// In how many ranges.
+    /// The number of ranges.
     pub ranges: u64,
 }
 
-/// The reason why ranges are not taken over. Nothing changed.
+/// The reason why a takeover was refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TakeoverError {
-    /// This node itself has not heard a peer since it started, or is leaving.
+    /// This node has not synchronised with a peer since it started, or is leaving.
     #[error(
         "this host has not synchronised its address ranges with another host since netnode started"
     )]
     NotSynced,
-    /// A node that still answers holds its own.
+    /// The node is still alive, so it keeps its ranges.
     #[error("host {0} is still running; stop netnode on that host first")]
     Alive(NodeId),
-    /// These nodes are not here, and may hold ranges that the lost node gave them. They must be back, or be called down
-    /// for good as well.
+    /// These nodes are absent, and may have received ranges from the lost node. They must return or also be
+    /// declared permanently down.
     #[error("{} other host(s) are also unreachable; start them, or reclaim their ranges too if they are permanently \
          down", .0.len())]
     Absent(Vec<NodeId>),
@@ -172,8 +173,8 @@ pub enum TakeoverError {
 /// One node's report on its own part of a space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Numbers that it uses, of those that are allocated automatically.
+    /// How many numbers of the dynamic window the node uses.
     pub used: u128,
-    /// Numbers that it could allocate now.
+    /// How many numbers the node could allocate now.
     pub free: u128,
 }

@@ -1,4 +1,5 @@
-//! Questions between nodes about ranges, and their answers. A node keeps nothing between the two.
+//! The wire format of the requests and responses with which nodes transfer ranges. Each exchange is
+//! self-contained.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -7,73 +8,74 @@ use netdb_core::records;
 use netdb_gossip_core::{codec::Malformed, identity::NodeId};
 use serde::{Deserialize, Serialize};
 
-/// A question to a holder.
+/// A request to another node's ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// Free numbers, in one piece.
+    /// Requests a contiguous run of free numbers.
     Share {
-        /// The least that is of use.
+        /// The minimum useful length.
         least: u128,
-        /// The most that is wanted.
+        /// The maximum length.
         most: u128,
     },
-    /// This very number.
+    /// Requests one specific number.
     Exact(u128),
-    /// The asking node's promise is on its disk: take the range.
+    /// Confirms that the sender's promise is durable, so the receiver may accept the range.
     Take {
         /// Where the range begins.
         start: u128,
-        /// The version of its row.
+        /// The version of the row that contains the promise.
         version: u64,
-        /// Numbers in it were in use a moment ago.
+        /// Whether numbers in the range were recently in use, so that the range must be quarantined.
         rests: bool,
     },
-    /// Pass a question on to a node that the asker can't reach, and answer with its answer. [`Reply::NotMine`] means
-    /// that there is none; nodes that don't know this question say the same.
+    /// Asks the receiver to relay a request to a node that the sender can't reach. The reply is
+    /// [`Reply::NotMine`] if the destination does not respond, or if the receiver does not support relaying.
     Through {
-        /// The node that is to answer.
+        /// The final destination.
         to: NodeId,
-        /// The question.
+        /// The encoded request to relay.
         question: Vec<u8>,
     },
-    /// A question that is passed on.
+    /// A request that is relayed on behalf of another node.
     For {
-        /// The node that asks.
+        /// The original sender.
         asker: NodeId,
-        /// The question.
+        /// The encoded original request.
         question: Vec<u8>,
     },
 }
 
-/// An answer.
+/// The response to an [`Ask`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// The promise is on the holder's disk: take the range as soon as its row has arrived.
     Confirmed {
         /// Where the range begins.
         start: u128,
-        /// The version of its row.
+        /// The version of the row that contains the promise.
         version: u64,
     },
-    /// It has no free number, or not as many as were asked for.
+    /// The holder has fewer contiguous free numbers than requested.
     Nothing,
-    /// It can't say now, or what it has still rests: ask again after so many milliseconds.
+    /// The holder is busy, or its numbers are quarantined. Retry after this many milliseconds.
     Later(u32),
-    /// The number is in use, as far as it knows at this node.
+    /// The number is in use on the specified node.
     Taken(NodeId),
-    /// It does not hold that. To [`Ask::Take`]: it is leaving, has not taken the range, and never will.
+    /// The responder does not hold the number. In response to [`Ask::Take`], the responder is leaving and
+    /// will never accept the range.
     NotMine,
-    /// The question was heard.
+    /// Acknowledges an [`Ask::Take`].
     Heard,
 }
 
 impl Ask {
-    /// The bytes.
+    /// Encodes the request for the wire.
     pub fn encode(&self) -> Vec<u8> {
         records::encode(self)
     }
 
-    /// The question of some bytes.
+    /// Decodes a request from a peer.
     ///
     /// # Errors
     /// The bytes are malformed.
@@ -87,12 +89,12 @@ impl Reply {
         Self::Later(u32::try_from(delay.as_millis()).unwrap_or(u32::MAX))
     }
 
-    /// The bytes.
+    /// Encodes the response for the wire.
     pub fn encode(&self) -> Vec<u8> {
         records::encode(self)
     }
 
-    /// The answer of some bytes.
+    /// Decodes a response from a peer.
     ///
     /// # Errors
     /// The bytes are malformed.

@@ -1,4 +1,5 @@
-//! Numbers that are not free: reserved, given here, named by an endpoint anywhere, or resting.
+//! The ledger's index of busy numbers: reserved, allocated locally, used by an endpoint on any node, or
+//! quarantined.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use core::{ops::Range, time::Duration};
@@ -30,14 +31,14 @@ impl Status {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Numbers {
     reserved: BTreeSet<u128>,
-    /// Numbers that are given unasked, and how many of them are in use.
+    /// The numbers available for dynamic allocation. `used` counts only these.
     window: Range<u128>,
     used: u128,
     status: BTreeMap<u128, Status>,
     resting: BTreeSet<(Time, u128)>,
     busy: Runs,
     released: Released,
-    /// Busy numbers and released ones.
+    /// The union of `busy` and `released`.
     recent: Runs,
     /// Numbers that users of this node requested explicitly, oldest first.
     fixed: VecDeque<u128>,
@@ -89,7 +90,7 @@ impl Numbers {
         }
     }
 
-    /// Puts a number that is not in use behind all that were released before.
+    /// Appends a number to the release order, unless it is still in use.
     pub(super) fn note_released(&mut self, n: u128) {
         if !self.is_used(n) {
             let dropped = self.released.push(n);
@@ -106,7 +107,7 @@ impl Numbers {
         self.released.iter()
     }
 
-    /// Numbers that are busy only because they rest, the oldest first.
+    /// Numbers that are busy only because of their quarantine, in order of expiry.
     pub(super) fn resting(&self) -> impl Iterator<Item = u128> {
         let resting = self.resting.iter().map(|(_, n)| *n);
         resting.filter(|n| !self.is_used(*n) && !self.reserved.contains(n))
@@ -116,12 +117,12 @@ impl Numbers {
         &self.recent
     }
 
-    /// Given by this node from now on; it no longer rests.
+    /// Marks a number as allocated by this node, which ends its quarantine.
     pub(super) fn give(&mut self, n: u128) {
         self.change(n, |status| (status.given, status.rests) = (true, None));
     }
 
-    /// Released, and not given again before `until`. False if it was not given.
+    /// Releases a number and quarantines it until `until`. Returns `false` if it was not allocated.
     pub(super) fn release(&mut self, n: u128, until: Time) -> bool {
         let given = self.is_given(n);
         if given {
@@ -168,14 +169,13 @@ impl Numbers {
         if self.fixed.contains(&n) { INDEFINITELY } else { default }
     }
 
-    /// Sets the node whose endpoint names the number, if one does. Returns the one before.
+    /// Sets the node whose endpoint uses the number, and returns the previous user.
     pub(super) fn set_user(&mut self, n: u128, user: Option<NodeId>) -> Option<NodeId> {
         let before = self.user(n);
         self.change(n, |status| status.user = user);
         before
     }
 
-    /// Wakes what has rested enough.
     pub(super) fn wake(&mut self, now: Time) {
         while let Some((_, n)) = self.resting.first().copied().filter(|(until, _)| *until <= now) {
             self.end_rest(n);
@@ -190,7 +190,7 @@ impl Numbers {
         self.status.get(&n).and_then(|status| status.user)
     }
 
-    /// The numbers of a range that this node gave.
+    /// The numbers in a range that this node has allocated.
     pub(super) fn given_in(&self, within: Range<u128>) -> impl Iterator<Item = u128> {
         self.status.range(within).filter(|(_, status)| status.given).map(|(n, _)| *n)
     }
@@ -200,7 +200,7 @@ impl Numbers {
         self.status.range(within).filter(|(_, status)| status.is_used()).count()
     }
 
-    /// How many of the numbers that are given unasked are in use.
+    /// How many numbers of the dynamic window are in use.
     pub(super) fn used(&self) -> u128 {
         self.used
     }
@@ -215,12 +215,12 @@ impl Numbers {
         self.used_in(within.clone()) > 0 || self.rests_in(within)
     }
 
-    /// Whether a number of a range rests that is not in use.
+    /// Whether a range contains an unused number that is quarantined.
     pub(super) fn rests_in(&self, within: &Range<u128>) -> bool {
         self.rested(within).is_some()
     }
 
-    /// When the first number of a range has rested, of those that rest and are not in use.
+    /// The earliest end of quarantine among the unused numbers of a range.
     pub(super) fn rested(&self, within: &Range<u128>) -> Option<Time> {
         let rests = |n: &u128| within.contains(n) && !self.is_used(*n);
         self.resting.iter().find(|(_, n)| rests(n)).map(|(until, _)| *until)
@@ -240,7 +240,7 @@ mod tests {
         let mut numbers = Numbers::new(&BTreeSet::new(), 0..8);
         numbers.give(3);
         numbers.set_user(3, Some(NodeId([1; 16])));
-        // The promise is over, since a row says whose it is.
+        // The local allocation ends, but a row still records a user.
         numbers.release(3, Time(9));
         assert!(!numbers.rests_in(&(0..8)));
         assert_eq!((numbers.used_in(0..8), numbers.used()), (1, 1));

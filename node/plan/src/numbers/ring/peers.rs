@@ -1,5 +1,5 @@
-//! The other nodes of the cluster, and the rule for when a node may change ranges. Its disk alone is never enough for that,
-//! because it may be an old copy.
+//! A snapshot of the cluster that all rings share, and the rule for when a node may change ranges. The node's
+//! disk alone is never enough for that, because it may be an old copy.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -12,9 +12,9 @@ use netdb_gossip_core::identity::NodeId;
 /// The cluster as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
-    /// All others that have not left, and whether each is alive.
+    /// All other nodes that have not left, and whether each is alive.
     pub(super) others: BTreeMap<NodeId, bool>,
-    /// All others that have left.
+    /// All other nodes that have left.
     pub(super) left: BTreeSet<NodeId>,
     /// The other nodes that are restarting or suspected.
     pub(super) returning: BTreeSet<NodeId>,
@@ -24,11 +24,12 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// `cluster` says how the cluster network stands at node `me`, and was read after `members` and `roster`.
+    /// Builds the snapshot for node `me`. `cluster` is the sync state of the cluster network, and must be
+    /// read after `members` and `roster`.
     ///
-    /// Once a node was in sync with a peer it is trusted, also alone. One that starts cut off is not:
-    /// others may have taken over what it held. The same holds for a few that start together, as long as they are not
-    /// most of the cluster, and for a minority whose lease has ended.
+    /// A node that has been in sync with a peer stays trusted even when it is alone. A node that starts
+    /// isolated is not trusted, because its ranges may have been taken over. Neither is a minority that
+    /// starts together, or whose lease has ended.
     pub fn new(
         me: NodeId,
         cluster: Option<&NetworkInfo>,
@@ -65,7 +66,7 @@ impl Peers {
         self.trusted
     }
 
-    /// Whether the cluster still admits a node, even if it was given up.
+    /// Whether the cluster still admits a node, even if the node has expired.
     pub fn may_return(&self, node: NodeId) -> bool {
         self.roster.nodes.get(&node).is_some_and(|entry| !entry.has_left)
     }

@@ -1,4 +1,4 @@
-//! All ranges of a space as this node sees them. Decides nothing.
+//! The ledger's store of range rows, indexed by position, holder and state. This module contains no policy.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -14,9 +14,9 @@ use super::row::{Row, State};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
     rows: BTreeMap<u128, Row>,
-    /// The first numbers of each holder's ranges: a node looks up its own all the time, and those of others seldom.
+    /// The starts of each holder's ranges. A node looks up its own ranges very frequently.
     held: BTreeMap<NodeId, BTreeSet<u128>>,
-    /// The first numbers of ranges that are on their way.
+    /// The starts of the ranges that are being transferred.
     moving: BTreeSet<u128>,
     /// How many numbers have a row.
     covered: u128,
@@ -99,24 +99,22 @@ impl Ranges {
         (n < row.end).then_some((*start, row))
     }
 
-    /// Where the range ends that a number is in.
+    /// The end of the range that contains a number.
     pub(super) fn end_of(&self, n: u128) -> Option<u128> {
         let (start, _) = self.of(n)?;
         self.span(start).map(|span| span.end)
     }
 
-    /// The ranges that a node decides about.
     pub(super) fn held_by(&self, node: NodeId) -> impl Iterator<Item = (u128, &Row)> {
         let starts = self.held.get(&node).into_iter().flatten();
         starts.filter_map(|start| Some((*start, self.rows.get(start)?)))
     }
 
-    /// All nodes that decide about a range.
     pub(super) fn holders(&self) -> impl Iterator<Item = NodeId> {
         self.held.keys().copied()
     }
 
-    /// Where the first range behind a number begins.
+    /// The start of the first range after a number.
     pub(super) fn next(&self, n: u128) -> Option<u128> {
         self.rows.range(n.checked_add(1)?..).next().map(|(start, _)| *start)
     }
@@ -126,35 +124,35 @@ impl Ranges {
         self.covered == size
     }
 
-    /// The ranges that are on their way from one node to another.
+    /// The ranges that are promised or inherited.
     pub(super) fn moving(&self) -> impl Iterator<Item = (u128, &Row)> {
         self.moving.iter().filter_map(|start| Some((*start, self.rows.get(start)?)))
     }
 
-    /// Whether any range is on its way.
+    /// Whether any range is promised or inherited.
     pub(super) fn is_moving(&self) -> bool {
         !self.moving.is_empty()
     }
 
-    /// Rows that begin behind the first number of `within`, and inside of it.
+    /// The starts of the rows inside `within`, excluding a row at `within.start`.
     pub(super) fn inside(&self, within: Range<u128>) -> Vec<u128> {
         let behind = within.start.saturating_add(1)..within.end.max(within.start.saturating_add(1));
         self.rows.range(behind).map(|(start, _)| *start).collect()
     }
 
-    /// The node whose row reaches into a range that begins behind it.
+    /// The holder of the preceding row, if that row extends past `start`.
     pub(super) fn covered_by(&self, start: u128) -> Option<NodeId> {
         let (_, before) = self.rows.range(..start).next_back()?;
         (before.end > start).then_some(before.holder)
     }
 
-    /// The end of the row before a range, if that reaches into the range.
+    /// The end of the preceding row, if that row extends past `start`.
     pub(super) fn covered_until(&self, start: u128) -> Option<u128> {
         let (_, before) = self.rows.range(..start).next_back()?;
         (before.end > start).then_some(before.end)
     }
 
-    /// Stretches of the space without a row.
+    /// The parts of the space that no row covers.
     pub(super) fn holes(&self, size: u128) -> Vec<Range<u128>> {
         let mut at = 0;
         let mut holes = Vec::new();

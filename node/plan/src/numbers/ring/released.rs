@@ -1,11 +1,8 @@
-//! The order in which addresses are given: the one that was free longest, since caches may still name its last user.
-//!
-//! Numbers that were never used come first, then released ones, the oldest first. A resting number is given only when no
-//! node has another.
+//! A bounded queue of released addresses, which lets the ring reuse the least recently used address first.
 
 use alloc::collections::BTreeMap;
 
-/// The most released numbers whose order is kept. Older ones are found again when the cursor comes round.
+/// Maximum length of the queue. Older numbers are found again when the allocation cursor wraps around.
 pub(super) const MAX_RELEASED: usize = 4096;
 
 /// Released numbers in the order of their release.
@@ -16,7 +13,8 @@ pub(super) struct Released {
 }
 
 impl Released {
-    /// Puts a number last. Returns the first one if there is no room for it any more.
+    /// Moves a number to the back of the queue. If the queue overflows, removes and returns the oldest
+    /// number.
     pub(super) fn push(&mut self, n: u128) -> Option<u128> {
         self.remove(n);
         let turn = self.by_turn.last_key_value().map_or(0, |(last, _)| last + 1);

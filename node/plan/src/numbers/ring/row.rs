@@ -1,8 +1,8 @@
-//! One range of numbers as a row of a `Cluster` table: its holder and its state.
+//! The stored format of a range, which is a row of a `Cluster` table.
 //!
-//! A row's key is (space, first number). It reaches to its `end` or to the next row, whichever comes first,
-//! so that one row written splits a range, and a row that has not arrived yet never makes another look
-//! longer than its holder knew it to be.
+//! The key is (space, first number). A range extends to its `end` or to the next row, whichever comes first.
+//! A single write can therefore split a range, and a missing row never makes the preceding range appear
+//! longer.
 
 use alloc::vec::Vec;
 
@@ -10,53 +10,55 @@ use netdb_core::records;
 use netdb_gossip_core::{codec::Malformed, identity::NodeId};
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of a space's id.
+/// Maximum length of a space's ID, in bytes.
 pub const MAX_SPACE_ID: usize = 128;
-/// The most nodes that a row names as down for good. Its heir learns of further ones from the roster.
+/// Maximum number of nodes that a row lists as permanently down. The successor finds any others in the
+/// roster.
 pub const MAX_DOWN: usize = 64;
 
 /// A range of numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
-    /// Behind its last number, as far as its holder knew when it wrote this.
+    /// The exclusive end of the range at the time of the write.
     pub end: u128,
-    /// Grows with every write of a range. It is raised by the holder, by a taker with the holder's confirmation, and by
-    /// an administrator who takes over ranges of a node that is down for good.
+    /// Increases with every write: by the holder, by a recipient that has the holder's confirmation, or by a
+    /// takeover.
     pub version: u64,
-    /// The node that decides about it.
+    /// The node that may allocate from the range and change it.
     pub holder: NodeId,
-    /// What the holder does with it.
+    /// Whether the range is in use or is being transferred.
     pub state: State,
-    /// About how many numbers of it are free: the bits of their count. Refreshed seldom.
+    /// A rarely refreshed free-space hint: the bit length of the count of free numbers.
     pub free_bits: u8,
 }
 
-/// What the holder of a range does with it.
+/// The transfer state of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// It gives numbers from it.
+    /// The holder allocates from the range.
     Held,
-    /// It gives none: this node may take the range, once the holder has confirmed that the promise is on its disk.
+    /// Allocation has stopped. The specified node may accept the range once the holder confirms that the
+    /// promise is durable.
     Promised(NodeId),
-    /// It gives none yet: it is the heir of a node that is down for good.
+    /// The holder succeeds a permanently failed node, and does not allocate yet.
     Inherited {
-        /// The holder before.
+        /// The previous holder.
         from: NodeId,
-        /// All nodes that the administrator called down for good, at most [`MAX_DOWN`].
+        /// The nodes that the administrator declared permanently down, at most [`MAX_DOWN`].
         down: Vec<NodeId>,
     },
 }
 
 impl Row {
-    /// The bytes of the row's value.
+    /// Encodes the row as a table value.
     pub fn encode(&self) -> Vec<u8> {
         records::encode(self)
     }
 
-    /// The row of a value's bytes.
+    /// Decodes a table value.
     ///
     /// # Errors
-    /// Not a row, or one out of bounds.
+    /// The bytes are malformed, or a field is out of bounds.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let row: Self = records::decode(bytes)?;
         let too_many = matches!(&row.state, State::Inherited { down, .. } if down.len() > MAX_DOWN);
@@ -73,7 +75,7 @@ pub fn key(space: &[u8], start: u128) -> Vec<u8> {
     [space, start.to_be_bytes().as_slice()].concat()
 }
 
-/// The space and the first number that a key names.
+/// Splits a row key into the space ID and the first number.
 pub fn parse_key(key: &[u8]) -> Option<(&[u8], u128)> {
     let (space, start) = key.split_last_chunk::<16>()?;
     (1..=MAX_SPACE_ID).contains(&space.len()).then(|| (space, u128::from_be_bytes(*start)))

@@ -1,14 +1,15 @@
-//! A set of numbers kept as runs: what it costs follows the number of gaps, not of numbers.
+//! A run-length encoded set for finding free numbers. Costs are proportional to the number of gaps, not of
+//! members.
 
 use alloc::collections::BTreeMap;
 use core::ops::Range;
 
-/// Runs by their first number, each with the number behind its last.
+/// Maps the start of each run to its exclusive end.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Runs(BTreeMap<u128, u128>);
 
 impl Runs {
-    /// Adds a number. The largest of all has none behind it and is never a member of a space.
+    /// Adds a number. `u128::MAX` is ignored, because it has no exclusive end and belongs to no space.
     pub(super) fn insert(&mut self, n: u128) {
         if n == u128::MAX || self.end_of(n).is_some() {
             return;
@@ -22,7 +23,6 @@ impl Runs {
         }
     }
 
-    /// Takes a number out.
     pub(super) fn remove(&mut self, n: u128) {
         let Some((start, end)) = self.run(n) else { return };
         if start == n {
@@ -45,13 +45,13 @@ impl Runs {
         self.run(n).map(|(_, end)| end)
     }
 
-    /// The lowest number of `within` that is no member.
+    /// The lowest number of `within` that is not in the set.
     pub(super) fn first_gap(&self, within: &Range<u128>) -> Option<u128> {
         let n = self.end_of(within.start).unwrap_or(within.start);
         (n < within.end).then_some(n)
     }
 
-    /// The stretches of `within` without a member.
+    /// The subranges of `within` that are not in the set.
     pub(super) fn gaps(&self, within: Range<u128>) -> impl Iterator<Item = Range<u128>> {
         let mut at = within.start;
         core::iter::from_fn(move || {
@@ -62,7 +62,7 @@ impl Runs {
         })
     }
 
-    /// How many numbers of `within` are no members.
+    /// Counts the numbers of `within` that are not in the set.
     pub(super) fn free(&self, within: Range<u128>) -> u128 {
         self.gaps(within).map(|gap| gap.end - gap.start).sum()
     }

@@ -1,16 +1,17 @@
-//! A space of numbers: how many there are, which of them are given unasked, and which never.
+//! The fixed parameters of a ring: the size of its space, the dynamic window, the reserved numbers and the
+//! timings.
 
 use alloc::collections::BTreeSet;
 use core::{ops::Range, time::Duration};
 
-/// The most numbers that may be reserved one by one.
+/// Maximum count of individually reserved numbers.
 pub const MAX_RESERVED: usize = 4096;
 /// The number of blocks that each have one successor: enough to spread a space evenly over a few nodes.
 const SUCCESSOR_BLOCKS: u128 = 32;
 
-/// A space of numbers from 0: the addresses of a subnet, the subnets of a pool, VNIs.
+/// A space of numbers starting at 0: the addresses of a subnet, the subnets of a pool, or VNIs.
 ///
-/// All nodes must have the same idea of it; it comes from the record of the network or pool.
+/// All nodes must use the same definition, which they derive from the record of the network or pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Space {
     size: u128,
@@ -19,23 +20,23 @@ pub struct Space {
     recycles: bool,
 }
 
-/// The reason why a space makes no sense.
+/// The reason why a space is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpaceError {
-    /// No number at all, or none that may be given unasked.
+    /// The space or its dynamic window is empty.
     #[error("the pool is empty")]
     Empty,
-    /// The window is not inside of the space.
+    /// The window extends beyond the space.
     #[error("the allocation range is outside the pool")]
     Window,
-    /// More than [`MAX_RESERVED`].
+    /// More than [`MAX_RESERVED`] numbers are reserved.
     #[error("too many reserved addresses (maximum {MAX_RESERVED})")]
     Reserved,
 }
 
 impl Space {
-    /// A space of `size` numbers. Those in `window` may be given to requests that name none; `reserved` are never
-    /// given: a subnet's own address, its broadcast, the gateway, auxiliary addresses.
+    /// Creates a space of `size` numbers. Dynamic requests are served from `window`. The `reserved` numbers,
+    /// such as the network, broadcast, gateway and auxiliary addresses, are never allocated.
     ///
     /// # Errors
     /// See [`SpaceError`].
@@ -57,16 +58,16 @@ impl Space {
         Ok(Self { size, window, reserved, recycles: false })
     }
 
-    /// A space whose numbers are all alike.
+    /// Creates a space in which every number can be allocated dynamically.
     ///
     /// # Errors
-    /// It is empty.
+    /// `size` is 0.
     pub fn plain(size: u128) -> Result<Self, SpaceError> {
         Self::new(size, 0..size, [])
     }
 
-    /// The same space, for addresses: the number that was free longest is given instead of the lowest, and a resting
-    /// one when no other is left.
+    /// Selects the policy for addresses: allocate the least recently used number instead of the lowest, and a
+    /// quarantined number as a last resort.
     #[must_use]
     pub fn recycling(self) -> Self {
         Self { recycles: true, ..self }
@@ -76,22 +77,22 @@ impl Space {
         self.recycles
     }
 
-    /// How many numbers there are.
+    /// The total size, including reserved numbers.
     pub fn size(&self) -> u128 {
         self.size
     }
 
-    /// The numbers that are given unasked.
+    /// The range from which dynamic requests are served.
     pub fn window(&self) -> Range<u128> {
         self.window.clone()
     }
 
-    /// The numbers that are never given.
+    /// The numbers that are never allocated.
     pub fn reserved(&self) -> &BTreeSet<u128> {
         &self.reserved
     }
 
-    /// How many numbers may be given unasked.
+    /// The size of the window, excluding reserved numbers.
     pub fn dynamic(&self) -> u128 {
         let reserved = self.reserved.range(self.window.clone()).count();
         (self.window.end - self.window.start) - u128::try_from(reserved).unwrap_or(u128::MAX)
@@ -113,18 +114,19 @@ impl Space {
     }
 }
 
-/// How long a released number rests unless something else is said.
+/// The default quarantine period for released numbers.
 pub const DEFAULT_REST: Duration = Duration::from_mins(1);
 
 /// Timings of a ring, all by the local monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// How long a released number is not given again: neighbours may still send to its last user. 0 to 1 h.
+    /// How long a released number is quarantined, because neighbours may still send to its last user. 0 to 1
+    /// h.
     pub rest: Duration,
     /// How long a request waits for other nodes before it is refused. 100 ms to 1 min.
     pub patience: Duration,
-    /// How long the heir of a node that is down for good sees all others alive and its tables at rest
-    /// before it takes over. Longer than it takes to notice a partition. 1 s to 10 min.
+    /// How long the membership and a row must be stable before a successor takes over the range. Must exceed
+    /// the time to detect a partition. 1 s to 10 min.
     pub settle: Duration,
 }
 

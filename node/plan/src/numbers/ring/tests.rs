@@ -1,4 +1,5 @@
-//! Rings among themselves: the ordinary cases here, everything that can go wrong in `laws`.
+//! Scenario tests for clusters of rings. `laws` adds random faults, and `components` tests the parts in
+//! isolation.
 
 mod alone;
 mod components;
@@ -30,7 +31,7 @@ fn numbers_come_in_order_and_rest_when_given_back() {
     assert_eq!(net.take(0, Wish::Any), Ok(base + 5));
     net.run(Duration::from_secs(61));
     assert_eq!(net.take(0, Wish::Any), Ok(base + 3));
-    // A request that names a number may have any of the subnet, and needs no rest.
+    // An explicit request may use the whole subnet, and ignores the quarantine.
     assert_eq!(net.take(0, Wish::Exact(7)), Ok(7));
     net.release(0, 7);
     assert_eq!(net.take(0, Wish::Exact(7)), Ok(7));
@@ -48,7 +49,7 @@ fn a_share_comes_in_one_round_trip_and_is_halved_at_most() {
     assert_eq!(net.asks, 2);
     assert_eq!(net.ring(0).rows().count(), 3);
     net.check_whole();
-    // The holder no longer gives promised numbers.
+    // The holder no longer allocates the promised numbers.
     for n in 1..34 {
         assert_eq!(net.take(0, Wish::Any), Ok(n));
     }
@@ -66,7 +67,7 @@ fn a_number_that_another_holds_is_handed_over_or_refused() {
     assert_eq!(net.take(1, Wish::Exact(0)), Err(Refusal::Taken(node(0))));
     assert_eq!(net.ring(1).rows().count(), 3);
     net.check_whole();
-    // Once it lies idle it goes back, and each has one range.
+    // The idle range is returned, which leaves each node with one range.
     net.release(1, 500);
     net.run(Duration::from_mins(3));
     assert_eq!(net.ring(0).rows().count(), 2);
@@ -139,11 +140,11 @@ fn what_a_leaver_used_rests_wherever_it_goes() {
     net.leave(0);
     net.run(Duration::from_secs(2));
     assert_eq!(net.ring(0).holdings(), 0);
-    // The taker may leave in its turn, long before all of it has rested.
+    // The recipient may also leave, long before the quarantine ends.
     net.leave(1);
     net.run(Duration::from_secs(2));
     assert_eq!(net.ring(1).holdings(), 0);
-    // All others can be given at once.
+    // All other numbers can be allocated immediately.
     let resting: Vec<u128> =
         (0..64).filter(|n| net.ring(2).ledger.quarantined_until(*n).is_some()).collect();
     assert_eq!((resting, net.ring(2).free()), (vec![used], 63));
@@ -163,7 +164,7 @@ fn nodes_that_leave_together_choose_those_that_stay() {
     for n in 0..4 {
         net.take(n, Wish::Any).unwrap();
     }
-    // Each has promised its ranges before it hears of the others.
+    // Each node promises its ranges before it learns that the others are leaving.
     (0..3).for_each(|host| net.begin_leaving(host));
     net.run(Duration::from_secs(2));
     assert!(net.depart(), "{:?} still have ranges", net.leaving);
@@ -183,7 +184,7 @@ fn ranges_of_nodes_that_left_without_handing_them_over_find_a_holder() {
     net.run(Duration::from_mins(3));
     net.check_whole();
     assert!(net.ring(2).rows().all(|(_, row)| [node(2), node(3)].contains(&row.holder)));
-    // An administrator decides about nodes that were evicted.
+    // Only an administrator can reclaim the ranges of an evicted node.
     net.kill(3);
     net.evicted.insert(3);
     net.run(Duration::from_mins(3));
@@ -216,9 +217,9 @@ fn two_administrators_reclaim_at_once() {
     net.run(Duration::from_mins(2));
     net.check_whole();
     assert!(net.ring(3).rows().all(|(_, row)| row.holder != node(0)));
-    // The number that its endpoint still names stays reserved.
+    // A number that the lost node's endpoint still uses stays reserved.
     assert_eq!(net.take(3, Wish::Exact(used[0])), Err(Refusal::Taken(node(0))));
-    // And it sees that it holds nothing.
+    // After a restart, the lost node finds that it holds nothing.
     net.restart(0);
     net.run(Duration::from_secs(1));
     assert_eq!(net.ring(0).free(), 0);
@@ -300,7 +301,7 @@ fn a_host_installed_anew_takes_over_its_own() {
 
 #[test]
 fn every_node_goes_on_without_the_one_that_had_all() {
-    // A subnet of 13 addresses for 20 hosts, one that has some for each, and one that never ends.
+    // The subnets have fewer addresses than hosts, enough addresses, and practically unlimited addresses.
     for (hosts, size) in [(20, 13), (5, 256), (3, 1 << 64)] {
         let mut net = Net::new(hosts, &space(size));
         net.ahead = true;
@@ -365,7 +366,7 @@ fn bounds_hold() {
     let refused = core::iter::from_fn(|| ring.poll_output());
     let refused: Vec<Output> = refused.collect();
     assert!(matches!(refused[..], [Output::Refused { why: Refusal::Busy, .. }]), "{refused:?}");
-    // Rows that reach beyond the space, and questions that are none.
+    // Out-of-bounds rows and malformed requests are rejected.
     let row = |end| Row { end, version: 1, holder: node(1), state: State::Held, free_bits: 0 };
     ring.handle_row(Time(0), 4, Some(row(17)));
     ring.handle_row(Time(0), 4, Some(row(4)));

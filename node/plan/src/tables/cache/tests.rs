@@ -1,4 +1,4 @@
-//! An allocator that is handed the outputs knows every number that a row uses.
+//! Tests that the cache's outputs report every used number to the allocator, in any order of rows.
 
 use alloc::{format, sync::Arc, vec};
 
@@ -17,7 +17,7 @@ use crate::{
 
 const NODE: NodeId = NodeId([7; 16]);
 
-/// A network, or a service or an endpoint with an address on it, comes or goes.
+/// Builds a change that adds or removes a network, a service or an endpoint.
 fn change(kind: u8, on: u8, number: u8, is_there: bool) -> RowChange {
     let (network, name) = (NetworkId([on; 16]), Name::new(&format!("n{on}-{number}")).unwrap());
     let address: IpNet = format!("10.0.{on}.{number}/24").parse().unwrap();

@@ -1,4 +1,4 @@
-//! A node allocates from its own ranges whoever else is up, and changes none of them until it is in sync.
+//! Tests that an isolated node allocates from its own ranges, but changes none of them until it is in sync.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec, vec::Vec};
 use core::time::Duration;
@@ -23,7 +23,7 @@ fn addresses() -> Space {
     Space::plain(256).unwrap().recycling()
 }
 
-/// The number that a request gets at once. The ring must do nothing else.
+/// Allocates a number, and asserts that the allocation is the only output.
 fn take(ring: &mut Ring) -> u128 {
     ring.take(Time(0), Wish::Any);
     match core::iter::from_fn(|| ring.poll_output()).collect::<Vec<_>>()[..] {
@@ -32,7 +32,7 @@ fn take(ring: &mut Ring) -> u128 {
     }
 }
 
-/// Node 1 has failed. `is_fenced`: for longer than the lease lasts.
+/// A cluster in which node 1 has failed. With `is_fenced`, the lease has also expired.
 fn without_peer(alone: bool, is_fenced: bool) -> Peers {
     let name = Name::new(CLUSTER_NETWORK).unwrap();
     let (entries, bytes, tombstones, aside, hash, peers) = (0, 0, 0, 0, 0, 0);

@@ -1,4 +1,5 @@
-//! Whatever happens: no number is given twice while it is in use, and in the end every number has one holder.
+//! Property tests with random faults: no number is allocated twice, and every number eventually has one
+//! holder.
 
 use alloc::vec;
 use core::time::Duration;
@@ -16,9 +17,9 @@ enum Step {
     Take(usize),
     Exact(usize, u128),
     Release(usize, usize),
-    /// A message arrives, not in order.
+    /// Delivers a message out of order.
     Deliver(usize),
-    /// The same, and it is repeated later.
+    /// Delivers a message and queues a duplicate.
     Repeat(usize),
     Lose(usize),
     Durable(usize),
@@ -72,7 +73,7 @@ fn act(net: &mut Net, step: Step) {
                 (Step::Lose(_), Message::Ask(id, _)) => {
                     net.wire.push_back((from, from, Message::Answer(*id, None)));
                 }
-                // The asker is told in the end that there is no answer.
+                // The request eventually times out.
                 (Step::Lose(_), Message::Answer(id, _)) => {
                     net.wire.push_back((to, to, Message::Answer(*id, None)));
                 }
@@ -106,7 +107,7 @@ fn mend(net: &mut Net) {
             net.restart(host);
         }
     }
-    // As long as a node waits for others before it leaves.
+    // This matches how long a leaving node waits for its handover.
     for _ in 0..15 {
         net.run(Duration::from_secs(1));
         if net.depart() {
@@ -114,7 +115,7 @@ fn mend(net: &mut Net) {
         }
     }
     assert!(net.leaving.is_empty(), "{:?} are left with ranges", net.leaving);
-    // Small ranges that lie idle may go from neighbour to neighbour, but not for ever.
+    // Small idle ranges may move between neighbours, but must eventually stop.
     net.run(Duration::from_mins(4));
     for _ in 0..20 {
         if !net.moves() {
@@ -130,14 +131,14 @@ proptest! {
     fn no_number_is_given_twice(
         steps in prop::collection::vec(step(), 0..400), ahead in any::<bool>(),
     ) {
-        // `Net` looks at every number that is given.
+        // `Net` checks every allocation for duplicates.
         let mut net = Net::new(HOSTS, &Space::plain(SIZE).unwrap());
         (net.manual, net.ahead) = (true, ahead);
         for step in steps {
             act(&mut net, step);
         }
         mend(&mut net);
-        // And every number that nobody uses can be had, by anybody.
+        // Any node can still allocate any unused number.
         let used: usize = net.hosts.iter().map(|host| host.given.len()).sum();
         for n in used..usize::try_from(SIZE).unwrap() {
             let taken = net.take(n % HOSTS, Wish::Any);

@@ -1,5 +1,5 @@
-//! Rings on replicas of a table where the highest stamp wins, disks that may forget, and messages that may
-//! be lost. By default all of it is quick and sound.
+//! A test cluster of rings, with a last-writer-wins table, disks that can lose writes, and a lossy network.
+//! By default there are no delays or faults.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -42,10 +42,10 @@ pub(super) enum Message {
 pub(super) struct Net {
     pub(super) hosts: Vec<Host>,
     pub(super) wire: VecDeque<(usize, usize, Message)>,
-    /// Nothing happens by itself.
+    /// Disables automatic message delivery and disk syncs.
     pub(super) manual: bool,
     pub(super) now: Time,
-    /// Nodes look for numbers ahead of need.
+    /// Nodes prefetch a reserve of numbers.
     pub(super) ahead: bool,
     /// Two nodes that can't reach each other, and reach all others.
     pub(super) apart: Option<(usize, usize)>,
@@ -134,7 +134,7 @@ impl Net {
                     self.wire.push_back((host, usize::from(to.0[0]) - 1, Message::Ask(id, bytes)));
                 }
                 Output::Reply { handle, bytes } => {
-                    // Nobody waits for the answer to a question that was asked before a kill.
+                    // Responses to a node that has since been killed are dropped.
                     if let Some((to, id, _)) = self.handles.remove(&handle) {
                         self.wire.push_back((host, to, Message::Answer(id, Some(bytes))));
                     }
@@ -171,7 +171,7 @@ impl Net {
         }
     }
 
-    /// A changed entry reaches the ring above the replica.
+    /// Passes a changed entry from the replica to the ring.
     fn show(&mut self, host: usize, key: Key, row: Option<&Row>) {
         let now = self.now;
         let Some(ring) = self.hosts[host].ring.as_mut() else { return };
@@ -196,7 +196,7 @@ impl Net {
         one.cut == other.cut && one.ring.is_some() && other.ring.is_some()
     }
 
-    /// Delivers one message; true if it was heard.
+    /// Delivers one message if the destination is reachable.
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: Message) {
         let apart = [Some((from, to)), Some((to, from))].contains(&self.apart);
         if !self.reach(from, to) || apart {
@@ -229,7 +229,7 @@ impl Net {
         }
     }
 
-    /// All writes of a host are on its disk.
+    /// Makes all writes of a host durable.
     pub(super) fn fsync(&mut self, host: usize) {
         let entry = &mut self.hosts[host];
         entry.disk = entry.replica.clone();
@@ -247,7 +247,7 @@ impl Net {
         self.hosts[host].replica.get(&Key::Row(start)).and_then(|(_, row)| row.clone())
     }
 
-    /// Compares a host with another that it reaches; it is in sync then.
+    /// Synchronises a host with all reachable peers.
     pub(super) fn sync(&mut self, host: usize) {
         let peers: Vec<usize> =
             (0..self.hosts.len()).filter(|n| *n != host && self.reach(host, *n)).collect();
@@ -258,7 +258,7 @@ impl Net {
                 }
             }
         }
-        // As a new generation replaces the rows of the one before.
+        // Delete stale endpoint rows, as a new generation does after a restart.
         let entry = &self.hosts[host];
         let gone: Vec<Key> = entry
             .replica
@@ -304,7 +304,7 @@ impl Net {
         entry.ring = None;
         entry.writes.clear();
         entry.replica = entry.disk.clone();
-        // Nodes that asked it are told in the end that there is no answer.
+        // Requests to the killed node eventually time out.
         for (_, (asker, id, _)) in self.handles.extract_if(.., |_, (_, _, asked)| *asked == host) {
             self.wire.push_back((asker, asker, Message::Answer(id, None)));
         }
@@ -349,7 +349,7 @@ impl Net {
         }
     }
 
-    /// Everything that is on its way arrives, and is durable.
+    /// Runs until all messages are delivered and all writes are durable.
     pub(super) fn settle(&mut self) {
         loop {
             while let Some((from, to, message)) = self.wire.pop_front() {
@@ -448,7 +448,7 @@ impl Net {
         self.leave(host);
     }
 
-    /// Nodes that have handed everything over are gone; true if none is left that is about to.
+    /// Removes the nodes that have finished their handover. Returns `true` if no leaving node remains.
     pub(super) fn depart(&mut self) -> bool {
         for host in self.leaving.clone() {
             let ring = self.ring(host);
@@ -459,7 +459,7 @@ impl Net {
         self.leaving.is_empty()
     }
 
-    /// A node is gone for good, whatever it still holds.
+    /// Removes a node permanently, even if it still holds ranges.
     pub(super) fn go(&mut self, host: usize) {
         self.kill(host);
         self.leaving.remove(&host);
@@ -477,13 +477,13 @@ impl Net {
         self.with(host, |ring, _| ring.reclaim(&down, heir))
     }
 
-    /// Whether a range is on its way, as anybody sees it.
+    /// Whether any node sees a transfer in progress.
     pub(super) fn moves(&self) -> bool {
         let mut rings = self.hosts.iter().filter_map(|host| host.ring.as_ref());
         rings.any(|ring| ring.rows().any(|(_, row)| row.state != State::Held))
     }
 
-    /// All that run agree, and what they agree on is the whole space, once.
+    /// Asserts that all running nodes have the same rows, and that these cover the space exactly once.
     pub(super) fn check_whole(&self) {
         let mut rings = self.hosts.iter().filter_map(|host| host.ring.as_ref());
         let first = rings.next().unwrap();

@@ -1,4 +1,4 @@
-//! The order in which addresses are given again.
+//! Tests of the order in which released addresses are reused.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -40,7 +40,7 @@ fn resting_addresses_come_after_free_ones_of_any_host() {
     let mut given: Vec<u128> = (0..8).map(|_| job(&mut net, 1)).collect();
     given.sort_unstable();
     assert_eq!(given, [0, 1, 2, 3, 4, 5, 6, 7]);
-    // All of them rest on the other host.
+    // All addresses are now quarantined on the other host.
     (0..8).for_each(|_| assert!(net.take(0, Wish::Any).is_ok()));
     assert!(net.take(0, Wish::Any).is_err());
 }
