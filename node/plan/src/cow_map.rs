@@ -56,8 +56,8 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (at, place) = self.locate(key);
-        self.chunks.get(at)?.get(place.ok()?).map(|(_, value)| &**value)
+        let (at, index) = self.locate(key);
+        self.chunks.get(at)?.get(index.ok()?).map(|(_, value)| &**value)
     }
 
     /// Whether a key has a value.
@@ -67,9 +67,9 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
 
     /// Iterates over the entries whose keys are at least `key`.
     pub fn from_key<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
-        let (at, Ok(place) | Err(place)) = self.locate(key);
+        let (at, Ok(index) | Err(index)) = self.locate(key);
         let entries = self.chunks.iter().skip(at).flat_map(|chunk| chunk.iter());
-        entries.skip(place).map(|(key, value)| (key, &**value))
+        entries.skip(index).map(|(key, value)| (key, &**value))
     }
 
     /// The entries that `keeps` selects. Their values are shared.
@@ -87,18 +87,18 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
 
     /// Inserts or replaces a value without copying it out of its `Arc`.
     pub fn insert_shared(&mut self, key: K, value: Arc<V>) {
-        let (at, place) = self.locate(&key);
+        let (at, index) = self.locate(&key);
         let Some(chunk) = self.chunks.get_mut(at).map(Arc::make_mut) else {
             return self.chunks.push(Arc::new([(key, value)].into()));
         };
-        match place {
-            Ok(place) => {
-                if let Some((_, there)) = chunk.get_mut(place) {
-                    *there = value;
+        match index {
+            Ok(index) => {
+                if let Some((_, existing)) = chunk.get_mut(index) {
+                    *existing = value;
                 }
             }
-            Err(place) => {
-                chunk.insert(place, (key, value));
+            Err(index) => {
+                chunk.insert(index, (key, value));
                 if chunk.len() > MAX_CHUNK {
                     let upper = chunk.split_off(MAX_CHUNK / 2);
                     self.chunks.insert(at + 1, Arc::new(upper));
@@ -116,10 +116,10 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
 
     /// Removes a key, and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<Arc<V>> {
-        let (at, place) = self.locate(key);
-        let place = place.ok()?;
+        let (at, index) = self.locate(key);
+        let index = index.ok()?;
         let chunk = self.chunks.get_mut(at).map(Arc::make_mut)?;
-        let (_, value) = chunk.remove(place);
+        let (_, value) = chunk.remove(index);
         if chunk.is_empty() {
             self.chunks.remove(at);
         }
@@ -169,17 +169,17 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
             |chunk: &Chunk<K, V>| chunk.first().is_some_and(|(first, _)| first.borrow() <= key);
         let at = self.chunks.partition_point(begins).saturating_sub(1);
         let chunk = self.chunks.get(at).map(|chunk| chunk.as_slice()).unwrap_or_default();
-        (at, chunk.binary_search_by(|(there, _)| there.borrow().cmp(key)))
+        (at, chunk.binary_search_by(|(existing, _)| existing.borrow().cmp(key)))
     }
 }
 
 impl<K: Clone + Ord, V: Clone> CowMap<K, V> {
     /// Returns a mutable reference to a value, copying the value first if it is shared.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let (at, place) = self.locate(key);
-        let place = place.ok()?;
+        let (at, index) = self.locate(key);
+        let index = index.ok()?;
         let chunk = self.chunks.get_mut(at).map(Arc::make_mut)?;
-        chunk.get_mut(place).map(|(_, value)| Arc::make_mut(value))
+        chunk.get_mut(index).map(|(_, value)| Arc::make_mut(value))
     }
 
     /// Modifies the value of a key, starting from the default if the key is missing.
@@ -207,21 +207,21 @@ impl<K: Clone + Ord, V: Clone> CowMap<K, V> {
 struct Cursor<'a, K, V> {
     chunks: &'a [Chunk<K, V>],
     /// The index within the first remaining chunk.
-    place: usize,
+    index: usize,
 }
 
 impl<'a, K, V> Cursor<'a, K, V> {
     fn new(map: &'a CowMap<K, V>) -> Self {
-        Self { chunks: &map.chunks, place: 0 }
+        Self { chunks: &map.chunks, index: 0 }
     }
 
     fn peek(&self) -> Option<&'a (K, Arc<V>)> {
-        self.chunks.first()?.get(self.place)
+        self.chunks.first()?.get(self.index)
     }
 
     fn advance(&mut self) -> Option<&'a (K, Arc<V>)> {
         let entry = self.peek()?;
-        self.place += 1;
+        self.index += 1;
         if self.peek().is_none() {
             self.next_chunk();
         }
@@ -241,7 +241,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
     }
 
     fn next_chunk(&mut self) {
-        (self.chunks, self.place) = (self.chunks.get(1..).unwrap_or_default(), 0);
+        (self.chunks, self.index) = (self.chunks.get(1..).unwrap_or_default(), 0);
     }
 }
 

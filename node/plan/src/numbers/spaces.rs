@@ -38,7 +38,7 @@ impl SpaceId {
             Self::Pool4 => b"pool4".to_vec(),
             Self::Pool6 => b"pool6".to_vec(),
             Self::Vni => b"vni".to_vec(),
-            Self::Subnet(NetworkId(id), place) => [id.as_slice(), &[place]].concat(),
+            Self::Subnet(NetworkId(id), index) => [id.as_slice(), &[index]].concat(),
         }
     }
 
@@ -49,9 +49,9 @@ impl SpaceId {
             b"pool6" => Some(Self::Pool6),
             b"vni" => Some(Self::Vni),
             _ => {
-                let (id, place) = bytes.split_first_chunk::<16>()?;
-                let [place] = place else { return None };
-                Some(Self::Subnet(NetworkId(*id), *place))
+                let (id, index) = bytes.split_first_chunk::<16>()?;
+                let [index] = index else { return None };
+                Some(Self::Subnet(NetworkId(*id), *index))
             }
         }
     }

@@ -22,11 +22,11 @@ use crate::{
 pub const MAX_ASKED: usize = 1024;
 
 /// The threshold for the first warning.
-const FILLING: u8 = 75;
+const FILLING_PERCENT: u8 = 75;
 /// The threshold for the second warning.
-const SCARCE: u8 = 90;
+const SCARCE_PERCENT: u8 = 90;
 /// How far usage must fall below a threshold before its warning can repeat.
-const SLACK: u8 = 5;
+const HYSTERESIS_PERCENT: u8 = 5;
 
 /// The cluster-wide usage of a space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -118,8 +118,8 @@ impl Level {
     /// The level at this percentage in use.
     pub fn of(percent: u8) -> Self {
         match percent {
-            SCARCE.. => Self::Scarce,
-            FILLING.. => Self::Filling,
+            SCARCE_PERCENT.. => Self::Scarce,
+            FILLING_PERCENT.. => Self::Filling,
             _ => Self::Enough,
         }
     }
@@ -139,7 +139,7 @@ impl Alarm {
             return Some(level);
         }
         // Usage that varies around a limit would cause one warning after another.
-        self.0 = self.0.min(Level::of(percent.saturating_add(SLACK)));
+        self.0 = self.0.min(Level::of(percent.saturating_add(HYSTERESIS_PERCENT)));
         None
     }
 }

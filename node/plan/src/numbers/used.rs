@@ -38,31 +38,31 @@ impl<K: Copy + Ord> UsedNumbers<K> {
     ) {
         let before = self.rows.get(&key).map(|(_, numbers)| numbers.clone()).unwrap_or_default();
         let now = row.as_ref().map(|(_, numbers)| numbers.clone()).unwrap_or_default();
-        let concerned: Vec<_> = before.union(&now).map(|of| (*of, self.user(*of))).collect();
+        let affected: Vec<_> = before.union(&now).map(|slot| (*slot, self.user(*slot))).collect();
         match row {
             Some(row) => drop(self.rows.insert(key, row)),
             None => drop(self.rows.remove(&key)),
         }
-        for ((space, number), user) in concerned {
-            let of = (space, number);
-            let users = self.users.entry(of).or_default();
-            if now.contains(&of) {
+        for ((space, number), user) in affected {
+            let slot = (space, number);
+            let users = self.users.entry(slot).or_default();
+            if now.contains(&slot) {
                 users.insert(key);
             } else {
                 users.remove(&key);
             }
             if users.is_empty() {
-                self.users.remove(&of);
+                self.users.remove(&slot);
             }
-            let user_now = self.user(of);
+            let user_now = self.user(slot);
             if user_now != user {
                 changes.entry(space).or_default().push((number, user_now));
             }
         }
     }
 
-    fn user(&self, of: (SpaceId, u128)) -> Option<NodeId> {
-        let key = self.users.get(&of)?.last()?;
+    fn user(&self, slot: (SpaceId, u128)) -> Option<NodeId> {
+        let key = self.users.get(&slot)?.last()?;
         self.rows.get(key).map(|(node, _)| *node)
     }
 }

@@ -16,7 +16,7 @@ pub const MAX_ALIAS_LEN: usize = 253;
 /// Maximum number of aliases of an endpoint.
 pub const MAX_ALL_ALIASES: usize = 1024;
 /// Maximum number of aliases in one row. At maximum length, they fill half of the row.
-const PER_PART: usize = 128;
+const ALIASES_PER_PART: usize = 128;
 /// Maximum number of alias rows per endpoint.
 pub const MAX_ALIAS_PARTS: u8 = 8;
 
@@ -61,7 +61,7 @@ pub enum AliasError {
     TooMany(usize),
     /// There are too many parts, or too many aliases in one part.
     #[error(
-        "invalid alias record: expected 1 to {MAX_ALIAS_PARTS} parts with at most {PER_PART} aliases each"
+        "invalid alias record: expected 1 to {MAX_ALIAS_PARTS} parts with at most {ALIASES_PER_PART} aliases each"
     )]
     Part,
 }
@@ -115,7 +115,7 @@ impl Aliases {
 
     /// The additional rows to write, each with its part number.
     pub fn records(&self) -> impl Iterator<Item = (u8, AliasesRecord)> {
-        let chunks = self.all.chunks(PER_PART);
+        let chunks = self.all.chunks(ALIASES_PER_PART);
         let parts = u8::try_from(chunks.len()).unwrap_or(u8::MAX).min(MAX_ALIAS_PARTS);
         (0..parts).zip(chunks.map(move |chunk| AliasesRecord { parts, aliases: chunk.to_vec() }))
     }
@@ -161,7 +161,8 @@ impl Record for AliasesRecord {
     type Error = AliasError;
 
     fn check(&self) -> Result<(), AliasError> {
-        let fits = (1..=MAX_ALIAS_PARTS).contains(&self.parts) && self.aliases.len() <= PER_PART;
+        let fits =
+            (1..=MAX_ALIAS_PARTS).contains(&self.parts) && self.aliases.len() <= ALIASES_PER_PART;
         if fits { Ok(()) } else { Err(AliasError::Part) }
     }
 }
@@ -208,7 +209,7 @@ mod tests {
         for text in [String::new(), "a b".into(), "a".repeat(MAX_ALIAS_LEN + 1)] {
             assert_eq!(Alias::try_from(text), Err(AliasError::Text));
         }
-        for (parts, aliases) in [(0, vec![]), (9, vec![]), (1, numbered(PER_PART + 1, 3))] {
+        for (parts, aliases) in [(0, vec![]), (9, vec![]), (1, numbered(ALIASES_PER_PART + 1, 3))] {
             assert!(decode::<AliasesRecord>(&encode(&AliasesRecord { parts, aliases })).is_err());
         }
         let id = EndpointId([3; 16]);

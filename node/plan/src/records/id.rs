@@ -60,9 +60,9 @@ random_id! {
 }
 
 /// The last bytes of the ID of an encrypted network.
-const ENCRYPTED: [u8; 4] = *b"nesp";
+const ENCRYPTED_SUFFIX: [u8; 4] = *b"nesp";
 /// The last bytes of the ID of a bridge network. IDs of earlier releases are random throughout.
-const BRIDGE: [u8; 4] = *b"nnbr";
+const BRIDGE_SUFFIX: [u8; 4] = *b"nnbr";
 
 impl NetworkId {
     /// Creates the ID of a new network. The ID records whether the network is encrypted, so that a member
@@ -70,7 +70,7 @@ impl NetworkId {
     #[must_use]
     pub fn new(mut random: [u8; 16], encrypted: bool) -> Self {
         if let Some(last) = random.last_chunk_mut().filter(|_| encrypted) {
-            *last = ENCRYPTED;
+            *last = ENCRYPTED_SUFFIX;
         }
         Self(random)
     }
@@ -79,44 +79,44 @@ impl NetworkId {
     #[must_use]
     pub fn of_bridge(mut random: [u8; 16]) -> Self {
         if let Some(last) = random.last_chunk_mut() {
-            *last = BRIDGE;
+            *last = BRIDGE_SUFFIX;
         }
         Self(random)
     }
 
     /// Whether the network's bridge has netnode's own prefix in its name.
     pub fn has_prefixed_bridge(&self) -> bool {
-        self.0.ends_with(&BRIDGE)
+        self.0.ends_with(&BRIDGE_SUFFIX)
     }
 
     /// Whether the ID marks the network as encrypted, regardless of its row. Earlier releases record
     /// encryption only in the row.
     pub fn is_encrypted(&self) -> bool {
-        self.0.ends_with(&ENCRYPTED)
+        self.0.ends_with(&ENCRYPTED_SUFFIX)
     }
 }
 
 /// Precedes the timestamp in an endpoint ID. IDs from earlier releases are fully random, so 1 in 65,536
 /// matches by chance.
-const TIME_FOLLOWS: u128 = 0x6174;
+const TIMESTAMP_MARKER: u128 = 0x6174;
 /// The width of the timestamp at the end of an endpoint ID.
-const TIME: u32 = 48;
+const TIMESTAMP_BITS: u32 = 48;
 
 impl EndpointId {
     /// Creates the ID of an endpoint attached at `now_ms`, in milliseconds since the Unix epoch by cluster
     /// time. The first half is random, because link names and abbreviated IDs use the first digits.
     pub fn new(random: [u8; 8], now_ms: u64) -> Self {
         let random = u128::from(u64::from_be_bytes(random)) << 64;
-        let time = u128::from(now_ms) % (1 << TIME);
-        Self((random | TIME_FOLLOWS << TIME | time).to_be_bytes())
+        let time = u128::from(now_ms) % (1 << TIMESTAMP_BITS);
+        Self((random | TIMESTAMP_MARKER << TIMESTAMP_BITS | time).to_be_bytes())
     }
 
     /// When the endpoint was first attached, in milliseconds since the Unix epoch; `None` for IDs of earlier
     /// releases.
     pub fn attached_ms(&self) -> Option<u64> {
         let last = u128::from_be_bytes(self.0) % (1 << 64);
-        let time = u64::try_from(last % (1 << TIME)).ok();
-        time.filter(|_| last >> TIME == TIME_FOLLOWS)
+        let time = u64::try_from(last % (1 << TIMESTAMP_BITS)).ok();
+        time.filter(|_| last >> TIMESTAMP_BITS == TIMESTAMP_MARKER)
     }
 }
 

@@ -216,10 +216,10 @@ impl NetworkRecord {
             count if count > MAX_SUBNETS => return Err(NetworkError::TooManySubnets(count)),
             _ => {}
         }
-        for (place, subnet) in self.subnets.iter().enumerate() {
+        for (index, subnet) in self.subnets.iter().enumerate() {
             subnet.check()?;
             if let Some(other) =
-                self.subnets.iter().take(place).find(|other| other.overlaps(subnet))
+                self.subnets.iter().take(index).find(|other| other.overlaps(subnet))
             {
                 return Err(NetworkError::Overlap(other.prefix, subnet.prefix));
             }

@@ -150,14 +150,14 @@ impl Pool {
         routes: impl IntoIterator<Item = IpNet>,
     ) -> Vec<u128> {
         const TAKEN: u8 = u8::MAX;
-        let mut against = vec![0; usize::try_from(self.count()).unwrap_or_default()];
+        let mut penalty = vec![0; usize::try_from(self.count()).unwrap_or_default()];
         let mut mark = |net: &IpNet, with: u8| {
             let touched = self.touched_by(net).map(RangeInclusive::into_inner);
             let Some((first, last)) = touched else { return };
             let (Ok(first), Ok(last)) = (usize::try_from(first), usize::try_from(last)) else {
                 return;
             };
-            against.iter_mut().take(last + 1).skip(first).for_each(|known| *known = with);
+            penalty.iter_mut().take(last + 1).skip(first).for_each(|known| *known = with);
         };
         // Narrow routes come last and override wide ones.
         let routes = routes.into_iter().map(|route| (route.prefix_len(), route));
@@ -167,8 +167,8 @@ impl Pool {
         for net in taken {
             mark(&net, TAKEN);
         }
-        let least = against.iter().copied().min().filter(|least| *least < TAKEN);
-        let best = (0..).zip(against).filter(|(_, against)| Some(*against) == least);
+        let least = penalty.iter().copied().min().filter(|least| *least < TAKEN);
+        let best = (0..).zip(penalty).filter(|(_, penalty)| Some(*penalty) == least);
         best.map(|(number, _)| number).collect()
     }
 
@@ -231,8 +231,8 @@ mod tests {
         assert_eq!(pool.touched_by(&net("0.0.0.0/1")), Some(0..=4095));
         assert_eq!(pool.touched_by(&net("192.168.0.0/16")), None);
         assert_eq!(pool.touched_by(&net("fd00::/8")), None);
-        let told = Pool::new(net("10.0.0.0/8"), 4).unwrap_err().to_string();
-        assert_eq!(told, "cannot divide 10.0.0.0/8 into /4 subnets");
+        let message = Pool::new(net("10.0.0.0/8"), 4).unwrap_err().to_string();
+        assert_eq!(message, "cannot divide 10.0.0.0/8 into /4 subnets");
         assert!(matches!(Pool::new(net("fc00::/7"), 64), Err(PoolError::TooMany { .. })));
         assert!(matches!(Pool::new(net("fd00::/47"), 64), Err(PoolError::TooMany { .. })));
     }
@@ -270,7 +270,7 @@ mod tests {
             assert_eq!(wrong.parse::<Pool>(), Err(ParsePoolError::Form), "{wrong}");
         }
         assert!(matches!("10.0.0.0/8/4".parse::<Pool>(), Err(ParsePoolError::Pool(_))));
-        let told = "10.1.2.3/8/20".parse::<Pool>().unwrap_err().to_string();
-        assert_eq!(told, "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?");
+        let message = "10.1.2.3/8/20".parse::<Pool>().unwrap_err().to_string();
+        assert_eq!(message, "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?");
     }
 }

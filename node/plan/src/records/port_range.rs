@@ -146,11 +146,11 @@ impl ServiceRecord {
             return Err(ServiceError::ReservedLabel);
         }
         let shift = |port: &PublishedPort| port.target.wrapping_sub(port.published);
-        for (place, port) in self.ports.iter().enumerate() {
+        for (index, port) in self.ports.iter().enumerate() {
             let overlaps = |other: &&PublishedPort| {
                 other.clashes(port) || (other.shares_range(port) && shift(other) != shift(port))
             };
-            if let Some(other) = self.ports.iter().take(place).find(overlaps) {
+            if let Some(other) = self.ports.iter().take(index).find(overlaps) {
                 return Err(ServiceError::Overlap(*other, *port));
             }
             if let Some(health) = self.health().filter(|health| health.clashes(port)) {
@@ -224,8 +224,8 @@ mod tests {
         // Earlier releases may add a port inside the range, or unpublish the range.
         earlier.ports.push(range(30_005, 80, 1));
         let read: ServiceRecord = decode(&encode(&earlier)).unwrap();
-        let told = read.check_ranges().unwrap_err().to_string();
-        assert_eq!(told, "published ports 30000-39999:30000-39999/tcp and 30005:80/tcp overlap");
+        let message = read.check_ranges().unwrap_err().to_string();
+        assert_eq!(message, "published ports 30000-39999:30000-39999/tcp and 30005:80/tcp overlap");
         earlier.ports.truncate(1);
         assert_eq!(decode(&encode(&earlier)), Ok(service(&[range(21, 21, 1)])));
     }

@@ -14,7 +14,7 @@ use crate::collect::CollectSmall;
 pub const MAX_ROUTES: usize = 256;
 /// One host's routes may cover at most a quarter of a pool, because some nodes treat covered subnets as
 /// taken.
-const TOLD_OF_POOL: u32 = 2;
+const MAX_POOL_COVERAGE_SHIFT: u32 = 2;
 
 /// The networks that a host has its own routes to. Other nodes avoid overlapping subnets where possible,
 /// because the host's containers on such a subnet could not reach these networks.
@@ -38,18 +38,18 @@ impl RoutesRecord {
     pub fn new(routes: impl IntoIterator<Item = IpNet>, pools: &[Pool]) -> Self {
         let routes = routes.into_iter().map(|route| (Reverse(route.prefix_len()), route));
         let routes: BTreeSet<(Reverse<u8>, IpNet)> = routes.collect_small();
-        let mut told = Vec::new();
+        let mut advertised = Vec::new();
         for pool in pools {
-            let mut room = pool.count() >> TOLD_OF_POOL;
+            let mut room = pool.count() >> MAX_POOL_COVERAGE_SHIFT;
             for (_, route) in &routes {
                 let Some(touched) = pool.touched_by(route) else { continue };
                 if let Some(left) = room.checked_sub(touched.end() - touched.start() + 1) {
                     room = left;
-                    told.push(*route);
+                    advertised.push(*route);
                 }
             }
         }
-        let mut routes = IpNet::aggregate(&told);
+        let mut routes = IpNet::aggregate(&advertised);
         routes.sort_by_key(|route| (route.prefix_len(), *route));
         routes.truncate(MAX_ROUTES);
         Self { routes }
@@ -81,23 +81,23 @@ mod tests {
         let pools = ["10.0.0.0/8/20".parse().unwrap(), "fd00:1::/48/64".parse().unwrap()];
         let all = ["192.0.2.0/24", "10.1.2.0/24", "10.1.0.0/16", "fd00:1:0:7::/64", "fe80::/64"];
         let record = RoutesRecord::new(all.map(net), &pools);
-        let told: Vec<_> = record.routes.iter().map(ToString::to_string).collect();
-        assert_eq!(told, ["10.1.0.0/16", "fd00:1:0:7::/64"]);
+        let advertised: Vec<_> = record.routes.iter().map(ToString::to_string).collect();
+        assert_eq!(advertised, ["10.1.0.0/16", "fd00:1:0:7::/64"]);
         assert_eq!(decode(&encode(&record)), Ok(record));
     }
 
     #[test]
     fn one_host_never_tells_that_a_pool_is_in_use() {
         let pools = ["10.0.0.0/8/20".parse().unwrap(), "fd00:1::/48/64".parse().unwrap()];
-        let told = |all: &[&str]| {
+        let advertised = |all: &[&str]| {
             let record = RoutesRecord::new(all.iter().map(|route| net(route)), &pools);
             record.routes.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         let vpn = ["0.0.0.0/1", "128.0.0.0/1", "::/1", "8000::/1", "0.0.0.0/2", "10.0.0.0/8"];
-        assert_eq!(told(&vpn), [""; 0]);
-        assert_eq!(told(&["10.0.0.0/9", "10.128.0.0/9", "10.7.0.0/16"]), ["10.7.0.0/16"]);
+        assert_eq!(advertised(&vpn), [""; 0]);
+        assert_eq!(advertised(&["10.0.0.0/9", "10.128.0.0/9", "10.7.0.0/16"]), ["10.7.0.0/16"]);
         let quarters = ["10.0.0.0/10", "10.64.0.0/10", "10.128.0.0/10", "10.192.0.0/10"];
-        assert_eq!(told(&quarters), ["10.0.0.0/10"]);
+        assert_eq!(advertised(&quarters), ["10.0.0.0/10"]);
     }
 
     #[test]

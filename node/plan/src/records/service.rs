@@ -188,11 +188,11 @@ impl ServiceRecord {
         if self.mode == ServiceMode::Vip && self.vips.is_empty() {
             return Err(ServiceError::NoVip);
         }
-        for (place, vip) in self.vips.iter().enumerate() {
+        for (index, vip) in self.vips.iter().enumerate() {
             if vip.is_multicast() || vip.is_unspecified() || vip.is_loopback() {
                 return Err(ServiceError::Vip(*vip));
             }
-            let mut before = self.vips.iter().take(place);
+            let mut before = self.vips.iter().take(index);
             if let Some(other) = before.find(|other| other.is_ipv4() == vip.is_ipv4()) {
                 return Err(ServiceError::TwoVips(*other, *vip));
             }
@@ -205,7 +205,7 @@ impl ServiceRecord {
             return Err(ServiceError::TooManyPorts(self.ports.len()));
         }
         PortRange::check_all(self.ports.iter().map(|port| (port.numbers(), port.target)))?;
-        for (place, port) in self.ports.iter().enumerate() {
+        for (index, port) in self.ports.iter().enumerate() {
             if port.published == 0 || port.target == 0 {
                 return Err(ServiceError::Port(*port));
             }
@@ -218,7 +218,7 @@ impl ServiceRecord {
             if self.mode == ServiceMode::DnsRr && port.mode == PublishMode::Ingress {
                 return Err(ServiceError::IngressWithoutVip(*port));
             }
-            let mut before = self.ports.iter().take(place);
+            let mut before = self.ports.iter().take(index);
             if let Some(other) = before.find(|other| other.first().clashes(&port.first())) {
                 return Err(ServiceError::TwicePublished(*other, *port));
             }
@@ -459,12 +459,12 @@ mod tests {
         let no_target = PublishedPort { target: 0, ..port(80) };
         assert!(refused(|s| s.ports = vec![no_target]).contains("80:0/tcp"));
         let bound = PublishedPort { bind: Some("192.0.2.1".parse().unwrap()), ..port(8080) };
-        let told = refused(|s| s.ports.push(bound));
-        assert_eq!(told, "8080:80/tcp and 192.0.2.1:8080:80/tcp publish the same host port");
+        let message = refused(|s| s.ports.push(bound));
+        assert_eq!(message, "8080:80/tcp and 192.0.2.1:8080:80/tcp publish the same host port");
         let group = PublishedPort { bind: Some("ff02::1".parse().unwrap()), ..port(80) };
         assert!(refused(|s| s.ports = vec![group]).contains("not a valid host address"));
-        let told = refused(|s| (s.mode, s.vips) = (ServiceMode::DnsRr, vec![]));
-        assert!(told.contains("only with mode=host"), "{told}");
+        let message = refused(|s| (s.mode, s.vips) = (ServiceMode::DnsRr, vec![]));
+        assert!(message.contains("only with mode=host"), "{message}");
     }
 
     #[test]

@@ -182,7 +182,7 @@ proptest! {
     #[test]
     fn any_bytes_are_read_without_harm(
         mut bytes in many(any::<u8>(), 0..200),
-        place in 0usize..200,
+        index in 0usize..200,
         byte: u8,
     ) {
         if let Some(first) = bytes.first_mut() {
@@ -190,7 +190,7 @@ proptest! {
         }
         // A mutated valid record exercises more of the decoder than random bytes do.
         let mut near = encode(&endpoint());
-        if let Some(at) = near.get_mut(place) {
+        if let Some(at) = near.get_mut(index) {
             *at = byte;
         }
         for bytes in [&bytes, &near] {

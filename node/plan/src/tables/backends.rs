@@ -77,15 +77,15 @@ impl Serving {
 
 /// Deduplicates by endpoint. A moving endpoint briefly has two rows, of which the new node's row wins.
 pub fn settle(all: impl IntoIterator<Item = Serving>) -> Vec<Serving> {
-    let mut places: BTreeMap<EndpointId, Serving> = BTreeMap::new();
+    let mut by_endpoint: BTreeMap<EndpointId, Serving> = BTreeMap::new();
     for serving in all {
         let age = |serving: &Serving| (serving.moves, serving.node);
-        match places.get(&serving.id) {
+        match by_endpoint.get(&serving.id) {
             Some(other) if age(other) > age(&serving) => {}
-            _ => drop(places.insert(serving.id, serving)),
+            _ => drop(by_endpoint.insert(serving.id, serving)),
         }
     }
-    places.into_values().collect()
+    by_endpoint.into_values().collect()
 }
 
 /// Counts all backends, and those that accept new connections.
@@ -117,8 +117,8 @@ pub fn answer(all: &[Serving]) -> Vec<u8> {
         size += records::encode(serving).len();
         size <= MAX_TOLD
     });
-    let told: Vec<&Serving> = fit.collect();
-    records::encode(&(told.len() == all.len(), told))
+    let included: Vec<&Serving> = fit.collect();
+    records::encode(&(included.len() == all.len(), included))
 }
 
 /// Decodes a response into a completeness flag and the backends.
@@ -126,9 +126,9 @@ pub fn answer(all: &[Serving]) -> Vec<u8> {
 /// # Errors
 /// The bytes are malformed.
 pub fn answered(answer: &[u8]) -> Result<(bool, Vec<Serving>), Malformed> {
-    let (whole, all): (bool, Vec<Serving>) = records::decode(answer)?;
-    let sound = all.iter().all(|serving| serving.backend.weight <= MAX_WEIGHT);
-    if sound { Ok((whole, all)) } else { Err(Malformed) }
+    let (is_complete, all): (bool, Vec<Serving>) = records::decode(answer)?;
+    let is_valid = all.iter().all(|serving| serving.backend.weight <= MAX_WEIGHT);
+    if is_valid { Ok((is_complete, all)) } else { Err(Malformed) }
 }
 
 #[cfg(test)]

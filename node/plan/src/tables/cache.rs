@@ -49,9 +49,9 @@ pub struct TableCache {
     /// The node that wrote each network of the cluster, and each service.
     network_writers: BTreeMap<NetworkId, NodeId>,
     service_writers: BTreeMap<ServiceId, NodeId>,
-    of_networks: UsedNumbers<NetworkId>,
-    of_services: UsedNumbers<ServiceId>,
-    of_endpoints: UsedNumbers<(NetworkId, Holder)>,
+    used_by_networks: UsedNumbers<NetworkId>,
+    used_by_services: UsedNumbers<ServiceId>,
+    used_by_endpoints: UsedNumbers<(NetworkId, Holder)>,
     /// User changes that have not been moved to `outputs` yet.
     users: BTreeMap<Source, Changes>,
     outputs: Vec<Output>,
@@ -68,11 +68,11 @@ impl TableCache {
             RowChange::Service(id, record) => {
                 set(&mut self.service_writers, id, record.as_ref().map(|_| writer));
                 self.services.handle_row(id, record);
-                self.note_service(id);
+                self.index_service(id);
             }
             RowChange::Endpoint(network, holder, _) => {
                 if self.tables.handle(change) {
-                    self.note_endpoint(network, holder);
+                    self.index_endpoint(network, holder);
                 }
             }
             _ => drop(self.tables.handle(change)),
@@ -88,7 +88,7 @@ impl TableCache {
     pub fn handle_pools(&mut self, pools: Option<Pools>) {
         self.pools = pools;
         for id in self.network_writers.keys().copied().collect::<Vec<_>>() {
-            self.note_network(id);
+            self.index_network(id);
         }
     }
 
@@ -125,19 +125,19 @@ impl TableCache {
             self.flush_users();
             self.outputs.push(output);
         }
-        self.note_network(id);
+        self.index_network(id);
         // The row of a network may come after those of its services and endpoints.
         for service in self.services.on(id).map(|(service, _)| service).collect::<Vec<_>>() {
-            self.note_service(service);
+            self.index_service(service);
         }
         let rows = self.tables.of(id).into_iter().flat_map(Rows::records);
         for holder in rows.map(|(holder, _)| *holder).collect::<Vec<_>>() {
-            self.note_endpoint(id, holder);
+            self.index_endpoint(id, holder);
         }
     }
 
     /// Records the VNI of a cluster network, and the pool subnets that the network overlaps.
-    fn note_network(&mut self, id: NetworkId) {
+    fn index_network(&mut self, id: NetworkId) {
         let row = self.network_writers.get(&id).zip(self.catalog.get(id)).map(|(node, listed)| {
             let mut numbers = BTreeSet::new();
             numbers.extend(listed.record.options.vni.map(|vni| (SpaceId::Vni, vni.into())));
@@ -149,27 +149,27 @@ impl TableCache {
             }
             (*node, numbers)
         });
-        self.of_networks.handle_row(id, row, self.users.entry(Source::Networks).or_default());
+        self.used_by_networks.handle_row(id, row, self.users.entry(Source::Networks).or_default());
     }
 
     /// Records the virtual IPs of a service, provided that its network is known.
-    fn note_service(&mut self, id: ServiceId) {
+    fn index_service(&mut self, id: ServiceId) {
         let row = self.service_writers.get(&id).zip(self.services.get(id));
         let row = row.and_then(|(node, service)| {
             let (network, vips) = (service.record.network, service.record.vips.iter().copied());
             Some((*node, self.catalog.get(network)?.numbers(network, vips)))
         });
-        self.of_services.handle_row(id, row, self.users.entry(Source::Services).or_default());
+        self.used_by_services.handle_row(id, row, self.users.entry(Source::Services).or_default());
     }
 
     /// Records the addresses of an endpoint, provided that its network is known.
-    fn note_endpoint(&mut self, network: NetworkId, holder: Holder) {
+    fn index_endpoint(&mut self, network: NetworkId, holder: Holder) {
         let row = self.tables.of(network).and_then(|rows| rows.endpoint(holder));
         let row = row.zip(self.catalog.get(network)).map(|((record, _), listed)| {
             (holder.0, listed.numbers(network, record.addresses.iter().map(IpNet::addr)))
         });
         let changes = self.users.entry(Source::Endpoints).or_default();
-        self.of_endpoints.handle_row((network, holder), row, changes);
+        self.used_by_endpoints.handle_row((network, holder), row, changes);
     }
 
     fn flush_users(&mut self) {

@@ -250,7 +250,7 @@ impl Catalog {
     /// The networks whose names match case-insensitively, oldest first. Each can still be found by its exact
     /// name.
     pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (NetworkId, &Listed)> + use<'_> {
-        let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
+        let all = self.claims.claimants_with_same_key(&Claim::Name(name.clone()));
         all.filter_map(|id| Some((id, self.get(id)?)))
     }
 

@@ -44,11 +44,11 @@ pub struct Conflict<C, I> {
 #[derive(Debug)]
 pub(crate) struct Claims<C: Claim, A, I> {
     /// The claims for each key, oldest claimant first.
-    places: CowMap<C::Key, Vec<Claimed<C, A, I>>>,
+    by_key: CowMap<C::Key, Vec<ClaimEntry<C, A, I>>>,
 }
 
 #[derive(Clone, Debug)]
-struct Claimed<C, A, I> {
+struct ClaimEntry<C, A, I> {
     age: A,
     id: I,
     claim: C,
@@ -58,13 +58,13 @@ struct Claimed<C, A, I> {
 
 impl<C: Claim, A, I> Default for Claims<C, A, I> {
     fn default() -> Self {
-        Self { places: CowMap::default() }
+        Self { by_key: CowMap::default() }
     }
 }
 
 impl<C: Claim, A, I> Clone for Claims<C, A, I> {
     fn clone(&self) -> Self {
-        Self { places: self.places.clone() }
+        Self { by_key: self.by_key.clone() }
     }
 }
 
@@ -74,27 +74,28 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
     pub(crate) fn replace(&mut self, id: I, before: &[C], now: Option<(A, Vec<C>)>) -> BTreeSet<I> {
         let (age, now) = now.unzip();
         let now = now.unwrap_or_default();
-        let places: BTreeSet<C::Key> = before.iter().chain(&now).map(Claim::place).collect_small();
+        let by_key: BTreeSet<C::Key> = before.iter().chain(&now).map(Claim::place).collect_small();
         let mut changed = BTreeSet::new();
-        for place in places {
-            let there = self.places.get(&place).map(Vec::as_slice).unwrap_or_default();
-            let mut there: Vec<_> = there.iter().filter(|of| of.id != id).cloned().collect();
+        for place in by_key {
+            let entries = self.by_key.get(&place).map(Vec::as_slice).unwrap_or_default();
+            let mut entries: Vec<_> =
+                entries.iter().filter(|entry| entry.id != id).cloned().collect();
             for claim in now.iter().filter(|claim| claim.place() == place).cloned() {
-                there.extend(age.clone().map(|age| Claimed { age, id, claim, with: None }));
+                entries.extend(age.clone().map(|age| ClaimEntry { age, id, claim, with: None }));
             }
-            there.sort_by(|one, other| (&one.age, one.id).cmp(&(&other.age, other.id)));
+            entries.sort_by(|one, other| (&one.age, one.id).cmp(&(&other.age, other.id)));
             // Skip the quadratic resolution where possible, because thousands of subnets share one key.
-            let is_rival = |of: &Claimed<C, A, I>| {
+            let is_rival = |entry: &ClaimEntry<C, A, I>| {
                 let mut own = before.iter().chain(&now).filter(|claim| claim.place() == place);
-                of.id != id && own.any(|claim| claim.clashes(&of.claim))
+                entry.id != id && own.any(|claim| claim.clashes(&entry.claim))
             };
-            if there.iter().any(is_rival) {
-                settle(&mut there, &mut changed);
+            if entries.iter().any(is_rival) {
+                resolve_conflicts(&mut entries, &mut changed);
             }
-            if there.is_empty() {
-                self.places.remove(&place);
+            if entries.is_empty() {
+                self.by_key.remove(&place);
             } else {
-                self.places.insert(place, there);
+                self.by_key.insert(place, entries);
             }
         }
         changed.remove(&id);
@@ -103,18 +104,24 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
 
     /// The oldest claimant that holds this resource or a conflicting resource.
     pub(crate) fn holder(&self, claim: &C) -> Option<I> {
-        holder(self.places.get(&claim.place())?, claim, None)
+        holder(self.by_key.get(&claim.place())?, claim, None)
     }
 
     /// All claimants with the same key as `claim`, oldest first, whether or not they conflict with it.
-    pub(crate) fn claimants_beside(&self, claim: &C) -> impl Iterator<Item = I> + use<'_, C, A, I> {
-        self.places.get(&claim.place()).into_iter().flat_map(|there| there.iter().map(|of| of.id))
+    pub(crate) fn claimants_with_same_key(
+        &self,
+        claim: &C,
+    ) -> impl Iterator<Item = I> + use<'_, C, A, I> {
+        self.by_key
+            .get(&claim.place())
+            .into_iter()
+            .flat_map(|entries| entries.iter().map(|entry| entry.id))
     }
 
     /// The conflicts that claimant `id` would have with these claims.
     pub(crate) fn conflicts(&self, id: Option<I>, claims: Vec<C>) -> Vec<Conflict<C, I>> {
         let conflict = |claim: C| {
-            let with = holder(self.places.get(&claim.place())?, &claim, id)?;
+            let with = holder(self.by_key.get(&claim.place())?, &claim, id)?;
             Some(Conflict { claim, with })
         };
         claims.into_iter().filter_map(conflict).collect()
@@ -122,7 +129,10 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
 
     /// The claimants of this key and all greater keys, including losers.
     pub(crate) fn claimants_from(&self, place: &C::Key) -> BTreeSet<I> {
-        self.places.from_key(place).flat_map(|(_, there)| there.iter().map(|of| of.id)).collect()
+        self.by_key
+            .from_key(place)
+            .flat_map(|(_, entries)| entries.iter().map(|entry| entry.id))
+            .collect()
     }
 }
 
@@ -132,9 +142,12 @@ pub fn lower_case(name: &Name) -> Name {
 }
 
 /// Recomputes the conflicts among the claims of one key, and adds the affected claimants to `changed`.
-fn settle<C: Claim, A, I: Copy + Ord>(there: &mut [Claimed<C, A, I>], changed: &mut BTreeSet<I>) {
-    for at in 0..there.len() {
-        let (older, [this, ..]) = there.split_at_mut(at) else { return };
+fn resolve_conflicts<C: Claim, A, I: Copy + Ord>(
+    entries: &mut [ClaimEntry<C, A, I>],
+    changed: &mut BTreeSet<I>,
+) {
+    for at in 0..entries.len() {
+        let (older, [this, ..]) = entries.split_at_mut(at) else { return };
         // Two claims of the same claimant don't exclude each other.
         let with = holder(older, &this.claim, Some(this.id));
         if with != this.with {
@@ -146,12 +159,12 @@ fn settle<C: Claim, A, I: Copy + Ord>(there: &mut [Claimed<C, A, I>], changed: &
 
 /// The oldest claimant, other than `except`, that holds a conflicting claim.
 fn holder<C: Claim, A, I: Copy + Ord>(
-    there: &[Claimed<C, A, I>],
+    entries: &[ClaimEntry<C, A, I>],
     claim: &C,
-    but: Option<I>,
+    except: Option<I>,
 ) -> Option<I> {
-    let mut held = there.iter().filter(|of| of.with.is_none() && Some(of.id) != but);
-    held.find(|of| of.claim.clashes(claim)).map(|of| of.id)
+    let mut held = entries.iter().filter(|entry| entry.with.is_none() && Some(entry.id) != except);
+    held.find(|entry| entry.claim.clashes(claim)).map(|entry| entry.id)
 }
 
 /// A name or ID prefix did not match exactly one object.
@@ -196,9 +209,9 @@ pub fn find_id<I: Copy + fmt::Display>(
     text: &str,
 ) -> Result<I, FindError> {
     let is_start = |id: &I| text.len() >= MIN_ID_DIGITS && id.to_string().starts_with(text);
-    let mut meant = ids.into_iter().filter(is_start);
+    let mut matching = ids.into_iter().filter(is_start);
     let text = text.to_string();
-    match (meant.next(), meant.count()) {
+    match (matching.next(), matching.count()) {
         (Some(id), 0) => Ok(id),
         (None, _) => Err(FindError::Unknown { kind, text }),
         (Some(_), others) => Err(FindError::Ambiguous { kind, text, count: others + 1 }),
@@ -215,9 +228,9 @@ mod tests {
 
     /// A key and a number. The number 0 conflicts with all numbers.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    struct Of(u8, u8);
+    struct TestClaim(u8, u8);
 
-    impl Claim for Of {
+    impl Claim for TestClaim {
         type Key = u8;
 
         fn place(&self) -> u8 {
@@ -233,25 +246,27 @@ mod tests {
     fn a_claim_in_conflict_is_in_nobodys_way() {
         let mut all = Claims::default();
         // Claim `b` conflicts with both `a` and `c`, which don't conflict with each other.
-        for (age, id, claim) in [(2, 'b', Of(7, 0)), (3, 'c', Of(7, 2)), (1, 'a', Of(7, 1))] {
+        for (age, id, claim) in
+            [(2, 'b', TestClaim(7, 0)), (3, 'c', TestClaim(7, 2)), (1, 'a', TestClaim(7, 1))]
+        {
             all.replace(id, &[], Some((age, [claim].into())));
         }
-        let conflict = Conflict { claim: Of(7, 0), with: 'a' };
-        assert_eq!(all.conflicts(Some('b'), [Of(7, 0)].into()), [conflict]);
-        assert_eq!(all.holder(&Of(7, 2)), Some('c'));
-        assert_eq!((all.holder(&Of(7, 3)), all.holder(&Of(8, 0))), (None, None));
+        let conflict = Conflict { claim: TestClaim(7, 0), with: 'a' };
+        assert_eq!(all.conflicts(Some('b'), [TestClaim(7, 0)].into()), [conflict]);
+        assert_eq!(all.holder(&TestClaim(7, 2)), Some('c'));
+        assert_eq!((all.holder(&TestClaim(7, 3)), all.holder(&TestClaim(8, 0))), (None, None));
         // Once `a` is removed, `b` wins and `c` loses.
-        assert_eq!(all.replace('a', &[Of(7, 1)], None), ['b', 'c'].into());
-        assert_eq!(all.holder(&Of(7, 2)), Some('b'));
+        assert_eq!(all.replace('a', &[TestClaim(7, 1)], None), ['b', 'c'].into());
+        assert_eq!(all.holder(&TestClaim(7, 2)), Some('b'));
     }
 
     #[test]
     fn a_claim_that_grows_meets_those_of_younger_claimants() {
         let mut all = Claims::default();
-        all.replace('a', &[], Some((1, [Of(7, 1)].into())));
-        all.replace('b', &[], Some((2, [Of(7, 2)].into())));
-        let conflict = Conflict { claim: Of(7, 0), with: 'b' };
-        assert_eq!(all.conflicts(Some('a'), [Of(7, 0)].into()), [conflict]);
+        all.replace('a', &[], Some((1, [TestClaim(7, 1)].into())));
+        all.replace('b', &[], Some((2, [TestClaim(7, 2)].into())));
+        let conflict = Conflict { claim: TestClaim(7, 0), with: 'b' };
+        assert_eq!(all.conflicts(Some('a'), [TestClaim(7, 0)].into()), [conflict]);
     }
 
     proptest! {
@@ -259,10 +274,10 @@ mod tests {
         fn of_any_two_that_clash_the_older_holds_it(
             steps in proptest::collection::vec((0_u8..9, 0_u8..4, 0_u8..2, 0_u8..3, any::<bool>()), 1..30),
         ) {
-            let (mut all, mut rows) = (Claims::default(), BTreeMap::<u8, (u8, Vec<Of>)>::new());
-            for (id, age, place, of, stays) in steps {
+            let (mut all, mut rows) = (Claims::default(), BTreeMap::<u8, (u8, Vec<TestClaim>)>::new());
+            for (id, age, place, entry, stays) in steps {
                 let (_, before) = rows.remove(&id).unwrap_or_default();
-                let now = stays.then(|| (age, Vec::from([Of(place, of)])));
+                let now = stays.then(|| (age, Vec::from([TestClaim(place, entry)])));
                 all.replace(id, &before, now.clone());
                 rows.extend(now.map(|now| (id, now)));
             }
@@ -276,8 +291,8 @@ mod tests {
                     prop_assert!((older, &with) < (age, id));
                     prop_assert!(held[0].place() == claims[0].place() && held[0].clashes(&claims[0]));
                 }
-                for (other, (_, there)) in rows.iter().filter(|(other, _)| *other != id) {
-                    let clash = there[0].0 == claims[0].0 && there[0].clashes(&claims[0]);
+                for (other, (_, entries)) in rows.iter().filter(|(other, _)| *other != id) {
+                    let clash = entries[0].0 == claims[0].0 && entries[0].clashes(&claims[0]);
                     prop_assert!(!clash || with(id).is_some() || with(other).is_some());
                 }
             }

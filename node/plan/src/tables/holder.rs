@@ -25,6 +25,6 @@ pub(crate) type Precedence = (bool, Reverse<Option<u64>>, u32, Holder);
 
 /// Ranks an endpoint among conflicting endpoints. Endpoints without an attach time come from an earlier
 /// release, so they count as oldest and keep that release's order among themselves.
-pub(crate) fn precedence(place: Holder, live: bool, moves: u32) -> Precedence {
-    (live, Reverse(place.1.attached_ms()), moves, place)
+pub(crate) fn precedence(holder: Holder, live: bool, moves: u32) -> Precedence {
+    (live, Reverse(holder.1.attached_ms()), moves, holder)
 }

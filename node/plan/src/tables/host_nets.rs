@@ -46,16 +46,18 @@ impl HostNets {
     /// # Errors
     /// Returns the first subnet that would break connectivity.
     pub fn check(&self, record: &NetworkRecord, plugs_host: bool) -> Result<(), OwnLan> {
-        let meets = |subnet: &IpNet, address: &IpNet| {
+        let conflicts = |subnet: &IpNet, address: &IpNet| {
             // An overlay has its own namespace and does not affect the host's routes, but its containers need
             // the host's uplink.
             if record.driver.is_tunnelled() && !plugs_host {
-                return self.needed_on(address).any(|needed| subnet.contains(&needed));
+                return self.uplink_addresses(address).any(|needed| subnet.contains(&needed));
             }
             !record.driver.is_on_wire() && overlap(subnet, address)
         };
         for subnet in record.subnets.iter().map(|subnet| subnet.prefix) {
-            if let Some((link, address)) = self.addresses.iter().find(|(_, a)| meets(&subnet, a)) {
+            if let Some((link, address)) =
+                self.addresses.iter().find(|(_, a)| conflicts(&subnet, a))
+            {
                 return Err(OwnLan { subnet, link: link.clone(), address: *address });
             }
         }
@@ -70,15 +72,15 @@ impl HostNets {
     /// The local and gateway addresses through which the host reaches other hosts. Overlay subnets must not
     /// contain them.
     pub fn needed(&self) -> impl Iterator<Item = IpNet> {
-        self.addresses.iter().flat_map(|(_, net)| self.needed_on(net)).map(IpNet::from)
+        self.addresses.iter().flat_map(|(_, net)| self.uplink_addresses(net)).map(IpNet::from)
     }
 
     /// The host's address and the gateways on one link, if the link is used to reach other hosts.
-    fn needed_on(&self, address: &IpNet) -> impl Iterator<Item = IpAddr> {
+    fn uplink_addresses(&self, address: &IpNet) -> impl Iterator<Item = IpAddr> {
         let gateways = self.gateways.iter().copied().filter(|hop| address.contains(hop));
         let gateways: Vec<IpAddr> = gateways.collect();
-        let leads = Some(address.addr()) == self.tunnel || !gateways.is_empty();
-        leads.then_some(address.addr()).into_iter().chain(gateways)
+        let is_uplink = Some(address.addr()) == self.tunnel || !gateways.is_empty();
+        is_uplink.then_some(address.addr()).into_iter().chain(gateways)
     }
 }
 
@@ -119,29 +121,29 @@ mod tests {
 
     #[test]
     fn a_bridge_is_on_no_network_of_the_hosts_links() {
-        let told = |driver, subnet, plugs_host| {
+        let outcome = |driver, subnet, plugs_host| {
             let checked = host().check(&network(driver, subnet), plugs_host);
             checked.map_err(|lan| lan.link.to_string())
         };
         for subnet in ["10.78.0.0/24", "10.78.0.0/16", "10.78.0.64/26"] {
-            assert_eq!(told(Driver::Bridge, subnet, false), Err("eth0".into()), "{subnet}");
-            assert_eq!(told(Driver::Overlay, subnet, true), Err("eth0".into()), "{subnet}");
-            assert_eq!(told(Driver::Macvlan, subnet, false), Ok(()), "{subnet}");
+            assert_eq!(outcome(Driver::Bridge, subnet, false), Err("eth0".into()), "{subnet}");
+            assert_eq!(outcome(Driver::Overlay, subnet, true), Err("eth0".into()), "{subnet}");
+            assert_eq!(outcome(Driver::Macvlan, subnet, false), Ok(()), "{subnet}");
         }
-        assert_eq!(told(Driver::Bridge, "172.17.0.0/24", false), Err("docker0".into()));
-        assert_eq!(told(Driver::Bridge, "10.79.0.0/16", false), Ok(()));
+        assert_eq!(outcome(Driver::Bridge, "172.17.0.0/24", false), Err("docker0".into()));
+        assert_eq!(outcome(Driver::Bridge, "10.79.0.0/16", false), Ok(()));
         // An overlay is isolated from the host, but its containers need the host's gateways and tunnels.
-        assert_eq!(told(Driver::Overlay, "10.78.0.0/24", false), Err("eth0".into()));
-        assert_eq!(told(Driver::Overlay, "10.78.0.128/25", false), Err("eth0".into()));
-        assert_eq!(told(Driver::Overlay, "10.99.0.0/24", false), Err("eth1".into()));
-        assert_eq!(told(Driver::Overlay, "172.17.0.0/24", false), Ok(()));
-        assert_eq!(told(Driver::Overlay, "10.78.0.64/26", false), Ok(()));
+        assert_eq!(outcome(Driver::Overlay, "10.78.0.0/24", false), Err("eth0".into()));
+        assert_eq!(outcome(Driver::Overlay, "10.78.0.128/25", false), Err("eth0".into()));
+        assert_eq!(outcome(Driver::Overlay, "10.99.0.0/24", false), Err("eth1".into()));
+        assert_eq!(outcome(Driver::Overlay, "172.17.0.0/24", false), Ok(()));
+        assert_eq!(outcome(Driver::Overlay, "10.78.0.64/26", false), Ok(()));
     }
 
     #[test]
     fn the_addresses_that_lead_to_other_hosts_are_needed() {
         let host = host();
-        let told: Vec<_> = host.needed().map(|needed| needed.to_string()).collect();
-        assert_eq!(told, ["10.78.0.2/32", "10.78.0.254/32", "10.99.0.2/32"]);
+        let outcome: Vec<_> = host.needed().map(|needed| needed.to_string()).collect();
+        assert_eq!(outcome, ["10.78.0.2/32", "10.78.0.254/32", "10.99.0.2/32"]);
     }
 }

@@ -75,8 +75,8 @@ pub fn record(
             .into_iter()
             .filter_map(|(pool, wanted)| wanted.then_some(pool))
         {
-            let free = free(&pool, &pools.host, catalog);
-            request.subnets.push(free.ok_or(LocalError::NoSubnet(pool.base()))?);
+            let free_subnet = free_subnet(&pool, &pools.host, catalog);
+            request.subnets.push(free_subnet.ok_or(LocalError::NoSubnet(pool.base()))?);
         }
     }
     let record = request.into_record(created_us)?;
@@ -87,7 +87,7 @@ pub fn record(
 }
 
 /// The first subnet of a pool that nothing on this host uses, without a route to it if possible.
-fn free(pool: &Pool, host: &HostNets, catalog: &Catalog) -> Option<IpNet> {
+fn free_subnet(pool: &Pool, host: &HostNets, catalog: &Catalog) -> Option<IpNet> {
     let subnets = catalog.iter().flat_map(|(_, listed)| &listed.record.subnets);
     let taken = subnets.map(|subnet| subnet.prefix).chain(host.lans());
     let choices = pool.choices(taken, host.routes.iter().copied());
@@ -142,10 +142,10 @@ mod tests {
         let next = record(request("two", Driver::Bridge, &[]), false, &vpn, &catalog, 2).unwrap();
         assert_eq!(prefixes(&next), ["172.19.0.0/20"]);
         let all = self::pools(&["172.0.0.1/8"]);
-        let told = record(request("two", Driver::Bridge, &[]), false, &all, &catalog, 2);
-        let told = told.unwrap_err().to_string();
+        let outcome = record(request("two", Driver::Bridge, &[]), false, &all, &catalog, 2);
+        let outcome = outcome.unwrap_err().to_string();
         assert_eq!(
-            told,
+            outcome,
             "no free subnet is left in 172.16.0.0/12 on this host; specify a subnet with --subnet"
         );
     }
@@ -158,22 +158,24 @@ mod tests {
         let shared = NetworkRecord { name: Name::new("web").unwrap(), ..one.clone() };
         let id = NetworkId([7; 16]);
         let catalog = Catalog::new([(id, shared)], [(NetworkId([1; 16]), one)]);
-        let told = |name, driver, subnet| {
+        let outcome = |name, driver, subnet| {
             let wanted = request(name, driver, &[subnet]);
             record(wanted, false, &pools, &catalog, 2).map(drop).map_err(|e| e.to_string())
         };
-        assert!(told("web", Driver::Bridge, "10.2.0.0/24").unwrap_err().contains(&id.to_string()));
+        assert!(
+            outcome("web", Driver::Bridge, "10.2.0.0/24").unwrap_err().contains(&id.to_string())
+        );
         assert_eq!(
-            told("two", Driver::Bridge, "10.1.0.0/16"),
+            outcome("two", Driver::Bridge, "10.1.0.0/16"),
             Err("subnet 10.1.0.0/16 overlaps 10.1.0.0/24 of network one".into())
         );
-        assert_eq!(told("two", Driver::Bridge, "10.2.0.0/24"), Ok(()));
+        assert_eq!(outcome("two", Driver::Bridge, "10.2.0.0/24"), Ok(()));
         assert_eq!(
-            told("two", Driver::Bridge, "192.0.2.0/25"),
+            outcome("two", Driver::Bridge, "192.0.2.0/25"),
             Err("subnet 192.0.2.0/25 overlaps 192.0.2.1/24 on this host's interface eth0 and would make that network \
                  unreachable"
                 .into())
         );
-        assert_eq!(told("two", Driver::Macvlan, "10.1.0.0/24"), Ok(()));
+        assert_eq!(outcome("two", Driver::Macvlan, "10.1.0.0/24"), Ok(()));
     }
 }

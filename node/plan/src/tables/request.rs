@@ -177,7 +177,7 @@ impl NetworkRequest {
     /// # Errors
     /// Returns the first invalid or inconsistent setting.
     pub fn into_record(self, created_us: u64) -> Result<NetworkRecord, RequestError> {
-        let subnets = self.place()?;
+        let subnets = self.build_subnets()?;
         let mut options = NetworkOptions {
             internal: self.internal,
             attachable: self.attachable,
@@ -197,25 +197,27 @@ impl NetworkRequest {
     }
 
     /// Assigns ranges, gateways and auxiliary addresses to their subnets.
-    fn place(&self) -> Result<Vec<Subnet>, RequestError> {
+    fn build_subnets(&self) -> Result<Vec<Subnet>, RequestError> {
         let mut subnets: Vec<Subnet> = self.subnets.iter().copied().map(Subnet::of).collect();
         for range in &self.ranges {
             if range.trunc() != *range {
                 return Err(NetworkError::from(SubnetError::HostBits(*range)).into());
             }
-            let subnet = home(&mut subnets, "--ip-range", range, |prefix| prefix.contains(range))?;
-            once("--ip-range", subnet.prefix, &mut subnet.range, *range)?;
+            let subnet = containing_subnet(&mut subnets, "--ip-range", range, |prefix| {
+                prefix.contains(range)
+            })?;
+            set_once("--ip-range", subnet.prefix, &mut subnet.range, *range)?;
         }
         for gateway in &self.gateways {
             let inside = |prefix: &IpNet| prefix.contains(gateway);
-            let subnet = home(&mut subnets, "--gateway", gateway, inside)?;
-            once("--gateway", subnet.prefix, &mut subnet.gateway, *gateway)?;
+            let subnet = containing_subnet(&mut subnets, "--gateway", gateway, inside)?;
+            set_once("--gateway", subnet.prefix, &mut subnet.gateway, *gateway)?;
         }
         for (name, address) in &self.aux {
             let inside = |prefix: &IpNet| prefix.contains(address);
-            let subnet = home(&mut subnets, "--aux-address", address, inside)?;
+            let subnet = containing_subnet(&mut subnets, "--aux-address", address, inside)?;
             let mut before = subnet.aux.get(name).copied();
-            once("--aux-address", subnet.prefix, &mut before, *address)?;
+            set_once("--aux-address", subnet.prefix, &mut before, *address)?;
             subnet.aux.insert(name.clone(), *address);
         }
         for subnet in &mut subnets {
@@ -225,7 +227,7 @@ impl NetworkRequest {
     }
 }
 
-fn home<'a>(
+fn containing_subnet<'a>(
     subnets: &'a mut [Subnet],
     what: &'static str,
     place: &dyn fmt::Display,
@@ -235,7 +237,7 @@ fn home<'a>(
     found.ok_or_else(|| RequestError::Homeless { what, place: place.to_string() })
 }
 
-fn once<T: fmt::Display>(
+fn set_once<T: fmt::Display>(
     what: &'static str,
     subnet: IpNet,
     slot: &mut Option<T>,
@@ -348,19 +350,19 @@ mod tests {
             record.subnets.iter().map(|subnet| subnet.gateway.unwrap().to_string()).collect();
         assert_eq!(gateways, ["10.1.0.2", "fd00:1::9"], "the router has the first");
         wanted.gateways.push("10.2.0.1".parse().unwrap());
-        let told = wanted.clone().into_record(1).unwrap_err().to_string();
+        let message = wanted.clone().into_record(1).unwrap_err().to_string();
         assert_eq!(
-            told,
+            message,
             "--gateway 10.2.0.1 is not in any of the network's subnets; specify a matching subnet with --subnet"
         );
         wanted.ranges = vec!["10.1.0.9/28".parse().unwrap()];
-        let told = wanted.clone().into_record(1).unwrap_err().to_string();
-        assert_eq!(told, "10.1.0.9/28 has host bits set; did you mean 10.1.0.0/28?");
+        let message = wanted.clone().into_record(1).unwrap_err().to_string();
+        assert_eq!(message, "10.1.0.9/28 has host bits set; did you mean 10.1.0.0/28?");
         wanted.ranges.clear();
         wanted.gateways = vec!["10.1.0.3".parse().unwrap(), "10.1.0.4".parse().unwrap()];
-        let told = wanted.into_record(1).unwrap_err().to_string();
+        let message = wanted.into_record(1).unwrap_err().to_string();
         assert_eq!(
-            told,
+            message,
             "--gateway was specified twice for subnet 10.1.0.0/24: 10.1.0.3 and 10.1.0.4"
         );
     }
@@ -373,10 +375,13 @@ mod tests {
         let vxlanid = "com.docker.network.driver.overlay.vxlanid_list";
         let record = with(vec![option(vxlanid, "4097"), option("encrypted", "")]).unwrap();
         assert_eq!((record.options.vni, record.options.encrypted), (Some(4097), true));
-        let told = |name, value| with(vec![option(name, value)]).unwrap_err().to_string();
-        assert_eq!(told("mtu", "big"), "invalid option mtu=big: expected a number of bytes");
-        assert!(told("parnet", "eth0").contains("valid options are parent"));
-        assert_eq!(told("parent", "eth0"), "the overlay driver does not support the parent option");
+        let message = |name, value| with(vec![option(name, value)]).unwrap_err().to_string();
+        assert_eq!(message("mtu", "big"), "invalid option mtu=big: expected a number of bytes");
+        assert!(message("parnet", "eth0").contains("valid options are parent"));
+        assert_eq!(
+            message("parent", "eth0"),
+            "the overlay driver does not support the parent option"
+        );
     }
 
     #[test]
@@ -401,8 +406,8 @@ mod tests {
         for (name, value) in asked {
             set_option(&mut options, name, value).unwrap();
         }
-        let said = options_of(&options);
-        assert!(said.iter().map(|(name, value)| (&**name, &**value)).eq(asked), "{said:?}");
+        let shown = options_of(&options);
+        assert!(shown.iter().map(|(name, value)| (&**name, &**value)).eq(asked), "{shown:?}");
         assert!(options_of(&NetworkOptions::default()).is_empty());
     }
 
@@ -412,8 +417,8 @@ mod tests {
         assert_eq!(scope(Driver::Bridge, None), Ok(Scope::Local));
         assert_eq!(scope(Driver::Macvlan, None), Ok(Scope::Cluster));
         assert_eq!(scope(Driver::Macvlan, Some(Scope::Local)), Ok(Scope::Local));
-        let told = scope(Driver::Bridge, Some(Scope::Cluster)).unwrap_err().to_string();
-        assert_eq!(told, "the bridge driver does not support cluster scope");
+        let message = scope(Driver::Bridge, Some(Scope::Cluster)).unwrap_err().to_string();
+        assert_eq!(message, "the bridge driver does not support cluster scope");
         assert!(scope(Driver::Overlay, Some(Scope::Local)).is_err());
     }
 

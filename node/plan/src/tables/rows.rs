@@ -100,25 +100,25 @@ impl RowChange {
         }
         match table {
             ENDPOINTS => {
-                let place = (owner, EndpointId(id()?));
-                Some(decoded(value, |row| Self::Endpoint(network, place, held(row, state))))
+                let holder = (owner, EndpointId(id()?));
+                Some(decoded(value, |row| Self::Endpoint(network, holder, owned(row, state))))
             }
             ENDPOINT_ALIASES => {
                 let (id, part) = parse_aliases_key(&row.key)?;
                 let of = ((owner, id), part);
-                Some(decoded(value, |row| Self::Aliases(network, of, held(row, state))))
+                Some(decoded(value, |row| Self::Aliases(network, of, owned(row, state))))
             }
-            PEERS => Some(decoded(value, |row| Self::Peer(network, owner, held(row, state)))),
+            PEERS => Some(decoded(value, |row| Self::Peer(network, owner, owned(row, state)))),
             INGRESS_HOSTS => {
-                Some(decoded(value, |row| Self::Addresses(network, owner, held(row, state))))
+                Some(decoded(value, |row| Self::Addresses(network, owner, owned(row, state))))
             }
             MESH => {
                 let of = (owner, ServiceId(id()?));
-                Some(decoded(value, |row| Self::Share(network, of, held(row, state))))
+                Some(decoded(value, |row| Self::Share(network, of, owned(row, state))))
             }
             INGRESS_PORTS => {
                 let of = (owner, ServiceId(id()?));
-                Some(decoded(value, |row| Self::IngressPorts(network, of, held(row, state))))
+                Some(decoded(value, |row| Self::IngressPorts(network, of, owned(row, state))))
             }
             _ => None,
         }
@@ -135,7 +135,7 @@ fn decoded<T: Record>(
     }
 }
 
-fn held<T>(record: Option<T>, state: OwnerState) -> Option<OwnedRow<T>> {
+fn owned<T>(record: Option<T>, state: OwnerState) -> Option<OwnedRow<T>> {
     record.map(|record| OwnedRow { state, record: Arc::new(record) })
 }
 
@@ -146,7 +146,7 @@ pub struct Rows {
     aliases: CowMap<(Holder, u8), OwnedRow<AliasesRecord>>,
     peers: CowMap<NodeId, OwnedRow<PeerRecord>>,
     shares: CowMap<(NodeId, ServiceId), OwnedRow<MeshRecord>>,
-    announced: CowMap<(NodeId, ServiceId), OwnedRow<IngressRecord>>,
+    ingress_ports: CowMap<(NodeId, ServiceId), OwnedRow<IngressRecord>>,
     addresses: CowMap<NodeId, OwnedRow<AddressesRecord>>,
 }
 
@@ -167,7 +167,7 @@ impl Tables {
             }
             RowChange::Share(on, key, row) => self.put(on, |rows| &mut rows.shares, key, row),
             RowChange::IngressPorts(on, key, row) => {
-                self.put(on, |rows| &mut rows.announced, key, row)
+                self.put(on, |rows| &mut rows.ingress_ports, key, row)
             }
         }
     }
@@ -218,8 +218,8 @@ impl Tables {
                 RowChange::Addresses(on, k, row)
             }));
             all.extend(of((&was.shares, &is.shares), |key, row| RowChange::Share(on, key, row)));
-            let announced = (&was.announced, &is.announced);
-            all.extend(of(announced, |key, row| RowChange::IngressPorts(on, key, row)));
+            let ingress_ports = (&was.ingress_ports, &is.ingress_ports);
+            all.extend(of(ingress_ports, |key, row| RowChange::IngressPorts(on, key, row)));
         }
         all
     }
@@ -236,7 +236,7 @@ impl Tables {
 }
 
 /// The rows whose keys begin with `first`. `least` must be the minimum value of the key's second component.
-fn under<A: Copy + Ord, B: Clone + Ord, T>(
+fn with_prefix<A: Copy + Ord, B: Clone + Ord, T>(
     rows: &CowMap<(A, B), T>,
     first: A,
     least: B,
@@ -247,69 +247,70 @@ fn under<A: Copy + Ord, B: Clone + Ord, T>(
 impl Rows {
     /// All endpoint rows, by node and endpoint ID.
     pub fn endpoints(&self) -> BTreeMap<Holder, Row<'_, EndpointRecord>> {
-        self.endpoints.iter().map(|(place, held)| (*place, held.row(place.0))).collect()
+        self.endpoints.iter().map(|(holder, owned)| (*holder, owned.row(holder.0))).collect()
     }
 
     /// Iterates over all endpoint records, including those of failed nodes.
     pub fn records(&self) -> impl Iterator<Item = (&Holder, &EndpointRecord)> {
-        self.endpoints.iter().map(|(place, held)| (place, &*held.record))
+        self.endpoints.iter().map(|(holder, owned)| (holder, &*owned.record))
     }
 
     /// Like [`Self::records`], with the liveness of each owner.
     pub fn with_states(&self) -> impl Iterator<Item = (Holder, &EndpointRecord, OwnerState)> {
-        self.endpoints.iter().map(|(place, held)| (*place, &*held.record, held.state))
+        self.endpoints.iter().map(|(holder, owned)| (*holder, &*owned.record, owned.state))
     }
 
     /// One node's record for an endpoint, and the liveness of that node.
-    pub fn endpoint(&self, place: Holder) -> Option<(&EndpointRecord, OwnerState)> {
-        self.endpoints.get(&place).map(|held| (&*held.record, held.state))
+    pub fn endpoint(&self, holder: Holder) -> Option<(&EndpointRecord, OwnerState)> {
+        self.endpoints.get(&holder).map(|owned| (&*owned.record, owned.state))
     }
 
     /// All aliases in one node's rows for an endpoint, or `None` while a row is missing.
-    pub fn aliases(&self, place: Holder) -> Option<Aliases> {
-        let parts: Vec<_> = self.alias_parts(place).map(|(_, record)| record).collect();
-        Aliases::of_rows(&self.endpoint(place)?.0.aliases, &parts)
+    pub fn aliases(&self, holder: Holder) -> Option<Aliases> {
+        let parts: Vec<_> = self.alias_parts(holder).map(|(_, record)| record).collect();
+        Aliases::of_rows(&self.endpoint(holder)?.0.aliases, &parts)
     }
 
     /// An endpoint's alias rows, each with its part number.
-    pub fn alias_parts(&self, place: Holder) -> impl Iterator<Item = (u8, &AliasesRecord)> {
-        let parts = under(&self.aliases, place, 0);
-        parts.map(|((_, part), held)| (*part, &*held.record))
+    pub fn alias_parts(&self, holder: Holder) -> impl Iterator<Item = (u8, &AliasesRecord)> {
+        let parts = with_prefix(&self.aliases, holder, 0);
+        parts.map(|((_, part), owned)| (*part, &*owned.record))
     }
 
     /// The endpoints for which a node has endpoint or alias rows. IDs may repeat.
     pub fn endpoints_of(&self, node: NodeId) -> impl Iterator<Item = EndpointId> {
         let aliases = self.aliases.from_key(&((node, EndpointId([0; 16])), 0));
         let aliases = aliases.take_while(move |(((of, _), _), _)| *of == node);
-        let places = under(&self.endpoints, node, EndpointId([0; 16])).map(|(place, _)| place);
-        places.chain(aliases.map(|((place, _), _)| place)).map(|(_, id)| *id)
+        let holders =
+            with_prefix(&self.endpoints, node, EndpointId([0; 16])).map(|(holder, _)| holder);
+        holders.chain(aliases.map(|((holder, _), _)| holder)).map(|(_, id)| *id)
     }
 
     /// A node's tunnel parameters, if it is attached to the network.
     pub fn peer(&self, node: NodeId) -> Option<&PeerRecord> {
-        self.peers.get(&node).map(|held| &*held.record)
+        self.peers.get(&node).map(|owned| &*owned.record)
     }
 
     /// The addresses of a node's host, if this is the network of the routing mesh.
     pub fn host(&self, node: NodeId) -> Option<&AddressesRecord> {
-        self.addresses.get(&node).map(|held| &*held.record)
+        self.addresses.get(&node).map(|owned| &*owned.record)
     }
 
     /// The peer records of all attached nodes.
     pub fn peers(&self) -> Vec<Row<'_, PeerRecord>> {
-        self.peers.iter().map(|(owner, held)| held.row(*owner)).collect()
+        self.peers.iter().map(|(owner, owned)| owned.row(*owner)).collect()
     }
 
     /// The weight of a node's backends for each service, if this is the network of the routing mesh.
     pub fn shares(&self, node: NodeId) -> BTreeMap<ServiceId, MeshRecord> {
-        let shares = under(&self.shares, node, ServiceId([0; 16]));
-        shares.map(|((_, id), held)| (*id, *held.record)).collect()
+        let shares = with_prefix(&self.shares, node, ServiceId([0; 16]));
+        shares.map(|((_, id), owned)| (*id, *owned.record)).collect()
     }
 
     /// The ports on which a node accepts each service's connections, if this is the network of the routing
     /// mesh.
     pub fn entrances(&self, node: NodeId) -> impl Iterator<Item = (ServiceId, &IngressRecord)> {
-        let announced = under(&self.announced, node, ServiceId([0; 16]));
-        announced.map(|((_, id), held)| (*id, &*held.record))
+        let ingress_ports = with_prefix(&self.ingress_ports, node, ServiceId([0; 16]));
+        ingress_ports.map(|((_, id), owned)| (*id, &*owned.record))
     }
 }

@@ -86,7 +86,7 @@ pub struct Listed {
 pub struct Services {
     entries: CowMap<ServiceId, Listed>,
     /// An index of `entries` by network.
-    of_networks: CowMap<(NetworkId, ServiceId), Listed>,
+    by_network: CowMap<(NetworkId, ServiceId), Listed>,
     /// Claims are ranked by creation time.
     claims: Claims<Claim, u64, ServiceId>,
 }
@@ -109,7 +109,7 @@ impl Services {
         let now = row.as_ref().map(|record| (record.created_us, claims(record)));
         let others = self.claims.replace(id, &before.unwrap_or_default(), now);
         if let Some(network) = network {
-            self.of_networks.remove(&(network, id));
+            self.by_network.remove(&(network, id));
         }
         match row {
             Some(record) => self.put(id, record),
@@ -125,7 +125,7 @@ impl Services {
     fn put(&mut self, id: ServiceId, record: ServiceRecord) {
         let conflicts = self.claims.conflicts(Some(id), claims(&record));
         let listed = Arc::new(Listed { record, conflicts });
-        self.of_networks.insert_shared((listed.record.network, id), Arc::clone(&listed));
+        self.by_network.insert_shared((listed.record.network, id), Arc::clone(&listed));
         self.entries.insert_shared(id, listed);
     }
 
@@ -163,13 +163,13 @@ impl Services {
     /// The services whose names match case-insensitively, oldest first. Each has its own backends, address
     /// and ports.
     pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (ServiceId, &Listed)> + use<'_> {
-        let all = self.claims.claimants_beside(&Claim::Name(name.clone()));
+        let all = self.claims.claimants_with_same_key(&Claim::Name(name.clone()));
         all.filter_map(|id| Some((id, self.get(id)?)))
     }
 
     /// The services on a network.
     pub fn on(&self, network: NetworkId) -> impl Iterator<Item = (ServiceId, &Listed)> {
-        let from = self.of_networks.from_key(&(network, ServiceId::default()));
+        let from = self.by_network.from_key(&(network, ServiceId::default()));
         let on = from.take_while(move |((of, _), _)| *of == network);
         on.map(|((_, id), listed)| (*id, listed))
     }
@@ -293,14 +293,17 @@ mod tests {
             (id(4), service("mail", 4, vec![port(443, "192.0.2.2")], 40)),
         ];
         let all = Services::new(rows);
-        let told = |n| {
+        let conflicts_of = |n| {
             let lost = all.get(id(n)).unwrap().conflicts.iter();
             lost.map(|c| alloc::format!("{} {:?}", c.claim, c.with)).collect::<Vec<_>>()
         };
-        assert_eq!(told(1), ["the name web 02020202"]);
-        assert!(told(2).is_empty() && told(4).is_empty(), "who lost a port does not have it");
+        assert_eq!(conflicts_of(1), ["the name web 02020202"]);
+        assert!(
+            conflicts_of(2).is_empty() && conflicts_of(4).is_empty(),
+            "who lost a port does not have it"
+        );
         assert_eq!(
-            told(3),
+            conflicts_of(3),
             [
                 "the address 10.0.0.2 02020202",
                 "port 0.0.0.0:443:80/tcp 02020202",

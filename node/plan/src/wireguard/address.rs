@@ -18,9 +18,9 @@ pub const LINK_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(246, 0, 0, 0),
 
 /// The number of candidate addresses per node. With more, a node could target another node's address without
 /// generating a new identity.
-pub(super) const DRAWS: u8 = 8;
+pub(super) const ADDRESS_CANDIDATES: u8 = 8;
 /// Addresses in each range, without its first and last.
-const HOSTS: u32 = (1 << 25) - 2;
+const ADDRESSES_PER_RANGE: u32 = (1 << 25) - 2;
 
 /// A host's cluster address and link address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +33,7 @@ impl Addresses {
         let hash = Sha256::new().chain_update(b"netnode wireguard address");
         let hash: [u8; 32] = hash.chain_update(node.0).chain_update([draw]).finalize().into();
         let [a, b, c, d, ..] = hash;
-        Self(u32::from_be_bytes([a, b, c, d]) % HOSTS + 1)
+        Self(u32::from_be_bytes([a, b, c, d]) % ADDRESSES_PER_RANGE + 1)
     }
 
     /// Recovers both addresses from either of them. Returns `None` outside [`RANGE`].
@@ -89,8 +89,8 @@ mod tests {
 
     #[test]
     fn each_address_leads_to_the_other() {
-        let all = (0..=255).map(|id| Addresses::of(NodeId([id; 16]), id % DRAWS));
-        for addresses in all.chain([Addresses(1), Addresses(HOSTS)]) {
+        let all = (0..=255).map(|id| Addresses::of(NodeId([id; 16]), id % ADDRESS_CANDIDATES));
+        for addresses in all.chain([Addresses(1), Addresses(ADDRESSES_PER_RANGE)]) {
             let (cluster, link) = (addresses.cluster(), addresses.link());
             assert!(CLUSTER_RANGE.contains(&cluster) && LINK_RANGE.contains(&link));
             assert!(cluster != CLUSTER_RANGE.network() && link != LINK_RANGE.broadcast());

@@ -19,7 +19,7 @@ use netdb_gossip_core::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    address::{Addresses, DRAWS, is_public},
+    address::{ADDRESS_CANDIDATES, Addresses, is_public},
     device::Key,
     stage::Stage,
 };
@@ -39,11 +39,11 @@ pub(super) const MAX_RELAYS: usize = 3;
 /// Maximum number of additional relays, for reaching hosts that share none of the preferred relays.
 pub(super) const MAX_MORE_RELAYS: usize = 8;
 /// Maximum size of a row in bytes, with room for fields of later releases.
-const MAX_ROW: usize = 2048;
+const MAX_ROW_LEN: usize = 2048;
 /// The flag for [`Announcement::spreads`].
-const SPREADS: u8 = 1;
-const SIGNATURE: usize = 64;
-const LABEL: &[u8] = b"netnode wireguard v1";
+const SPREADS_FLAG: u8 = 1;
+const SIGNATURE_LEN: usize = 64;
+const DOMAIN_SEPARATOR: &[u8] = b"netnode wireguard v1";
 
 /// The information that other hosts need to reach a host over WireGuard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,7 +111,7 @@ pub struct Keys {
 impl Keys {
     /// Derives the WireGuard key from the node's identity, so there is no additional secret to store or lose.
     pub fn new(cluster: ClusterId, identity: &Identity) -> Self {
-        let wireguard = SigningKey::from_bytes(&identity.derive_secret(LABEL));
+        let wireguard = SigningKey::from_bytes(&identity.derive_secret(DOMAIN_SEPARATOR));
         Self { cluster, identity: identity.clone(), wireguard }
     }
 
@@ -147,7 +147,7 @@ impl Keys {
     /// Encodes an announcement and appends both signatures.
     pub fn sign(&self, announcement: &Announcement) -> Vec<u8> {
         let mut body = codec::encode(announcement);
-        body.extend(announcement.spreads.then_some(SPREADS));
+        body.extend(announcement.spreads.then_some(SPREADS_FLAG));
         let message = signed(self.cluster, &body);
         let signatures = [self.identity.sign(&message), self.wireguard.sign(&message).to_bytes()];
         [body, signatures.concat()].concat()
@@ -155,7 +155,7 @@ impl Keys {
 }
 
 fn signed(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
-    [LABEL, &cluster.0, body].concat()
+    [DOMAIN_SEPARATOR, &cluster.0, body].concat()
 }
 
 impl Announcement {
@@ -164,12 +164,12 @@ impl Announcement {
     /// # Errors
     /// See [`Invalid`].
     pub fn open(cluster: ClusterId, row: &[u8]) -> Result<Self, Invalid> {
-        let parts = row.split_last_chunk::<SIGNATURE>().filter(|_| row.len() <= MAX_ROW);
+        let parts = row.split_last_chunk::<SIGNATURE_LEN>().filter(|_| row.len() <= MAX_ROW_LEN);
         let (rest, of_key) = parts.ok_or(Invalid::Malformed)?;
-        let (body, of_node) = rest.split_last_chunk::<SIGNATURE>().ok_or(Invalid::Malformed)?;
+        let (body, of_node) = rest.split_last_chunk::<SIGNATURE_LEN>().ok_or(Invalid::Malformed)?;
         let (mut found, flags): (Self, _) =
             codec::decode_prefix(body).or(Err(Invalid::Malformed))?;
-        found.spreads = flags.first().is_some_and(|flags| flags & SPREADS != 0);
+        found.spreads = flags.first().is_some_and(|flags| flags & SPREADS_FLAG != 0);
         if !found.is_within_limits() {
             return Err(Invalid::Malformed);
         }
@@ -179,7 +179,7 @@ impl Announcement {
     }
 
     fn is_within_limits(&self) -> bool {
-        self.draw < DRAWS
+        self.draw < ADDRESS_CANDIDATES
             && self.port != 0
             && (MIN_MTU..=MAX_MTU).contains(&self.mtu)
             && self.local.len() <= MAX_LOCAL
@@ -214,7 +214,10 @@ impl Announcement {
 
     /// Switches to the next candidate addresses that satisfy `is_free`. Returns `false` if there are none.
     pub fn redraw(&mut self, is_free: impl Fn(Addresses) -> bool) -> bool {
-        let (node, mut later) = (self.node(), (1..DRAWS).map(|step| (self.draw + step) % DRAWS));
+        let (node, mut later) = (
+            self.node(),
+            (1..ADDRESS_CANDIDATES).map(|step| (self.draw + step) % ADDRESS_CANDIDATES),
+        );
         let free = later.find(|draw| is_free(Addresses::of(node, *draw)));
         self.draw = free.unwrap_or(self.draw);
         free.is_some()
@@ -239,7 +242,7 @@ impl Announcement {
     }
 
     /// Whether the host announces a direct path to this relay.
-    pub(super) fn lists(&self, relay: NodeId) -> bool {
+    pub(super) fn lists_relay(&self, relay: NodeId) -> bool {
         self.relays.contains(&relay) || self.more_relays.contains(&relay)
     }
 }
@@ -276,7 +279,7 @@ mod tests {
         let (keys, plain) = (keys(1), keys(1).announcement(5, 7941));
         let spreading = Announcement { spreads: true, ..plain.clone() };
         let (record, row) = (codec::encode(&plain), keys.sign(&spreading));
-        assert_eq!(keys.sign(&plain).len(), record.len() + 2 * SIGNATURE);
+        assert_eq!(keys.sign(&plain).len(), record.len() + 2 * SIGNATURE_LEN);
         assert!(row.starts_with(&record));
         assert_eq!(Announcement::open(CLUSTER, &row), Ok(spreading));
     }
@@ -285,7 +288,7 @@ mod tests {
     fn what_is_over_a_limit_is_refused_though_it_is_signed() {
         let (keys, own) = (keys(1), keys(1).announcement(5, 7941));
         for wrong in [
-            Announcement { draw: DRAWS, ..own.clone() },
+            Announcement { draw: ADDRESS_CANDIDATES, ..own.clone() },
             Announcement { local: [[10, 0, 0, 1].into(); MAX_LOCAL + 1].into(), ..own.clone() },
             Announcement { relays: [own.node(); MAX_RELAYS + 1].into(), ..own.clone() },
             Announcement { name: Some("a\u{1b}[2J".into()), ..own.clone() },
@@ -296,10 +299,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_changed_byte_goes_unnoticed(place in 0..400_usize, flip in 1..=255_u8) {
+        fn no_changed_byte_goes_unnoticed(index in 0..400_usize, flip in 1..=255_u8) {
             let mut row = keys(1).sign(&keys(1).announcement(5, 7941));
-            let place = place % row.len();
-            row[place] ^= flip;
+            let index = index % row.len();
+            row[index] ^= flip;
             prop_assert!(Announcement::open(CLUSTER, &row).is_err());
         }
     }

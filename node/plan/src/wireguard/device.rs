@@ -58,7 +58,7 @@ pub struct PeerChange {
 
 /// The desired configuration of a peer.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct DesiredPeer {
     pub(super) keepalive: u16,
     pub(super) allowed: Vec<Ipv4Addr>,
     pub(super) reset: Option<Reset>,
@@ -98,11 +98,11 @@ impl Device {
 
     /// Computes the changes that produce the `wanted` peers. An address moves between peers atomically, and
     /// other addresses are not touched.
-    pub(super) fn changes(&self, wanted: &BTreeMap<Key, Wanted>) -> Vec<DeviceChange> {
+    pub(super) fn changes(&self, wanted: &BTreeMap<Key, DesiredPeer>) -> Vec<DeviceChange> {
         let gone = self.0.keys().filter(|key| !wanted.contains_key(key));
         let mut changes: Vec<DeviceChange> = gone.map(|key| DeviceChange::Remove(*key)).collect();
         let is_wanted = |at: &Ipv4Addr| wanted.values().any(|peer| peer.allowed.contains(at));
-        for (key, Wanted { keepalive, allowed, reset }) in wanted {
+        for (key, DesiredPeer { keepalive, allowed, reset }) in wanted {
             let mut seen = self.0.get(key);
             let is_removed = |seen: &mut &Peer| match reset {
                 // Remove even a peer without an endpoint: its keepalive may have started a handshake that
@@ -143,15 +143,15 @@ mod tests {
     use super::*;
 
     /// Builds peers from a list that maps each address to its peer, where 0 means no peer.
-    fn wanted(places: &[u8]) -> BTreeMap<Key, Wanted> {
-        let mut all: BTreeMap<Key, Wanted> = BTreeMap::new();
+    fn wanted(places: &[u8]) -> BTreeMap<Key, DesiredPeer> {
+        let mut all: BTreeMap<Key, DesiredPeer> = BTreeMap::new();
         for (address, peer) in (0..).zip(places).filter(|(_, peer)| **peer > 0) {
             all.entry(Key([*peer; 32])).or_default().allowed.push(Ipv4Addr::from_bits(address));
         }
         all
     }
 
-    fn reach(device: &mut Device, wanted: &BTreeMap<Key, Wanted>) -> Vec<DeviceChange> {
+    fn reach(device: &mut Device, wanted: &BTreeMap<Key, DesiredPeer>) -> Vec<DeviceChange> {
         let changes = device.changes(wanted);
         for change in &changes {
             device.apply(change);

@@ -24,18 +24,18 @@ pub(super) struct Dial {
     due: Time,
     /// Set when the other host passes the turn. The value is whether that host has already dialled.
     turn: Option<bool>,
-    walk: Option<Walk>,
+    attempt: Option<Attempt>,
     /// Whether the hosts could coordinate through a relay at the last check.
-    could_talk: bool,
+    could_coordinate: bool,
     /// Whether this host had a direct path to a public host at the last check.
-    was_anchored: bool,
+    had_public_path: bool,
 }
 
 /// One pass over the other host's candidate endpoints.
 #[derive(Debug)]
-struct Walk {
+struct Attempt {
     /// The remaining endpoints, in reverse order.
-    left: Vec<SocketAddr>,
+    remaining: Vec<SocketAddr>,
     next: Time,
     /// Whether it is the other host's turn afterwards.
     passes_turn: bool,
@@ -49,9 +49,9 @@ struct Walk {
 
 /// The next step of an attempt.
 #[derive(Debug, Default)]
-pub(super) struct Step {
+pub(super) struct DialStep {
     pub(super) reset: Option<Reset>,
-    pub(super) say: Option<Relayed>,
+    pub(super) outgoing: Option<Relayed>,
     pub(super) probe: Option<SocketAddr>,
 }
 
@@ -59,31 +59,33 @@ impl Dial {
     /// Resets the backoff. The next attempt starts immediately, or as soon as the current attempt ends.
     pub(super) fn restart(&mut self, now: Time) {
         (self.round, self.due) = (0, self.due.min(now));
-        if let Some(walk) = &mut self.walk {
-            walk.is_outdated = true;
+        if let Some(attempt) = &mut self.attempt {
+            attempt.is_outdated = true;
         }
     }
 
     /// Restarts if the pair has gained or lost its relay, or if this host has lost its last path to a public
     /// host.
-    fn follow(&mut self, now: Time, pair: &Pair<'_>) {
-        let is_anchored = pair.unanchored.is_none();
+    fn restart_if_changed(&mut self, now: Time, pair: &Pair<'_>) {
+        let has_public_path = pair.isolated_for.is_none();
         // Without a public host, most other hosts may be unreachable.
-        let is_stranded = core::mem::replace(&mut self.was_anchored, is_anchored) && !is_anchored;
-        let could_talk = core::mem::replace(&mut self.could_talk, pair.can_talk());
-        if is_stranded || could_talk != pair.can_talk() {
+        let is_stranded =
+            core::mem::replace(&mut self.had_public_path, has_public_path) && !has_public_path;
+        let could_coordinate =
+            core::mem::replace(&mut self.could_coordinate, pair.can_coordinate());
+        if is_stranded || could_coordinate != pair.can_coordinate() {
             self.restart(now);
         }
     }
 
     /// Whether endpoints are being tried.
-    pub(super) fn is_walking(&self) -> bool {
-        self.walk.is_some()
+    pub(super) fn is_dialling(&self) -> bool {
+        self.attempt.is_some()
     }
 
     /// Whether an attempt has failed since the last change.
     pub(super) fn has_failed(&self) -> bool {
-        self.round > 0 && self.walk.is_none()
+        self.round > 0 && self.attempt.is_none()
     }
 
     /// The time since which an attempt has been due. Turns passed by the other host sort first.
@@ -93,80 +95,86 @@ impl Dial {
         pair: &Pair<'_>,
         is_wanted: bool,
     ) -> Option<Time> {
-        self.follow(now, pair);
+        self.restart_if_changed(now, pair);
         let due = self.turn.map(|_| Time(0)).or((is_wanted && self.due <= now).then_some(self.due));
-        due.filter(|_| self.walk.is_none())
+        due.filter(|_| self.attempt.is_none())
     }
 
     /// Handles a message in which the other host passes the turn.
     pub(super) fn handle_turn(&mut self, round: u8, is_last: bool) {
         self.round = round;
-        match &mut self.walk {
-            Some(walk) if !is_last => walk.passes_turn = true,
+        match &mut self.attempt {
+            Some(attempt) if !is_last => attempt.passes_turn = true,
             _ => self.turn = Some(is_last),
         }
     }
 
     /// Handles a "port unreachable" response to a probe.
     pub(super) fn handle_refused(&mut self, at: SocketAddr) {
-        if let Some(walk) = &mut self.walk {
-            walk.is_refused |= walk.probed == Some(at);
+        if let Some(attempt) = &mut self.attempt {
+            attempt.is_refused |= attempt.probed == Some(at);
         }
     }
 
     /// Begins an attempt.
-    pub(super) fn start(&mut self, now: Time, pair: &Pair<'_>, last: Option<SocketAddr>) -> Step {
+    pub(super) fn start(
+        &mut self,
+        now: Time,
+        pair: &Pair<'_>,
+        last: Option<SocketAddr>,
+    ) -> DialStep {
         let turn = self.turn.take();
-        if turn.is_none() && pair.can_talk() && !pair.is_first(self.round) {
+        if turn.is_none() && pair.can_coordinate() && !pair.is_first(self.round) {
             return self.let_other_begin(now, pair);
         }
-        let mut left = pair.endpoints(last);
-        left.reverse();
-        let passes_turn = turn.map_or(pair.can_talk(), |is_last| !is_last);
+        let mut remaining = pair.endpoints(last);
+        remaining.reverse();
+        let passes_turn = turn.map_or(pair.can_coordinate(), |is_last| !is_last);
         // Only one host sends a probe in each round, so the turn can't bounce back and forth.
         let probed = pair.router().filter(|_| passes_turn && pair.is_first(self.round));
         let next = if probed.is_some() { now + pair.options.handshake_timeout } else { now };
         let (is_outdated, is_refused) = (false, false);
-        self.walk = Some(Walk { left, next, passes_turn, is_outdated, probed, is_refused });
-        Step { probe: probed, ..self.step(now, pair) }
+        self.attempt =
+            Some(Attempt { remaining, next, passes_turn, is_outdated, probed, is_refused });
+        DialStep { probe: probed, ..self.step(now, pair) }
     }
 
-    fn let_other_begin(&mut self, now: Time, pair: &Pair<'_>) -> Step {
-        let say = Some(Relayed::Turn { round: self.round, is_last: false });
+    fn let_other_begin(&mut self, now: Time, pair: &Pair<'_>) -> DialStep {
+        let outgoing = Some(Relayed::Turn { round: self.round, is_last: false });
         self.end(now, pair);
-        Step { say, ..Step::default() }
+        DialStep { outgoing, ..DialStep::default() }
     }
 
     /// Tries the next endpoint, if it is time for that.
-    pub(super) fn step(&mut self, now: Time, pair: &Pair<'_>) -> Step {
-        self.follow(now, pair);
-        let Some(walk) = self.walk.as_mut().filter(|walk| walk.next <= now) else {
-            return Step::default();
+    pub(super) fn step(&mut self, now: Time, pair: &Pair<'_>) -> DialStep {
+        self.restart_if_changed(now, pair);
+        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.next <= now) else {
+            return DialStep::default();
         };
-        if walk.probed.take().is_some() && walk.is_refused {
+        if attempt.probed.take().is_some() && attempt.is_refused {
             return self.let_other_begin(now, pair);
         }
-        if let Some(at) = walk.left.pop() {
-            walk.next = now + pair.options.handshake_timeout;
-            return Step { reset: Some(Reset::Dial(at)), ..Step::default() };
+        if let Some(at) = attempt.remaining.pop() {
+            attempt.next = now + pair.options.handshake_timeout;
+            return DialStep { reset: Some(Reset::Dial(at)), ..DialStep::default() };
         }
-        if walk.is_outdated {
+        if attempt.is_outdated {
             // Keep the turn, because this host's router may not be open for the other host's handshakes yet.
-            self.walk = None;
-            return Step { reset: Some(Reset::Listen), ..Step::default() };
+            self.attempt = None;
+            return DialStep { reset: Some(Reset::Listen), ..DialStep::default() };
         }
         // The other host's handshakes would arrive before this host's router is open. Its next announcement
         // restarts the attempt.
-        let is_early = self.round == 0 && pair.lacks_router();
-        let passes_turn = walk.passes_turn && !is_early;
-        let say = passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
+        let is_early = self.round == 0 && pair.is_router_unknown();
+        let passes_turn = attempt.passes_turn && !is_early;
+        let outgoing = passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
         self.end(now, pair);
-        Step { reset: Some(Reset::Listen), say, probe: None }
+        DialStep { reset: Some(Reset::Listen), outgoing, probe: None }
     }
 
     fn end(&mut self, now: Time, pair: &Pair<'_>) {
-        self.walk = None;
-        self.due = now + pair.pause(self.round);
+        self.attempt = None;
+        self.due = now + pair.backoff(self.round);
         // On overflow, keep alternating between odd and even rounds.
         self.round = self.round.checked_add(1).unwrap_or(u8::MAX - 1);
     }

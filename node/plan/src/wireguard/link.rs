@@ -11,27 +11,27 @@ use netdb_gossip_core::time::Time;
 
 use super::{
     device::{Peer, Reset},
-    dial::{Dial, Step},
+    dial::{Dial, DialStep},
     message::{Direct, Relayed},
     pair::Pair,
     upgrade::Upgrade,
 };
 
 /// Pings start when sent traffic has been unanswered for this long.
-const DOUBT: Duration = Duration::from_millis(400);
+const PING_DELAY: Duration = Duration::from_millis(400);
 /// The path counts as broken when sent traffic has been unanswered for this long.
-const SILENCE: Duration = Duration::from_millis(2_400);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(2_400);
 /// The number of ticks to wait for a pong. Elapsed time would be misleading, because a pong stays unread
 /// while this host stalls.
-const CHECK_TICKS: u8 = 3;
+const PONG_TIMEOUT_TICKS: u8 = 3;
 /// How long the other end may take to close a path.
-const CLOSING: Duration = Duration::from_millis(1_400);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// The size of a keepalive, which gets no response.
-const KEEPALIVE: u64 = 32;
+const KEEPALIVE_BYTES: u64 = 32;
 /// How long a direct path is kept after it was last needed.
-const IDLE: Duration = Duration::from_mins(5);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Maximum number of times that a lost path is reported to a host that is not alive.
-const TELLS: u32 = 4;
+const MAX_LOSS_REPORTS: u32 = 4;
 
 /// The state of a direct path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(super) enum State {
 
 /// A message or probe that is queued for sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Say {
+pub(super) enum Outgoing {
     Direct(Direct),
     Relayed(Relayed),
     /// A probe of the other host's router.
@@ -55,7 +55,7 @@ pub(super) enum Say {
 
 /// Pings that wait for a pong.
 #[derive(Clone, Copy, Debug, Default)]
-struct Check {
+struct PingCheck {
     ticks: u8,
     /// The other end has reported the path as lost.
     is_disputed: bool,
@@ -71,23 +71,23 @@ pub(super) struct Link {
     /// The peer's current endpoint in the kernel. The next fields hold its value at the last ping, at the
     /// last answered ping, and when the path last worked.
     endpoint: Option<SocketAddr>,
-    pinged: Option<SocketAddr>,
-    told: Option<SocketAddr>,
-    last: Option<SocketAddr>,
+    pinged_endpoint: Option<SocketAddr>,
+    confirmed_endpoint: Option<SocketAddr>,
+    working_endpoint: Option<SocketAddr>,
     /// The kernel's counters: received, sent.
-    counted: (u64, u64),
+    byte_counters: (u64, u64),
     /// The time since which sent traffic has been unanswered.
     unanswered: Option<Time>,
-    check: Option<Check>,
+    check: Option<PingCheck>,
     /// The time of the next loss report and the number sent so far. Set while the other end may still use the
     /// path.
-    tell: Option<(Time, u32)>,
+    loss_report: Option<(Time, u32)>,
     /// The earliest time at which the path may be closed as idle.
     kept_until: Time,
     /// The peer is reset at the next tick, when its last message has left.
     is_closing: bool,
     pub(super) reset: Option<Reset>,
-    pub(super) says: Vec<Say>,
+    pub(super) outbox: Vec<Outgoing>,
 }
 
 impl Link {
@@ -99,18 +99,18 @@ impl Link {
             upgrade: Upgrade::default(),
             observed: None,
             endpoint: None,
-            pinged: None,
-            told: None,
-            last: None,
-            counted: (0, 0),
+            pinged_endpoint: None,
+            confirmed_endpoint: None,
+            working_endpoint: None,
+            byte_counters: (0, 0),
             unanswered: None,
             check: None,
             // The other end may use a direct path from before this host restarted.
-            tell: (!is_used).then_some((now, 0)),
-            kept_until: now + IDLE,
+            loss_report: (!is_used).then_some((now, 0)),
+            kept_until: now + IDLE_TIMEOUT,
             is_closing: false,
             reset: None,
-            says: Vec::new(),
+            outbox: Vec::new(),
         }
     }
 
@@ -126,42 +126,46 @@ impl Link {
 
     /// Begins an attempt to find a direct path.
     pub(super) fn start_dialling(&mut self, now: Time, pair: &Pair<'_>) {
-        let step = self.dial.start(now, pair, self.last.filter(|_| self.state == State::Silent));
-        self.take(step);
+        let step = self.dial.start(
+            now,
+            pair,
+            self.working_endpoint.filter(|_| self.state == State::Silent),
+        );
+        self.apply_step(step);
     }
 
     /// Updates the state from the kernel's endpoint and counters for the peer.
     pub(super) fn handle_peer(&mut self, now: Time, peer: &Peer) {
-        let (received, sent) = mem::replace(&mut self.counted, (peer.received, peer.sent));
+        let (received, sent) = mem::replace(&mut self.byte_counters, (peer.received, peer.sent));
         self.endpoint = peer.endpoint;
         if mem::take(&mut self.is_closing) && self.state == State::Relayed {
-            return self.take(Step { reset: Some(Reset::Listen), ..Step::default() });
+            return self.apply_step(DialStep { reset: Some(Reset::Listen), ..DialStep::default() });
         }
         if peer.received > received {
             self.unanswered = None;
             match self.state {
-                State::Up => self.last = peer.endpoint,
+                State::Up => self.working_endpoint = peer.endpoint,
                 State::Silent => {
-                    self.come_up(now);
+                    self.activate(now);
                     // The other end may have changed to the relay meanwhile.
                     self.begin_check(false);
                 }
                 State::Relayed => self.begin_check(false),
             }
-        } else if peer.sent > sent.saturating_add(KEEPALIVE) {
+        } else if peer.sent > sent.saturating_add(KEEPALIVE_BYTES) {
             self.unanswered.get_or_insert(now);
         }
     }
 
     /// Runs the timers. `is_wanted` is whether this host needs the direct path.
     pub(super) fn handle_tick(&mut self, now: Time, pair: &Pair<'_>, is_wanted: bool) {
-        if let Some(check) = self.check.take_if(|check| check.ticks >= CHECK_TICKS) {
+        if let Some(check) = self.check.take_if(|check| check.ticks >= PONG_TIMEOUT_TICKS) {
             if check.is_disputed {
-                self.give_up(now);
-                self.says.push(Say::Relayed(Relayed::Agreed));
+                self.switch_to_relay(now);
+                self.outbox.push(Outgoing::Relayed(Relayed::Agreed));
             } else if self.state == State::Relayed {
                 // The other end may have got a pong.
-                self.tell = self.tell.or(Some((now, 0)));
+                self.loss_report = self.loss_report.or(Some((now, 0)));
                 self.reset = Some(Reset::Listen);
             }
         }
@@ -170,41 +174,46 @@ impl Link {
         }
         let unanswered = self.unanswered.map(|since| now.since(since));
         // A pong may be read after its session has ended. The kernel then has no endpoint, and counts nothing as sent.
-        let is_lost = self.endpoint.is_none() || unanswered.is_some_and(|span| span >= SILENCE);
+        let is_lost =
+            self.endpoint.is_none() || unanswered.is_some_and(|span| span >= SILENCE_TIMEOUT);
         if self.state == State::Up && is_lost {
-            (self.state, self.tell) = (State::Silent, Some((now, 0)));
+            (self.state, self.loss_report) = (State::Silent, Some((now, 0)));
         }
         if let (State::Up, Some(present)) = (self.state, self.endpoint)
             && let Some(next) = self.upgrade.step(now, pair, present)
         {
-            (self.reset, self.endpoint, self.told) = (Some(Reset::Move(next)), Some(next), None);
+            (self.reset, self.endpoint, self.confirmed_endpoint) =
+                (Some(Reset::Move(next)), Some(next), None);
         }
         // A ping and its pong report to each end the endpoint at which it is observed.
-        let has_news = self.told != self.endpoint || self.observed.is_none();
-        let is_in_doubt = has_news || unanswered.is_some_and(|span| span >= DOUBT);
+        let has_changes = self.confirmed_endpoint != self.endpoint || self.observed.is_none();
+        let is_in_doubt = has_changes || unanswered.is_some_and(|span| span >= PING_DELAY);
         if self.check.is_some() || (self.state == State::Up && is_in_doubt) {
             self.ping();
         } else if self.state != State::Up {
             let step = self.dial.step(now, pair);
-            self.take(step);
+            self.apply_step(step);
         }
         if is_wanted {
-            self.kept_until = now + IDLE;
+            self.kept_until = now + IDLE_TIMEOUT;
         } else if self.state == State::Up && self.kept_until <= now {
-            self.kept_until = now + IDLE;
-            self.says.push(Say::Direct(Direct::Idle));
+            self.kept_until = now + IDLE_TIMEOUT;
+            self.outbox.push(Outgoing::Direct(Direct::Idle));
         }
     }
 
     /// Reports a lost path to the other end if a report is due. Returns whether it did.
-    pub(super) fn tell_loss(&mut self, now: Time, pair: &Pair<'_>) -> bool {
-        let is_due = |(at, times): &(Time, u32)| *at <= now && (pair.is_live || *times < TELLS);
-        let Some((_, times)) = self.tell.filter(|tell| pair.has_relay && is_due(tell)) else {
+    pub(super) fn report_loss(&mut self, now: Time, pair: &Pair<'_>) -> bool {
+        let is_due =
+            |(at, times): &(Time, u32)| *at <= now && (pair.is_live || *times < MAX_LOSS_REPORTS);
+        let Some((_, times)) =
+            self.loss_report.filter(|loss_report| pair.has_relay && is_due(loss_report))
+        else {
             return false;
         };
-        self.tell =
+        self.loss_report =
             Some((now + Duration::from_millis(400 << times.min(4)), times.saturating_add(1)));
-        self.says.push(Say::Relayed(Relayed::Lost));
+        self.outbox.push(Outgoing::Relayed(Relayed::Lost));
         true
     }
 
@@ -213,7 +222,7 @@ impl Link {
         match message {
             Direct::Ping(observed) => {
                 self.observed = observed.or(self.observed);
-                self.says.push(Say::Direct(Direct::Pong(self.endpoint)));
+                self.outbox.push(Outgoing::Direct(Direct::Pong(self.endpoint)));
                 if self.state != State::Up && self.check.is_none() {
                     self.begin_check(false);
                     self.ping();
@@ -221,17 +230,20 @@ impl Link {
             }
             Direct::Pong(observed) => {
                 (self.observed, self.check) = (observed.or(self.observed), None);
-                self.told = self.pinged;
+                self.confirmed_endpoint = self.pinged_endpoint;
                 self.upgrade.handle_pong();
                 if self.state != State::Up {
-                    self.come_up(now);
+                    self.activate(now);
                 }
             }
-            Direct::Idle if is_wanted => self.says.push(Say::Direct(Direct::Pong(self.endpoint))),
+            Direct::Idle if is_wanted => {
+                self.outbox.push(Outgoing::Direct(Direct::Pong(self.endpoint)));
+            }
             Direct::Idle | Direct::Closed => {
-                self.says.extend((message == Direct::Idle).then_some(Say::Direct(Direct::Closed)));
+                self.outbox
+                    .extend((message == Direct::Idle).then_some(Outgoing::Direct(Direct::Closed)));
                 (self.state, self.check, self.is_closing) = (State::Relayed, None, true);
-                self.tell = Some((now + CLOSING, 0));
+                self.loss_report = Some((now + CLOSE_TIMEOUT, 0));
             }
         }
     }
@@ -245,22 +257,23 @@ impl Link {
             // The message may be stale, or forged by a relay that wants to eavesdrop. Keep the path if a pong
             // arrives.
             State::Up => return self.begin_check(true),
-            State::Silent => self.give_up(now),
-            State::Relayed => self.tell = None,
+            State::Silent => self.switch_to_relay(now),
+            State::Relayed => self.loss_report = None,
         }
-        self.says.extend((message == Relayed::Lost).then_some(Say::Relayed(Relayed::Agreed)));
+        self.outbox
+            .extend((message == Relayed::Lost).then_some(Outgoing::Relayed(Relayed::Agreed)));
     }
 
-    fn come_up(&mut self, now: Time) {
-        (self.state, self.tell, self.unanswered) = (State::Up, None, None);
-        (self.dial, self.reset, self.kept_until) = (Dial::default(), None, now + IDLE);
+    fn activate(&mut self, now: Time) {
+        (self.state, self.loss_report, self.unanswered) = (State::Up, None, None);
+        (self.dial, self.reset, self.kept_until) = (Dial::default(), None, now + IDLE_TIMEOUT);
         self.upgrade = Upgrade::default();
     }
 
     /// Switches to the relay, which the other end already uses.
-    fn give_up(&mut self, now: Time) {
-        (self.state, self.tell) = (State::Relayed, None);
-        if self.check.is_none() && !self.dial.is_walking() {
+    fn switch_to_relay(&mut self, now: Time) {
+        (self.state, self.loss_report) = (State::Relayed, None);
+        if self.check.is_none() && !self.dial.is_dialling() {
             self.reset = Some(Reset::Listen);
         }
         self.kept_until = now;
@@ -271,16 +284,17 @@ impl Link {
     }
 
     fn ping(&mut self) {
-        self.pinged = self.endpoint;
-        self.says.push(Say::Direct(Direct::Ping(self.endpoint)));
+        self.pinged_endpoint = self.endpoint;
+        self.outbox.push(Outgoing::Direct(Direct::Ping(self.endpoint)));
     }
 
-    fn take(&mut self, Step { reset, say, probe }: Step) {
-        self.says.extend(say.map(Say::Relayed).into_iter().chain(probe.map(Say::Probe)));
+    fn apply_step(&mut self, DialStep { reset, outgoing, probe }: DialStep) {
+        self.outbox
+            .extend(outgoing.map(Outgoing::Relayed).into_iter().chain(probe.map(Outgoing::Probe)));
         self.reset = reset.or(self.reset);
         if let Some(Reset::Dial(_)) = reset {
             // The kernel queues the ping until the handshake completes.
-            self.says.push(Say::Direct(Direct::Ping(None)));
+            self.outbox.push(Outgoing::Direct(Direct::Ping(None)));
         }
     }
 
@@ -288,7 +302,7 @@ impl Link {
     pub(super) fn take_reset(&mut self) -> Option<Reset> {
         let reset = self.reset.take()?;
         if !matches!(reset, Reset::Move(_)) {
-            (self.counted, self.endpoint, self.unanswered) = ((0, 0), None, None);
+            (self.byte_counters, self.endpoint, self.unanswered) = ((0, 0), None, None);
         }
         Some(reset)
     }

@@ -19,7 +19,7 @@ use super::{
 const MAX_ENDPOINTS: usize = 8;
 /// The shortest pause between two attempts of hosts behind NAT. A Linux router that has changed a port reuses that port for
 /// new flows until the old flow has expired (30 s) and has been collected (up to 60 s later).
-const FORGOTTEN_S: u64 = 100;
+const NAT_MAPPING_EXPIRY_S: u64 = 100;
 
 /// The settings of this host that affect dialling.
 #[derive(Clone, Debug)]
@@ -50,13 +50,13 @@ pub(super) struct Pair<'a> {
     /// The two hosts announce a common relay.
     pub(super) has_relay: bool,
     /// How long this host has been without a direct path to a public host.
-    pub(super) unanchored: Option<Duration>,
+    pub(super) isolated_for: Option<Duration>,
     pub(super) options: &'a Options,
 }
 
 impl Pair<'_> {
     /// Whether the hosts can coordinate their turns through a relay.
-    pub(super) fn can_talk(&self) -> bool {
+    pub(super) fn can_coordinate(&self) -> bool {
         self.is_live && self.has_relay
     }
 
@@ -66,7 +66,7 @@ impl Pair<'_> {
 
     /// Whether the other host can't be dialled yet, because it may be behind a router that it has not
     /// announced.
-    pub(super) fn lacks_router(&self) -> bool {
+    pub(super) fn is_router_unknown(&self) -> bool {
         self.own.is_behind_nat() && self.other.observed.is_empty() && !self.is_dialable()
     }
 
@@ -92,7 +92,7 @@ impl Pair<'_> {
         let is_in_lan = self.other.is_public && self.own.shares_router(self.other);
         let is_preferred = move |at: &&IpAddr| {
             is_in_lan && !is_public(**at)
-                || self.options.further.iter().any(|own| is_one_site(*own, **at))
+                || self.options.further.iter().any(|own| is_same_site(*own, **at))
         };
         let local = self.other.local.iter().filter(is_preferred);
         local.map(|at| SocketAddr::new(*at, self.other.port)).filter(|at| self.may_dial(*at))
@@ -104,7 +104,7 @@ impl Pair<'_> {
         let is_in_lan = |host: &Announcement| {
             !host.is_public && host.local.iter().any(|at| at.is_ipv4() && !is_public(*at))
         };
-        let is_lost = self.unanchored.is_some() && !self.can_talk();
+        let is_lost = self.isolated_for.is_some() && !self.can_coordinate();
         (is_lost && is_in_lan(self.own) && is_in_lan(self.other))
             .then(|| (Ipv4Addr::BROADCAST, self.other.port).into())
     }
@@ -112,14 +112,14 @@ impl Pair<'_> {
     /// The endpoints to try, most promising first. `last` is the endpoint that worked before.
     pub(super) fn endpoints(&self, last: Option<SocketAddr>) -> Vec<SocketAddr> {
         /// How long a host waits for a relay before it dials routers without coordination.
-        const PATIENCE: Duration = Duration::from_secs(10);
+        const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
         let Self { own, other, .. } = self;
         let is_apart = !own.shares_router(other) && !other.observed.is_empty();
         let is_far = |at: &SocketAddr| !is_public(at.ip()) && (is_apart || other.is_public);
         let local = other.local.iter().map(|at| SocketAddr::new(*at, other.port));
         let (far, near): (Vec<_>, Vec<_>) = local.partition(is_far);
-        let is_alone = self.unanchored.is_some_and(|span| span >= PATIENCE);
-        let dials_router = self.can_talk() || self.is_dialable() || is_alone;
+        let is_alone = self.isolated_for.is_some_and(|span| span >= RELAY_WAIT_TIMEOUT);
+        let dials_router = self.can_coordinate() || self.is_dialable() || is_alone;
         // A router that has changed the port for a relay may keep it for this host, or forward it.
         let observed = other.observed.iter().filter(|_| dials_router);
         let observed = observed.flat_map(|at| [*at, SocketAddr::new(at.ip(), other.port)]);
@@ -147,31 +147,31 @@ impl Pair<'_> {
     }
 
     /// The time until the next attempt.
-    pub(super) fn pause(&self, round: u8) -> Duration {
+    pub(super) fn backoff(&self, round: u8) -> Duration {
         let has_open_end = self.is_dialable() || self.own.is_public;
-        let (first, most) = match (self.can_talk(), self.unanchored.is_some()) {
+        let (first, most) = match (self.can_coordinate(), self.isolated_for.is_some()) {
             (true, _) if has_open_end => (2, 300),
             // The backoff grows only after four attempts, because a single lost packet makes an attempt fail.
-            (true, _) => (FORGOTTEN_S / 4, 600),
+            (true, _) => (NAT_MAPPING_EXPIRY_S / 4, 600),
             (false, true) if self.is_dialable() => (1, 1),
             (false, true) => (2, 16),
             (false, false) if self.is_dialable() => (2, 16),
             (false, false) => (2, 120),
         };
-        let least = if self.can_talk() && !has_open_end { FORGOTTEN_S } else { 1 };
+        let least = if self.can_coordinate() && !has_open_end { NAT_MAPPING_EXPIRY_S } else { 1 };
         // Simultaneous handshakes both fail, so the two ends must not stay synchronised.
         let ([own, ..], [other, ..]) = (self.nodes.0.0, self.nodes.1.0);
         let is_late = (self.nodes.0 < self.nodes.1) == (own ^ other ^ round).is_multiple_of(2);
         let jitter = Duration::from_millis(u64::from(is_late) * 1_000);
-        let pause = Duration::from_secs((first << round.min(8)).clamp(least, most));
+        let backoff = Duration::from_secs((first << round.min(8)).clamp(least, most));
         // A failed attempt with one host can change the port mapping for another. Per-pair jitter keeps that
         // from repeating indefinitely.
-        let share = if least == FORGOTTEN_S && round >= 3 { own ^ other } else { 0 };
-        pause + jitter + pause * u32::from(share) / 1024
+        let share = if least == NAT_MAPPING_EXPIRY_S && round >= 3 { own ^ other } else { 0 };
+        backoff + jitter + backoff * u32::from(share) / 1024
     }
 }
 
 /// Whether two addresses are likely to be in one private network. The other host's prefix length is not announced.
-fn is_one_site(own: IpAddr, other: IpAddr) -> bool {
+fn is_same_site(own: IpAddr, other: IpAddr) -> bool {
     IpNet::new(own, if own.is_ipv4() { 16 } else { 48 }).is_ok_and(|site| site.contains(&other))
 }

@@ -20,8 +20,8 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 use super::{
     address::{Addresses, is_inside, is_public},
     announcement::{Announcement, MAX_MTU},
-    device::{Device, DeviceChange, Key, Wanted},
-    link::{Link, Say, State},
+    device::{DesiredPeer, Device, DeviceChange, Key},
+    link::{Link, Outgoing, State},
     message::Message,
     pair::{Options, Pair},
     relays::{self, Relays, SMALL_CLUSTER},
@@ -34,16 +34,16 @@ pub const SENT_PERIOD: Duration = Duration::from_secs(2);
 /// Seconds between keepalives on a direct path. Routers forget a flow after 30 s at the earliest (RFC 4787 asks for 120 s).
 const KEEPALIVE_S: u16 = 25;
 /// Maximum number of hosts that are dialled concurrently.
-const MAX_DIALLED: usize = 8;
+const MAX_CONCURRENT_DIALS: usize = 8;
 /// Maximum number of hosts that are notified of a lost path in one tick.
-const MAX_TOLD: usize = 16;
+const MAX_LOSS_REPORTS_PER_TICK: usize = 16;
 /// Maximum interval between reconciliations of the kernel's peers, which another process may have changed.
-const COMPARE: Duration = Duration::from_secs(5);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// A host is busy after traffic in this many consecutive periods, or after `BUSY_PACKETS` in one period.
 const BUSY_PERIODS: u8 = 3;
 const BUSY_PACKETS: u64 = 100;
 /// How long a host continues to count as busy.
-const BUSY: Duration = Duration::from_mins(1);
+const BUSY_DURATION: Duration = Duration::from_mins(1);
 
 /// Another member with a WireGuard link.
 #[derive(Clone, Debug)]
@@ -115,11 +115,11 @@ pub struct Peers {
     ranked: Vec<NodeId>,
     relays: Relays,
     /// The time since which there has been no direct path to a public host.
-    unanchored: Option<Time>,
+    isolated_since: Option<Time>,
     /// The kernel's peers at the last tick, with the changes since.
     device: Device,
     /// The deadline for the next periodic reconciliation.
-    compare_at: Time,
+    next_reconcile: Time,
     outputs: VecDeque<Output>,
 }
 
@@ -134,9 +134,9 @@ impl Peers {
             by_address: BTreeMap::new(),
             ranked: Vec::new(),
             relays: Relays::default(),
-            unanchored: None,
+            isolated_since: None,
             device,
-            compare_at: Time(0),
+            next_reconcile: Time(0),
             outputs: VecDeque::new(),
         }
     }
@@ -185,7 +185,7 @@ impl Peers {
         let rank =
             |node: &NodeId| Some(relays::rank(*node, &self.hosts.get(node)?.member.announcement));
         self.ranked.sort_by_cached_key(rank);
-        self.settle(now);
+        self.reconcile(now);
     }
 
     fn add(&mut self, now: Time, node: NodeId, member: Member) {
@@ -222,7 +222,7 @@ impl Peers {
             let more = count.saturating_sub(before);
             host.sent = (count, if more > 0 { periods.saturating_add(1) } else { 0 });
             if sent.is_none() || host.sent.1 >= BUSY_PERIODS || more >= BUSY_PACKETS {
-                host.busy_until = now + BUSY;
+                host.busy_until = now + BUSY_DURATION;
             }
         }
     }
@@ -230,34 +230,36 @@ impl Peers {
     /// Runs the timers, given the current state of the kernel's peers.
     pub fn handle_tick(&mut self, now: Time, device: Device) {
         self.device = device;
-        let (mut waiting, mut dialled, mut told) = (Vec::new(), 0, 0);
+        let (mut waiting, mut dialled, mut loss_reports) = (Vec::new(), 0, 0);
         let is_small = !self.needs_sent();
-        let mut has_news = self.compare_at <= now || self.device.0.len() != self.hosts.len();
-        let unanchored = self.unanchored.map(|since| now.since(since));
+        let mut has_changes = self.next_reconcile <= now || self.device.0.len() != self.hosts.len();
+        let isolated_for = self.isolated_since.map(|since| now.since(since));
         let (own, options, relays) = (&self.own, &self.options, &self.relays);
-        let context = Context { node: self.node, own, options, relays, unanchored };
+        let context = PairContext { node: self.node, own, options, relays, isolated_for };
         for (rank, node) in self.ranked.iter().enumerate() {
             let Some(host) = self.hosts.get_mut(node) else { continue };
             let (pair, before) = (context.pair(*node, &host.member), host.link.state);
-            host.is_wanted = is_small || now < host.busy_until || context.needs(&pair);
+            host.is_wanted = is_small || now < host.busy_until || context.needs_direct_path(&pair);
             if let Some(peer) = self.device.0.get(&host.key) {
                 host.link.handle_peer(now, peer);
             }
             host.link.handle_tick(now, &pair, host.is_wanted);
-            told += usize::from(told < MAX_TOLD && host.link.tell_loss(now, &pair));
-            has_news |= host.link.state != before || host.link.reset.is_some();
-            dialled += usize::from(host.link.dial.is_walking());
+            loss_reports += usize::from(
+                loss_reports < MAX_LOSS_REPORTS_PER_TICK && host.link.report_loss(now, &pair),
+            );
+            has_changes |= host.link.state != before || host.link.reset.is_some();
+            dialled += usize::from(host.link.dial.is_dialling());
             let since = host.link.dial.waiting_since(now, &pair, host.is_wanted);
             waiting
                 .extend(since.filter(|_| host.link.may_dial()).map(|since| (since, rank, *node)));
         }
         waiting.sort_unstable();
-        for (.., node) in waiting.into_iter().take(MAX_DIALLED.saturating_sub(dialled)) {
+        for (.., node) in waiting.into_iter().take(MAX_CONCURRENT_DIALS.saturating_sub(dialled)) {
             let Some(host) = self.hosts.get_mut(&node) else { continue };
             host.link.start_dialling(now, &context.pair(node, &host.member));
-            has_news = true;
+            has_changes = true;
         }
-        if has_news { self.settle(now) } else { self.send_all() }
+        if has_changes { self.reconcile(now) } else { self.send_all() }
     }
 
     /// Handles a message from a link address.
@@ -279,16 +281,18 @@ impl Peers {
             }
             Message::To(..) => {}
         }
-        let (says, has_changed) = (mem::take(&mut host.link.says), host.link.state != before);
+        let (outbox, has_changed) = (mem::take(&mut host.link.outbox), host.link.state != before);
         if host.link.observed != observed {
-            self.compare_at = now;
+            self.next_reconcile = now;
         }
         if has_changed {
-            self.settle(now);
+            self.reconcile(now);
         }
         // Reply through the relay that delivered the message, because the other end may have lost the
         // preferred relay.
-        self.outputs.extend(says.into_iter().filter_map(|say| send(say, (about, to), Some(from))));
+        self.outputs.extend(
+            outbox.into_iter().filter_map(|outgoing| send(outgoing, (about, to), Some(from))),
+        );
     }
 
     /// Handles a "port unreachable" response to an [`Output::Probe`].
@@ -303,7 +307,7 @@ impl Peers {
 
     /// The current path to every other host.
     pub fn ways(&self) -> impl Iterator<Item = (NodeId, Way)> {
-        self.hosts.iter().map(|(node, host)| (*node, self.way(*node, host)))
+        self.hosts.iter().map(|(node, host)| (*node, self.path_to(*node, host)))
     }
 
     /// The smallest MTU of this host's public relays, above which packets to them would be fragmented. `None`
@@ -324,7 +328,7 @@ impl Peers {
         self.relays.has_public
     }
 
-    fn way(&self, node: NodeId, host: &Host) -> Way {
+    fn path_to(&self, node: NodeId, host: &Host) -> Way {
         let detour = match (host.is_wanted, host.link.dial.has_failed()) {
             (false, _) => Detour::Idle,
             (true, false) => Detour::Trying,
@@ -376,16 +380,16 @@ impl Peers {
 
     /// Recomputes the relays and this host's observed endpoints, and emits the resulting kernel changes and
     /// messages.
-    fn settle(&mut self, now: Time) {
+    fn reconcile(&mut self, now: Time) {
         let hosts = self.ranked.iter().filter_map(|node| {
             let Host { member, link, .. } = self.hosts.get(node)?;
             let (announcement, is_up) = (&*member.announcement, link.state == State::Up);
             Some(relays::Host { node: *node, announcement, is_up, is_live: member.is_live })
         });
         self.relays = Relays::choose(&hosts.collect::<Vec<_>>());
-        let is_anchored =
+        let has_public_path =
             self.relays.has_public || self.own.is_public && !self.relays.preferred.is_empty();
-        self.unanchored = (!is_anchored).then(|| self.unanchored.unwrap_or(now));
+        self.isolated_since = (!has_public_path).then(|| self.isolated_since.unwrap_or(now));
         // The flag stays set when the cluster shrinks, so that pairs keep their relays. After a restart it is
         // recovered from other hosts.
         self.own.spreads |= self.hosts.len() >= SMALL_CLUSTER
@@ -394,7 +398,7 @@ impl Peers {
         self.own.more_relays.clone_from(&self.relays.more);
         let observed = [true, false].into_iter().filter_map(|is_v4| self.observed(is_v4)).collect();
         self.update_own(now, |own| own.observed = observed);
-        self.compare_at = now + COMPARE;
+        self.next_reconcile = now + RECONCILE_INTERVAL;
         let wanted = self.wanted();
         for change in self.device.changes(&wanted) {
             self.device.apply(&change);
@@ -419,12 +423,12 @@ impl Peers {
         translated.or_else(|| last.filter(|_| !all().any(|(_, is_public)| is_public)))
     }
 
-    fn wanted(&mut self) -> BTreeMap<Key, Wanted> {
-        let mut wanted: BTreeMap<Key, Wanted> = BTreeMap::new();
+    fn wanted(&mut self) -> BTreeMap<Key, DesiredPeer> {
+        let mut wanted: BTreeMap<Key, DesiredPeer> = BTreeMap::new();
         for host in self.hosts.values_mut() {
             let keepalive = if host.link.state == State::Relayed { 0 } else { KEEPALIVE_S };
             let (allowed, reset) = (Vec::from([host.addresses.link()]), host.link.take_reset());
-            wanted.insert(host.key, Wanted { keepalive, allowed, reset });
+            wanted.insert(host.key, DesiredPeer { keepalive, allowed, reset });
         }
         for (node, host) in &self.hosts {
             let relay = self.relay(*node, host).filter(|_| host.link.state == State::Relayed);
@@ -444,24 +448,29 @@ impl Peers {
     }
 
     fn send_all(&mut self) {
-        let talking = self.hosts.iter_mut().filter(|(_, host)| !host.link.says.is_empty());
-        let says: Vec<_> =
-            talking.map(|(node, host)| (*node, mem::take(&mut host.link.says))).collect();
-        for (node, says) in says {
+        let talking = self.hosts.iter_mut().filter(|(_, host)| !host.link.outbox.is_empty());
+        let outbox: Vec<_> =
+            talking.map(|(node, host)| (*node, mem::take(&mut host.link.outbox))).collect();
+        for (node, outbox) in outbox {
             let Some(host) = self.hosts.get(&node) else { continue };
             let relay = self.relay(node, host).map(|relay| relay.addresses.link());
             let to = (node, host.addresses.link());
-            self.outputs.extend(says.into_iter().filter_map(|say| send(say, to, relay)));
+            self.outputs
+                .extend(outbox.into_iter().filter_map(|outgoing| send(outgoing, to, relay)));
         }
     }
 }
 
 /// Builds the output for a queued message. Returns `None` if the message needs a relay and there is none.
-fn send(say: Say, (node, link): (NodeId, Ipv4Addr), relay: Option<Ipv4Addr>) -> Option<Output> {
-    Some(match say {
-        Say::Direct(message) => Output::Send(link, Message::Direct(message).encode()),
-        Say::Relayed(message) => Output::Send(relay?, Message::To(node, message).encode()),
-        Say::Probe(at) => Output::Probe(at),
+fn send(
+    outgoing: Outgoing,
+    (node, link): (NodeId, Ipv4Addr),
+    relay: Option<Ipv4Addr>,
+) -> Option<Output> {
+    Some(match outgoing {
+        Outgoing::Direct(message) => Output::Send(link, Message::Direct(message).encode()),
+        Outgoing::Relayed(message) => Output::Send(relay?, Message::To(node, message).encode()),
+        Outgoing::Probe(at) => Output::Probe(at),
     })
 }
 
@@ -471,15 +480,15 @@ fn endpoints(host: &Announcement) -> impl PartialEq + '_ {
 }
 
 /// The local state from which each `Pair` is built.
-struct Context<'a> {
+struct PairContext<'a> {
     node: NodeId,
     own: &'a Announcement,
     options: &'a Options,
     relays: &'a Relays,
-    unanchored: Option<Duration>,
+    isolated_for: Option<Duration>,
 }
 
-impl<'a> Context<'a> {
+impl<'a> PairContext<'a> {
     fn pair(&self, node: NodeId, member: &'a Member) -> Pair<'a> {
         let Member { announcement: other, is_live, named } = member;
         Pair {
@@ -489,15 +498,15 @@ impl<'a> Context<'a> {
             named,
             is_live: *is_live,
             has_relay: self.relays.between((self.node, self.own), (node, other)).is_some(),
-            unanchored: self.unanchored,
+            isolated_for: self.isolated_for,
             options: self.options,
         }
     }
 
     /// Whether a large cluster needs this direct path even without container traffic.
-    fn needs(&self, pair: &Pair<'_>) -> bool {
+    fn needs_direct_path(&self, pair: &Pair<'_>) -> bool {
         let Pair { nodes: (_, node), own, other, .. } = pair;
-        let is_relay = self.relays.wanted.contains(node) || other.lists(self.node);
+        let is_relay = self.relays.wanted.contains(node) || other.lists_relay(self.node);
         // Gossip within a site or data centre must not depend on a single relay.
         let is_near = own.shares_router(other) || !own.is_behind_nat() && !other.is_behind_nat();
         let is_stranded = !pair.has_relay && !own.relays.is_empty();

@@ -104,7 +104,8 @@ impl Relays {
         (own_node, own): (NodeId, &Announcement),
         (node, other): (NodeId, &Announcement),
     ) -> Option<NodeId> {
-        let is_shared = |relay| relay != node && (other.relays.is_empty() || other.lists(relay));
+        let is_shared =
+            |relay| relay != node && (other.relays.is_empty() || other.lists_relay(relay));
         let mut shared = self.ranked.iter().filter(|(relay, _)| is_shared(*relay));
         let chosen = if own.spreads && other.spreads && !other.relays.is_empty() {
             shared.min_by_key(|(relay, class)| (*class, weight([own_node, node], *relay)))
@@ -135,8 +136,8 @@ mod tests {
         };
         let hosts: Vec<_> = (0..40).map(behind_nat).collect();
         let mut found = Vec::new();
-        for (place, (node, one)) in hosts.iter().enumerate() {
-            for (other_node, other) in &hosts[..place] {
+        for (index, (node, one)) in hosts.iter().enumerate() {
+            for (other_node, other) in &hosts[..index] {
                 let relay = chosen.between((*node, one), (*other_node, other));
                 assert_eq!(relay, chosen.between((*other_node, other), (*node, one)));
                 found.push(relay.unwrap());

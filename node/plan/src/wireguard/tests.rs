@@ -54,7 +54,7 @@ impl Rig {
             probed: Vec::new(),
         };
         rig.members(others);
-        rig.hear(
+        rig.receive(
             &relay,
             Message::Direct(Direct::Pong(Some(([198, 51, 100, 9], DEFAULT_PORT).into()))),
         );
@@ -74,11 +74,11 @@ impl Rig {
         };
         self.peers
             .handle_members(self.now, others.iter().chain([&self.relay]).map(member).collect());
-        self.carry_out();
+        self.apply_outputs();
     }
 
     /// Delivers a message, and sets the sender's endpoint as the kernel would.
-    fn hear(&mut self, from: &Announcement, message: Message) {
+    fn receive(&mut self, from: &Announcement, message: Message) {
         let at = from.observed.first().copied().unwrap_or((from.local[0], from.port).into());
         self.device.0.get_mut(&from.key()).unwrap().endpoint = Some(at);
         self.read(from, message);
@@ -87,14 +87,14 @@ impl Rig {
     /// Delivers a message that was queued in the socket, without setting an endpoint.
     fn read(&mut self, from: &Announcement, message: Message) {
         self.peers.handle_message(self.now, from.addresses().link(), &message.encode());
-        self.carry_out();
+        self.apply_outputs();
     }
 
     fn ticks(&mut self, count: u32) {
         for _ in 0..count {
             self.now += TICK;
             self.peers.handle_tick(self.now, self.device.clone());
-            self.carry_out();
+            self.apply_outputs();
         }
     }
 
@@ -112,7 +112,7 @@ impl Rig {
         turns.next().unwrap()
     }
 
-    fn carry_out(&mut self) {
+    fn apply_outputs(&mut self) {
         while let Some(output) = self.peers.poll_output() {
             match output {
                 Output::Change(change) => {
@@ -143,16 +143,16 @@ fn a_relay_cannot_talk_a_pair_out_of_its_direct_way() {
     let mut rig = Rig::new(core::slice::from_ref(&other));
     assert!(!rig.is_direct(&other), "a new pair begins by the relay");
     let (relay, pong) = (rig.relay.clone(), Message::Direct(Direct::Pong(None)));
-    rig.hear(&other, pong);
+    rig.receive(&other, pong);
     let turn = Relayed::Turn { round: 0, is_last: true };
     for lie in [Relayed::Lost, Relayed::Agreed, turn].into_iter().cycle().take(9) {
-        rig.hear(&relay, Message::From(other.node(), lie));
+        rig.receive(&relay, Message::From(other.node(), lie));
         rig.ticks(1);
-        rig.hear(&other, pong);
+        rig.receive(&other, pong);
         rig.ticks(9);
         assert!(rig.is_direct(&other) && rig.dialled.is_empty(), "{lie:?}");
     }
-    rig.hear(&relay, Message::From(other.node(), Relayed::Lost));
+    rig.receive(&relay, Message::From(other.node(), Relayed::Lost));
     rig.ticks(4);
     assert!(!rig.is_direct(&other), "without a pong it is believed");
     assert!(rig.sent.contains(&Message::To(other.node(), Relayed::Agreed)));
@@ -162,11 +162,11 @@ fn a_relay_cannot_talk_a_pair_out_of_its_direct_way() {
 fn a_silent_host_keeps_its_direct_way_until_it_agrees() {
     let other = host(2);
     let mut rig = Rig::new(core::slice::from_ref(&other));
-    rig.hear(&other, Message::Direct(Direct::Pong(None)));
+    rig.receive(&other, Message::Direct(Direct::Pong(None)));
     rig.device.0.get_mut(&other.key()).unwrap().sent += 100;
     rig.ticks(40);
     assert!(rig.is_direct(&other) && rig.ways()[&other.node()] == Way::None);
-    rig.hear(&rig.relay.clone(), Message::From(other.node(), Relayed::Agreed));
+    rig.receive(&rig.relay.clone(), Message::From(other.node(), Relayed::Agreed));
     assert!(!rig.is_direct(&other));
 }
 
@@ -204,17 +204,17 @@ fn a_large_cluster_has_direct_ways_only_for_hosts_that_talk() {
     }
     rig.ticks(10);
     assert!(has_tried(&rig));
-    rig.hear(busy, Message::Direct(Direct::Pong(None)));
+    rig.receive(busy, Message::Direct(Direct::Pong(None)));
     rig.now += Duration::from_mins(10);
     rig.ticks(1);
     assert!(rig.is_direct(busy) && rig.sent.contains(&Message::Direct(Direct::Idle)));
-    rig.hear(busy, Message::Direct(Direct::Closed));
+    rig.receive(busy, Message::Direct(Direct::Closed));
     rig.ticks(1);
     assert!(!rig.is_direct(busy) && rig.device.0[&busy.key()].keepalive == 0);
 }
 
 /// Two hosts with the same addresses, the one with the lower ID first.
-fn namesakes() -> [Announcement; 2] {
+fn colliding_hosts() -> [Announcement; 2] {
     let mut seen = BTreeMap::new();
     let mut all = (2..u16::MAX).map(host).flat_map(|host| {
         (0..8).map(move |draw| {
@@ -231,7 +231,7 @@ fn namesakes() -> [Announcement; 2] {
 
 #[test]
 fn of_two_hosts_with_one_address_the_higher_id_yields_and_others_keep_the_first() {
-    let [low, high] = namesakes();
+    let [low, high] = colliding_hosts();
     let member = |host: &Announcement| {
         let announcement = Arc::new(host.clone());
         [(host.node(), Member { announcement, is_live: true, named: Vec::new() })].into()
@@ -295,7 +295,7 @@ fn an_endpoint_that_is_announced_during_the_second_turn_begins_a_new_attempt() {
     let mut rig = Rig::new(&[unobserved(other.clone())]);
     rig.until_turn(&other);
     let turn = Relayed::Turn { round: 0, is_last: true };
-    rig.hear(&rig.relay.clone(), Message::From(other.node(), turn));
+    rig.receive(&rig.relay.clone(), Message::From(other.node(), turn));
     rig.ticks(1);
     rig.members(core::slice::from_ref(&other));
     let began = rig.now;
@@ -312,7 +312,7 @@ fn each_host_is_first_twice_before_the_pauses_grow() {
         rig.now
     });
     let pauses: Vec<u64> = times.windows(2).map(|two| two[1].since(two[0]).as_secs()).collect();
-    assert!(pauses[..3].iter().all(|pause| (100..106).contains(pause)), "{pauses:?}");
+    assert!(pauses[..3].iter().all(|backoff| (100..106).contains(backoff)), "{pauses:?}");
     assert!(pauses[3] >= 200, "{pauses:?}");
 }
 
@@ -321,10 +321,10 @@ fn a_pong_that_waits_while_this_host_stalls_is_in_time() {
     let other = behind_router(true);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.until_turn(&other);
-    rig.hear(&other, Message::Direct(Direct::Ping(None)));
+    rig.receive(&other, Message::Direct(Direct::Ping(None)));
     rig.now += Duration::from_secs(3);
     rig.ticks(1);
-    rig.hear(&other, Message::Direct(Direct::Pong(None)));
+    rig.receive(&other, Message::Direct(Direct::Pong(None)));
     assert_eq!(rig.ways()[&other.node()], Way::Direct(Some(other.observed[0])));
 }
 
@@ -335,7 +335,7 @@ fn messages_of_a_session_that_has_ended_keep_no_way_up() {
     other.is_public = true;
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.ticks(1);
-    rig.hear(&other, Message::Direct(Direct::Ping(None)));
+    rig.receive(&other, Message::Direct(Direct::Ping(None)));
     rig.ticks(4);
     assert_eq!(rig.device.0[&other.key()].endpoint, None);
     rig.read(&other, Message::Direct(Direct::Ping(None)));
@@ -357,7 +357,7 @@ fn the_host_behind_a_router_that_answers_probes_dials_first() {
     assert_eq!(rig.until_turn(&other), Relayed::Turn { round: 0, is_last: false });
     assert_eq!(rig.dialled, []);
     let turn = Relayed::Turn { round: 0, is_last: true };
-    rig.hear(&rig.relay.clone(), Message::From(other.node(), turn));
+    rig.receive(&rig.relay.clone(), Message::From(other.node(), turn));
     rig.ticks(1);
     assert_eq!((&rig.dialled, rig.probed.len()), (&other.observed, 1));
 }
@@ -401,7 +401,7 @@ fn a_neighbour_of_a_public_host_announces_the_shared_router() {
     rig.relay.observed.push(([203, 0, 113, 9], DEFAULT_PORT).into());
     rig.members(&[]);
     let hairpin = ([192, 168, 1, 254], DEFAULT_PORT).into();
-    rig.hear(&rig.relay.clone(), Message::Direct(Direct::Pong(Some(hairpin))));
+    rig.receive(&rig.relay.clone(), Message::Direct(Direct::Pong(Some(hairpin))));
     rig.ticks(2);
     assert_eq!(rig.peers.own().observed, rig.relay.observed);
     assert!(rig.peers.needs_spare_port());

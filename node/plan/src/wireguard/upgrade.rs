@@ -11,9 +11,9 @@ use netdb_gossip_core::time::Time;
 use super::pair::Pair;
 
 /// The initial retry delay. An attempt can fail merely because an incoming packet crosses the ping.
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 /// The upper limit for the delay, which doubles after every second attempt.
-const MAX_PAUSE: Duration = Duration::from_mins(15);
+const MAX_BACKOFF: Duration = Duration::from_mins(15);
 
 /// The state of the upgrade attempts for one host.
 #[derive(Debug, Default)]
@@ -38,9 +38,9 @@ impl Upgrade {
         if now < self.due || pair.preferred().any(|at| at == present) {
             return None;
         }
-        let place = usize::from(self.attempts).checked_rem(pair.preferred().count())?;
-        let tried = pair.preferred().nth(place)?;
-        self.due = now + (FIRST_PAUSE * (1 << (self.attempts / 2).min(16))).min(MAX_PAUSE);
+        let index = usize::from(self.attempts).checked_rem(pair.preferred().count())?;
+        let tried = pair.preferred().nth(index)?;
+        self.due = now + (INITIAL_BACKOFF * (1 << (self.attempts / 2).min(16))).min(MAX_BACKOFF);
         (self.attempts, self.trial) = (self.attempts.wrapping_add(1), Some((tried, present)));
         Some(tried)
     }

@@ -19,7 +19,7 @@ use crate::numbers::{ring, spaces::SpaceId};
 pub const BORROWED: &str = "borrowed";
 /// Interval for reconciling the rows with the numbers in use. Allocations are restored within this time after
 /// a start.
-pub(super) const REVIEW: Duration = Duration::from_secs(10);
+pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The decoded key of a row: space, number and user.
 pub(super) type Loan = (SpaceId, u128, NodeId);
@@ -28,10 +28,10 @@ impl<Q, T> Allocator<Q, T> {
     /// Replaces the contents of [`BORROWED`]. Call this at startup, after each change, and before supplying
     /// the ranges for [`Output::ReadRanges`].
     pub fn handle_borrowed(&mut self, now: Time, rows: impl IntoIterator<Item = Arc<Entry>>) {
-        let loans: BTreeSet<Loan> = rows.into_iter().filter_map(|row| loan_in(&row)).collect();
+        let loans: BTreeSet<Loan> = rows.into_iter().filter_map(|row| decode_loan(&row)).collect();
         let before = core::mem::replace(&mut self.loans, loans);
         let changed: Vec<Loan> = before.symmetric_difference(&self.loans).copied().collect();
-        self.tell_borrowers(now, changed);
+        self.report_borrowers(now, changed);
     }
 
     /// Whether this node has borrowed numbers, or had some a moment ago.
@@ -41,29 +41,29 @@ impl<Q, T> Allocator<Q, T> {
 
     /// Reports the current users of these numbers to the rings, which already track this node's own
     /// allocations.
-    pub(super) fn tell_borrowers(&mut self, now: Time, loans: Vec<Loan>) {
+    pub(super) fn report_borrowers(&mut self, now: Time, loans: Vec<Loan>) {
         for (id, number, _) in loans {
-            let all = self.loans.range((id, number, NodeId([0; 16]))..=(id, number, LAST));
+            let all = self.loans.range((id, number, NodeId([0; 16]))..=(id, number, MAX_NODE_ID));
             let user = all.map(|(.., user)| *user).find(|user| *user != self.me);
             self.change_users(now, id, Source::Borrowed, [(number, user)]);
         }
     }
 
     pub(super) fn loans_in(&self, id: SpaceId) -> Vec<Loan> {
-        self.loans.range((id, 0, NodeId([0; 16]))..=(id, u128::MAX, LAST)).copied().collect()
+        self.loans.range((id, 0, NodeId([0; 16]))..=(id, u128::MAX, MAX_NODE_ID)).copied().collect()
     }
 
-    pub(super) fn review_loans(&mut self, now: Time) {
-        if now < self.review_at {
+    pub(super) fn reconcile_loans(&mut self, now: Time) {
+        if now < self.next_reconcile {
             return;
         }
-        self.review_at = now + REVIEW;
+        self.next_reconcile = now + RECONCILE_INTERVAL;
         if !self.is_trusted() {
             return;
         }
         self.borrowing.clear();
         for id in self.shared().map(|(id, _)| id).collect::<Vec<_>>() {
-            self.with(now, id, |open| open.ring.ask_for_borrowed());
+            self.with_space(now, id, |open| open.ring.ask_for_borrowed());
             self.write_loans(id);
         }
         let is_over = |(id, number, user): &&Loan| match self.ring(*id) {
@@ -73,7 +73,7 @@ impl<Q, T> Allocator<Q, T> {
         };
         let over: Vec<_> = self.loans.iter().filter(is_over).map(|l| write(l, false)).collect();
         self.outputs.extend(over);
-        self.review_inheritances();
+        self.prune_inheritances();
     }
 
     /// Whether a space has no ranges, because its network was removed.
@@ -83,7 +83,7 @@ impl<Q, T> Allocator<Q, T> {
 
     /// Writes the rows that are missing for a space.
     pub(super) fn write_loans(&mut self, id: SpaceId) {
-        let Some(open) = self.spaces.get(&id).filter(|open| !open.alone) else { return };
+        let Some(open) = self.spaces.get(&id).filter(|open| !open.is_local) else { return };
         let mut loans = open.ring.borrowed().map(|number| (id, number, self.me)).peekable();
         self.borrowing.extend(loans.peek().map(|_| id));
         let missing = loans.filter(|loan| !self.loans.contains(loan));
@@ -91,7 +91,7 @@ impl<Q, T> Allocator<Q, T> {
     }
 }
 
-pub(super) const LAST: NodeId = NodeId([u8::MAX; 16]);
+pub(super) const MAX_NODE_ID: NodeId = NodeId([u8::MAX; 16]);
 
 fn write<Q, T>(loan: &Loan, in_use: bool) -> Output<Q, T> {
     Output::Annotate { table: BORROWED, key: key_of(loan), value: in_use.then(Vec::new) }
@@ -101,8 +101,8 @@ pub(super) fn key_of((id, number, user): &Loan) -> Vec<u8> {
     [ring::key(&id.to_bytes(), *number).as_slice(), &user.0].concat()
 }
 
-pub(super) fn loan_in(entry: &Entry) -> Option<Loan> {
-    let (place, user) = entry.row.key.split_last_chunk::<16>()?;
-    let (space, number) = ring::parse_key(place)?;
+pub(super) fn decode_loan(entry: &Entry) -> Option<Loan> {
+    let (range_key, user) = entry.row.key.split_last_chunk::<16>()?;
+    let (space, number) = ring::parse_key(range_key)?;
     Some((SpaceId::from_bytes(space)?, number, NodeId(*user)))
 }

@@ -4,7 +4,7 @@ use alloc::{string::String, vec::Vec};
 
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
-use super::{Allocator, Output, Role, Source, Ticket, open::Open};
+use super::{Allocator, Output, Role, Source, Ticket, open::OpenSpace};
 use crate::numbers::{
     ring::{self, Ring, Space, Wish},
     spaces::SpaceId,
@@ -26,7 +26,7 @@ impl<Q, T> Allocator<Q, T> {
         let rows = self.rows.range((id, 0)..=(id, u128::MAX));
         let rows = rows.map(|((_, start), row)| (*start, row.clone()));
         let mut ring = Ring::new(self.me, space, self.config, now, rows);
-        for number in self.kept.remove(&id).unwrap_or_default() {
+        for number in self.restored.remove(&id).unwrap_or_default() {
             ring.keep(number);
         }
         if role == Role::Owner {
@@ -42,9 +42,9 @@ impl<Q, T> Allocator<Q, T> {
             ring.start_allocating(now);
         }
         self.openings += 1;
-        self.spaces.insert(id, Open::new(ring, called, role, self.openings));
-        self.tell_borrowers(now, self.loans_in(id));
-        self.tell_inheritances(id);
+        self.spaces.insert(id, OpenSpace::new(ring, called, role, self.openings));
+        self.report_borrowers(now, self.loans_in(id));
+        self.report_inheritances(id);
         self.drain(now, id);
         true
     }
@@ -70,29 +70,33 @@ impl<Q, T> Allocator<Q, T> {
     pub fn take(&mut self, now: Time, id: SpaceId, wish: Wish, taker: T) -> Result<(), T> {
         let Some(open) = self.spaces.get_mut(&id) else { return Err(taker) };
         let request = open.ring.take(now, wish);
-        open.takers.insert(request, taker);
+        open.requesters.insert(request, taker);
         self.drain(now, id);
         Ok(())
     }
 
     /// Releases a number into quarantine.
     pub fn release(&mut self, now: Time, id: SpaceId, number: u128) {
-        self.with(now, id, |open| open.ring.release(now, number));
+        self.with_space(now, id, |open| open.ring.release(now, number));
     }
 
     /// Restores allocations that predate a restart, or that moved here with their endpoint.
     pub fn keep(&mut self, now: Time, id: SpaceId, numbers: Vec<u128>) {
         if self.spaces.contains_key(&id) {
-            self.with(now, id, |open| numbers.iter().for_each(|number| open.ring.keep(*number)));
+            self.with_space(now, id, |open| {
+                for number in numbers {
+                    open.ring.keep(number);
+                }
+            });
             self.write_loans(id);
         } else {
-            self.kept.entry(id).or_default().extend(numbers);
+            self.restored.entry(id).or_default().extend(numbers);
         }
     }
 
     /// Keeps an explicitly requested number on this node, even after its release.
     pub fn keep_fixed(&mut self, now: Time, id: SpaceId, number: u128) {
-        self.with(now, id, |open| open.ring.keep_fixed(now, number));
+        self.with_space(now, id, |open| open.ring.keep_fixed(now, number));
     }
 
     /// Updates the users of individual numbers according to one source. `None` means that the source no
@@ -104,6 +108,6 @@ impl<Q, T> Allocator<Q, T> {
         by: Source,
         changes: impl IntoIterator<Item = (u128, Option<NodeId>)>,
     ) {
-        self.with(now, id, |open| open.change_users(now, by, changes));
+        self.with_space(now, id, |open| open.change_users(now, by, changes));
     }
 }

@@ -11,7 +11,7 @@ use netdb_gossip_core::identity::NodeId;
 
 use super::{
     Allocator, Output,
-    borrowed::{LAST, Loan, key_of, loan_in},
+    borrowed::{Loan, MAX_NODE_ID, decode_loan, key_of},
 };
 use crate::numbers::{
     ring::{Row, State},
@@ -37,14 +37,14 @@ impl<Q, T> Allocator<Q, T> {
         self.inheritances = BTreeMap::new();
         self.inheritances.extend(rows.into_iter().filter_map(|row| {
             let end = u128::from_be_bytes(row.value.as_deref()?.try_into().ok()?);
-            Some((loan_in(&row)?, Inheritance { end, at: row.at }))
+            Some((decode_loan(&row)?, Inheritance { end, at: row.at }))
         }));
         for id in self.spaces.keys().copied().collect::<Vec<_>>() {
-            self.tell_inheritances(id);
+            self.report_inheritances(id);
         }
     }
 
-    pub(super) fn tell_inheritances(&mut self, id: SpaceId) {
+    pub(super) fn report_inheritances(&mut self, id: SpaceId) {
         let ranges = self.inheritances_in(id).map(|((_, start, _), row)| *start..row.end).collect();
         if let Some(open) = self.spaces.get_mut(&id) {
             open.ring.set_taken_over(ranges);
@@ -52,7 +52,7 @@ impl<Q, T> Allocator<Q, T> {
     }
 
     fn inheritances_in(&self, id: SpaceId) -> impl Iterator<Item = (&Loan, &Inheritance)> {
-        self.inheritances.range((id, 0, NodeId([0; 16]))..=(id, u128::MAX, LAST))
+        self.inheritances.range((id, 0, NodeId([0; 16]))..=(id, u128::MAX, MAX_NODE_ID))
     }
 
     /// Writes the row for a range that this node inherits, long before the node can allocate from the range.
@@ -67,7 +67,7 @@ impl<Q, T> Allocator<Q, T> {
 
     /// Deletes obsolete rows. A node that has returned deletes the rows for its former ranges, after
     /// recording the numbers that it still uses as borrowed. The holder of a range deletes all other rows.
-    pub(super) fn review_inheritances(&mut self) {
+    pub(super) fn prune_inheritances(&mut self) {
         let mut expired = Vec::new();
         for key @ (id, start, from) in self.inheritances.keys() {
             let is_expired = match self.ring(*id) {

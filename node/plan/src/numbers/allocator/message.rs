@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use crate::numbers::spaces::SpaceId;
 
 /// Prefixes a request with the length-delimited space ID.
-pub(super) fn question_about(space: SpaceId, question: &[u8]) -> Vec<u8> {
+pub(super) fn frame_request(space: SpaceId, question: &[u8]) -> Vec<u8> {
     let space = space.to_bytes();
     let length = u8::try_from(space.len()).unwrap_or(u8::MAX);
     [&[length], space.as_slice(), question].concat()
@@ -24,7 +24,7 @@ mod tests {
 
     #[test]
     fn a_question_names_its_space() {
-        let body = question_about(SpaceId::Vni, b"question");
+        let body = frame_request(SpaceId::Vni, b"question");
         assert_eq!(question_in(&body), Some((SpaceId::Vni, &b"question"[..])));
         assert_eq!(question_in(&[9, b'v']), None);
         assert_eq!(question_in(&[]), None);

@@ -13,13 +13,13 @@
 //! | `prefetch` | the schedule for refilling reserves |
 //! | `takeover` | takeovers and handovers across all spaces |
 
-mod ahead;
 mod borrowed;
 mod commands;
 mod inherited;
 mod io;
 mod message;
 mod open;
+mod prefetch;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -45,7 +45,7 @@ pub use self::{
     open::{Role, Source},
     takeover::Takeover,
 };
-use self::{message::question_about, open::Open};
+use self::{message::frame_request, open::OpenSpace};
 use crate::numbers::{
     ring::{self, Config, Peers, Ring, Row},
     spaces::SpaceId,
@@ -76,7 +76,7 @@ pub const MAX_QUESTIONS: usize = 1024;
 pub struct Allocator<Q, T> {
     me: NodeId,
     config: Config,
-    spaces: BTreeMap<SpaceId, Open<T>>,
+    spaces: BTreeMap<SpaceId, OpenSpace<T>>,
     /// How many spaces were opened so far.
     openings: u64,
     /// The next timeout of each ring.
@@ -88,7 +88,7 @@ pub struct Allocator<Q, T> {
     /// The spaces in which this node has borrowed numbers, whether or not their rows could be written.
     borrowing: BTreeSet<SpaceId>,
     /// When to reconcile `loans` with the numbers in use.
-    review_at: Time,
+    next_reconcile: Time,
     /// The table [`INHERITED`].
     inheritances: BTreeMap<borrowed::Loan, inherited::Inheritance>,
     /// When this node stops waiting for its peers; `None` once it has.
@@ -100,11 +100,11 @@ pub struct Allocator<Q, T> {
     /// A newer snapshot, held back until [`RANGES`] has been read.
     next_peers: Option<Peers>,
     /// When to check for low reserves next.
-    look_at: Time,
+    next_prefetch: Time,
     /// Restored allocations for spaces that are not open yet.
-    kept: BTreeMap<SpaceId, Vec<u128>>,
-    questions: BTreeMap<u64, Q>,
-    next_question: u64,
+    restored: BTreeMap<SpaceId, Vec<u128>>,
+    peer_requests: BTreeMap<u64, Q>,
+    last_request_handle: u64,
     outputs: VecDeque<Output<Q, T>>,
 }
 
@@ -121,16 +121,16 @@ impl<Q, T> Allocator<Q, T> {
             rows: BTreeMap::new(),
             loans: BTreeSet::new(),
             borrowing: BTreeSet::new(),
-            review_at: now + borrowed::REVIEW,
+            next_reconcile: now + borrowed::RECONCILE_INTERVAL,
             inheritances: BTreeMap::new(),
             startup_ends: Some(now + STARTUP_WAIT),
             peers: Peers::default(),
             departing: BTreeSet::new(),
             next_peers: None,
-            look_at: now + ahead::LOOK,
-            kept: BTreeMap::new(),
-            questions: BTreeMap::new(),
-            next_question: 0,
+            next_prefetch: now + prefetch::RESERVE_CHECK_INTERVAL,
+            restored: BTreeMap::new(),
+            peer_requests: BTreeMap::new(),
+            last_request_handle: 0,
             outputs: VecDeque::new(),
         }
     }
@@ -143,7 +143,7 @@ impl<Q, T> Allocator<Q, T> {
     /// When [`handle_timeout`](Self::handle_timeout) must be called at the latest.
     pub fn poll_timeout(&self) -> Time {
         let ring_due = self.due.first().map(|(due, _)| *due);
-        [ring_due, self.startup_ends].into_iter().flatten().fold(self.look_at, Time::min)
+        [ring_due, self.startup_ends].into_iter().flatten().fold(self.next_prefetch, Time::min)
     }
 
     /// Runs the ring timeouts, prefetches and reconciliation that are due.
@@ -155,10 +155,10 @@ impl<Q, T> Allocator<Q, T> {
         let due = self.due.iter().take_while(|(due, _)| *due <= now);
         let due: Vec<SpaceId> = due.map(|(_, id)| *id).collect();
         for id in due {
-            self.with(now, id, |open| open.ring.handle_timeout(now));
+            self.with_space(now, id, |open| open.ring.handle_timeout(now));
         }
-        self.look_ahead(now);
-        self.review_loans(now);
+        self.prefetch_if_due(now);
+        self.reconcile_loans(now);
     }
 
     /// Whether this node allocates from its ranges, which begins at most [`STARTUP_WAIT`] after startup.
@@ -178,23 +178,28 @@ impl<Q, T> Allocator<Q, T> {
 
     /// Handles a change to a row of [`RANGES`].
     pub fn handle_event(&mut self, now: Time, event: &Event) {
-        if let Some(place) = event.kind.entry().and_then(|entry| place_of(entry)) {
-            self.row_changed(now, place, event.kind.standing().and_then(|entry| row_in(entry)));
+        if let Some(range_key) = event.kind.entry().and_then(|entry| decode_range_key(entry)) {
+            self.row_changed(
+                now,
+                range_key,
+                event.kind.standing().and_then(|entry| decode_row(entry)),
+            );
         }
     }
 
     /// Replaces the contents of [`RANGES`], in response to [`Output::ReadRanges`].
     pub fn handle_ranges(&mut self, now: Time, rows: impl IntoIterator<Item = Arc<Entry>>) {
-        let rows = rows.into_iter().filter_map(|row| Some((place_of(&row)?, row_in(&row)?)));
+        let rows =
+            rows.into_iter().filter_map(|row| Some((decode_range_key(&row)?, decode_row(&row)?)));
         let rows: BTreeMap<_, _> = rows.collect();
         let gone: Vec<_> =
-            self.rows.keys().filter(|place| !rows.contains_key(place)).copied().collect();
-        for place in gone {
-            self.row_changed(now, place, None);
+            self.rows.keys().filter(|range_key| !rows.contains_key(range_key)).copied().collect();
+        for range_key in gone {
+            self.row_changed(now, range_key, None);
         }
-        for (place, row) in rows {
-            if self.rows.get(&place) != Some(&row) {
-                self.row_changed(now, place, Some(row));
+        for (range_key, row) in rows {
+            if self.rows.get(&range_key) != Some(&row) {
+                self.row_changed(now, range_key, Some(row));
             }
         }
         if let Some(peers) = self.next_peers.take() {
@@ -202,20 +207,20 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    fn row_changed(&mut self, now: Time, place: (SpaceId, u128), row: Option<Row>) {
+    fn row_changed(&mut self, now: Time, range_key: (SpaceId, u128), row: Option<Row>) {
         let is_mine = |row: &Row| row.holder == self.me;
         let was_held =
-            self.rows.get(&place).is_some_and(|r| is_mine(r) && r.state == ring::State::Held);
+            self.rows.get(&range_key).is_some_and(|r| is_mine(r) && r.state == ring::State::Held);
         let is_taken_away = was_held && !row.as_ref().is_some_and(is_mine);
         if let Some(row) = row.as_ref().filter(|row| is_mine(row)) {
-            self.record_inheritance(place, row);
+            self.record_inheritance(range_key, row);
         }
         match row.clone() {
-            Some(row) => self.rows.insert(place, row),
-            None => self.rows.remove(&place),
+            Some(row) => self.rows.insert(range_key, row),
+            None => self.rows.remove(&range_key),
         };
-        let (id, start) = place;
-        self.with(now, id, |open| open.ring.handle_row(now, start, row));
+        let (id, start) = range_key;
+        self.with_space(now, id, |open| open.ring.handle_row(now, start, row));
         if is_taken_away {
             self.write_loans(id);
         }
@@ -245,9 +250,9 @@ impl<Q, T> Allocator<Q, T> {
         if self.peers == peers {
             return;
         }
-        for open in self.spaces.values_mut().filter(|open| !open.alone) {
+        for open in self.spaces.values_mut().filter(|open| !open.is_local) {
             open.ring.handle_peers(now, &peers);
-            open.found();
+            open.bootstrap_if_ready();
         }
         self.peers = peers;
         self.drain_all(now);
@@ -257,13 +262,13 @@ impl<Q, T> Allocator<Q, T> {
     /// response.
     pub fn handle_question(&mut self, now: Time, from: NodeId, question: &[u8], asker: Q) {
         let Some((id, question)) = question_in(question) else { return };
-        let Some(open) = self.spaces.get_mut(&id).filter(|open| !open.alone) else { return };
-        if self.questions.len() >= MAX_QUESTIONS {
-            self.questions.pop_first();
+        let Some(open) = self.spaces.get_mut(&id).filter(|open| !open.is_local) else { return };
+        if self.peer_requests.len() >= MAX_QUESTIONS {
+            self.peer_requests.pop_first();
         }
-        self.next_question += 1;
-        self.questions.insert(self.next_question, asker);
-        open.ring.handle_ask(now, from, question, self.next_question);
+        self.last_request_handle += 1;
+        self.peer_requests.insert(self.last_request_handle, asker);
+        open.ring.handle_ask(now, from, question, self.last_request_handle);
         self.drain(now, id);
     }
 
@@ -279,7 +284,7 @@ impl<Q, T> Allocator<Q, T> {
     /// Handles the result of a write, which is durable if `taken` and was refused otherwise. `shown` is the
     /// row's current value in the table.
     pub fn handle_write(&mut self, now: Time, write: Ticket, taken: bool, shown: Option<&Entry>) {
-        let shown = shown.and_then(row_in);
+        let shown = shown.and_then(decode_row);
         let open = self.spaces.get_mut(&write.space);
         let Some(open) = open.filter(|open| open.opening == write.opening) else { return };
         if taken {
@@ -287,18 +292,18 @@ impl<Q, T> Allocator<Q, T> {
         } else {
             open.ring.handle_refused(now, write.id, shown);
         }
-        if core::mem::take(&mut open.is_founding) {
+        if core::mem::take(&mut open.is_bootstrapping) {
             self.outputs.push_back(Output::Founded(write.space));
         }
         self.drain(now, write.space);
     }
 
     /// Runs `call` on an open space, then drains the outputs of its ring.
-    fn with<R>(
+    fn with_space<R>(
         &mut self,
         now: Time,
         id: SpaceId,
-        call: impl FnOnce(&mut Open<T>) -> R,
+        call: impl FnOnce(&mut OpenSpace<T>) -> R,
     ) -> Option<R> {
         let result = call(self.spaces.get_mut(&id)?);
         self.drain(now, id);
@@ -318,7 +323,7 @@ impl<Q, T> Allocator<Q, T> {
         while let Some(output) = open.ring.poll_output() {
             let output = match output {
                 // A row that no other node reads is not written.
-                ring::Output::Write { id, row, .. } if open.alone => {
+                ring::Output::Write { id, row, .. } if open.is_local => {
                     open.ring.handle_written(now, id, row);
                     continue;
                 }
@@ -327,24 +332,24 @@ impl<Q, T> Allocator<Q, T> {
                     Some(Output::Write { write: ticket(write, open.opening), key, value })
                 }
                 ring::Output::Ask { id: ask, to, bytes } => {
-                    let question = question_about(id, &bytes);
+                    let question = frame_request(id, &bytes);
                     Some(Output::Ask { ask: ticket(ask, open.opening), to, question })
                 }
                 ring::Output::Reply { handle, bytes: answer } => {
-                    self.questions.remove(&handle).map(|to| Output::Reply { to, answer })
+                    self.peer_requests.remove(&handle).map(|to| Output::Reply { to, answer })
                 }
                 ring::Output::Given { request, number } => {
-                    let taker = open.takers.remove(&request);
+                    let taker = open.requesters.remove(&request);
                     taker.map(|taker| Output::Given { taker, space: id, number })
                 }
                 ring::Output::Refused { request, why } => {
-                    open.takers.remove(&request).map(|taker| Output::Refused { taker, why })
+                    open.requesters.remove(&request).map(|taker| Output::Refused { taker, why })
                 }
             };
             self.outputs.extend(output);
         }
         if let Some((used, size)) = open.alarm() {
-            self.outputs.push_back(Output::Warn { called: open.called.clone(), used, size });
+            self.outputs.push_back(Output::Warn { called: open.display_name.clone(), used, size });
         }
         let due = open.ring.poll_timeout();
         self.due.remove(&(core::mem::replace(&mut open.due, due), id));
@@ -353,11 +358,11 @@ impl<Q, T> Allocator<Q, T> {
 }
 
 /// Decodes the space and the start of the range from an entry's key.
-fn place_of(entry: &Entry) -> Option<(SpaceId, u128)> {
+fn decode_range_key(entry: &Entry) -> Option<(SpaceId, u128)> {
     let (space, start) = ring::parse_key(&entry.row.key)?;
     Some((SpaceId::from_bytes(space)?, start))
 }
 
-fn row_in(entry: &Entry) -> Option<Row> {
+fn decode_row(entry: &Entry) -> Option<Row> {
     Row::decode(entry.value.as_ref()?).ok()
 }

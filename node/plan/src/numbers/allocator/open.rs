@@ -36,48 +36,48 @@ pub enum Role {
 
 /// An open space. `T` is the token of a pending allocation.
 #[derive(Debug)]
-pub(super) struct Open<T> {
+pub(super) struct OpenSpace<T> {
     pub(super) ring: Ring,
     /// The name used in warnings.
-    pub(super) called: String,
-    pub(super) alone: bool,
+    pub(super) display_name: String,
+    pub(super) is_local: bool,
     /// A sequence number that distinguishes reopenings of the same space.
     pub(super) opening: u64,
     /// The ring's entry in the allocator's timeout queue.
     pub(super) due: Time,
     /// The tokens of pending allocations, by the ring's request ID.
-    pub(super) takers: BTreeMap<u64, T>,
+    pub(super) requesters: BTreeMap<u64, T>,
     /// This node has yet to bootstrap the space.
-    found: bool,
+    needs_bootstrap: bool,
     /// The first row of the space is being written.
-    pub(super) is_founding: bool,
+    pub(super) is_bootstrapping: bool,
     users: BTreeMap<Source, BTreeMap<u128, NodeId>>,
     alarm: Alarm,
 }
 
-impl<T> Open<T> {
-    pub(super) fn new(ring: Ring, called: String, role: Role, opening: u64) -> Self {
+impl<T> OpenSpace<T> {
+    pub(super) fn new(ring: Ring, display_name: String, role: Role, opening: u64) -> Self {
         let mut open = Self {
             ring,
-            called,
-            alone: role == Role::Owner,
+            display_name,
+            is_local: role == Role::Owner,
             opening,
             due: Time::default(),
-            takers: BTreeMap::new(),
-            found: role != Role::Member,
-            is_founding: false,
+            requesters: BTreeMap::new(),
+            needs_bootstrap: role != Role::Member,
+            is_bootstrapping: false,
             users: BTreeMap::new(),
             alarm: Alarm::default(),
         };
-        open.found();
+        open.bootstrap_if_ready();
         open
     }
 
     /// Bootstraps the space if necessary. This waits until the ring is in sync, because another node may have
     /// done it.
-    pub(super) fn found(&mut self) {
-        if self.found && self.ring.is_synced() {
-            (self.found, self.is_founding) = (false, true);
+    pub(super) fn bootstrap_if_ready(&mut self) {
+        if self.needs_bootstrap && self.ring.is_synced() {
+            (self.needs_bootstrap, self.is_bootstrapping) = (false, true);
             self.ring.found();
         }
     }

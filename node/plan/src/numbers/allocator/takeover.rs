@@ -51,7 +51,7 @@ impl<Q, T> Allocator<Q, T> {
     pub fn reclaim(&mut self, now: Time, down: &[NodeId], heir: Heir) -> Result<(), TakeoverError> {
         // Validate every ring before changing any.
         self.lost_with(down)?;
-        let mut shared = self.spaces.values_mut().filter(|open| !open.alone);
+        let mut shared = self.spaces.values_mut().filter(|open| !open.is_local);
         let done = shared.try_for_each(|open| open.ring.reclaim(down, heir).map(|_| ()));
         self.drain_all(now);
         done
@@ -76,7 +76,7 @@ impl<Q, T> Allocator<Q, T> {
 
     /// Stops allocating and hands over all ranges. Returns how many ranges this node still holds.
     pub fn leave(&mut self, now: Time) -> usize {
-        let shared = self.spaces.values_mut().filter(|open| !open.alone);
+        let shared = self.spaces.values_mut().filter(|open| !open.is_local);
         shared.for_each(|open| open.ring.leave(now));
         self.drain_all(now);
         self.shared().map(|(_, ring)| ring.holdings()).sum()
@@ -91,7 +91,7 @@ impl<Q, T> Allocator<Q, T> {
     /// Replaces the set of nodes that are about to leave the cluster.
     pub fn handle_departing(&mut self, now: Time, nodes: BTreeSet<NodeId>) {
         if self.departing != nodes {
-            let shared = self.spaces.values_mut().filter(|open| !open.alone);
+            let shared = self.spaces.values_mut().filter(|open| !open.is_local);
             shared.for_each(|open| open.ring.handle_departing(&nodes));
             self.departing = nodes;
             self.drain_all(now);
@@ -100,7 +100,7 @@ impl<Q, T> Allocator<Q, T> {
 
     /// The rings of spaces that other nodes take part in.
     pub(super) fn shared(&self) -> impl Iterator<Item = (SpaceId, &Ring)> {
-        let shared = self.spaces.iter().filter(|(_, open)| !open.alone);
+        let shared = self.spaces.iter().filter(|(_, open)| !open.is_local);
         shared.map(|(id, open)| (*id, &open.ring))
     }
 }

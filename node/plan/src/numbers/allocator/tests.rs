@@ -96,8 +96,11 @@ fn a_space_is_founded_once_its_table_may_be_relied_on() {
     host.sync(false);
     assert!(host.drain().is_empty() && host.table.is_empty());
     host.sync(true);
-    let said = host.drain();
-    assert!(matches!(said[..], [Output::Founded(ID), Output::Given { number: 0, .. }]), "{said:?}");
+    let outputs = host.drain();
+    assert!(
+        matches!(outputs[..], [Output::Founded(ID), Output::Given { number: 0, .. }]),
+        "{outputs:?}"
+    );
     assert_eq!(host.table.len(), 1);
 }
 
@@ -127,8 +130,8 @@ fn a_space_that_is_closed_takes_along_what_waits_for_it() {
     host.sync(true);
     host.drain();
     host.allocator.take(host.now, ID, Wish::Any, 7).unwrap();
-    let said = host.drain();
-    let [Output::Ask { ask, to: OTHER, ref question }] = said[..] else { panic!("{said:?}") };
+    let outputs = host.drain();
+    let [Output::Ask { ask, to: OTHER, ref question }] = outputs[..] else { panic!("{outputs:?}") };
     let (about, question) = question_in(question).unwrap();
     assert!(about == ID && matches!(Ask::decode(question), Ok(Ask::Share { .. })));
     host.allocator.close(ID, true);
@@ -151,11 +154,11 @@ fn a_space_of_this_host_alone_is_never_written_down() {
     assert_eq!(host.take(Wish::Any), Some(2));
     assert!(host.table.is_empty());
     host.allocator.take(host.now, ID, Wish::Any, 7).unwrap();
-    let said = host.drain();
+    let outputs = host.drain();
     let [Output::Given { taker: 7, number: 3, .. }, Output::Warn { used: 4, size: 4, .. }] =
-        said[..]
+        outputs[..]
     else {
-        panic!("{said:?}")
+        panic!("{outputs:?}")
     };
     host.allocator.release(host.now, ID, 3);
     assert_eq!(host.take(Wish::Any), None, "it rests");
@@ -171,10 +174,10 @@ fn the_oldest_question_goes_when_too_many_wait() {
     let mut host = Host::new();
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Member);
     let most = u64::try_from(MAX_QUESTIONS).unwrap();
-    host.allocator.questions.extend((0..most).map(|n| (n, n)));
-    host.allocator.next_question = most;
-    let question = question_about(ID, &Ask::Exact(1).encode());
+    host.allocator.peer_requests.extend((0..most).map(|n| (n, n)));
+    host.allocator.last_request_handle = most;
+    let question = frame_request(ID, &Ask::Exact(1).encode());
     host.allocator.handle_question(host.now, OTHER, &question, 7);
-    assert!(!host.allocator.questions.contains_key(&0));
+    assert!(!host.allocator.peer_requests.contains_key(&0));
     assert!(matches!(host.allocator.poll_output(), Some(Output::Reply { to: 7, .. })));
 }

@@ -125,7 +125,7 @@ pub(super) fn exact(to: NodeId, n: u128, ledger: &mut Ledger, outbox: &mut Outbo
     if let Some(span) = promised_to(to, ledger).find(|span| span.contains(&n)) {
         return Ok(span.start);
     }
-    let own = ledger.ranges().of(n).filter(|(_, row)| row.holder == ledger.me());
+    let own = ledger.ranges().containing(n).filter(|(_, row)| row.holder == ledger.me());
     let (start, _) = own.ok_or(Reply::NotMine)?;
     // The requester may already use the number, for an endpoint that moved there.
     if let Some(user) = ledger.user_of(n).filter(|user| *user != to) {
@@ -179,7 +179,7 @@ fn time_until_free(now: Time, ledger: &Ledger) -> Option<Duration> {
     let held = ledger.own_rows().filter(|(_, row)| row.state == State::Held);
     let due = held.filter_map(|(start, _)| {
         let span = ledger.space().clip_to_window(&ledger.ranges().span(start)?);
-        let expiry = numbers.rested(&span);
+        let expiry = numbers.next_quarantine_end(&span);
         if ledger.is_writable(start)
             || (expiry.is_none() && numbers.busy().first_gap(&span).is_none())
         {

@@ -129,11 +129,11 @@ impl Ledger {
     }
 
     pub(super) fn holder_of(&self, n: u128) -> Option<NodeId> {
-        self.ranges.of(n).map(|(_, row)| row.holder)
+        self.ranges.containing(n).map(|(_, row)| row.holder)
     }
 
     pub(super) fn user_of(&self, n: u128) -> Option<NodeId> {
-        if self.numbers.is_given(n) { Some(self.me) } else { self.numbers.user(n) }
+        if self.numbers.is_allocated(n) { Some(self.me) } else { self.numbers.user(n) }
     }
 
     pub(super) fn quarantined_until(&self, start: u128) -> Option<Time> {
@@ -181,7 +181,7 @@ impl Ledger {
 
     /// Whether a number is in an allocatable range. The number itself may be in use.
     pub(super) fn can_allocate(&self, n: u128) -> bool {
-        self.ranges.of(n).is_some_and(|(start, row)| self.is_allocatable(start, row))
+        self.ranges.containing(n).is_some_and(|(start, row)| self.is_allocatable(start, row))
     }
 
     pub(super) fn can_allocate_dynamically(&self, n: u128) -> bool {
@@ -198,8 +198,8 @@ impl Ledger {
         self.ranges.is_moving()
             || !self.writes.is_empty()
             || self.has_blocked_ranges()
-            || !self.ranges.cover(self.space.size())
-            || self.numbers.rests_in(&self.space.window())
+            || !self.ranges.covers_all(self.space.size())
+            || self.numbers.any_quarantined(&self.space.window())
     }
 
     /// Whether a handover, repair or transfer needs frequent timeouts to make progress.
@@ -256,7 +256,7 @@ impl Ledger {
         let spans: Vec<_> =
             self.ranges.spans(held).map(|span| self.space.clip_to_window(&span)).collect();
         let quarantined =
-            self.numbers.resting().find(|n| spans.iter().any(|span| span.contains(n)));
+            self.numbers.quarantined().find(|n| spans.iter().any(|span| span.contains(n)));
         quarantined.or_else(|| spans.iter().find_map(|span| self.numbers.busy().first_gap(span)))
     }
 }
@@ -265,7 +265,7 @@ impl Ledger {
 impl Ledger {
     pub(super) fn allocate(&mut self, n: u128) {
         self.recheck_reserve();
-        self.numbers.give(n);
+        self.numbers.allocate(n);
     }
 
     /// Returns `false` if this node had not allocated the number.
@@ -281,7 +281,7 @@ impl Ledger {
     /// Enters leaving mode and releases all local allocations.
     pub(super) fn leave(&mut self, now: Time) {
         self.mode.leaving = true;
-        for n in self.numbers.given_in(0..self.space.size()).collect::<Vec<_>>() {
+        for n in self.numbers.allocated_in(0..self.space.size()).collect::<Vec<_>>() {
             self.release(now, n);
         }
     }
@@ -293,7 +293,7 @@ impl Ledger {
         self.recheck_reserve();
         let previous = self.numbers.set_user(n, user);
         if previous.is_some() && user.is_none() {
-            self.numbers.rest(n, now + self.quarantine_period);
+            self.numbers.quarantine(n, now + self.quarantine_period);
             self.note_released(n);
         }
     }
@@ -306,7 +306,7 @@ impl Ledger {
     }
 
     pub(super) fn keep_fixed(&mut self, now: Time, n: u128) {
-        if self.numbers.is_given(n) || self.holder_of(n) == Some(self.me) {
+        if self.numbers.is_allocated(n) || self.holder_of(n) == Some(self.me) {
             self.numbers.keep_fixed(now, n);
         }
     }
@@ -316,7 +316,7 @@ impl Ledger {
     }
 
     pub(super) fn expire_number_quarantine(&mut self, now: Time) {
-        self.numbers.wake(now);
+        self.numbers.expire_quarantine(now);
     }
 
     /// Ends the expired quarantines of both numbers and ranges.
@@ -484,7 +484,7 @@ impl Ledger {
     /// later range after losing the promise, and may have allocated from it.
     pub(super) fn verify_promise(&mut self, start: u128) -> bool {
         let Some((row, span)) = self.ranges.get_with_span(start) else { return false };
-        if row.end != span.end || self.numbers.given_in(span).next().is_some() {
+        if row.end != span.end || self.numbers.allocated_in(span).next().is_some() {
             self.unverified.insert(start);
         }
         !self.unverified.contains(&start)
@@ -553,7 +553,7 @@ impl Ledger {
             }
             return false;
         }
-        let has_allocations = self.numbers.given_in(span.clone()).next().is_some();
+        let has_allocations = self.numbers.allocated_in(span.clone()).next().is_some();
         let state = if has_allocations { State::Held } else { row.state.clone() };
         self.quarantine_range(now, start);
         self.write(start, Some(Row { state, ..self.held_row(span, version) }), outbox);

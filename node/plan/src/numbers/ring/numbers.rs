@@ -16,14 +16,14 @@ const INDEFINITELY: Duration = Duration::from_hours(100 * 365 * 24);
 /// The reasons why one number is not free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Status {
-    given: bool,
+    allocated: bool,
     user: Option<NodeId>,
-    rests: Option<Time>,
+    quarantined_until: Option<Time>,
 }
 
 impl Status {
     fn is_used(&self) -> bool {
-        self.given || self.user.is_some()
+        self.allocated || self.user.is_some()
     }
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Numbers {
     window: Range<u128>,
     used: u128,
     status: BTreeMap<u128, Status>,
-    resting: BTreeSet<(Time, u128)>,
+    quarantined: BTreeSet<(Time, u128)>,
     busy: Runs,
     released: Released,
     /// The union of `busy` and `released`.
@@ -61,11 +61,11 @@ impl Numbers {
         if self.window.contains(&n) {
             self.used = self.used - u128::from(before.is_used()) + u128::from(status.is_used());
         }
-        if let Some(until) = before.rests {
-            self.resting.remove(&(until, n));
+        if let Some(until) = before.quarantined_until {
+            self.quarantined.remove(&(until, n));
         }
-        if let Some(until) = status.rests {
-            self.resting.insert((until, n));
+        if let Some(until) = status.quarantined_until {
+            self.quarantined.insert((until, n));
         }
         if status == Status::default() {
             self.status.remove(&n);
@@ -108,9 +108,9 @@ impl Numbers {
     }
 
     /// Numbers that are busy only because of their quarantine, in order of expiry.
-    pub(super) fn resting(&self) -> impl Iterator<Item = u128> {
-        let resting = self.resting.iter().map(|(_, n)| *n);
-        resting.filter(|n| !self.is_used(*n) && !self.reserved.contains(n))
+    pub(super) fn quarantined(&self) -> impl Iterator<Item = u128> {
+        let quarantined = self.quarantined.iter().map(|(_, n)| *n);
+        quarantined.filter(|n| !self.is_used(*n) && !self.reserved.contains(n))
     }
 
     pub(super) fn recent(&self) -> &Runs {
@@ -118,27 +118,30 @@ impl Numbers {
     }
 
     /// Marks a number as allocated by this node, which ends its quarantine.
-    pub(super) fn give(&mut self, n: u128) {
-        self.change(n, |status| (status.given, status.rests) = (true, None));
+    pub(super) fn allocate(&mut self, n: u128) {
+        self.change(n, |status| (status.allocated, status.quarantined_until) = (true, None));
     }
 
     /// Releases a number and quarantines it until `until`. Returns `false` if it was not allocated.
     pub(super) fn release(&mut self, n: u128, until: Time) -> bool {
-        let given = self.is_given(n);
-        if given {
-            self.change(n, |status| (status.given, status.rests) = (false, Some(until)));
+        let allocated = self.is_allocated(n);
+        if allocated {
+            self.change(n, |status| {
+                (status.allocated, status.quarantined_until) = (false, Some(until));
+            });
         }
-        given
+        allocated
     }
 
-    pub(super) fn rest(&mut self, n: u128, until: Time) {
+    pub(super) fn quarantine(&mut self, n: u128, until: Time) {
         self.change(n, |status| {
-            status.rests = Some(status.rests.map_or(until, |known| known.max(until)));
+            status.quarantined_until =
+                Some(status.quarantined_until.map_or(until, |known| known.max(until)));
         });
     }
 
-    fn end_rest(&mut self, n: u128) {
-        self.change(n, |status| status.rests = None);
+    fn end_quarantine(&mut self, n: u128) {
+        self.change(n, |status| status.quarantined_until = None);
     }
 
     /// Marks an address as fixed, which keeps it available to the container that had it.
@@ -149,8 +152,8 @@ impl Numbers {
     pub(super) fn keep_fixed(&mut self, now: Time, n: u128) {
         self.fixed.retain(|other| *other != n);
         self.fixed.push_back(n);
-        if !self.is_given(n) {
-            self.rest(n, now + INDEFINITELY);
+        if !self.is_allocated(n) {
+            self.quarantine(n, now + INDEFINITELY);
         }
         if let Some(oldest) = self.fixed.front().copied().filter(|_| self.fixed.len() > MAX_FIXED) {
             self.forget_fixed(oldest);
@@ -160,7 +163,7 @@ impl Numbers {
     pub(super) fn forget_fixed(&mut self, n: u128) {
         if let Some(index) = self.fixed.iter().position(|fixed| *fixed == n) {
             self.fixed.remove(index);
-            self.end_rest(n);
+            self.end_quarantine(n);
         }
     }
 
@@ -176,14 +179,16 @@ impl Numbers {
         before
     }
 
-    pub(super) fn wake(&mut self, now: Time) {
-        while let Some((_, n)) = self.resting.first().copied().filter(|(until, _)| *until <= now) {
-            self.end_rest(n);
+    pub(super) fn expire_quarantine(&mut self, now: Time) {
+        while let Some((_, n)) =
+            self.quarantined.first().copied().filter(|(until, _)| *until <= now)
+        {
+            self.end_quarantine(n);
         }
     }
 
-    pub(super) fn is_given(&self, n: u128) -> bool {
-        self.status.get(&n).is_some_and(|status| status.given)
+    pub(super) fn is_allocated(&self, n: u128) -> bool {
+        self.status.get(&n).is_some_and(|status| status.allocated)
     }
 
     pub(super) fn user(&self, n: u128) -> Option<NodeId> {
@@ -191,8 +196,8 @@ impl Numbers {
     }
 
     /// The numbers in a range that this node has allocated.
-    pub(super) fn given_in(&self, within: Range<u128>) -> impl Iterator<Item = u128> {
-        self.status.range(within).filter(|(_, status)| status.given).map(|(n, _)| *n)
+    pub(super) fn allocated_in(&self, within: Range<u128>) -> impl Iterator<Item = u128> {
+        self.status.range(within).filter(|(_, status)| status.allocated).map(|(n, _)| *n)
     }
 
     /// How many numbers of a range are in use, by any node.
@@ -207,23 +212,23 @@ impl Numbers {
 
     /// The users of the numbers of a range; `me` is this node.
     pub(super) fn users_in(&self, within: Range<u128>, me: NodeId) -> impl Iterator<Item = NodeId> {
-        let user = move |status: &Status| if status.given { Some(me) } else { status.user };
+        let user = move |status: &Status| if status.allocated { Some(me) } else { status.user };
         self.status.range(within).filter_map(move |(_, status)| user(status))
     }
 
     pub(super) fn any_used_or_quarantined(&self, within: &Range<u128>) -> bool {
-        self.used_in(within.clone()) > 0 || self.rests_in(within)
+        self.used_in(within.clone()) > 0 || self.any_quarantined(within)
     }
 
     /// Whether a range contains an unused number that is quarantined.
-    pub(super) fn rests_in(&self, within: &Range<u128>) -> bool {
-        self.rested(within).is_some()
+    pub(super) fn any_quarantined(&self, within: &Range<u128>) -> bool {
+        self.next_quarantine_end(within).is_some()
     }
 
     /// The earliest end of quarantine among the unused numbers of a range.
-    pub(super) fn rested(&self, within: &Range<u128>) -> Option<Time> {
-        let rests = |n: &u128| within.contains(n) && !self.is_used(*n);
-        self.resting.iter().find(|(_, n)| rests(n)).map(|(until, _)| *until)
+    pub(super) fn next_quarantine_end(&self, within: &Range<u128>) -> Option<Time> {
+        let is_candidate = |n: &u128| within.contains(n) && !self.is_used(*n);
+        self.quarantined.iter().find(|(_, n)| is_candidate(n)).map(|(until, _)| *until)
     }
 
     pub(super) fn busy(&self) -> &Runs {
@@ -238,17 +243,17 @@ mod tests {
     #[test]
     fn what_is_in_use_does_not_rest() {
         let mut numbers = Numbers::new(&BTreeSet::new(), 0..8);
-        numbers.give(3);
+        numbers.allocate(3);
         numbers.set_user(3, Some(NodeId([1; 16])));
         // The local allocation ends, but a row still records a user.
         numbers.release(3, Time(9));
-        assert!(!numbers.rests_in(&(0..8)));
+        assert!(!numbers.any_quarantined(&(0..8)));
         assert_eq!((numbers.used_in(0..8), numbers.used()), (1, 1));
         numbers.set_user(3, None);
-        assert!(numbers.rests_in(&(0..8)) && !numbers.rests_in(&(4..8)));
-        numbers.wake(Time(9));
-        assert!(!numbers.rests_in(&(0..8)));
-        numbers.give(8);
+        assert!(numbers.any_quarantined(&(0..8)) && !numbers.any_quarantined(&(4..8)));
+        numbers.expire_quarantine(Time(9));
+        assert!(!numbers.any_quarantined(&(0..8)));
+        numbers.allocate(8);
         assert_eq!((numbers.used_in(0..9), numbers.used()), (1, 0));
     }
 }

@@ -48,9 +48,9 @@ impl Peers {
                 others.insert(id, state == MemberState::Alive);
             }
         }
-        let here = others.values().filter(|alive| **alive).count() + 1;
-        let are_most = 2 * here > others.len() + 1 || roster.has_majority;
-        let trusted = cluster.is_some_and(|info| info.synced && (are_most || !info.alone));
+        let live_count = others.values().filter(|alive| **alive).count() + 1;
+        let is_majority = 2 * live_count > others.len() + 1 || roster.has_majority;
+        let trusted = cluster.is_some_and(|info| info.synced && (is_majority || !info.alone));
         let (trusted, agrees) =
             (trusted && !roster.is_fenced, cluster.is_some_and(|info| info.synced));
         Self { others, left, returning, roster, agrees, trusted }

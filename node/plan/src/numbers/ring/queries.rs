@@ -35,19 +35,20 @@ impl Ring {
 
     /// Whether the range of a number is being written or verified, or is quarantined after a transfer.
     pub fn is_changing(&self, number: u128) -> bool {
-        self.ledger.ranges().of(number).is_none_or(|(start, row)| {
+        self.ledger.ranges().containing(number).is_none_or(|(start, row)| {
             !self.ledger.is_held(start, row) || self.ledger.quarantined_until(start).is_some()
         })
     }
 
     /// Whether a number is in use on this node but outside this node's ranges.
     pub fn is_borrowed(&self, number: u128) -> bool {
-        self.ledger.numbers().is_given(number) && self.holder_of(number) != Some(self.ledger.me())
+        self.ledger.numbers().is_allocated(number)
+            && self.holder_of(number) != Some(self.ledger.me())
     }
 
     /// All [borrowed](Self::is_borrowed) numbers, in ascending order.
     pub fn borrowed(&self) -> impl Iterator<Item = u128> {
-        let allocated = self.ledger.numbers().given_in(0..self.ledger.space().size());
+        let allocated = self.ledger.numbers().allocated_in(0..self.ledger.space().size());
         allocated.filter(|number| self.is_borrowed(*number))
     }
 

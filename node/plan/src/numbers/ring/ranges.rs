@@ -29,12 +29,12 @@ impl Ranges {
 
     pub(super) fn set(&mut self, start: u128, row: Option<Row>) {
         let before = self.rows.range(..start).next_back().map(|(before, _)| *before);
-        self.covered -= self.numbers_at(before) + self.numbers_at(Some(start));
+        self.covered -= self.span_len(before) + self.span_len(Some(start));
         self.put(start, row);
-        self.covered += self.numbers_at(before) + self.numbers_at(Some(start));
+        self.covered += self.span_len(before) + self.span_len(Some(start));
     }
 
-    fn numbers_at(&self, start: Option<u128>) -> u128 {
+    fn span_len(&self, start: Option<u128>) -> u128 {
         start.and_then(|start| self.span(start)).map_or(0, |span| span.end - span.start)
     }
 
@@ -94,14 +94,14 @@ impl Ranges {
     }
 
     /// The range that a number is in.
-    pub(super) fn of(&self, n: u128) -> Option<(u128, &Row)> {
+    pub(super) fn containing(&self, n: u128) -> Option<(u128, &Row)> {
         let (start, row) = self.rows.range(..=n).next_back()?;
         (n < row.end).then_some((*start, row))
     }
 
     /// The end of the range that contains a number.
     pub(super) fn end_of(&self, n: u128) -> Option<u128> {
-        let (start, _) = self.of(n)?;
+        let (start, _) = self.containing(n)?;
         self.span(start).map(|span| span.end)
     }
 
@@ -120,7 +120,7 @@ impl Ranges {
     }
 
     /// Whether every number of a space has a row.
-    pub(super) fn cover(&self, size: u128) -> bool {
+    pub(super) fn covers_all(&self, size: u128) -> bool {
         self.covered == size
     }
 
@@ -136,8 +136,9 @@ impl Ranges {
 
     /// The starts of the rows inside `within`, excluding a row at `within.start`.
     pub(super) fn inside(&self, within: Range<u128>) -> Vec<u128> {
-        let behind = within.start.saturating_add(1)..within.end.max(within.start.saturating_add(1));
-        self.rows.range(behind).map(|(start, _)| *start).collect()
+        let interior =
+            within.start.saturating_add(1)..within.end.max(within.start.saturating_add(1));
+        self.rows.range(interior).map(|(start, _)| *start).collect()
     }
 
     /// The holder of the preceding row, if that row extends past `start`.

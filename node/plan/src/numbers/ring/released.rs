@@ -8,8 +8,8 @@ pub(super) const MAX_RELEASED: usize = 4096;
 /// Released numbers in the order of their release.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Released {
-    by_turn: BTreeMap<u64, u128>,
-    turns: BTreeMap<u128, u64>,
+    by_sequence: BTreeMap<u64, u128>,
+    sequences: BTreeMap<u128, u64>,
 }
 
 impl Released {
@@ -17,25 +17,25 @@ impl Released {
     /// number.
     pub(super) fn push(&mut self, n: u128) -> Option<u128> {
         self.remove(n);
-        let turn = self.by_turn.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.by_turn.insert(turn, n);
-        self.turns.insert(n, turn);
-        let first = self.iter().next().filter(|_| self.turns.len() > MAX_RELEASED)?;
+        let sequence = self.by_sequence.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.by_sequence.insert(sequence, n);
+        self.sequences.insert(n, sequence);
+        let first = self.iter().next().filter(|_| self.sequences.len() > MAX_RELEASED)?;
         self.remove(first);
         Some(first)
     }
 
     pub(super) fn remove(&mut self, n: u128) {
-        if let Some(turn) = self.turns.remove(&n) {
-            self.by_turn.remove(&turn);
+        if let Some(sequence) = self.sequences.remove(&n) {
+            self.by_sequence.remove(&sequence);
         }
     }
 
     pub(super) fn contains(&self, n: u128) -> bool {
-        self.turns.contains_key(&n)
+        self.sequences.contains_key(&n)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = u128> {
-        self.by_turn.values().copied()
+        self.by_sequence.values().copied()
     }
 }

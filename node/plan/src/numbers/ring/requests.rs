@@ -103,7 +103,8 @@ impl Requests {
         outbox: &mut Outbox,
     ) -> bool {
         let waiting: Vec<u64> = self.dynamic().collect();
-        let numbers = ledger.numbers().resting().filter(|n| ledger.can_allocate_dynamically(*n));
+        let numbers =
+            ledger.numbers().quarantined().filter(|n| ledger.can_allocate_dynamically(*n));
         let numbers: Vec<u128> = numbers.take(waiting.len()).collect();
         for (&request, &number) in waiting.iter().zip(&numbers) {
             ledger.forget_fixed(number);
@@ -125,7 +126,7 @@ impl Requests {
         self.pending.retain(|&id, request| {
             if let Wish::Exact(n) = request.wish
                 && request.ask_at.is_some_and(|at| at <= now)
-                && let Some((_, row)) = ledger.ranges().of(n)
+                && let Some((_, row)) = ledger.ranges().containing(n)
                 && row.holder != ledger.me()
                 && row.state == State::Held
             {
@@ -174,7 +175,7 @@ impl Requests {
             let why = match request.wish {
                 _ if !ledger.mode.allocates => Refusal::NotSynced,
                 Wish::Any => why_none_free(),
-                Wish::Exact(n) => match ledger.ranges().of(n) {
+                Wish::Exact(n) => match ledger.ranges().containing(n) {
                     Some((_, row)) if row.holder == ledger.me() => {
                         Refusal::Unsettled(ledger.figures())
                     }

@@ -303,7 +303,7 @@ impl Search {
             let n = ledger.unused_at(holder)?;
             // Either the holder reported a quarantine, or this node saw the release.
             let reported = self.exhausted.get(&holder).is_some_and(|cached| cached.is_temporary);
-            (reported || ledger.numbers().rests_in(&(n..n + 1))).then_some((holder, n))
+            (reported || ledger.numbers().any_quarantined(&(n..n + 1))).then_some((holder, n))
         })
     }
 
@@ -410,7 +410,7 @@ fn first_holder_in(
     let (ranges, busy) = (ledger.ranges(), ledger.numbers().busy());
     let mut at = part.start;
     while let Some(n) = busy.first_gap(&(at..part.end)) {
-        let Some(((_, row), end)) = ranges.of(n).zip(ranges.end_of(n)) else {
+        let Some(((_, row), end)) = ranges.containing(n).zip(ranges.end_of(n)) else {
             at = ranges.next(n)?;
             continue;
         };

@@ -48,7 +48,7 @@ fn a_share_comes_in_one_round_trip_and_is_halved_at_most() {
     assert_eq!(net.take(2, Wish::Any), Ok(34));
     assert_eq!(net.asks, 2);
     assert_eq!(net.ring(0).rows().count(), 3);
-    net.check_whole();
+    net.assert_converged();
     // The holder no longer allocates the promised numbers.
     for n in 1..34 {
         assert_eq!(net.take(0, Wish::Any), Ok(n));
@@ -60,18 +60,18 @@ fn a_share_comes_in_one_round_trip_and_is_halved_at_most() {
 #[test]
 fn a_number_that_another_holds_is_handed_over_or_refused() {
     let mut net = Net::new(2, &space(1 << 64));
-    net.ahead = true;
+    net.prefetches = true;
     assert_eq!(net.take(1, Wish::Exact(500)), Ok(500));
     assert_eq!(net.take(0, Wish::Exact(500)), Err(Refusal::Taken(node(1))));
     assert_eq!(net.take(0, Wish::Any), Ok(0));
     assert_eq!(net.take(1, Wish::Exact(0)), Err(Refusal::Taken(node(0))));
     assert_eq!(net.ring(1).rows().count(), 3);
-    net.check_whole();
+    net.assert_converged();
     // The idle range is returned, which leaves each node with one range.
     net.release(1, 500);
     net.run(Duration::from_mins(3));
     assert_eq!(net.ring(0).rows().count(), 2);
-    net.check_whole();
+    net.assert_converged();
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn at_99_percent_every_last_number_is_found() {
     let mut found: Vec<u128> = freed.iter().map(|_| net.take(2, Wish::Any).unwrap()).collect();
     found.sort_unstable();
     assert_eq!(found, freed);
-    net.check_whole();
+    net.assert_converged();
     assert!(net.ring(0).rows().count() < 40, "{}", net.ring(0).rows().count());
 }
 
@@ -129,7 +129,7 @@ fn who_leaves_hands_everything_over() {
     net.run(Duration::from_secs(2));
     assert_eq!(net.ring(0).holdings(), 0);
     assert_eq!(net.take(0, Wish::Any), Err(Refusal::Leaving));
-    net.check_whole();
+    net.assert_converged();
     assert!(net.ring(1).rows().all(|(_, row)| row.holder != node(0)));
 }
 
@@ -145,9 +145,9 @@ fn what_a_leaver_used_rests_wherever_it_goes() {
     net.run(Duration::from_secs(2));
     assert_eq!(net.ring(1).holdings(), 0);
     // All other numbers can be allocated immediately.
-    let resting: Vec<u128> =
+    let quarantined: Vec<u128> =
         (0..64).filter(|n| net.ring(2).ledger.quarantined_until(*n).is_some()).collect();
-    assert_eq!((resting, net.ring(2).free()), (vec![used], 63));
+    assert_eq!((quarantined, net.ring(2).free()), (vec![used], 63));
     let given = net.take(2, Wish::Any).unwrap();
     assert_ne!(given, used);
     net.run(Duration::from_secs(61));
@@ -155,7 +155,7 @@ fn what_a_leaver_used_rests_wherever_it_goes() {
     net.release(0, used);
     net.run(Duration::from_secs(61));
     assert_eq!(net.take(2, Wish::Exact(used)), Ok(used));
-    net.check_whole();
+    net.assert_converged();
 }
 
 #[test]
@@ -168,21 +168,21 @@ fn nodes_that_leave_together_choose_those_that_stay() {
     (0..3).for_each(|host| net.begin_leaving(host));
     net.run(Duration::from_secs(2));
     assert!(net.depart(), "{:?} still have ranges", net.leaving);
-    net.check_whole();
+    net.assert_converged();
     assert!(net.ring(3).rows().all(|(_, row)| row.holder == node(3)));
 }
 
 #[test]
 fn ranges_of_nodes_that_left_without_handing_them_over_find_a_holder() {
     let mut net = Net::new(4, &space(256));
-    net.ahead = true;
+    net.prefetches = true;
     net.run(Duration::from_mins(1));
-    net.go(0);
-    net.go(1);
+    net.remove_host(0);
+    net.remove_host(1);
     net.run(Duration::from_secs(20));
     assert!(net.ring(2).rows().any(|(_, row)| row.holder == node(0)), "others may have them");
     net.run(Duration::from_mins(3));
-    net.check_whole();
+    net.assert_converged();
     assert!(net.ring(2).rows().all(|(_, row)| [node(2), node(3)].contains(&row.holder)));
     // Only an administrator can reclaim the ranges of an evicted node.
     net.kill(3);
@@ -215,7 +215,7 @@ fn two_administrators_reclaim_at_once() {
     assert!(net.ring(1).inherited().all(|range| range.from == node(0)));
     assert!(!heirs.is_empty() && !heirs.contains(&node(0)), "{heirs:?}");
     net.run(Duration::from_mins(2));
-    net.check_whole();
+    net.assert_converged();
     assert!(net.ring(3).rows().all(|(_, row)| row.holder != node(0)));
     // A number that the lost node's endpoint still uses stays reserved.
     assert_eq!(net.take(3, Wish::Exact(used[0])), Err(Refusal::Taken(node(0))));
@@ -270,9 +270,9 @@ fn a_minority_gives_the_numbers_that_its_heirs_would_give_last() {
 #[test]
 fn what_a_leaver_gave_to_a_lost_node_is_found_without_word_of_either() {
     // Host 1 does not hear that host 2 took the range of the leaving host 0, or not even of the promise.
-    for unheard in [vec![(2, 1)], vec![(0, 1), (2, 1)]] {
+    for dropped_row_links in [vec![(2, 1)], vec![(0, 1), (2, 1)]] {
         let mut net = Net::new(3, &space(64));
-        net.unheard = unheard;
+        net.dropped_row_links = dropped_row_links;
         net.leave(0);
         // The nodes compare their tables once a second.
         net.run(Duration::from_millis(900));
@@ -295,7 +295,7 @@ fn a_host_installed_anew_takes_over_its_own() {
     net.run(Duration::from_secs(31));
     assert!(net.reclaim(2, &[0], Heir::Me).unwrap() > 0);
     net.run(Duration::from_mins(2));
-    net.check_whole();
+    net.assert_converged();
     assert!(net.ring(2).free() > 40_000);
 }
 
@@ -304,12 +304,12 @@ fn every_node_goes_on_without_the_one_that_had_all() {
     // The subnets have fewer addresses than hosts, enough addresses, and practically unlimited addresses.
     for (hosts, size) in [(20, 13), (5, 256), (3, 1 << 64)] {
         let mut net = Net::new(hosts, &space(size));
-        net.ahead = true;
+        net.prefetches = true;
         net.run(Duration::from_mins(1));
         let asks = net.asks;
         net.run(Duration::from_mins(10));
         assert!(net.asks <= asks + hosts, "nobody goes on asking: {} after {asks}", net.asks);
-        net.check_whole();
+        net.assert_converged();
         assert!(net.ring(0).rows().count() <= 2 * hosts, "{:?}", net.ring(0).usage());
         let numbers = |net: &Net, host| net.ring(host).free();
         let free: u128 = (1..hosts).map(|host| numbers(&net, host)).sum();
@@ -325,12 +325,12 @@ fn every_node_goes_on_without_the_one_that_had_all() {
 #[test]
 fn a_holder_out_of_reach_is_asked_through_another_node() {
     let mut net = Net::new(3, &space(64));
-    net.apart = Some((0, 1));
+    net.partitioned_pair = Some((0, 1));
     assert!(net.take(1, Wish::Any).is_ok());
     assert_eq!(net.take(1, Wish::Exact(5)), Ok(5));
     assert_eq!(net.take(0, Wish::Exact(5)), Err(Refusal::Taken(node(1))));
     net.run(Duration::from_secs(2));
-    net.check_whole();
+    net.assert_converged();
 }
 
 #[test]

@@ -47,8 +47,8 @@ fn donate_idle(now: Time, ledger: &mut Ledger, members: &Members, outbox: &mut O
 
 /// A live node that holds an adjacent range.
 fn neighbour(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<NodeId> {
-    let before = span.start.checked_sub(1).and_then(|n| ledger.ranges().of(n));
-    [before, ledger.ranges().of(span.end)]
+    let before = span.start.checked_sub(1).and_then(|n| ledger.ranges().containing(n));
+    [before, ledger.ranges().containing(span.end)]
         .into_iter()
         .flatten()
         .find(|(_, row)| row.state == State::Held && members.accepts_ranges(row.holder))

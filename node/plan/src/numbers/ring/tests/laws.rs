@@ -99,7 +99,7 @@ fn act(net: &mut Net, step: Step) {
     }
 }
 
-fn mend(net: &mut Net) {
+fn heal_and_converge(net: &mut Net) {
     net.manual = false;
     for host in 0..HOSTS {
         net.cut(host, false);
@@ -123,21 +123,21 @@ fn mend(net: &mut Net) {
         }
         net.run(Duration::from_mins(1));
     }
-    net.check_whole();
+    net.assert_converged();
 }
 
 proptest! {
     #[test]
     fn no_number_is_given_twice(
-        steps in prop::collection::vec(step(), 0..400), ahead in any::<bool>(),
+        steps in prop::collection::vec(step(), 0..400), prefetches in any::<bool>(),
     ) {
         // `Net` checks every allocation for duplicates.
         let mut net = Net::new(HOSTS, &Space::plain(SIZE).unwrap());
-        (net.manual, net.ahead) = (true, ahead);
+        (net.manual, net.prefetches) = (true, prefetches);
         for step in steps {
             act(&mut net, step);
         }
-        mend(&mut net);
+        heal_and_converge(&mut net);
         // Any node can still allocate any unused number.
         let used: usize = net.hosts.iter().map(|host| host.given.len()).sum();
         for n in used..usize::try_from(SIZE).unwrap() {
@@ -169,7 +169,7 @@ proptest! {
                 step => act(&mut net, step),
             }
         }
-        mend(&mut net);
+        heal_and_converge(&mut net);
         let stay: Vec<usize> = (0..HOSTS).filter(|host| !net.left.contains(host)).collect();
         let used: usize = net.hosts.iter().map(|host| host.given.len()).sum();
         for n in used..usize::try_from(SIZE).unwrap() {
@@ -225,5 +225,5 @@ fn what_is_behind_a_promise_that_was_lost_has_a_holder() {
     for step in steps {
         act(&mut net, step);
     }
-    mend(&mut net);
+    heal_and_converge(&mut net);
 }

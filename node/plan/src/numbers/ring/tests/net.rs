@@ -46,11 +46,11 @@ pub(super) struct Net {
     pub(super) manual: bool,
     pub(super) now: Time,
     /// Nodes prefetch a reserve of numbers.
-    pub(super) ahead: bool,
+    pub(super) prefetches: bool,
     /// Two nodes that can't reach each other, and reach all others.
-    pub(super) apart: Option<(usize, usize)>,
+    pub(super) partitioned_pair: Option<(usize, usize)>,
     /// Rows of the first node never reach the second.
-    pub(super) unheard: Vec<(usize, usize)>,
+    pub(super) dropped_row_links: Vec<(usize, usize)>,
     pub(super) asks: usize,
     /// Nodes that are about to leave, and those that have left.
     pub(super) leaving: BTreeSet<usize>,
@@ -80,9 +80,9 @@ impl Net {
             wire: VecDeque::new(),
             manual: false,
             now: Time(1),
-            ahead: false,
-            apart: None,
-            unheard: Vec::new(),
+            prefetches: false,
+            partitioned_pair: None,
+            dropped_row_links: Vec::new(),
             asks: 0,
             leaving: BTreeSet::new(),
             left: BTreeSet::new(),
@@ -198,8 +198,9 @@ impl Net {
 
     /// Delivers one message if the destination is reachable.
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: Message) {
-        let apart = [Some((from, to)), Some((to, from))].contains(&self.apart);
-        if !self.reach(from, to) || apart {
+        let partitioned_pair =
+            [Some((from, to)), Some((to, from))].contains(&self.partitioned_pair);
+        if !self.reach(from, to) || partitioned_pair {
             match message {
                 Message::Ask(id, _) => {
                     self.wire.push_back((from, from, Message::Answer(id, None)));
@@ -213,7 +214,7 @@ impl Net {
         }
         let now = self.now;
         match message {
-            Message::Entry(..) if self.unheard.contains(&(from, to)) => {}
+            Message::Entry(..) if self.dropped_row_links.contains(&(from, to)) => {}
             Message::Entry(key, stamp, row) => self.merge(to, key, stamp, row.as_ref()),
             Message::Ask(id, bytes) => {
                 self.next_handle += 1;
@@ -279,7 +280,7 @@ impl Net {
         }
     }
 
-    fn tell_members(&mut self, host: usize) {
+    fn update_members(&mut self, host: usize) {
         let gone: BTreeSet<usize> = self.left.union(&self.evicted).copied().collect();
         let members = (0..self.hosts.len()).filter(|n| !gone.contains(n));
         let members: Vec<(NodeId, bool)> =
@@ -338,14 +339,14 @@ impl Net {
         }
         self.hosts[host].ring = Some(ring);
         for n in 0..self.hosts.len() {
-            self.tell_members(n);
+            self.update_members(n);
         }
     }
 
     pub(super) fn cut(&mut self, host: usize, cut: bool) {
         self.hosts[host].cut = cut;
         for n in 0..self.hosts.len() {
-            self.tell_members(n);
+            self.update_members(n);
         }
     }
 
@@ -364,13 +365,13 @@ impl Net {
 
     pub(super) fn timeouts(&mut self) {
         for host in 0..self.hosts.len() {
-            self.tell_members(host);
+            self.update_members(host);
             let now = self.now;
             if let Some(ring) = self.hosts[host].ring.as_mut() {
                 if ring.poll_timeout() <= now {
                     ring.handle_timeout(now);
                 }
-                if self.ahead {
+                if self.prefetches {
                     ring.acquire(now);
                 }
                 if self.leaving.contains(&host) {
@@ -453,14 +454,14 @@ impl Net {
         for host in self.leaving.clone() {
             let ring = self.ring(host);
             if ring.holdings() == 0 && !ring.is_promised_ranges() {
-                self.go(host);
+                self.remove_host(host);
             }
         }
         self.leaving.is_empty()
     }
 
     /// Removes a node permanently, even if it still holds ranges.
-    pub(super) fn go(&mut self, host: usize) {
+    pub(super) fn remove_host(&mut self, host: usize) {
         self.kill(host);
         self.leaving.remove(&host);
         self.left.insert(host);
@@ -472,7 +473,7 @@ impl Net {
         down: &[usize],
         heir: Heir,
     ) -> Result<usize, TakeoverError> {
-        self.tell_members(host);
+        self.update_members(host);
         let down: Vec<NodeId> = down.iter().map(|n| node(*n)).collect();
         self.with(host, |ring, _| ring.reclaim(&down, heir))
     }
@@ -484,7 +485,7 @@ impl Net {
     }
 
     /// Asserts that all running nodes have the same rows, and that these cover the space exactly once.
-    pub(super) fn check_whole(&self) {
+    pub(super) fn assert_converged(&self) {
         let mut rings = self.hosts.iter().filter_map(|host| host.ring.as_ref());
         let first = rings.next().unwrap();
         let mut at = 0;

@@ -12,7 +12,7 @@ fn addresses(hosts: usize, size: u128) -> Net {
     Net::new(hosts, &Space::plain(size).unwrap().recycling())
 }
 
-fn job(net: &mut Net, host: usize) -> u128 {
+fn take_and_release(net: &mut Net, host: usize) -> u128 {
     let number = net.take(host, Wish::Any).unwrap();
     net.release(host, number);
     net.run(Duration::from_millis(200));
@@ -29,7 +29,7 @@ fn the_address_that_was_free_longest_is_given() {
             net.run(Duration::from_secs(1));
         }
         net.run(pause);
-        let given: Vec<u128> = (0..7).map(|_| job(&mut net, 0)).collect();
+        let given: Vec<u128> = (0..7).map(|_| take_and_release(&mut net, 0)).collect();
         assert_eq!(given, [3, 4, 2, 0, 1, 3, 4]);
     }
 }
@@ -37,7 +37,7 @@ fn the_address_that_was_free_longest_is_given() {
 #[test]
 fn resting_addresses_come_after_free_ones_of_any_host() {
     let mut net = addresses(2, 8);
-    let mut given: Vec<u128> = (0..8).map(|_| job(&mut net, 1)).collect();
+    let mut given: Vec<u128> = (0..8).map(|_| take_and_release(&mut net, 1)).collect();
     given.sort_unstable();
     assert_eq!(given, [0, 1, 2, 3, 4, 5, 6, 7]);
     // All addresses are now quarantined on the other host.

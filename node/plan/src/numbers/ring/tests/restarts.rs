@@ -40,11 +40,11 @@ fn is_silent(answer: Option<&Result<u128, Refusal>>) -> bool {
 fn a_live_holder_that_refuses_requests_at_first_is_asked_again() {
     for wish in WISHES {
         let mut net = two_nodes();
-        net.apart = Some((0, 1));
+        net.partitioned_pair = Some((0, 1));
         let request = request(&mut net, wish);
         net.run(SECOND);
         assert_eq!(net.answer(1, request), None, "{wish:?}");
-        net.apart = None;
+        net.partitioned_pair = None;
         net.run(SECOND);
         assert!(matches!(net.answer(1, request), Some(Ok(_))), "{wish:?}");
     }
@@ -73,7 +73,7 @@ fn a_request_waits_for_a_holder_that_is_restarting_or_suspected() {
 fn a_holder_that_stays_silent_is_named_at_the_timeout() {
     for wish in WISHES {
         let mut net = two_nodes();
-        net.apart = Some((0, 1));
+        net.partitioned_pair = Some((0, 1));
         let request = request(&mut net, wish);
         net.run(Config::default().patience + TICK_INTERVAL);
         assert!(is_silent(net.answer(1, request)), "{wish:?}");

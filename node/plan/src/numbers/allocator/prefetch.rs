@@ -9,23 +9,23 @@ use netdb_gossip_core::time::Time;
 use super::Allocator;
 
 /// The base interval between checks for a space whose reserve is low.
-pub(super) const LOOK: Duration = Duration::from_secs(1);
+pub(super) const RESERVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits the whole cluster to about 100 searches per second, however many nodes join simultaneously.
-const PACE_PER_NODE: Duration = Duration::from_millis(10);
+const SEARCH_SPACING_PER_NODE: Duration = Duration::from_millis(10);
 /// Prefetching stops at this total number of ranges, because every node stores a row for each range.
-const MAX_RANGES_AHEAD: usize = 131_072;
+const MAX_RANGES_FOR_PREFETCH: usize = 131_072;
 
 impl<Q, T> Allocator<Q, T> {
     /// If a check is due, starts a prefetch in the first ring whose reserve is low.
-    pub(super) fn look_ahead(&mut self, now: Time) {
-        if now < self.look_at {
+    pub(super) fn prefetch_if_due(&mut self, now: Time) {
+        if now < self.next_prefetch {
             return;
         }
         let nodes = u32::try_from(self.peers.others() + 1).unwrap_or(u32::MAX);
-        let pace = PACE_PER_NODE.saturating_mul(nodes);
-        let mut wait = pace.max(LOOK);
-        if self.is_trusted() && self.rows.len() < MAX_RANGES_AHEAD {
-            let mut shared = self.spaces.iter_mut().filter(|(_, open)| !open.alone);
+        let pace = SEARCH_SPACING_PER_NODE.saturating_mul(nodes);
+        let mut wait = pace.max(RESERVE_CHECK_INTERVAL);
+        if self.is_trusted() && self.rows.len() < MAX_RANGES_FOR_PREFETCH {
+            let mut shared = self.spaces.iter_mut().filter(|(_, open)| !open.is_local);
             let short = shared.find_map(|(id, open)| open.ring.acquire(now).then_some(*id));
             if let Some(id) = short {
                 wait = pace;
@@ -34,6 +34,6 @@ impl<Q, T> Allocator<Q, T> {
         }
         // Add jitter, so that nodes that started together don't send their requests together.
         let part = rendezvous::bid(&now.0.to_be_bytes(), &self.me) % 256;
-        self.look_at = now + wait / 2 + wait / 256 * u32::try_from(part).unwrap_or(0);
+        self.next_prefetch = now + wait / 2 + wait / 256 * u32::try_from(part).unwrap_or(0);
     }
 }
