@@ -1,5 +1,7 @@
 //! The paths of the control API, for daemon and client.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 /// `GET`: [`Status`](crate::node::Status).
 pub const STATUS: &str = "/v1/status";
 /// `GET`: a list of [`Member`](crate::node::Member).
@@ -172,16 +174,9 @@ pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
 
 /// Everything but unreserved characters (RFC 3986 §2.3) as `%XX`.
 fn percent_encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            encoded.push('%');
-            encoded.push_str(&data_encoding::HEXUPPER.encode(&[byte]));
-        }
-    }
-    encoded
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 #[cfg(test)]
@@ -193,6 +188,7 @@ mod tests {
         assert_eq!(of_network(PEERS, "a/../b"), "/v1/scopes/a%2F..%2Fb/peers");
         assert_eq!(with_query(ROWS, &[]), "/v1/rows");
         assert_eq!(of_backend("a/b"), "/v1/endpoints/a%2Fb/backend");
+        assert_eq!(of_service("a-._~%+"), "/v1/services/a-._~%25%2B");
         assert_eq!(of_service("a b"), "/v1/services/a%20b");
         let query = with_query(ROWS, &[("key", "a&b=ü"), ("table", "t")]);
         assert_eq!(query, "/v1/rows?key=a%26b%3D%C3%BC&table=t");
