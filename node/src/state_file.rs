@@ -2,13 +2,13 @@
 //! leaves the old state or the new one.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use netnode_api::files::{self, Fsync};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 const VERSION: u32 = 1;
@@ -86,16 +86,8 @@ impl StateFile {
     }
 
     fn write(&self, text: &[u8]) -> Result<(), StateFileError> {
-        let write = || -> io::Result<()> {
-            let unfinished = self.path.with_extension("json.new");
-            let mut file = File::create(&unfinished)?;
-            file.write_all(text)?;
-            file.sync_all()?;
-            fs::rename(&unfinished, &self.path)?;
-            let folder = self.path.parent().unwrap_or(Path::new("."));
-            File::open(folder)?.sync_all()
-        };
-        write().map_err(|error| self.failed(error))
+        files::replace(&self.path, text, Fsync::FileAndDirectory)
+            .map_err(|error| self.failed(error))
     }
 
     fn failed(&self, error: io::Error) -> StateFileError {

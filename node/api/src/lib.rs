@@ -28,7 +28,11 @@ pub mod drivers;
 pub mod endpoints;
 pub mod error;
 pub mod evict;
+#[doc(hidden)]
+pub mod files;
 pub mod hosts;
+#[doc(hidden)]
+pub mod http;
 pub mod ipam;
 pub mod keys;
 pub mod lb;

@@ -5,17 +5,18 @@
 use std::{
     fs::{self, DirBuilder},
     io,
-    os::unix::fs::{DirBuilderExt, MetadataExt},
-    path::{Path, PathBuf},
+    os::unix::fs::DirBuilderExt,
+    path::Path,
     time::Duration,
 };
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::{
     Request, Response, StatusCode, body::Incoming, header, server::conn::http1, service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use netnode_api::{files::SocketFile, http};
 use serde_json::Value;
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -40,10 +41,9 @@ const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// A socket that listens; dropping it removes its file.
 #[derive(Debug)]
 pub(crate) struct PluginSocket {
+    /// Declared first, so that the file is removed before the listener closes.
+    file: SocketFile,
     listener: UnixListener,
-    path: PathBuf,
-    /// Device and inode: another process may have put its own socket there.
-    file: (u64, u64),
 }
 
 impl PluginSocket {
@@ -62,13 +62,13 @@ impl PluginSocket {
         // Left by an earlier process with the same PID.
         let _ = fs::remove_file(&unfinished);
         let listener = UnixListener::bind(&unfinished)?;
-        let file = fs::symlink_metadata(&unfinished)?;
+        let metadata = fs::symlink_metadata(&unfinished)?;
         let renamed = fs::rename(&unfinished, path);
         if renamed.is_err() {
             let _ = fs::remove_file(&unfinished);
         }
         renamed?;
-        Ok(Self { listener, path: path.to_owned(), file: (file.dev(), file.ino()) })
+        Ok(Self { file: SocketFile { path: path.to_owned(), metadata }, listener })
     }
 
     /// Answers requests for ever. `answer` is given the method and the body.
@@ -97,37 +97,20 @@ impl PluginSocket {
             }
         }
     }
-}
-
-impl PluginSocket {
-    /// Whether the path leads to it.
-    fn is_there(&self) -> bool {
-        let ours = |found: fs::Metadata| (found.dev(), found.ino()) == self.file;
-        fs::symlink_metadata(&self.path).is_ok_and(ours)
-    }
 
     /// Opens the socket anew if its file is gone: whoever installs or removes an engine cleans up its folder.
     async fn restore(&mut self) {
-        if self.is_there() {
+        if self.file.exists() {
             return;
         }
-        match Self::bind(&self.path).await {
+        match Self::bind(&self.file.path).await {
             Ok(new) => {
-                tracing::warn!(path = %self.path.display(), "recreated the Docker plugin socket, which had been removed");
+                tracing::warn!(path = %self.file.path.display(), "recreated the Docker plugin socket, which had been removed");
                 *self = new;
             }
             Err(error) => {
-                tracing::debug!(path = %self.path.display(), %error, "failed to recreate the Docker plugin socket");
+                tracing::debug!(path = %self.file.path.display(), %error, "failed to recreate the Docker plugin socket");
             }
-        }
-    }
-}
-
-impl Drop for PluginSocket {
-    fn drop(&mut self) {
-        if self.is_there() {
-            // If it can't be removed, the next start replaces it.
-            let _ = fs::remove_file(&self.path);
         }
     }
 }
@@ -157,11 +140,11 @@ where
     A: Future<Output = Value> + Send + 'static,
 {
     let method = request.uri().path().trim_matches('/').to_owned();
-    let body = timeout(READ_TIMEOUT, Limited::new(request.into_body(), MAX_BODY).collect()).await;
+    let body = timeout(READ_TIMEOUT, http::read_body(request.into_body(), MAX_BODY)).await;
     let value = match body.unwrap_or_else(|late| Err(late.into())) {
         Ok(body) => {
             // A task of its own: it is not left half done if the engine hangs up.
-            let done = tokio::spawn(answer(method.clone(), body.to_bytes())).await;
+            let done = tokio::spawn(answer(method.clone(), body)).await;
             done.unwrap_or_else(|error| {
                 failed(&method, &format!("internal error in netnode: {error}"))
             })

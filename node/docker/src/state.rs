@@ -3,13 +3,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
-    io::{self, Write},
+    fs, io,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
 
-use netnode_api::networks::CreateNetwork;
+use netnode_api::{
+    files::{self, Fsync},
+    networks::CreateNetwork,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::health::Stop;
@@ -94,18 +96,9 @@ impl State {
         let before = stored.clone();
         let changed = change(&mut stored);
         if *stored != before {
-            self.save(&stored)?;
+            files::replace(&self.path, &serde_json::to_vec(&*stored)?, Fsync::FileAndDirectory)?;
         }
         Ok(changed)
-    }
-
-    fn save(&self, stored: &Stored) -> io::Result<()> {
-        let unfinished = self.path.with_extension("json.new");
-        let mut file = File::create(&unfinished)?;
-        file.write_all(&serde_json::to_vec(stored)?)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, &self.path)?;
-        File::open(self.path.parent().unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 

@@ -4,14 +4,14 @@
 use std::{
     fs, io,
     os::unix::{
-        fs::{FileTypeExt, MetadataExt, PermissionsExt},
+        fs::{FileTypeExt, PermissionsExt},
         net::{SocketAddr, UnixListener as StdListener},
     },
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use netnode_api::start_failure::StartFailure;
+use netnode_api::{files::SocketFile, start_failure::StartFailure};
 use nix::unistd::{Gid, Group, chown};
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -61,10 +61,9 @@ fn holder(pid: Option<i32>) -> String {
 /// A socket that listens; dropping it removes its file.
 #[derive(Debug)]
 pub(crate) struct ControlSocket {
+    /// Declared first, so that the file is removed before the listener closes.
+    _file: SocketFile,
     pub(super) listener: UnixListener,
-    path: PathBuf,
-    /// Device and inode: if another process replaced the file, it is not ours to remove.
-    file: (u64, u64),
 }
 
 impl ControlSocket {
@@ -105,19 +104,9 @@ impl ControlSocket {
         }
         listener.set_nonblocking(true).map_err(io("configure"))?;
         let listener = UnixListener::from_std(listener).map_err(io("listen on"))?;
-        let file = fs::symlink_metadata(unfinished).map_err(io("create"))?;
+        let metadata = fs::symlink_metadata(unfinished).map_err(io("create"))?;
         fs::rename(unfinished, path).map_err(io("rename the temporary socket to"))?;
-        Ok(Self { listener, path: path.to_owned(), file: (file.dev(), file.ino()) })
-    }
-}
-
-impl Drop for ControlSocket {
-    fn drop(&mut self) {
-        let ours = |found: fs::Metadata| (found.dev(), found.ino()) == self.file;
-        if fs::symlink_metadata(&self.path).is_ok_and(ours) {
-            // If it can't be removed it is stale, and the next start replaces it.
-            let _ = fs::remove_file(&self.path);
-        }
+        Ok(Self { _file: SocketFile { path: path.to_owned(), metadata }, listener })
     }
 }
 
@@ -176,7 +165,7 @@ mod tests {
         let path = dir.path().join("s");
         let gid = Gid::current().to_string();
         let socket = ControlSocket::bind(&path, Some(&gid)).await.unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, MODE);
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, MODE);
         drop(socket);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

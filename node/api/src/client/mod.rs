@@ -14,9 +14,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Either, Full, Limited, channel::Channel};
-use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
-use hyper_util::rt::TokioIo;
+use http_body_util::{Either, Full, channel::Channel};
+use hyper::{Method, Response, StatusCode, body::Incoming};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time::timeout};
 
@@ -35,6 +34,7 @@ use crate::{
         TrustAuthority,
     },
     hosts::{AllEndpoints, AllFound},
+    http,
     ipam::{Reclaim, Takeovers, Usage},
     keys::{Keys, RotateToken, Token},
     lb::VirtualAddress,
@@ -506,11 +506,7 @@ impl Client {
     }
 
     async fn tell(&self, method: Method, path: &str) -> Result<(), ClientError> {
-        let exchange = async {
-            let body = Either::Left(Full::default());
-            good(self.request(method, path, body).await?).await.map(|_| ())
-        };
-        timeout(self.timeout, exchange).await.map_err(|_| ClientError::TimedOut(self.timeout))?
+        self.begin(method, path, Full::default()).await.map(drop)
     }
 
     /// The body of a good answer, to be read bit by bit.
@@ -543,19 +539,7 @@ impl Client {
             ClientError::Unreachable { socket: self.socket.clone(), source }
         };
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(ClientError::broken)?;
-        // It ends with the answer's body; what goes wrong on it is told there.
-        tokio::spawn(connection);
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, "netnode")
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(body)
-            .map_err(ClientError::broken)?;
-        sender.send_request(request).await.map_err(ClientError::broken)
+        http::send(stream, "netnode", method, path, body).await.map_err(ClientError::Broken)
     }
 }
 
@@ -566,8 +550,7 @@ fn json(body: &impl Serialize) -> Result<Full<Bytes>, ClientError> {
 }
 
 async fn collect(body: Incoming) -> Result<Bytes, ClientError> {
-    let collected = Limited::new(body, MAX_ANSWER).collect().await;
-    collected.map(http_body_util::Collected::to_bytes).map_err(ClientError::Broken)
+    http::read_body(body, MAX_ANSWER).await.map_err(ClientError::Broken)
 }
 
 /// The body of a success; anything else as an error.

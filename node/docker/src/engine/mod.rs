@@ -13,10 +13,9 @@ use std::{
 
 use activation::Lost;
 use bytes::{Bytes, BytesMut};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
-use hyper_util::rt::TokioIo;
-use netnode_api::client::ClientError;
+use http_body_util::{BodyExt, Full};
+use hyper::{Method, Response, StatusCode, body::Incoming};
+use netnode_api::{client::ClientError, http};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -184,18 +183,8 @@ impl Engine {
             )));
         }
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
-        let shaken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = shaken.map_err(broken)?;
-        // It ends with the answer's body; what goes wrong on it is told there.
-        tokio::spawn(connection);
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, "docker")
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(Full::new(Bytes::from(body.unwrap_or_default())))
-            .map_err(broken)?;
-        good(sender.send_request(request).await.map_err(broken)?).await
+        let body = Full::new(Bytes::from(body.unwrap_or_default()));
+        good(http::send(stream, "docker", method, path, body).await.map_err(broken)?).await
     }
 }
 
@@ -256,8 +245,7 @@ fn broken(error: impl std::fmt::Display) -> EngineError {
 }
 
 async fn collect(body: Incoming) -> Result<Bytes, EngineError> {
-    let collected = Limited::new(body, MAX_ANSWER).collect().await;
-    collected.map(http_body_util::Collected::to_bytes).map_err(broken)
+    http::read_body(body, MAX_ANSWER).await.map_err(broken)
 }
 
 async fn good(response: Response<Incoming>) -> Result<Incoming, EngineError> {

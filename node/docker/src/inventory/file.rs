@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 
+use netnode_api::files::{self, Fsync};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{Described, Inventory};
@@ -46,7 +47,5 @@ impl Inventory {
 }
 
 fn save(path: &Path, containers: &BTreeMap<String, Described>) -> io::Result<()> {
-    let unfinished = path.with_extension("json.new");
-    fs::write(&unfinished, serde_json::to_vec(containers)?)?;
-    fs::rename(unfinished, path)
+    files::replace(path, &serde_json::to_vec(containers)?, Fsync::Never)
 }

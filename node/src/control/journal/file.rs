@@ -4,10 +4,12 @@
 //! Must never keep netnode from starting: a line that can't be read, as after a power loss, is passed over.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io::{self, BufRead, BufReader, Read, Write},
     path::{Path, PathBuf},
 };
+
+use netnode_api::files::{self, Fsync};
 
 use super::{Journal, MAX_EVENTS, Noted};
 
@@ -60,11 +62,7 @@ impl JournalFile {
         if lines.is_some() {
             OpenOptions::new().append(true).open(&self.path)?.write_all(&text)?;
         } else {
-            let unfinished = self.path.with_extension("jsonl.new");
-            let mut file = File::create(&unfinished)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(unfinished, &self.path)?;
+            files::replace(&self.path, &text, Fsync::File)?;
         }
         self.saved = events.last().map_or(self.saved, |last| last.number);
         self.lines = lines.or(Some(events.len()));

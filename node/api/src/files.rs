@@ -1,0 +1,60 @@
+//! File handling that the daemon shares with its Docker plugin. Not part of the control API.
+
+use std::{
+    fs::{self, File, Metadata},
+    io::{self, Write},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+/// The `fsync` calls of [`replace`], which determine the state of the file after a power cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fsync {
+    /// The file may be empty or damaged.
+    Never,
+    /// The file has either its old or its new content.
+    File,
+    /// The file has its new content.
+    FileAndDirectory,
+}
+
+/// Replaces a file atomically by writing and renaming `PATH.new`. A failed write leaves the old file intact.
+pub fn replace(path: &Path, content: &[u8], fsync: Fsync) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    let mut file = File::create(&temporary)?;
+    file.write_all(content)?;
+    if fsync != Fsync::Never {
+        file.sync_all()?;
+    }
+    fs::rename(temporary, path)?;
+    if fsync == Fsync::FileAndDirectory {
+        File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Removes the file of a Unix socket when dropped, unless another process has replaced the file.
+#[derive(Debug)]
+pub struct SocketFile {
+    /// The path that clients connect to.
+    pub path: PathBuf,
+    /// The metadata from when the socket was bound, which identifies its inode.
+    pub metadata: Metadata,
+}
+
+impl SocketFile {
+    /// Whether the path still refers to this socket.
+    pub fn exists(&self) -> bool {
+        let inode = |file: &Metadata| (file.dev(), file.ino());
+        fs::symlink_metadata(&self.path).is_ok_and(|found| inode(&found) == inode(&self.metadata))
+    }
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if self.exists() {
+            // If this fails, the next start replaces the stale file.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
