@@ -1,5 +1,5 @@
-//! State of this host on disk: a small JSON file in the state directory that is replaced as a whole, so that a crash
-//! leaves the old state or the new one.
+//! Versioned JSON files in the state directory. Each save replaces the file atomically, so a crash leaves
+//! either the old or the new state.
 
 use std::{
     fs, io,
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 const VERSION: u32 = 1;
 
-/// The file could not be used.
+/// A failure to read, parse or write a state file.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{path}: {error}", path = path.display())]
 pub(crate) struct StateFileError {
@@ -28,7 +28,7 @@ pub(crate) struct StateFile {
 }
 
 #[derive(Serialize)]
-struct Written<'a, T> {
+struct Versioned<'a, T> {
     version: u32,
     #[serde(flatten)]
     content: &'a T,
@@ -44,7 +44,7 @@ impl StateFile {
         Self { path: state_dir.join(name) }
     }
 
-    /// The content that was saved last; the default if there is none.
+    /// Loads the saved content, or returns the default if the file does not exist.
     pub(crate) fn load<T: DeserializeOwned + Default>(&self) -> Result<T, StateFileError> {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
@@ -54,15 +54,16 @@ impl StateFile {
         let unreadable = |error: serde_json::Error| self.failed(error.into());
         let Version { version } = serde_json::from_slice(&bytes).map_err(unreadable)?;
         if version != VERSION {
-            let told = format!(
+            let message = format!(
                 "file format version {version} is not supported by this release of netnode"
             );
-            return Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, told)));
+            return Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, message)));
         }
         serde_json::from_slice(&bytes).map_err(unreadable)
     }
 
-    /// How far the clock was set back, at least, since the file was saved.
+    /// How far the file's modification time is in the future. The clock has been set back by at least this
+    /// much.
     pub(crate) fn saved_ahead(&self) -> Duration {
         let saved = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         saved.and_then(|at| at.duration_since(SystemTime::now()).ok()).unwrap_or_default()
@@ -70,11 +71,11 @@ impl StateFile {
 
     /// Replaces the file; the new content is durable when this returns.
     pub(crate) fn save<T: Serialize>(&self, content: &T) -> Result<(), StateFileError> {
-        let text = serde_json::to_vec(&Written { version: VERSION, content });
+        let text = serde_json::to_vec(&Versioned { version: VERSION, content });
         self.write(&text.map_err(|error| self.failed(error.into()))?)
     }
 
-    /// The same of fields that `add` appends as JSON, such as `"names":["web"]`.
+    /// Like [`Self::save`], but `add` appends serialised JSON fields, such as `"names":["web"]`.
     pub(crate) fn save_fields(
         &self,
         add: impl FnOnce(&mut String) -> Result<(), serde_json::Error>,
@@ -95,7 +96,7 @@ impl StateFile {
     }
 }
 
-/// Removes a file, if it is there.
+/// Removes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -120,11 +121,11 @@ mod tests {
         let content = Content { names: vec!["web".into()] };
         file.save(&content).unwrap();
         assert_eq!(file.load::<Content>().unwrap(), content);
-        for (text, told) in
+        for (text, message) in
             [("{", "names.json"), ("{\"version\": 2}", "version 2 is not supported")]
         {
             fs::write(&file.path, text).unwrap();
-            assert!(file.load::<Content>().unwrap_err().to_string().contains(told));
+            assert!(file.load::<Content>().unwrap_err().to_string().contains(message));
         }
     }
 }

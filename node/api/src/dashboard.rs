@@ -1,4 +1,4 @@
-//! The dashboard of a host.
+//! The request and response for opening a host's web dashboard.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The insides of a node, for people who debug one; fields may come and go.
+//! A node's internal state, for debugging. Fields may change between releases.
 
 use std::collections::BTreeMap;
 

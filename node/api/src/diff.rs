@@ -1,4 +1,4 @@
-//! In what two members differ.
+//! The request and result types for comparing the replicas of two members.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub struct DiffQuery {
 }
 
 impl DiffQuery {
-    /// Name and value of each parameter.
+    /// The URL query parameters, as name-value pairs.
     pub fn parameters(&self) -> Vec<(&'static str, &str)> {
         let network = self.network.as_deref().map(|network| ("network", network));
         let sides = [("left", &*self.left), ("right", &*self.right)];
@@ -61,7 +61,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// The words for it.
+    /// The verdict as displayed to users.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Equal => "equal",

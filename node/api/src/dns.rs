@@ -1,4 +1,4 @@
-//! Names: what a sandbox of this host would be told.
+//! Types for tracing a DNS query from the perspective of a local sandbox.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -3,10 +3,10 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The command that runs all safe commands.
+/// The command that applies all safe fixes.
 pub const FIX: &str = "netdbctl doctor --fix";
-/// A safe command with more bytes is shown as [`FIX`].
-const LONGEST_COMMAND: usize = 160;
+/// A safe fix whose command exceeds this many bytes is shown as [`FIX`] instead.
+const MAX_COMMAND_LEN: usize = 160;
 
 /// The result of running diagnostics on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -140,7 +140,7 @@ impl Cause {
         Self::Kernel,
     ];
 
-    /// Its name.
+    /// The cause's identifier in `doctor` output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Conntrack => "conntrack",
@@ -168,7 +168,7 @@ impl Cause {
 }
 
 impl Finding {
-    /// The finding with what to do, in one line.
+    /// Formats the finding and its remedy as one line.
     pub fn told(&self) -> String {
         let place = match self.place {
             None | Some(Place::Here) => "",
@@ -177,7 +177,7 @@ impl Finding {
         };
         match &self.command {
             Some(command) if self.cause == Cause::Firewall && place.is_empty() => {
-                let is_long = self.is_safe && command.len() > LONGEST_COMMAND;
+                let is_long = self.is_safe && command.len() > MAX_COMMAND_LEN;
                 format!(
                     "{}; to allow the traffic, run: {}",
                     self.what,

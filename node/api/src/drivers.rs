@@ -1,4 +1,4 @@
-//! Network drivers that are programs of their own.
+//! Events for external network drivers, which run as separate processes.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

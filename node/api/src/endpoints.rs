@@ -1,21 +1,21 @@
-//! Endpoints: sandboxes plugged into networks.
+//! Request and response types for endpoints, which attach sandboxes to networks.
 
 use std::ops::RangeInclusive;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The most aliases of an endpoint.
+/// The maximum number of aliases per endpoint.
 pub const MAX_ALIASES: usize = 1024;
-/// The most characters of an alias (RFC 1035, section 2.3.4).
+/// The maximum length of an alias (RFC 1035, section 2.3.4).
 pub const MAX_ALIAS_LEN: usize = 253;
-/// The most characters of an alias between two dots.
+/// The maximum length of one dot-separated label in an alias.
 pub const MAX_ALIAS_LABEL: usize = 63;
 
-/// Checks that a text can be an alias of an endpoint or a service: a name that DNS can carry.
+/// Checks that an endpoint or service alias is a valid DNS name.
 ///
 /// # Errors
-/// A sentence for people, which names the text.
+/// Returns a user-facing message that quotes the alias.
 pub fn check_alias(text: &str) -> Result<(), String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let why = if let Some(bad) = text.chars().find(|c| !allowed(*c)) {

@@ -1,4 +1,4 @@
-//! Answers to refused requests: a code for programs, a message and a hint for people.
+//! Error responses, with a machine-readable code and a human-readable message and hint.
 
 use std::fmt;
 
@@ -62,7 +62,7 @@ pub enum Code {
 }
 
 impl Code {
-    /// The HTTP status that goes with it.
+    /// The HTTP status for this error code.
     pub fn status(self) -> u16 {
         match self {
             Self::Invalid => 400,
@@ -84,7 +84,7 @@ impl Problem {
         Self { code, message: message.to_string(), hint: None }
     }
 
-    /// The same with what to do about it.
+    /// Adds a suggested remedy.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());

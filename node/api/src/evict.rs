@@ -1,4 +1,4 @@
-//! Throwing nodes out of the cluster, and the key that it takes.
+//! Types for evicting nodes, and for managing the authority key that signs evictions.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! All hosts of the cluster at once: their endpoints, who has a name or an address, and what happens.
+//! Types for cluster-wide queries: endpoint lists, searches by name or address, and events.
 
 use std::fmt;
 

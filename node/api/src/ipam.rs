@@ -1,6 +1,6 @@
-//! Allocation of addresses, subnets and VNIs: usage, and taking over those of lost hosts.
+//! Types for reporting the usage of addresses, subnets and VNIs, and for reclaiming them from failed hosts.
 //!
-//! Counts are decimal: a subnet of IPv6 has more than fit a number of JSON.
+//! Counts are decimal strings, because the size of an IPv6 subnet does not fit in a JSON number.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The keyring and the join token as people see them. Key material never appears here.
+//! Types for the keyring's status and the join token. They never contain the keyring's key material.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

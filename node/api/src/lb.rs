@@ -1,4 +1,4 @@
-//! Load balancing: who gets what is for a virtual address, and why another does not.
+//! Types that show how a virtual address distributes traffic, and why a backend is excluded.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The control API of a netnode: the bodies that go over its Unix socket, and a small client.
+//! The request and response types of netnode's control API, and a client for it.
 //!
 //! HTTP/1.1 with JSON bodies on a Unix socket; long lists come as one JSON object per line, watches
 //! as server-sent events. Every error is an [`error::ErrorBody`]. Keys and values are bytes, carried
@@ -12,7 +12,7 @@
 //! # }
 //! ```
 //!
-//! This crate knows nothing of the daemon's insides and must never depend on them.
+//! This crate must never depend on the daemon's internals.
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
@@ -56,10 +56,10 @@ pub use payload::Payload;
 /// The default socket of the control API.
 pub const DEFAULT_SOCKET: &str = "/run/netnode.sock";
 
-/// The environment variable that names another socket, for netnode and netdbctl alike.
+/// The environment variable that overrides the socket path for both netnode and netdbctl.
 pub const SOCKET_VARIABLE: &str = "NETNODE_SOCKET";
 
-/// Fields that say nothing are left out: an older daemon refuses those that it doesn't know.
+/// Used to omit default values from requests, because an older daemon rejects unknown fields.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -1,20 +1,20 @@
-//! Reads metrics as netnode tells them: Prometheus' text format 0.0.4, as strictly as netnode writes it.
+//! A strict parser for the subset of the Prometheus text format 0.0.4 that netnode emits.
 //! <https://prometheus.io/docs/instrumenting/exposition_formats/#text-based-format>
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-/// One metric with all that it has to say.
+/// A metric family with its metadata and samples.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Metric {
-    /// Its name.
+    /// The family name, without histogram suffixes.
     pub name: String,
-    /// Its type.
+    /// The type from the `# TYPE` line.
     pub kind: Kind,
-    /// Its help text.
+    /// The text from the `# HELP` line.
     pub help: String,
-    /// Its figures.
+    /// The samples, in input order.
     pub samples: Vec<Sample>,
 }
 
@@ -22,18 +22,18 @@ pub struct Metric {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// It only grows, from 0 at the start of the process.
+    /// A value that starts at 0 with the process and only increases.
     Counter,
-    /// It goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
-    /// Counts by bounds, their sum and their number.
+    /// Bucket counts, with the sum and number of all observations.
     Histogram,
 }
 
 impl Kind {
     const ALL: [Self; 3] = [Self::Counter, Self::Gauge, Self::Histogram];
 
-    /// The word for it in the text.
+    /// The keyword in a `# TYPE` line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Counter => "counter",
@@ -43,55 +43,55 @@ impl Kind {
     }
 }
 
-/// One figure.
+/// The value of one time series.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Sample {
-    /// The metric's name; in a histogram with `_bucket`, `_sum` or `_count` behind it.
+    /// The metric's name, followed by `_bucket`, `_sum` or `_count` in a histogram.
     pub name: String,
-    /// The labels that tell it from the others of its metric.
+    /// The labels that distinguish this sample within its family.
     pub labels: BTreeMap<String, String>,
-    /// The figure.
+    /// The value at the time of the scrape.
     pub value: f64,
 }
 
-/// A text that is not what netnode tells.
+/// Input that does not follow netnode's metrics format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct ParseError {
-    /// From 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// The problem there.
+    /// A description of the error.
     pub what: String,
 }
 
-/// Reads a whole text.
+/// Parses a complete metrics response.
 pub fn parse(text: &str) -> Result<Vec<Metric>, ParseError> {
-    let mut reading = Reading::default();
+    let mut parser = Parser::default();
     for (i, line) in text.split_inclusive('\n').enumerate() {
         let whole = line
             .strip_suffix('\n')
             .ok_or_else(|| "the line does not end with a newline".to_owned());
         whole
-            .and_then(|line| reading.line(line))
+            .and_then(|line| parser.line(line))
             .map_err(|what| ParseError { line: i + 1, what })?;
     }
-    if reading.help.is_some() {
+    if parser.help.is_some() {
         let what = "the last metric has no TYPE line".to_owned();
         return Err(ParseError { line: text.lines().count(), what });
     }
-    Ok(reading.metrics)
+    Ok(parser.metrics)
 }
 
 #[derive(Default)]
-struct Reading {
+struct Parser {
     metrics: Vec<Metric>,
-    /// Names and labels that were told: each only once.
-    told: BTreeSet<(String, BTreeMap<String, String>)>,
-    /// Name and meaning of a metric whose type comes next.
+    /// The series parsed so far, for detecting duplicates.
+    seen: BTreeSet<(String, BTreeMap<String, String>)>,
+    /// The name and text of a `# HELP` line that awaits its `# TYPE` line.
     help: Option<(String, String)>,
 }
 
-impl Reading {
+impl Parser {
     fn line(&mut self, line: &str) -> Result<(), String> {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             let (name, help) = rest.split_once(' ').ok_or("the HELP line has no help text")?;
@@ -135,7 +135,7 @@ impl Reading {
         let (labels, figure) = labels(rest)?;
         let figure = figure.strip_prefix(' ').ok_or("expected a space followed by a value")?;
         let value: f64 = figure.parse().map_err(|_| format!("{figure:?} is not a number"))?;
-        if !self.told.insert((name.clone(), labels.clone())) {
+        if !self.seen.insert((name.clone(), labels.clone())) {
             return Err(format!("duplicate sample {name} with the same labels"));
         }
         metric.samples.push(Sample { name, labels, value });
@@ -158,7 +158,7 @@ fn checked_name(name: &str) -> Result<String, String> {
     }
 }
 
-/// The labels in braces, if there are any, and what stands behind them.
+/// Parses an optional label set in braces, and returns it with the remaining text.
 fn labels(text: &str) -> Result<(BTreeMap<String, String>, &str), String> {
     let mut labels = BTreeMap::new();
     let Some(mut rest) = text.strip_prefix('{') else { return Ok((labels, text)) };

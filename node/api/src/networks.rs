@@ -1,4 +1,4 @@
-//! Networks in libnetwork's sense: a driver, subnets and options, for endpoints to be on.
+//! Request and response types for networks. As in libnetwork, a network has a driver, subnets and options.
 
 mod differences;
 

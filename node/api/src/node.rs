@@ -1,4 +1,4 @@
-//! The node, its members and its networks as people see them.
+//! Types for a node's status, cluster membership and gossip scopes.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +61,7 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    /// The word for it.
+    /// The state as displayed to users.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -160,7 +160,7 @@ pub struct Rejoin {
 }
 
 impl Rejoin {
-    /// A request with this token, to these members.
+    /// Creates a request to rejoin through `peers` with a join token.
     pub fn new(token: String, peers: Vec<String>) -> Self {
         Self { token, peers }
     }

@@ -1,4 +1,5 @@
-//! The paths of the control API, for daemon and client.
+//! The URL paths of the control API, shared by the daemon and the client. Each path documents its methods and
+//! request types, with the response type after a colon.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -17,16 +18,16 @@ pub const NETWORK: &str = "/v1/networks/{network}";
 pub const ENDPOINTS: &str = "/v1/endpoints";
 /// `DELETE` detaches an endpoint of this host.
 pub const ENDPOINT: &str = "/v1/networks/{network}/endpoints/{endpoint}";
-/// `GET`: the [`Endpoint`](crate::endpoints::Endpoint) of this host with this name, id, start of an id, or caller's id.
-/// `POST` of a [`ChangeEndpoint`](crate::endpoints::ChangeEndpoint): the same. `DELETE` detaches it.
+/// `GET`: the local [`Endpoint`](crate::endpoints::Endpoint) with this name, ID, ID prefix or key. `POST` of
+/// a [`ChangeEndpoint`](crate::endpoints::ChangeEndpoint): the updated endpoint. `DELETE` detaches it.
 pub const ONE_ENDPOINT: &str = "/v1/endpoints/{endpoint}";
-/// `POST` of a [`ChangeBackend`](crate::endpoints::ChangeBackend): the
-/// [`Endpoint`](crate::endpoints::Endpoint), one of this host by its name, its id or the start of that.
+/// `POST` of a [`ChangeBackend`](crate::endpoints::ChangeBackend): the updated
+/// [`Endpoint`](crate::endpoints::Endpoint). Selects a local endpoint by name, ID or ID prefix.
 pub const BACKEND: &str = "/v1/endpoints/{endpoint}/backend";
-/// `GET`: server-sent [`DriverEvent`](crate::drivers::DriverEvent)s. Who holds the connection serves as this driver on
-/// this host.
+/// `GET`: server-sent [`DriverEvent`](crate::drivers::DriverEvent)s. The client acts as this driver on this
+/// host while the connection is open.
 pub const DRIVER: &str = "/v1/drivers/{driver}";
-/// `POST` of an [`EndpointState`](crate::endpoints::EndpointState) by the program that is its network's driver: the
+/// `POST` of an [`EndpointState`](crate::endpoints::EndpointState) by the network's external driver: the
 /// [`Endpoint`](crate::endpoints::Endpoint).
 pub const ENDPOINT_STATE: &str = "/v1/endpoints/{endpoint}/state";
 /// `GET`: [`AllEndpoints`](crate::hosts::AllEndpoints).
@@ -43,7 +44,7 @@ pub const FLOWS: &str = "/v1/hosts/flows";
 /// `GET`: [`AllSpread`](crate::traffic::AllSpread).
 pub const SPREAD: &str = "/v1/hosts/spread";
 /// `POST` of an [`OpenDashboard`](crate::dashboard::OpenDashboard): a server-sent
-/// [`Dashboard`](crate::dashboard::Dashboard), which is there until the connection ends.
+/// [`Dashboard`](crate::dashboard::Dashboard), which stays open until the connection closes.
 pub const DASHBOARD: &str = "/v1/dashboard";
 /// `GET`: a list of [`Service`](crate::services::Service). `POST` of a
 /// [`CreateService`](crate::services::CreateService): the [`Service`](crate::services::Service).
@@ -66,17 +67,17 @@ pub const DOCTOR_WARNINGS: &str = "/v1/doctor/warnings";
 pub const LB: &str = "/v1/lb";
 /// `GET` with a [`UsageQuery`](crate::ipam::UsageQuery): [`Usage`](crate::ipam::Usage).
 pub const IPAM_USAGE: &str = "/v1/ipam/usage";
-/// `POST` of a [`Reclaim`](crate::ipam::Reclaim): the [`Takeovers`](crate::ipam::Takeovers) that come of it.
+/// `POST` of a [`Reclaim`](crate::ipam::Reclaim): the resulting [`Takeovers`](crate::ipam::Takeovers).
 pub const IPAM_RECLAIM: &str = "/v1/ipam/reclaim";
-/// `GET`: the [`Takeovers`](crate::ipam::Takeovers) that are not over yet.
+/// `GET`: the pending [`Takeovers`](crate::ipam::Takeovers).
 pub const IPAM_TAKEOVERS: &str = "/v1/ipam/takeovers";
 /// `GET`: [`Scopes`](crate::node::Scopes).
 pub const SCOPES: &str = "/v1/scopes";
-/// `PUT` attaches, `DELETE` detaches.
+/// `PUT` attaches this node to a gossip scope, and `DELETE` detaches it.
 pub const SCOPE: &str = "/v1/scopes/{network}";
 /// `GET`: a list of [`Member`](crate::node::Member).
 pub const PEERS: &str = "/v1/scopes/{network}/peers";
-/// `POST`: this node's rows are published again; what it did not repeat goes.
+/// `POST` declares that this node has republished its rows. Rows that it did not republish are deleted.
 pub const COMPLETE: &str = "/v1/scopes/{network}/complete";
 /// `GET` with a [`RowQuery`](crate::rows::RowQuery): a list of [`Table`](crate::rows::Table).
 pub const TABLES: &str = "/v1/tables";
@@ -95,17 +96,17 @@ pub const KEYS: &str = "/v1/keys";
 pub const ROTATE_KEYS: &str = "/v1/keys/rotate";
 /// `GET`: [`Upgrade`](crate::upgrade::Upgrade).
 pub const UPGRADE: &str = "/v1/upgrade";
-/// `POST`: the cluster follows the highest version of the protocol that all live nodes speak,
+/// `POST` switches the cluster to the highest protocol version that all live nodes support:
 /// [`Upgrade`](crate::upgrade::Upgrade).
 pub const FINISH_UPGRADE: &str = "/v1/upgrade/finish";
-/// `GET`: [`WireGuard`](crate::wireguard::WireGuard). `POST` with
-/// [`SwitchWireGuard`](crate::wireguard::SwitchWireGuard): the same.
+/// `GET`, or `POST` of a [`SwitchWireGuard`](crate::wireguard::SwitchWireGuard):
+/// [`WireGuard`](crate::wireguard::WireGuard).
 pub const WIREGUARD: &str = "/v1/wireguard";
-/// `GET`: the [`Evictions`](crate::evict::Evictions) so far. `POST` of an [`Evict`](crate::evict::Evict): who was
-/// [`Evicted`](crate::evict::Evicted).
+/// `GET`: all [`Evictions`](crate::evict::Evictions). `POST` of an [`Evict`](crate::evict::Evict): the
+/// [`Evicted`](crate::evict::Evicted) nodes.
 pub const EVICTIONS: &str = "/v1/evictions";
-/// `GET`: who can evict nodes, an [`Authority`](crate::evict::Authority). `POST` makes the key in a cluster that has
-/// none, `DELETE` deletes it on this host: the same.
+/// `GET`: the [`Authority`](crate::evict::Authority) key's status. `POST` creates the key in a cluster that
+/// has none, and `DELETE` removes it from this host. Both return the new status.
 pub const AUTHORITY: &str = "/v1/authority";
 /// `POST` of an [`ExportAuthority`](crate::evict::ExportAuthority): the
 /// [`ExportedAuthority`](crate::evict::ExportedAuthority), which stays a secret.
@@ -120,13 +121,13 @@ pub const TOKEN: &str = "/v1/token";
 pub const ROTATE_TOKEN: &str = "/v1/token/rotate";
 /// `GET`: [`Stats`](crate::node::Stats).
 pub const STATS: &str = "/v1/stats";
-/// `GET`: the same and more in Prometheus' text format 0.0.4.
+/// `GET`: all metrics in the Prometheus text format 0.0.4.
 pub const METRICS: &str = "/v1/metrics";
 /// `POST`: [`Reloaded`](crate::node::Reloaded).
 pub const RELOAD: &str = "/v1/reload";
 /// `POST` a [`Rejoin`](crate::node::Rejoin): reconnects this member to its cluster, [`Rejoined`](crate::node::Rejoined).
 pub const REJOIN: &str = "/v1/rejoin";
-/// `POST`: leaves the cluster for good, [`Left`](crate::node::Left), then netnode ends.
+/// `POST` leaves the cluster permanently: [`Left`](crate::node::Left). The daemon then exits.
 pub const LEAVE: &str = "/v1/leave";
 
 /// `GET` with a [`DiffQuery`](crate::diff::DiffQuery): [`Diff`](crate::diff::Diff).
@@ -138,7 +139,7 @@ pub const SETTINGS: &str = "/v1/settings";
 /// `GET`: the description of this API, `OpenAPI` 3.1.
 pub const OPENAPI: &str = "/v1/openapi.json";
 
-/// `path` about one network, its name put into the place that waits for it.
+/// Fills in the `{network}` placeholder of `path`.
 pub fn of_network(path: &str, network: &str) -> String {
     path.replace("{network}", &percent_encode(network))
 }
@@ -153,7 +154,7 @@ pub fn of_one_endpoint(endpoint: &str) -> String {
     ONE_ENDPOINT.replace("{endpoint}", &percent_encode(endpoint))
 }
 
-/// The path of what an endpoint of this host is to its service.
+/// The path of a local endpoint's backend state.
 pub fn of_backend(endpoint: &str) -> String {
     BACKEND.replace("{endpoint}", &percent_encode(endpoint))
 }
@@ -163,7 +164,7 @@ pub fn of_service(service: &str) -> String {
     SERVICE.replace("{service}", &percent_encode(service))
 }
 
-/// `path` with these parameters behind it.
+/// Appends a percent-encoded query string to `path`.
 pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let query: Vec<String> = parameters
         .iter()
@@ -172,7 +173,7 @@ pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     if query.is_empty() { path.to_owned() } else { format!("{path}?{}", query.join("&")) }
 }
 
-/// Everything but unreserved characters (RFC 3986 §2.3) as `%XX`.
+/// Escapes everything except unreserved characters (RFC 3986 §2.3).
 fn percent_encode(text: &str) -> String {
     const ESCAPED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

@@ -1,4 +1,4 @@
-//! Bytes in JSON: as text where they are text, else in base64, always with the encoding beside them.
+//! The JSON representation of byte strings: UTF-8 text or base64, always tagged with the encoding.
 
 use std::{borrow::Cow, fmt};
 
@@ -26,13 +26,13 @@ pub enum Encoding {
     Hex,
 }
 
-/// The text does not decode in the encoding that it is said to be in.
+/// The text is not valid in its declared encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the text is not valid {0}")]
 pub struct DecodeError(&'static str);
 
 impl Encoding {
-    /// The bytes that `text` stands for.
+    /// Decodes `text` from this encoding.
     pub fn decode(self, text: &str) -> Result<Vec<u8>, DecodeError> {
         match self {
             Self::Text => Ok(text.as_bytes().to_vec()),
@@ -60,7 +60,7 @@ impl Payload {
         std::str::from_utf8(&self.0).ok()
     }
 
-    /// The encoding and the text in it, as they go into JSON and into queries.
+    /// Chooses an encoding and encodes the bytes, for use in JSON or a URL query.
     pub fn encoded(&self) -> (Encoding, Cow<'_, str>) {
         match self.as_text() {
             Some(text) => (Encoding::Text, Cow::Borrowed(text)),

@@ -1,18 +1,19 @@
-//! Ports of services as people write them.
+//! Parses and formats published ports in Docker's syntax.
 
 use std::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
 
 use crate::services::{PublishedPort, TargetPort};
 
 impl PublishedPort {
-    /// Its short form in text. PUBLISHED and TARGET are ports, or ranges `FIRST-LAST` of the same length.
+    /// The short syntax. PUBLISHED and TARGET are ports, or `FIRST-LAST` ranges of equal length.
     pub const FORM: &str = "[BIND:]PUBLISHED:TARGET[/PROTOCOL]";
 
-    /// The most ports in a range: as many as there are dynamic ports, which TURN servers use by default.
+    /// The maximum size of a port range. Fits the whole dynamic port range, which TURN servers use by
+    /// default.
     pub const MAX_COUNT: u16 = 16_384;
 
-    /// Whether a host can't have both: they share a protocol, a port number and an address. A range in the routing mesh
-    /// has its numbers at all addresses.
+    /// Whether two mappings conflict by sharing a protocol, port number and address. A range in the routing
+    /// mesh occupies its ports on all addresses.
     pub fn overlaps(&self, other: &Self) -> bool {
         let (own, theirs) = (self.numbers(self.published), other.numbers(other.published));
         let shared = own.start() <= theirs.end() && theirs.start() <= own.end();
@@ -29,7 +30,7 @@ impl PublishedPort {
         })
     }
 
-    /// As many ports as it has, from `first` on.
+    /// The range of `count` ports that starts at `first`.
     fn numbers(&self, first: u16) -> RangeInclusive<u16> {
         first..=first.saturating_add(self.count.unwrap_or(1).saturating_sub(1))
     }
@@ -38,7 +39,7 @@ impl PublishedPort {
 /// The default mode, and the only one that the short form has.
 const INGRESS: &str = "ingress";
 
-/// The short form; the long one for the mode `host`. Both parse back.
+/// Uses the short syntax, or the long syntax for `host` mode. Both can be parsed again.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { protocol, mode, bind, .. } = self;
@@ -68,7 +69,7 @@ impl FromStr for PublishedPort {
     }
 }
 
-/// `80/udp`; TCP if nothing is said.
+/// Parses `PORT[/PROTOCOL]`. The default protocol is TCP.
 impl FromStr for TargetPort {
     type Err = String;
 
@@ -94,7 +95,7 @@ fn short(text: &str) -> Result<PublishedPort, String> {
     Ok(PublishedPort { protocol, published, target, mode, bind, count })
 }
 
-/// An address of IPv6 is in brackets, since it has colons itself.
+/// Removes the brackets that an IPv6 address needs because it contains colons.
 fn unbracketed(text: &str) -> Result<String, String> {
     let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     match inside {
@@ -130,7 +131,7 @@ fn long(text: &str) -> Result<PublishedPort, String> {
     Ok(PublishedPort { protocol, published, target, mode, bind, count })
 }
 
-/// The first port of each side, and how many there are if they are ranges.
+/// Returns the first published port, the first target port and, for ranges, the number of ports.
 fn ranges(published: &str, target: &str) -> Result<(u16, u16, Option<u16>), String> {
     let ((first, count), (first_target, targets)) = (range(published)?, range(target)?);
     if count != targets {
@@ -143,7 +144,7 @@ fn ranges(published: &str, target: &str) -> Result<(u16, u16, Option<u16>), Stri
     Ok((first, first_target, (count > 1).then_some(count)))
 }
 
-/// The first port of `PORT` or `FIRST-LAST`, and how many there are.
+/// Parses `PORT` or `FIRST-LAST` into the first port and the number of ports.
 fn range(text: &str) -> Result<(u16, u16), String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);

@@ -20,7 +20,7 @@ pub enum Lifetime {
 }
 
 impl Lifetime {
-    /// The word for it.
+    /// The lifetime's name in queries and command output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Owner => "owner",
@@ -69,7 +69,7 @@ pub enum RowState {
 }
 
 impl RowState {
-    /// The word for it.
+    /// The state as displayed to users.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -150,7 +150,7 @@ impl RowQuery {
         self
     }
 
-    /// Selects keys that start so.
+    /// Selects the keys that start with `prefix`.
     #[must_use]
     pub fn with_prefix(mut self, prefix: &Payload) -> Self {
         let (encoding, text) = prefix.encoded();
@@ -163,7 +163,7 @@ impl RowQuery {
         self.encoding.decode(self.key.as_ref().or(self.prefix.as_ref()).map_or("", |text| text))
     }
 
-    /// Name and value of each parameter that is not at its default.
+    /// The URL query parameters that differ from their defaults.
     pub fn parameters(&self) -> Vec<(&'static str, &str)> {
         let mut parameters = Vec::new();
         let texts = [
@@ -219,7 +219,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// The word for it.
+    /// The operation's name in URL queries.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Create => "create",
@@ -276,7 +276,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Name and value of each parameter.
+    /// The URL query parameters, as name-value pairs.
     pub fn parameters(&self) -> Vec<(&'static str, &str)> {
         let mut parameters = vec![
             ("network", self.network.as_str()),
@@ -324,7 +324,7 @@ pub struct Unsaved {
     pub error: crate::error::Problem,
 }
 
-/// Most refused rows that a load reports one by one.
+/// The maximum number of rejected rows that a bulk load reports individually.
 pub const MAX_REFUSALS: usize = 16;
 
 /// A row that was rejected during a bulk load.
@@ -394,7 +394,7 @@ pub enum DeleteReason {
 }
 
 impl DeleteReason {
-    /// The words for it.
+    /// The reason as displayed to users.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Deleted => "deleted",

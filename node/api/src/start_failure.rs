@@ -1,4 +1,5 @@
-//! Why netnode did not start: it leaves the reason beside its socket, for clients that find nobody there.
+//! When netnode fails to start, it writes the reason to `SOCKET.error`. Clients report that reason when they
+//! cannot connect.
 
 use std::{
     fmt,
@@ -9,15 +10,15 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of the file that are read.
+/// The maximum number of bytes to read from the file.
 const MAX_FILE: u64 = 16 << 10;
 
 /// The error that kept netnode from running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartFailure {
-    /// The error.
+    /// The error message from the failed start.
     pub message: String,
-    /// The remedy.
+    /// A suggested remedy.
     pub hint: String,
 }
 
@@ -28,19 +29,20 @@ impl StartFailure {
             .ok()
     }
 
-    /// Leaves it for clients of this socket.
+    /// Saves the failure for clients of `socket`.
     ///
     /// # Errors
-    /// The socket's folder can't be written.
+    /// Fails if the socket's directory is not writable.
     pub fn write(&self, socket: &Path) -> io::Result<()> {
-        // A new file: in a folder that others can write, a link must not lead elsewhere.
+        // Always create a new file, to avoid following a symlink in a directory that other users can write
+        // to.
         Self::remove(socket);
         Ok(serde_json::to_writer(File::create_new(path(socket))?, self)?)
     }
 
-    /// netnode starts again: an earlier failure is over.
+    /// Removes the record of an earlier failure when netnode starts again.
     pub fn remove(socket: &Path) {
-        // As a rule there is none.
+        // The file usually does not exist.
         let _ = fs::remove_file(path(socket));
     }
 }

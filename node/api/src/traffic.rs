@@ -1,4 +1,4 @@
-//! How well hosts reach each other, who talks to whom, and how fast writes spread, over the whole cluster.
+//! Cluster-wide measurements: link quality between hosts, traffic flows, and write propagation times.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

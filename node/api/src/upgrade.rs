@@ -1,4 +1,4 @@
-//! The version of the protocol that the cluster follows, and what keeps it from the next one.
+//! Types that report the cluster's protocol version and the hosts that block an upgrade.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -17,7 +17,7 @@ pub struct WhyRequest {
 }
 
 impl WhyRequest {
-    /// A request about this connection.
+    /// Creates a request to check connectivity from `from` to `to`.
     pub fn new(from: impl Into<String>, to: impl Into<String>) -> Self {
         Self { from: from.into(), to: to.into() }
     }
@@ -82,7 +82,7 @@ impl Step {
         Self { check, result: StepResult::Ok, cause: None, detail, advice: None }
     }
 
-    /// A warning.
+    /// A check that produced a warning.
     pub fn warn(check: &str, detail: impl Into<String>) -> Self {
         Self { result: StepResult::Warn, ..Self::ok(check, detail) }
     }
@@ -97,7 +97,7 @@ impl Step {
         self.result == StepResult::Fail
     }
 
-    /// The same with advice.
+    /// Adds a suggested remedy.
     #[must_use]
     pub fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: Some(advice.into()), ..self }

@@ -1,4 +1,4 @@
-//! WireGuard between the hosts: whether the cluster uses it, and the way to each host.
+//! Types for turning WireGuard on or off, and for reporting the path to each host.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -80,7 +80,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// Its name.
+    /// The stage as displayed to users.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Off => "off",

@@ -1,4 +1,4 @@
-//! The command line: its commands, options and help, and nothing that acts on them.
+//! The clap definitions of all commands and options. The implementations are in `commands`.
 
 pub(crate) mod dns;
 pub(crate) mod endpoint;
@@ -419,10 +419,10 @@ pub(crate) enum Upgrade {
 }
 
 fn parse_since(text: &str) -> Result<u64, String> {
-    if matches!(text, "0s" | "0m" | "0h" | "0d") { Ok(0) } else { keys::parse_span(text) }
+    if matches!(text, "0s" | "0m" | "0h" | "0d") { Ok(0) } else { keys::parse_duration_secs(text) }
 }
 
-/// Joins `--prefer-local` with a `true` or `false` behind it. Any other word there is the service.
+/// Joins `--prefer-local` with a following `true` or `false`. Any other following word is the service name.
 pub(crate) fn joined(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut all: Vec<OsString> = Vec::new();
     for word in words {
@@ -452,7 +452,7 @@ mod tests {
         fn check(command: &clap::Command, path: &str) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(help.contains("Examples:"), "{path} has no examples");
-            // A command that a terminal wraps is two to whoever copies it.
+            // A wrapped example turns into two commands when it is copied.
             let wide = help.lines().find(|line| line.chars().count() > 80);
             assert_eq!(wide, None, "{path} has a line that a terminal wraps");
             for sub in command.get_subcommands() {

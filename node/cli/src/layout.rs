@@ -8,31 +8,31 @@ mod columns;
 use std::io::{self, Write};
 
 use crate::{
-    terminal::{Look, Terminal},
-    text::{fit, harmless, width, wrap},
+    terminal::{Terminal, Tone},
+    text::{escape_controls, fit, width, wrap},
 };
 pub(crate) use columns::Column;
 
-/// Rows that are held back to choose widths.
+/// The number of rows that are buffered to choose column widths.
 pub(crate) const LOOK_AHEAD: usize = 1000;
 
-/// The text of one cell and what it is.
+/// The text and style of one table cell.
 #[derive(Clone, Debug)]
 pub(crate) struct Cell {
     text: String,
     terminal_text: Option<String>,
-    look: Look,
+    tone: Tone,
 }
 
 impl Cell {
-    /// All tables are printed here: no control character in a cell reaches the terminal.
+    /// Escapes control characters, so that no table can pass them to the terminal.
     pub(crate) fn new(text: impl Into<String>) -> Self {
-        Self { text: harmless(&text.into()), terminal_text: None, look: Look::Plain }
+        Self { text: escape_controls(&text.into()), terminal_text: None, tone: Tone::Plain }
     }
 
     /// Shows clearer text on a terminal, while scripts keep the released value.
     pub(crate) fn on_terminal(mut self, text: &str) -> Self {
-        self.terminal_text = Some(harmless(text));
+        self.terminal_text = Some(escape_controls(text));
         self
     }
 
@@ -40,20 +40,20 @@ impl Cell {
         self.terminal_text.as_ref().unwrap_or(&self.text)
     }
 
-    pub(crate) fn look(mut self, look: Look) -> Self {
-        self.look = look;
+    pub(crate) fn tone(mut self, tone: Tone) -> Self {
+        self.tone = tone;
         self
     }
 }
 
-/// Prints rows as they come.
+/// A streaming table printer.
 pub(crate) struct Layout<'c> {
     columns: &'c [Column],
-    /// The width to cut at; `None` for full cells.
+    /// The maximum table width; `None` disables truncation.
     limit: Option<usize>,
     aligned: bool,
     color: bool,
-    held: Vec<Vec<Cell>>,
+    buffered: Vec<Vec<Cell>>,
     /// The width of each column, once chosen. A hidden column has no width.
     widths: Option<Vec<Option<usize>>>,
     is_truncated: bool,
@@ -62,14 +62,14 @@ pub(crate) struct Layout<'c> {
 }
 
 impl<'c> Layout<'c> {
-    /// For this terminal; `wide` cuts nothing.
+    /// Creates a table that fits `terminal`. `wide` disables truncation.
     pub(crate) fn new(columns: &'c [Column], terminal: Terminal, wide: bool) -> Self {
         Self {
             columns,
             limit: terminal.width.filter(|_| !wide),
             aligned: terminal.width.is_some(),
             color: terminal.color,
-            held: Vec::new(),
+            buffered: Vec::new(),
             widths: None,
             is_truncated: false,
             full_output_flag: "--wide",
@@ -81,19 +81,19 @@ impl<'c> Layout<'c> {
         if self.widths.is_some() {
             return self.write_row(out, &cells);
         }
-        self.held.push(cells);
+        self.buffered.push(cells);
         let enough = if self.aligned { LOOK_AHEAD } else { 1 };
-        if self.held.len() < enough { Ok(()) } else { self.settle(out) }
+        if self.buffered.len() < enough { Ok(()) } else { self.flush_buffered(out) }
     }
 
-    /// Writes what is still held back. A table without rows still has its heading.
+    /// Writes the buffered rows and the footer. An empty table still gets its heading.
     pub(crate) fn finish(mut self, out: &mut dyn Write) -> io::Result<()> {
         if self.widths.is_none() {
-            self.settle(out)?;
+            self.flush_buffered(out)?;
         }
         let (Some(limit), Some(footer)) = (self.limit, self.footer()) else { return Ok(()) };
         let lines = wrap(&footer, limit);
-        lines.iter().try_for_each(|line| writeln!(out, "{}", Look::Aside.paint(line, self.color)))
+        lines.iter().try_for_each(|line| writeln!(out, "{}", Tone::Dimmed.paint(line, self.color)))
     }
 
     /// Explains what did not fit and how to see it.
@@ -110,11 +110,12 @@ impl<'c> Layout<'c> {
         Some(format!("Hidden columns: {}. Use {flag} to show everything.", hidden.join(", ")))
     }
 
-    fn settle(&mut self, out: &mut dyn Write) -> io::Result<()> {
-        let held = std::mem::take(&mut self.held);
-        self.widths = Some(columns::widths(self.columns, &held, self.limit.unwrap_or(usize::MAX)));
+    fn flush_buffered(&mut self, out: &mut dyn Write) -> io::Result<()> {
+        let buffered = std::mem::take(&mut self.buffered);
+        self.widths =
+            Some(columns::widths(self.columns, &buffered, self.limit.unwrap_or(usize::MAX)));
         self.write_row(out, &self.columns.iter().map(Column::heading).collect::<Vec<_>>())?;
-        held.iter().try_for_each(|row| self.write_row(out, row))
+        buffered.iter().try_for_each(|row| self.write_row(out, row))
     }
 
     fn write_row(&mut self, out: &mut dyn Write, cells: &[Cell]) -> io::Result<()> {
@@ -123,7 +124,7 @@ impl<'c> Layout<'c> {
         let mut line = String::new();
         for (i, ((cell, column), room)) in cells.iter().zip(self.columns).zip(widths).enumerate() {
             if !self.aligned {
-                line.push_str(&cell.look.paint(&cell.text, self.color));
+                line.push_str(&cell.tone.paint(&cell.text, self.color));
                 line.push_str(if i == last { "" } else { "\t" });
                 continue;
             }
@@ -135,7 +136,7 @@ impl<'c> Layout<'c> {
             if column.right {
                 line.push_str(&padding);
             }
-            line.push_str(&cell.look.paint(&text, self.color));
+            line.push_str(&cell.tone.paint(&text, self.color));
             if !column.right && i != last {
                 line.push_str(&padding);
             }

@@ -1,7 +1,7 @@
-//! `netdbctl`: shows and changes a running netnode through its control API.
+//! `netdbctl` inspects and manages a running netnode through its control API.
 //!
-//! A library, so that tests run whole command lines without a process for each. It talks to the
-//! daemon through `netnode-api` only, and must never touch a state directory or a socket of a node.
+//! This is a library so that tests can run commands without spawning processes. It must access the daemon
+//! only through `netnode-api`, never through the state directory or other sockets.
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
@@ -29,13 +29,13 @@ use failure::Failure;
 pub use failure::exit;
 use terminal::Terminal;
 
-/// Input and output of a command line.
+/// The standard streams of a command, which tests can replace.
 pub struct Io<'a> {
-    /// Results.
+    /// Standard output, for results.
     pub out: &'a mut dyn Write,
-    /// Errors, hints and progress.
+    /// Standard error, for errors, hints and progress.
     pub err: &'a mut dyn Write,
-    /// For values and rows from standard input.
+    /// Standard input, for values, rows and prompts.
     pub input: &'a mut dyn BufRead,
     /// Properties of the terminal.
     pub terminal: Terminal,
@@ -46,7 +46,7 @@ pub async fn run(args: impl IntoIterator<Item = OsString>, io: &mut Io<'_>) -> u
     let matches = help::groups::command().try_get_matches_from(args::joined(args));
     let args = match matches.and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,
-        Err(error) => return refuse(&error, io),
+        Err(error) => return report_clap_error(&error, io),
     };
     io.terminal = io.terminal.with_color(args.color);
     let client = Client::new(&args.socket).with_timeout(Duration::from_secs(args.timeout));
@@ -55,15 +55,15 @@ pub async fn run(args: impl IntoIterator<Item = OsString>, io: &mut Io<'_>) -> u
     match done {
         Ok(()) => exit::OK,
         Err(failure) => {
-            // If standard error is gone, the exit code still tells.
-            let _ = failure.tell(io.err, io.terminal);
+            // If standard error is closed, the exit code still reports the failure.
+            let _ = failure.report(io.err, io.terminal);
             failure.code()
         }
     }
 }
 
-/// Help and version go out as asked; everything else is a mistake on the command line.
-fn refuse(error: &clap::Error, io: &mut Io<'_>) -> u8 {
+/// Prints clap's help, version or usage error, and returns the exit code.
+fn report_clap_error(error: &clap::Error, io: &mut Io<'_>) -> u8 {
     let styled = error.render();
     let (to, color): (&mut dyn Write, bool) = if error.use_stderr() {
         (io.err, io.terminal.err_color)

@@ -1,4 +1,4 @@
-//! The binary: everything it does is in the library beside it.
+//! The entry point of `netdbctl`, which runs the library with the process's arguments and standard streams.
 
 use std::{io, process::ExitCode};
 
@@ -9,13 +9,13 @@ fn main() -> ExitCode {
     let mut input = io::stdin().lock();
     let terminal = netnode_cli::terminal::Terminal::detect();
     let mut io = Io { out: &mut out, err: &mut err, input: &mut input, terminal };
-    // A worker of its own keeps the connection alive while this thread waits for standard input.
+    // A separate worker drives the connection while this thread blocks on standard input.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     match runtime {
         Ok(runtime) => ExitCode::from(runtime.block_on(run(std::env::args_os(), &mut io))),
         Err(error) => {
-            // Standard error may be gone; there is nobody else to tell.
+            // A failure to write to standard error cannot be reported.
             let _ = writeln!(io.err, "netdbctl: error: failed to start the async runtime: {error}");
             ExitCode::FAILURE
         }

@@ -22,27 +22,27 @@ pub enum ColorChoice {
 /// The terminal that a command line runs on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Terminal {
-    /// Columns of the terminal that results go to; `None` if they go elsewhere.
+    /// The terminal's width in columns; `None` if standard output is not a terminal.
     pub width: Option<usize>,
     /// Whether results are coloured.
     pub color: bool,
     /// Whether errors are coloured.
     pub err_color: bool,
-    /// Whether somebody can be asked.
+    /// Whether the user can be prompted.
     pub interactive: bool,
 }
 
-/// Terminals that don't tell their width.
-const USUAL_WIDTH: usize = 80;
+/// The fallback for terminals that don't report their width.
+const DEFAULT_WIDTH: usize = 80;
 
 impl Terminal {
-    /// Looks at the process's own standard streams.
+    /// Detects the properties from the process's standard streams and environment.
     pub fn detect() -> Self {
         let (out, err) = (io::stdout().is_terminal(), io::stderr().is_terminal());
-        let told = terminal_size::terminal_size().map(|(width, _)| usize::from(width.0));
+        let reported = terminal_size::terminal_size().map(|(width, _)| usize::from(width.0));
         let chosen = env::var("COLUMNS").ok().and_then(|text| text.parse().ok());
-        let width = chosen.or(told).filter(|width| *width > 0).unwrap_or(USUAL_WIDTH);
-        // https://no-color.org: any value but the empty one.
+        let width = chosen.or(reported).filter(|width| *width > 0).unwrap_or(DEFAULT_WIDTH);
+        // Any non-empty value disables colour; see https://no-color.org.
         let plain = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || env::var_os("TERM").is_some_and(|term| term == "dumb");
         Self {
@@ -58,7 +58,7 @@ impl Terminal {
         if self.width.is_some() { on_terminal } else { piped }
     }
 
-    /// The same as somebody chose on the command line.
+    /// Applies the `--color` option.
     #[must_use]
     pub fn with_color(mut self, choice: ColorChoice) -> Self {
         match choice {
@@ -70,30 +70,30 @@ impl Terminal {
     }
 }
 
-/// The role of a piece of text, which decides on its colour.
+/// The role of a piece of text, which determines its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum Tone {
     Plain,
     Heading,
     Good,
-    Doubtful,
+    Warning,
     Bad,
-    Aside,
+    Dimmed,
 }
 
-impl Look {
+impl Tone {
     pub(crate) fn style(self) -> Style {
         match self {
             Self::Plain => Style::new(),
             Self::Heading => Style::new().bold(),
             Self::Good => AnsiColor::Green.on_default(),
-            Self::Doubtful => AnsiColor::Yellow.on_default(),
+            Self::Warning => AnsiColor::Yellow.on_default(),
             Self::Bad => AnsiColor::Red.on_default().bold(),
-            Self::Aside => Style::new().dimmed(),
+            Self::Dimmed => Style::new().dimmed(),
         }
     }
 
-    /// `text` in this look, if there is colour.
+    /// Wraps `text` in this tone's ANSI style if `color` is set.
     pub(crate) fn paint(self, text: &str, color: bool) -> String {
         let style = self.style();
         if color { format!("{style}{text}{style:#}") } else { text.to_owned() }

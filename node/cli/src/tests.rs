@@ -1,4 +1,4 @@
-//! Whole command lines without a daemon: help, mistakes, exit codes.
+//! Tests of help, usage errors and exit codes that need no real daemon.
 
 mod aliases;
 
@@ -61,7 +61,7 @@ async fn completions_know_every_command() {
     assert_eq!(run_line("netdbctl completions ksh93").await.0, exit::USAGE);
 }
 
-/// The files that there have to be.
+/// The expected man page file names for a command and its subcommands.
 fn pages(command: &clap::Command, name: &str) -> Vec<String> {
     let subs = command.get_subcommands().filter(|sub| sub.get_name() != "help");
     let below = subs.flat_map(|sub| pages(sub, &format!("{name}-{}", sub.get_name())));

@@ -1,24 +1,25 @@
-//! Values as text for people: nothing in a row can move the cursor, break a line or turn its direction.
+//! Formats values for display. Untrusted text is escaped so that it cannot move the cursor, break a line or
+//! change the text direction.
 
 use std::fmt::{Display, Write};
 
 use netnode_api::Payload;
 use unicode_width::UnicodeWidthChar;
 
-/// `text` on one line, with what a terminal would act on written out, so that the text can be told from it.
+/// Escapes control characters and backslashes, so that the result is one unambiguous line.
 pub(crate) fn escaped(text: &str) -> String {
-    harmless(&text.replace('\\', "\\\\"))
+    escape_controls(&text.replace('\\', "\\\\"))
 }
 
-/// The same without doubling backslashes: what was escaped already stays as it is.
-pub(crate) fn harmless(text: &str) -> String {
+/// Like [`escaped`], but keeps backslashes, so that escaped text is not escaped twice.
+pub(crate) fn escape_controls(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
             '\n' => shown.push_str("\\n"),
             '\r' => shown.push_str("\\r"),
             '\t' => shown.push_str("\\t"),
-            c if acts_on_terminals(c) => {
+            c if needs_escaping(c) => {
                 // Writing to a String can't fail.
                 let _ = write!(shown, "\\u{{{:x}}}", u32::from(c));
             }
@@ -28,13 +29,14 @@ pub(crate) fn harmless(text: &str) -> String {
     shown
 }
 
-/// A JSON document with what a terminal would act on as `\u009b`, which is the same character to any reader.
+/// Escapes terminal control characters in a JSON document, for example as `\u009b`, without changing its
+/// meaning.
 ///
-/// `serde_json` writes only the controls below U+0020 so. Outside of strings JSON has no others.
+/// `serde_json` escapes only the controls below U+0020. All others can occur only inside strings.
 pub(crate) fn json(document: &str) -> String {
     let mut shown = String::with_capacity(document.len());
     for c in document.chars() {
-        if c < ' ' || !acts_on_terminals(c) {
+        if c < ' ' || !needs_escaping(c) {
             shown.push(c);
             continue;
         }
@@ -46,19 +48,19 @@ pub(crate) fn json(document: &str) -> String {
     shown
 }
 
-/// Whether a text looks the same everywhere; it may have several lines.
+/// Whether `text` needs no escaping, apart from newlines and tabs.
 pub(crate) fn is_plain(text: &str) -> bool {
-    text.chars().all(|c| matches!(c, '\n' | '\t') || !acts_on_terminals(c))
+    text.chars().all(|c| matches!(c, '\n' | '\t') || !needs_escaping(c))
 }
 
-/// Controls, and characters that hide text or turn its direction (Unicode's Cf where it matters on a terminal).
-fn acts_on_terminals(c: char) -> bool {
+/// Matches control characters, and the Unicode format characters (Cf) that hide text or change its direction.
+fn needs_escaping(c: char) -> bool {
     let hides = matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
         | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}');
     hides || c.is_control()
 }
 
-/// Bytes as text where they are text, else in hexadecimal after `0x`.
+/// Formats bytes as escaped text if they are UTF-8, or else in hexadecimal with a `0x` prefix.
 pub(crate) fn payload(payload: &Payload) -> String {
     match payload.as_text() {
         Some(text) => escaped(text),
@@ -66,19 +68,19 @@ pub(crate) fn payload(payload: &Payload) -> String {
     }
 }
 
-/// Columns that `text` takes on a terminal.
+/// The display width of `text` in terminal columns.
 pub(crate) fn width(text: &str) -> usize {
     text.chars().map(|c| c.width().unwrap_or(0)).sum()
 }
 
-/// Which end gives way when a text is too wide.
+/// The end at which text is truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cut {
     Start,
     End,
 }
 
-/// `text` in at most `limit` columns, with `…` where something is missing.
+/// Truncates `text` to `limit` columns, and marks the cut with `…`.
 pub(crate) fn fit(text: &str, limit: usize, cut: Cut) -> String {
     if width(text) <= limit {
         return text.to_owned();
@@ -117,12 +119,12 @@ pub(crate) fn counted(number: impl Display, noun: &str) -> String {
 }
 
 /// The first digits of an id, enough to tell nodes apart.
-pub(crate) fn short(id: &str) -> &str {
+pub(crate) fn short_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
 
 /// A time span in its two largest units at most.
-pub(crate) fn span(ms: u64) -> String {
+pub(crate) fn duration(ms: u64) -> String {
     let secs = ms / 1000;
     match secs {
         0 => format!("{ms}ms"),
@@ -145,17 +147,17 @@ pub(crate) fn age(ms: u64) -> String {
     }
 }
 
-/// Microseconds as milliseconds.
+/// Formats microseconds as milliseconds with two decimal places.
 pub(crate) fn millis(us: u64) -> String {
     format!("{}.{:02}ms", us / 1000, us % 1000 / 10)
 }
 
-/// A time until something, from microseconds.
-pub(crate) fn soon(us: u64) -> String {
+/// Formats the microseconds until a deadline.
+pub(crate) fn time_until(us: u64) -> String {
     match us / 1000 {
         ms @ 0..1000 => format!("{ms}ms"),
         ms @ 1000..60_000 => format!("{}.{}s", ms / 1000, ms % 1000 / 100),
-        ms => span(ms),
+        ms => duration(ms),
     }
 }
 
@@ -168,7 +170,7 @@ pub(crate) fn size(bytes: usize) -> String {
     }
 }
 
-/// A decimal number; of a large one only how large it is.
+/// Abbreviates a decimal number of more than ten digits in scientific notation.
 pub(crate) fn count(decimal: &str) -> String {
     match (decimal.get(..1), decimal.get(1..2)) {
         (Some(first), Some(second)) if decimal.len() > 10 => {
@@ -178,14 +180,14 @@ pub(crate) fn count(decimal: &str) -> String {
     }
 }
 
-/// A moment in UTC (RFC 3339), from microseconds since the Unix epoch.
-pub(crate) fn moment(us: u64) -> String {
+/// Formats microseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
+pub(crate) fn timestamp(us: u64) -> String {
     let (secs, fraction) = (us / 1_000_000, us % 1_000_000);
     format!("{}T{}.{fraction:06}Z", date(secs), time_of_day(secs))
 }
 
-/// The same in at most ten columns: the time if it is less than a day ago, else the date.
-pub(crate) fn short_moment(us: u64, age_ms: u64) -> String {
+/// Formats a timestamp in at most ten columns: the time if it is less than a day old, or else the date.
+pub(crate) fn short_timestamp(us: u64, age_ms: u64) -> String {
     let secs = us / 1_000_000;
     if age_ms < 86_400_000 { time_of_day(secs) } else { date(secs) }
 }
@@ -220,7 +222,7 @@ mod tests {
         assert_eq!(escaped("\u{9b}31m \u{61c}"), "\\u{9b}31m \\u{61c}");
         assert_eq!(payload(&Payload(vec![0xff, 0])), "0xff00");
         let once = escaped("a\\b\u{9b}\n");
-        assert_eq!(harmless(&once), once);
+        assert_eq!(escape_controls(&once), once);
     }
 
     #[test]
@@ -243,13 +245,13 @@ mod tests {
 
     #[test]
     fn moments_and_spans_read_well() {
-        assert_eq!(moment(1_795_492_000_000_123), "2026-11-24T03:46:40.000123Z");
-        assert_eq!(moment(951_782_400_000_000), "2000-02-29T00:00:00.000000Z");
-        assert_eq!(moment(0), "1970-01-01T00:00:00.000000Z");
-        assert_eq!(short_moment(1_795_492_000_000_000, 1), "03:46:40");
-        assert_eq!(short_moment(1_795_492_000_000_000, 86_400_000), "2026-11-24");
-        assert_eq!(span(999), "999ms");
-        assert_eq!(span(3_661_000), "1h01m");
+        assert_eq!(timestamp(1_795_492_000_000_123), "2026-11-24T03:46:40.000123Z");
+        assert_eq!(timestamp(951_782_400_000_000), "2000-02-29T00:00:00.000000Z");
+        assert_eq!(timestamp(0), "1970-01-01T00:00:00.000000Z");
+        assert_eq!(short_timestamp(1_795_492_000_000_000, 1), "03:46:40");
+        assert_eq!(short_timestamp(1_795_492_000_000_000, 86_400_000), "2026-11-24");
+        assert_eq!(duration(999), "999ms");
+        assert_eq!(duration(3_661_000), "1h01m");
         assert_eq!(age(3_661_000), "1h");
         assert_eq!(size(1536), "1.5KiB");
         assert_eq!(millis(1234), "1.23ms");

@@ -1,4 +1,4 @@
-//! The real binary: what only a process shows.
+//! Tests that need a real `netdbctl` process: closed pipes and exit codes.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -24,7 +24,7 @@ fn an_output_that_nobody_reads_is_no_failure_and_no_noise() {
 fn the_exit_code_reaches_the_shell() {
     let done = netdbctl(&["--socket", "/nonexistent/s", "status"]).output().unwrap();
     assert_eq!(done.status.code(), Some(4));
-    let told = String::from_utf8(done.stderr).unwrap();
-    assert!(told.starts_with("netdbctl: error: cannot connect to netnode at /nonexistent/s"));
+    let message = String::from_utf8(done.stderr).unwrap();
+    assert!(message.starts_with("netdbctl: error: cannot connect to netnode at /nonexistent/s"));
     assert_eq!(netdbctl(&["stauts"]).output().unwrap().status.code(), Some(2));
 }

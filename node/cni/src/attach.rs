@@ -1,6 +1,6 @@
-//! Attaching and detaching through netnode's control API.
+//! Attaches and detaches containers through the control API, for both CNI and netavark.
 //!
-//! Every step may be repeated, and a container starts whatever an earlier one has left.
+//! Every step is idempotent, and leftovers from an earlier container never prevent a start.
 
 use std::{
     fs,
@@ -20,47 +20,48 @@ use crate::{
     ports,
 };
 
-/// An interface that a container is to have.
+/// A request to attach one container interface.
 #[derive(Clone, Debug)]
 pub(crate) struct Attachment {
-    /// The request, in which name and network are still to be filled in.
+    /// The API request. [`Self::attach`] fills in the name and network.
     pub(crate) request: AttachEndpoint,
-    /// Names for the endpoint, the best first.
+    /// Candidate endpoint names, in order of preference.
     pub(crate) names: Vec<String>,
-    /// Why names or limits that the runtime has for the container are not in the request.
+    /// Warnings about names and bandwidth limits that were omitted from the request.
     pub(crate) left_out: Vec<String>,
     /// Name or id of the network.
     pub(crate) network: String,
-    /// The network as it is created if there is none. One that is there has to be like it.
+    /// The definition for creating a missing network. An existing network must match it.
     pub(crate) create: Option<CreateNetwork>,
 }
 
-/// An interface that a container has.
+/// The result of a successful attachment.
 #[derive(Debug)]
 pub(crate) struct Attached {
     pub(crate) endpoint: Endpoint,
     pub(crate) network: Network,
-    /// What its resolver file should say, if netnode answers names there.
+    /// The settings for `resolv.conf`, if netnode serves DNS in the container.
     pub(crate) resolver: Option<Resolver>,
 }
 
-/// Where a container asks for names.
+/// A container's DNS configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Resolver {
     pub(crate) address: String,
-    /// The domain that names of containers are found in first.
+    /// The search domain for container names.
     pub(crate) domain: String,
 }
 
 impl Attachment {
-    /// Plugs the container in, or finds that it is.
+    /// Attaches the container, or returns its existing attachment.
     pub(crate) async fn attach(mut self, client: &Client) -> Result<Attached, Failure> {
         let network = self.find_network(client).await?;
         self.request.network.clone_from(&network.id);
         if !self.request.published.is_empty() {
             let all = client.endpoints().await?;
-            let beside: Vec<&Endpoint> = all.iter().filter(|other| self.is_beside(other)).collect();
-            if let Some(why) = ports::obstacle(&network, &beside) {
+            let siblings: Vec<&Endpoint> =
+                all.iter().filter(|other| self.is_sibling(other)).collect();
+            if let Some(why) = ports::reason_not_published(&network, &siblings) {
                 // For the runtime's log, if it keeps one.
                 let _ = writeln!(
                     io::stderr(),
@@ -70,22 +71,23 @@ impl Attachment {
             }
         }
         let mut endpoint = self.attach_named(client).await?;
-        if !is_one_namespace(&endpoint.netns, &self.request.netns) {
-            // The container was started anew, and nobody told of its end.
+        if !is_same_namespace(&endpoint.netns, &self.request.netns) {
+            // The container was restarted in a new namespace without being detached.
             self.detach(client).await?;
             endpoint = self.attach_named(client).await?;
         }
         if let Some(why) = fault(&endpoint) {
-            // Of both errors the first one matters. A runtime that cleans up tries again.
+            // Report the original error even if the detach fails. The runtime's cleanup retries the detach.
             let _ = self.detach(client).await;
             return Err(why);
         }
-        self.tell_left_out(&endpoint);
+        self.print_warnings(&endpoint);
         Ok(Attached { endpoint, network, resolver: resolver(client).await? })
     }
 
-    /// Says which names and limits the container doesn't have. Results have no place for that; runtimes log standard error.
-    fn tell_left_out(&self, endpoint: &Endpoint) {
+    /// Reports omitted names and limits on standard error, which runtimes log. The result format has no field
+    /// for warnings.
+    fn print_warnings(&self, endpoint: &Endpoint) {
         let best = self.names.first().filter(|best| **best != endpoint.name);
         let taken = best.map(|best| {
             format!("the name {best} is already used by another endpoint on this host")
@@ -109,12 +111,12 @@ impl Attachment {
         }
     }
 
-    /// Another endpoint of the same container.
-    fn is_beside(&self, other: &Endpoint) -> bool {
-        other.key != self.request.key && is_one_namespace(&other.netns, &self.request.netns)
+    /// Whether `other` is a different endpoint of the same container.
+    fn is_sibling(&self, other: &Endpoint) -> bool {
+        other.key != self.request.key && is_same_namespace(&other.netns, &self.request.netns)
     }
 
-    /// Attaches under the first name that nobody on this host has.
+    /// Attaches with the first candidate name that is unused on this host.
     async fn attach_named(&mut self, client: &Client) -> Result<Endpoint, Failure> {
         let mut names = self.names.iter();
         self.request.name = names.next().cloned().unwrap_or_default();
@@ -126,7 +128,7 @@ impl Attachment {
             if !matches!(&error, ClientError::Refused(problem) if problem.code == Code::Exists) {
                 return Err(error.into());
             }
-            // That may be the name, an address or a port.
+            // The conflict may concern the name, an address or a port.
             let all = client.endpoints().await?;
             let is_taken = |name: &String| {
                 all.iter().any(|other| other.network == self.request.network && other.name == *name)
@@ -144,7 +146,7 @@ impl Attachment {
     }
 }
 
-/// Takes a container off a network. If it is not there, that is no error: its sandbox may have ended.
+/// Detaches an endpoint. A missing endpoint is not an error, because its sandbox may have terminated.
 pub(crate) async fn detach(client: &Client, key: &str) -> Result<(), Failure> {
     match client.remove_endpoint(key).await {
         Err(ClientError::Refused(problem)) if problem.code == Code::NotFound => Ok(()),
@@ -152,9 +154,9 @@ pub(crate) async fn detach(client: &Client, key: &str) -> Result<(), Failure> {
     }
 }
 
-/// The network with this name, else the one with this id or start of an id.
+/// Finds a network by name, or else by ID or unique ID prefix.
 pub(crate) fn find_network<'a>(all: &'a [Network], named: &str) -> Option<&'a Network> {
-    // Of several with one name the cluster's has it, and of these the oldest.
+    // If names collide, prefer cluster networks over local networks, and then the oldest.
     let of_name = all.iter().filter(|network| network.name == named);
     let first = of_name.min_by_key(|network| (network.scope != "cluster", network.created_us));
     first.or_else(|| {
@@ -168,7 +170,7 @@ pub(crate) fn no_network(name: &str) -> Failure {
         .with_hint(format!("create it with `netdbctl network create {name}` on any host"))
 }
 
-/// Why an endpoint is of no use to its container, if so.
+/// Returns an error if the endpoint is unusable.
 pub(crate) fn fault(endpoint: &Endpoint) -> Option<Failure> {
     let why = match &endpoint.state {
         EndpointState::Conflict(why) if !endpoint.works => why,
@@ -178,8 +180,8 @@ pub(crate) fn fault(endpoint: &Endpoint) -> Option<Failure> {
     Some(Failure::new(Kind::Refused, format!("endpoint {}: {why}", endpoint.name)))
 }
 
-/// Whether two paths lead to one network namespace. netnode knows a namespace by the path that it was told first.
-pub(crate) fn is_one_namespace(one: &str, other: &str) -> bool {
+/// Whether two paths refer to the same network namespace. netnode reports the first path that it was given.
+pub(crate) fn is_same_namespace(one: &str, other: &str) -> bool {
     let identity = |path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     one == other || identity(one).is_some_and(|one| identity(other) == Some(one))
 }
@@ -187,7 +189,7 @@ pub(crate) fn is_one_namespace(one: &str, other: &str) -> bool {
 async fn resolver(client: &Client) -> Result<Option<Resolver>, Failure> {
     let settings = client.settings().await?;
     let value = |name| settings.iter().find(|setting| setting.name == name)?.value.clone();
-    // It may be off, and a resolver file can't name another port.
+    // DNS may be disabled, and `resolv.conf` supports only port 53.
     let address = value("dns_listen").and_then(|at| Some(at.strip_suffix(":53")?.to_owned()));
     Ok(address.zip(value("dns_domain")).map(|(address, domain)| Resolver {
         address: address.trim_matches(['[', ']']).to_owned(),

@@ -1,4 +1,4 @@
-//! Errors, with the codes that the CNI specification has for them.
+//! The plugin's error type, and its mapping to CNI error codes.
 
 use std::{fmt, io};
 
@@ -7,25 +7,25 @@ use netnode_api::{client::ClientError, error::Code, start_failure::StartFailure}
 /// Error codes of the CNI specification, section 5, and one of our own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A version of the specification that is not spoken here.
+    /// The requested CNI version is not supported.
     Version = 1,
-    /// A field of the configuration asks for something that can't be had.
+    /// A configuration field requests an unsupported feature.
     Unsupported = 2,
     /// There is no such attachment: nothing has to be removed.
     UnknownContainer = 3,
     /// An environment variable is missing or wrong.
     Environment = 4,
     Io = 5,
-    /// The configuration is not the JSON that it should be.
+    /// The configuration cannot be parsed.
     Decoding = 6,
     Config = 7,
-    /// netnode is away or just starting.
+    /// A transient failure, for example because netnode is down or starting.
     TryAgain = 11,
-    /// Of STATUS: nothing can be attached.
+    /// For STATUS: containers cannot be attached.
     Unavailable = 50,
-    /// Of STATUS: and containers that run may lack something, such as names.
+    /// For STATUS: containers cannot be attached, and running containers may lack features such as DNS.
     Limited = 51,
-    /// netnode refuses for another reason.
+    /// netnode rejected the request for another reason.
     Refused = 100,
 }
 
@@ -34,9 +34,8 @@ pub(crate) enum Kind {
 #[error("{message}")]
 pub(crate) struct Failure {
     pub(crate) kind: Kind,
-    /// What was wrong, and where.
     pub(crate) message: String,
-    /// What to do about it.
+    /// A suggested remedy.
     pub(crate) hint: Option<String>,
 }
 
@@ -49,8 +48,9 @@ impl Failure {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// The same as an answer to STATUS. A socket without a listener is left by a netnode that ran and served containers.
-    pub(crate) fn of_status(error: ClientError) -> Self {
+    /// Converts an error for STATUS. A stale socket means that netnode was running, so existing containers
+    /// may be affected.
+    pub(crate) fn for_status(error: ClientError) -> Self {
         let was_there = match &error {
             ClientError::Unreachable { source, .. } => source.kind() != io::ErrorKind::NotFound,
             ClientError::Refused(_) => false,

@@ -1,16 +1,16 @@
-//! `netnode-cni`: plugs containers into netnode's networks for runtimes that run a program for it. It is a CNI plugin
-//! (containerd, Kubernetes, Podman 4, Nomad) and, by its arguments, a netavark plugin (Podman 5).
+//! `netnode-cni` attaches containers to netnode networks. It acts as a CNI plugin (containerd, Kubernetes,
+//! Podman 4, Nomad) or, depending on its arguments, as a netavark plugin (Podman 5).
 //!
-//! | module | what it owns |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `attach` | attaching and detaching through netnode's control API |
-//! | `cni` | the calls and results of the CNI specification |
-//! | `failure` | errors, with the specification's codes |
-//! | `names` | names and keys of endpoints |
-//! | `netavark` | the calls and results of netavark's plugin API |
-//! | `ports` | ports of the host that lead to a container |
+//! | `attach` | attaching and detaching through the control API |
+//! | `cni` | the CNI protocol |
+//! | `failure` | errors and their CNI codes |
+//! | `names` | endpoint names and keys |
+//! | `netavark` | the netavark plugin protocol |
+//! | `ports` | published ports |
 //!
-//! It ends with each call and keeps nothing. It must never change the kernel or netnode's files: netnode does.
+//! The process handles one call and keeps no state. Only the daemon may change the kernel or netnode's files.
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
@@ -32,7 +32,7 @@ use std::{
 use failure::{Failure, Kind};
 use serde_json::Value;
 
-/// The most bytes of a configuration. Runtimes send some hundred.
+/// The maximum size of a configuration, in bytes. Runtimes send a few hundred.
 const MAX_INPUT: u64 = 4 << 20;
 
 const USAGE: &str = "\
@@ -40,8 +40,8 @@ netnode-cni attaches containers to netnode networks. Container runtimes run it f
 As a CNI plugin, it is installed in /opt/cni/bin or /usr/lib/cni and reads the variable CNI_COMMAND.
 As a netavark plugin, it takes the arguments info, create, setup NETNS or teardown NETNS.";
 
-/// The output of a call, or the error as its protocol has it.
-type Answer = Result<Option<Value>, Value>;
+/// The JSON to print on success or failure.
+type Response = Result<Option<Value>, Value>;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> =
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
         ([], Some(_)) => cni::answer(&variable, input()),
         (["info" | "create" | "setup" | "teardown", ..], _) => netavark::answer(&words, input),
         _ => {
-            // Standard error may be gone; there is nobody else to tell.
+            // A failure to write to standard error cannot be reported.
             let _ = writeln!(io::stderr(), "{USAGE}");
             return ExitCode::from(2);
         }
@@ -77,8 +77,8 @@ fn input() -> Result<Vec<u8>, Failure> {
     Ok(input)
 }
 
-/// Runs a conversation with netnode to its end.
-fn converse<T>(talk: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+/// Runs a future on a new single-threaded runtime.
+fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::new(Kind::Io, error))?.block_on(talk)
+    runtime.map_err(|error| Failure::new(Kind::Io, error))?.block_on(future)
 }

@@ -1,4 +1,4 @@
-//! Names and keys of endpoints, made of what a runtime says about a container.
+//! Derives endpoint names, aliases and keys from the runtime's container name and ID.
 
 use std::collections::BTreeSet;
 
@@ -8,35 +8,38 @@ use sha2::{Digest, Sha256};
 
 /// The longest name that DNS can carry as one label.
 const MAX_NAME: usize = 63;
-/// Digits of a container's id that people use, as `podman ps` shows them.
-const SHORT_ID: usize = 12;
-/// The longest parts of a key that are kept as they are. Both and an interface have room in the 128 bytes of a key.
+/// The length of a container ID as shown by `podman ps`.
+const SHORT_ID_LEN: usize = 12;
+/// Longer key parts are hashed, so that the network, container and interface fit in a 128-byte key.
 const MAX_NETWORK: usize = 32;
 const MAX_CONTAINER: usize = 72;
-/// Digits of the hash that stands for a longer part.
-const HASH: usize = 32;
+/// The number of hex digits in a hashed key part.
+const HASH_LEN: usize = 32;
 
-/// The id under which netnode knows the endpoint of an interface of a container: the same for each call about it.
+/// The endpoint key of a container's interface, which is stable across plugin calls.
 pub(crate) fn key(runtime: &str, network: &str, container: &str, interface: &str) -> String {
     let prefix = key_prefix(runtime, network);
-    format!("{prefix}{}:{interface}", fitting(container, MAX_CONTAINER))
+    format!("{prefix}{}:{interface}", hash_if_too_long(container, MAX_CONTAINER))
 }
 
-/// The start of the keys of all endpoints that a runtime has on a network.
+/// The key prefix of a runtime's endpoints on one network.
 pub(crate) fn key_prefix(runtime: &str, network: &str) -> String {
-    format!("{runtime}:{}:", fitting(network, MAX_NETWORK))
+    format!("{runtime}:{}:", hash_if_too_long(network, MAX_NETWORK))
 }
 
-/// Names for an endpoint, the best first: others on the host may have one, and that must not stop a container.
-pub(crate) fn candidates(called: &str, container: &str, interface: &str) -> Vec<String> {
+/// Candidate endpoint names in order of preference. The fallbacks let a container start even if its name is
+/// taken.
+pub(crate) fn candidates(display_name: &str, container: &str, interface: &str) -> Vec<String> {
     let id = short_id(container);
-    let start = called.get(..MAX_NAME - 1 - id.len()).unwrap_or(called).trim_end_matches('.');
-    let all = [called.to_owned(), format!("{start}-{id}"), id.clone(), format!("{id}-{interface}")];
+    let start =
+        display_name.get(..MAX_NAME - 1 - id.len()).unwrap_or(display_name).trim_end_matches('.');
+    let all =
+        [display_name.to_owned(), format!("{start}-{id}"), id.clone(), format!("{id}-{interface}")];
     all.into_iter().filter(|name| is_name(name)).collect()
 }
 
-/// The aliases of an endpoint whose best name is `name`: those of `wanted` that DNS can carry, each once. Also returns why
-/// the others are left out.
+/// Returns the valid DNS names in `wanted`, without duplicates or `name` itself. Also returns a message for
+/// each invalid name.
 pub(crate) fn aliases(
     name: Option<&String>,
     wanted: impl IntoIterator<Item = String>,
@@ -57,7 +60,7 @@ pub(crate) fn aliases(
     (aliases, left_out)
 }
 
-/// Whether netnode takes it for a name, and a resolver can ask for it.
+/// Whether `text` is valid both as a DNS name and as an endpoint name.
 fn is_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     text.len() <= MAX_NAME
@@ -66,22 +69,23 @@ fn is_name(text: &str) -> bool {
         && text.split('.').all(|label| !label.is_empty())
 }
 
-/// The start of a random id, or an id that somebody chose as it is.
+/// Truncates a random ID. A user-chosen ID is kept if it is a short, valid name, and hashed otherwise.
 fn short_id(container: &str) -> String {
-    let is_random = container.len() > SHORT_ID && container.bytes().all(|c| c.is_ascii_hexdigit());
-    match container.get(..SHORT_ID) {
+    let is_random =
+        container.len() > SHORT_ID_LEN && container.bytes().all(|c| c.is_ascii_hexdigit());
+    match container.get(..SHORT_ID_LEN) {
         Some(start) if is_random => start.to_owned(),
         _ if is_name(container) && container.len() < MAX_NAME / 2 => container.to_owned(),
-        _ => hash(container).chars().take(SHORT_ID).collect(),
+        _ => hash(container).chars().take(SHORT_ID_LEN).collect(),
     }
 }
 
-fn fitting(part: &str, limit: usize) -> String {
+fn hash_if_too_long(part: &str, limit: usize) -> String {
     if part.len() <= limit { part.to_owned() } else { hash(part) }
 }
 
 fn hash(text: &str) -> String {
-    HEXLOWER.encode(&Sha256::digest(text)).chars().take(HASH).collect()
+    HEXLOWER.encode(&Sha256::digest(text)).chars().take(HASH_LEN).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! A netavark plugin of Podman 5, as netavark's `plugin-API.md` has it. The driver is called as the file that leads here.
+//! Implements netavark's `plugin-API.md` for Podman 5. The driver's name is the file name under which the
+//! plugin is installed.
 
 use std::env;
 
@@ -12,23 +13,23 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    Answer,
+    Response,
     attach::{Attached, Attachment, detach, find_network},
-    converse,
+    block_on,
     failure::{Failure, Kind},
     names::{aliases, candidates, key},
     ports::{Mapping, published},
 };
 
-/// The word for us in keys of endpoints.
+/// The endpoint key prefix.
 const RUNTIME: &str = "netavark";
-/// Options of a Podman network that are for us. All others are the driver's.
+/// The Podman network options that this plugin interprets. All others are passed to the netnode driver.
 const NETWORK: &str = "netnode.network";
 const DRIVER: &str = "netnode.driver";
-/// The option that we add: the id of the network that Podman's stands for.
+/// The option in which the plugin stores the cluster network's ID.
 const ID: &str = "netnode.id";
 
-/// A network in Podman's words.
+/// Podman's definition of a network.
 #[derive(Deserialize)]
 struct PodmanNetwork {
     name: String,
@@ -47,14 +48,14 @@ struct PodmanSubnet {
     lease_range: Option<Value>,
 }
 
-/// A container that comes or goes.
+/// The input of `setup` and `teardown`.
 #[derive(Deserialize)]
-struct Exec {
+struct ContainerRequest {
     container_id: String,
     container_name: String,
     port_mappings: Option<Vec<PortMapping>>,
     network: PodmanNetwork,
-    network_options: PerNetwork,
+    network_options: NetworkOptions,
 }
 
 #[derive(Deserialize)]
@@ -62,22 +63,22 @@ struct PortMapping {
     container_port: u16,
     host_ip: String,
     host_port: u16,
-    /// One, or several with a comma between them.
+    /// A comma-separated list of protocols.
     protocol: String,
-    /// How many ports follow each other.
+    /// The number of consecutive ports.
     range: u16,
 }
 
 #[derive(Deserialize)]
-struct PerNetwork {
+struct NetworkOptions {
     aliases: Option<Vec<String>>,
     interface_name: String,
     static_ips: Option<Vec<String>>,
     static_mac: Option<String>,
 }
 
-/// Answers a call with these arguments.
-pub(crate) fn answer(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Failure>) -> Answer {
+/// Handles a netavark invocation, given its command-line arguments.
+pub(crate) fn answer(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Failure>) -> Response {
     let done = match arguments {
         ["create"] => input().and_then(|input| create(&input)).map(Some),
         ["setup", netns] => input().and_then(|input| setup(&input, netns)).map(Some),
@@ -96,11 +97,11 @@ pub(crate) fn answer(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Fai
     })
 }
 
-/// Makes sure that there is such a network, and says how Podman is to keep it.
+/// Ensures that the cluster network exists, and returns the definition for Podman to store.
 fn create(input: &[u8]) -> Result<Value, Failure> {
     let mut kept: Map<String, Value> = read(input)?;
     let wanted = read::<PodmanNetwork>(input)?.creation()?;
-    let network = converse(async { Ok(client().create_network(&wanted).await?) })?;
+    let network = block_on(async { Ok(client().create_network(&wanted).await?) })?;
     let subnet = |subnet: &netnode_api::networks::Subnet| json!({ "subnet": subnet.subnet, "gateway": subnet.gateway });
     kept.insert("subnets".to_owned(), network.subnets.iter().map(subnet).collect());
     kept.insert("internal".to_owned(), network.internal.into());
@@ -111,15 +112,15 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
     if let Some(options) = options.as_object_mut() {
         options.insert(ID.to_owned(), network.id.into());
     }
-    // Podman's own addresses and names would be those of this host alone.
+    // Disable Podman's IPAM and DNS, which only know about this host.
     kept.insert("ipam_options".to_owned(), json!({ "driver": "none" }));
     kept.insert("dns_enabled".to_owned(), false.into());
     Ok(Value::Object(kept))
 }
 
 fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
-    let asked = read::<Exec>(input)?;
-    let attached = converse(async {
+    let asked = read::<ContainerRequest>(input)?;
+    let attached = block_on(async {
         let client = client();
         asked.network.check(&client.networks().await?)?;
         asked.attachment(netns).attach(&client).await
@@ -140,25 +141,25 @@ fn status(Attached { endpoint, resolver, .. }: &Attached) -> Value {
 }
 
 fn teardown(input: &[u8]) -> Result<(), Failure> {
-    let key = read::<Exec>(input)?.key();
-    converse(async { detach(&client(), &key).await })
+    let key = read::<ContainerRequest>(input)?.key();
+    block_on(async { detach(&client(), &key).await })
 }
 
 impl PodmanNetwork {
-    /// netnode's name for it.
-    fn called(&self) -> String {
+    fn cluster_name(&self) -> String {
         self.option(NETWORK).unwrap_or_else(|| self.name.clone())
     }
 
-    /// Refuses a network that was made anew since Podman has its own, and lacks what that one was created with.
+    /// Rejects a cluster network that was recreated with settings that differ from Podman's definition.
     fn check(&self, all: &[Network]) -> Result<(), Failure> {
-        let (Some(found), Some(id)) = (find_network(all, &self.called()), self.option(ID)) else {
+        let (Some(found), Some(id)) = (find_network(all, &self.cluster_name()), self.option(ID))
+        else {
             return Ok(());
         };
         if found.id == id {
             return Ok(());
         }
-        // Podman's subnets are those that the former one had.
+        // Don't compare subnets, because Podman copied them from the previous cluster network.
         let (subnets, gateways, ipv6) = (Vec::new(), Vec::new(), false);
         let wanted = CreateNetwork { subnets, gateways, ipv6, ..self.creation()? };
         Ok(wanted.check(found).map_err(ClientError::Refused)?)
@@ -171,15 +172,15 @@ impl PodmanNetwork {
     fn creation(&self) -> Result<CreateNetwork, Failure> {
         let subnets: Vec<&PodmanSubnet> = self.subnets.iter().flatten().collect();
         if subnets.iter().any(|subnet| subnet.lease_range.is_some()) {
-            let told = "netnode does not support setting an IP range through Podman";
+            let message = "netnode does not support setting an IP range through Podman";
             let hint = "create the network with `netdbctl network create --ip-range` first, then create it in \
                  Podman without the range";
-            return Err(Failure::new(Kind::Unsupported, told).with_hint(hint));
+            return Err(Failure::new(Kind::Unsupported, message).with_hint(hint));
         }
         let options = self.options.iter().flatten();
         let of_driver = options.filter(|(name, _)| ![NETWORK, DRIVER, ID].contains(&name.as_str()));
         Ok(CreateNetwork {
-            name: self.called(),
+            name: self.cluster_name(),
             driver: self.option(DRIVER).unwrap_or_default(),
             subnets: subnets.iter().map(|subnet| subnet.subnet.clone()).collect(),
             gateways: subnets.iter().filter_map(|subnet| subnet.gateway.clone()).collect(),
@@ -193,7 +194,7 @@ impl PodmanNetwork {
     }
 }
 
-impl Exec {
+impl ContainerRequest {
     fn key(&self) -> String {
         key(RUNTIME, &self.network.name, &self.container_id, &self.network_options.interface_name)
     }
@@ -202,7 +203,7 @@ impl Exec {
         let key = self.key();
         let options = self.network_options;
         let names = candidates(&self.container_name, &self.container_id, &options.interface_name);
-        // A name that is too long for an endpoint is an alias.
+        // A name that is too long for an endpoint can still be an alias.
         let wanted = [self.container_name].into_iter().chain(options.aliases.into_iter().flatten());
         let (aliases, left_out) = aliases(names.first(), wanted);
         let request = AttachEndpoint {
@@ -215,16 +216,16 @@ impl Exec {
                 self.port_mappings.iter().flatten().flat_map(PortMapping::all).collect(),
             ),
             key: Some(key),
-            // Podman listens on them as long as the container runs.
+            // Podman keeps the host ports bound while the container runs.
             ports_held: true,
             ..AttachEndpoint::default()
         };
-        Attachment { request, names, left_out, network: self.network.called(), create: None }
+        Attachment { request, names, left_out, network: self.network.cluster_name(), create: None }
     }
 }
 
 impl PortMapping {
-    /// One for each protocol.
+    /// Returns one mapping per protocol.
     fn all(&self) -> impl Iterator<Item = Mapping<'_>> {
         self.protocol.split(',').map(|protocol| Mapping {
             address: &self.host_ip,
@@ -264,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_container_of_podman_5_is_attached_and_found_again() {
-        let asked: Exec = read(SETUP.as_bytes()).unwrap();
+        let asked: ContainerRequest = read(SETUP.as_bytes()).unwrap();
         let key = asked.key();
         assert_eq!(key, format!("netavark:nv1:{}:eth0", asked.container_id));
         let Attachment { request, names, network, .. } = asked.attachment("/run/netns/x");
@@ -296,8 +297,8 @@ mod tests {
         };
         let there = [network("shop")];
         assert!(asked(&there[0].id).check(&there).is_ok());
-        let told = asked("another").check(&there).unwrap_err().to_string();
-        assert!(told.ends_with("option encrypted is false, not true"), "{told}");
+        let message = asked("another").check(&there).unwrap_err().to_string();
+        assert!(message.ends_with("option encrypted is false, not true"), "{message}");
         let sealed = [("encrypted".to_owned(), "true".to_owned())].into();
         assert!(asked("another").check(&[Network { options: sealed, ..network("shop") }]).is_ok());
     }
@@ -315,9 +316,9 @@ mod tests {
     fn answers_are_as_podman_reads_them() {
         let resolver = Resolver { address: "127.0.0.11".into(), domain: "netnode.internal".into() };
         let (endpoint, network) = (endpoint("nv1", "v1"), network("nv1"));
-        let told = status(&Attached { endpoint, network, resolver: Some(resolver) });
-        assert_eq!(told["interfaces"]["eth0"]["subnets"][0]["ipnet"], "10.0.0.2/20");
-        assert_eq!(told["dns_server_ips"][0], "127.0.0.11");
+        let message = status(&Attached { endpoint, network, resolver: Some(resolver) });
+        assert_eq!(message["interfaces"]["eth0"]["subnets"][0]["ipnet"], "10.0.0.2/20");
+        assert_eq!(message["dns_server_ips"][0], "127.0.0.11");
         let input = || Ok(b"{}".to_vec());
         assert_eq!(answer(&["info"], input).unwrap().unwrap()["api_version"], "1.0.0");
         assert!(answer(&["setup", "/x"], input).unwrap_err()["error"].is_string());

@@ -1,13 +1,13 @@
-//! Ports of the host that lead to a container.
+//! Converts a runtime's port mappings into published ports.
 //!
-//! A runtime names all of them for each network of a container. They can lead over one of these only.
+//! The runtime passes all mappings for each of a container's networks, but only one network can publish them.
 
 use netnode_api::{endpoints::Endpoint, networks::Network};
 
-/// The most ports and ranges that netnode takes for an endpoint.
+/// The daemon's limit on ports and port ranges per endpoint.
 const MAX_PUBLISHED: usize = 256;
 
-/// Consecutive ports of the host, and those of the container.
+/// Maps a range of host ports to container ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Mapping<'a> {
     pub(crate) address: &'a str,
@@ -17,8 +17,9 @@ pub(crate) struct Mapping<'a> {
     pub(crate) count: u32,
 }
 
-/// Ports as netnode takes them. CNI has no ranges, so runtimes list each port: if these are too many, consecutive ones
-/// are joined. Others stay single, since netnode holds those with sockets.
+/// Formats mappings for the API. CNI lists each port separately, so consecutive ports are merged into ranges
+/// if there are too many. Otherwise they stay separate, because netnode reserves single ports by binding
+/// sockets.
 pub(crate) fn published(mut all: Vec<Mapping<'_>>) -> Vec<String> {
     if all.len() > MAX_PUBLISHED {
         all.sort();
@@ -36,7 +37,7 @@ pub(crate) fn published(mut all: Vec<Mapping<'_>>) -> Vec<String> {
 }
 
 impl Mapping<'_> {
-    /// Whether it can be had netnode says.
+    /// Formats the mapping, and leaves validation to the daemon.
     fn text(&self) -> String {
         let protocol = if self.protocol.is_empty() { "tcp" } else { self.protocol };
         let at = match self.address {
@@ -52,9 +53,9 @@ impl Mapping<'_> {
     }
 }
 
-/// Why the ports of a container are not published by its endpoint on `network`, if so. `beside` are the other endpoints
-/// of the container.
-pub(crate) fn obstacle(network: &Network, beside: &[&Endpoint]) -> Option<String> {
+/// Explains why `network` cannot publish a container's ports, if so. `siblings` are the container's other
+/// endpoints.
+pub(crate) fn reason_not_published(network: &Network, siblings: &[&Endpoint]) -> Option<String> {
     let name = &network.name;
     if network.internal {
         return Some(format!("network {name} is internal"));
@@ -64,7 +65,7 @@ pub(crate) fn obstacle(network: &Network, beside: &[&Endpoint]) -> Option<String
             "containers on network {name} are reached directly at their own addresses"
         ));
     }
-    let leading = beside.iter().find(|endpoint| endpoint.default_route)?;
+    let leading = siblings.iter().find(|endpoint| endpoint.default_route)?;
     let other = leading.network_name.as_ref().unwrap_or(&leading.network);
     Some(format!("the ports are published through the container's network {other}"))
 }
@@ -110,10 +111,10 @@ mod tests {
         let shop = network("shop");
         let first = endpoint("shop", "web");
         let other = Endpoint { default_route: false, ..first.clone() };
-        assert_eq!(obstacle(&shop, &[]), None);
-        assert_eq!(obstacle(&shop, &[&other]), None);
-        assert!(obstacle(&shop, &[&other, &first]).unwrap().contains("network shop"));
-        assert!(obstacle(&Network { internal: true, ..shop.clone() }, &[]).is_some());
-        assert!(obstacle(&Network { driver: "macvlan".into(), ..shop }, &[]).is_some());
+        assert_eq!(reason_not_published(&shop, &[]), None);
+        assert_eq!(reason_not_published(&shop, &[&other]), None);
+        assert!(reason_not_published(&shop, &[&other, &first]).unwrap().contains("network shop"));
+        assert!(reason_not_published(&Network { internal: true, ..shop.clone() }, &[]).is_some());
+        assert!(reason_not_published(&Network { driver: "macvlan".into(), ..shop }, &[]).is_some());
     }
 }

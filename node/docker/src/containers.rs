@@ -1,4 +1,5 @@
-//! Names, health and services of containers. The engine tells its plugins of none, so they are read from its API.
+//! Syncs a container's DNS names, health and services to its endpoints. Docker does not pass these to
+//! plugins, so they are read from the Engine API.
 
 use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
 
@@ -6,144 +7,158 @@ use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
 
 use crate::{
     CallError, Plugin,
-    backends::Plug,
-    driver::{HOST, ignore_unknown, key_of},
-    engine::{Container, ContainerNetwork, is_unknown},
+    backends::ContainerEndpoint,
+    driver::{HOST, endpoint_key, ignore_not_found},
+    engine::{Container, ContainerNetwork, is_not_found},
     health::{Health, Stop, health},
-    inventory::{Described, docker_ports},
-    looks::News,
-    names::{Called, called, label_notes, serves},
+    inventory::{ContainerInfo, docker_ports},
+    names::{DnsNames, dns_names, label_notes, service_spec},
     ports::published_twice,
+    queue::PendingEvents,
 };
 
 impl Plugin {
-    /// Gives a container's endpoints their names, health and services, and notes what they don't get.
-    pub(crate) async fn look(self: &Arc<Self>, id: &str, news: &News) -> Result<(), CallError> {
-        if let Some(network) = &news.connects_to
+    /// Updates the names, health and services of a container's endpoints, and records any problems as notes.
+    pub(crate) async fn sync_container(
+        self: &Arc<Self>,
+        id: &str,
+        pending: &PendingEvents,
+    ) -> Result<(), CallError> {
+        if let Some(network) = &pending.connects_to
             && let Err(error) = self.name_early(id, network).await
         {
             tracing::debug!(container = id, %error, "failed to register a container's name before it started");
         }
         let container = match self.engine.container(id).await {
-            Err(error) if error.is_unknown() => {
+            Err(error) if error.is_not_found() => {
                 self.inventory.put(id, None);
                 self.deploy_labels.forget(id);
                 return Ok(());
             }
             container => container?,
         };
-        self.inventory.put(id, Some(self.described(&container).await?));
-        let mut plugs = self.plugs(&container).await?;
-        if plugs.is_empty() {
+        self.inventory.put(id, Some(self.container_info(&container).await?));
+        let mut endpoints = self.endpoints(&container).await?;
+        if endpoints.is_empty() {
             return Ok(());
         }
         let now = SystemTime::now();
-        let stops = [Stop::among(&news.signals, &container), self.state.stop(id)];
-        let stop = stops.into_iter().flatten().find(|stop| stop.holds(&container, now));
-        let health = if stop.is_some() { Health::Unwell } else { health(&container) };
-        let mut looked = Ok(());
-        for plug in &mut plugs {
-            let described = self.describe(&container, plug, health).await;
-            looked = plug
-                .noting("failed to update the container's name or health", described)
-                .and(looked);
+        let stops = [Stop::from_signals(&pending.signals, &container), self.state.stop(id)];
+        let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
+        let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
+        let mut synced = Ok(());
+        for attached in &mut endpoints {
+            let described = self.update_endpoint(&container, attached, health).await;
+            synced = attached
+                .note_error("failed to update the container's name or health", described)
+                .and(synced);
         }
         if let Some(stop) = stop {
             self.remember_stop(id, stop, now);
         }
         let name = container.name.trim_start_matches('/');
         let (labels, mut notes) = (&container.config.labels, Vec::new());
-        if let Some(serves) = serves(name, labels) {
-            looked = self.serve(&serves, &mut plugs, (health, news.has_failed)).await.and(looked);
-            notes.extend(published_twice(&serves.publish, &docker_ports(&container)));
+        if let Some(spec) = service_spec(name, labels) {
+            synced =
+                self.serve(&spec, &mut endpoints, (health, pending.has_failed)).await.and(synced);
+            notes.extend(published_twice(&spec.publish, &docker_ports(&container)));
         }
-        for plug in &mut plugs {
-            let weighed = self.weigh(id, plug, health).await;
-            looked = plug
-                .noting("failed to update the container's load-balancing weight", weighed)
-                .and(looked);
+        for attached in &mut endpoints {
+            let weighed = self.update_weight(id, attached, health).await;
+            synced = attached
+                .note_error("failed to update the container's load-balancing weight", weighed)
+                .and(synced);
         }
         notes.extend(label_notes(name, labels));
         notes.extend(self.deploy_labels.notes(id, labels).await);
-        if let Some(first) = plugs.first_mut() {
+        if let Some(first) = endpoints.first_mut() {
             first.notes.extend(notes);
         }
-        for plug in plugs {
-            self.notes.set(&plug.key, name, plug.notes);
+        for attached in endpoints {
+            self.notes.set(&attached.key, name, attached.notes);
         }
-        looked
+        synced
     }
 
     /// Records the ports of a new container.
     pub(crate) async fn add_created(&self, id: &str) {
-        let described = async { self.described(&self.engine.container(id).await?).await }.await;
+        let described =
+            async { self.container_info(&self.engine.container(id).await?).await }.await;
         if let Err(error) = &described {
             tracing::debug!(container = id, %error, "failed to inspect a new container");
         }
         self.inventory.add(id, described.ok());
     }
 
-    async fn described(&self, container: &Container) -> Result<Described, CallError> {
+    async fn container_info(&self, container: &Container) -> Result<ContainerInfo, CallError> {
         let is_ours = |id: &str| self.state.network(id).is_some();
         let joined = &container.network_settings.networks;
         let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
         let networks = if needs_order { self.engine.networks().await? } else { Vec::new() };
         let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
-        Ok(Described::of(container, is_ours, is_internal))
+        Ok(ContainerInfo::of(container, is_ours, is_internal))
     }
 
-    /// Names a container that is starting, before its first instruction. The engine tells its aliases only afterwards.
+    /// Registers a starting container's name before its process runs. Docker reports the aliases only after
+    /// the start.
     async fn name_early(&self, container: &str, network: &str) -> Result<(), CallError> {
         let there = self.engine.network(network).await?.containers;
         let Some(endpoint) = there.get(container) else { return Ok(()) };
         let Some(listed) = self.engine.listed(container).await? else { return Ok(()) };
-        let host = &self.own().await?.name;
-        let called = called((listed.name(), &listed.id), &listed.labels, &[], host);
-        self.call(&key_of(&endpoint.endpoint_id), called).await
+        let host = &self.local_node().await?.name;
+        let dns_names = dns_names((listed.name(), &listed.id), &listed.labels, &[], host);
+        self.set_names(&endpoint_key(&endpoint.endpoint_id), dns_names).await
     }
 
-    /// The endpoints of a container that runs, those on internal networks last.
-    async fn plugs(&self, container: &Container) -> Result<Vec<Plug>, CallError> {
-        let mut plugs = Vec::new();
+    /// The endpoints of a running container, with internal networks last.
+    async fn endpoints(&self, container: &Container) -> Result<Vec<ContainerEndpoint>, CallError> {
+        let mut endpoints = Vec::new();
         let networks = container.network_settings.networks.values();
         for on in networks.filter(|_| container.state.running) {
             let ContainerNetwork { network_id, endpoint_id, .. } = on;
             let Some(known) = self.state.network(network_id) else { continue };
-            let key = key_of(endpoint_id);
+            let key = endpoint_key(endpoint_id);
             let endpoint = match self.node.endpoint(&key).await {
-                Err(error) if is_unknown(&error) => continue,
+                Err(error) if is_not_found(&error) => continue,
                 endpoint => endpoint?,
             };
             let (aliases, notes) = (on.names(), Vec::new());
-            let (is_internal, is_local) = (known.wish.internal, known.is_local());
-            plugs.push(Plug { key, endpoint, aliases, is_internal, is_local, notes });
+            let (is_internal, is_local) = (known.definition.internal, known.is_local());
+            endpoints.push(ContainerEndpoint {
+                key,
+                endpoint,
+                aliases,
+                is_internal,
+                is_local,
+                notes,
+            });
         }
-        plugs.sort_by_key(|plug| plug.is_internal);
-        Ok(plugs)
+        endpoints.sort_by_key(|attached| attached.is_internal);
+        Ok(endpoints)
     }
 
     /// Sets the health and the names of an endpoint.
-    async fn describe(
+    async fn update_endpoint(
         self: &Arc<Self>,
         container: &Container,
-        plug: &mut Plug,
+        attached: &mut ContainerEndpoint,
         health: Health,
     ) -> Result<(), CallError> {
-        let Plug { key, endpoint, aliases, notes, .. } = plug;
+        let ContainerEndpoint { key, endpoint, aliases, notes, .. } = attached;
         if endpoint.netns == HOST && !self.is_joining(key) {
-            // netnode was restarted meanwhile.
+            // A restart of netnode interrupted the hand-over.
             self.clone().hand_over(key.clone(), container.network_settings.sandbox_key.clone());
         }
         self.set_health(key, endpoint, health).await?;
-        let (labels, host) = (&container.config.labels, &self.own().await?.name);
-        let mut wanted = called((&container.name, &container.id), labels, aliases, host);
+        let (labels, host) = (&container.config.labels, &self.local_node().await?.name);
+        let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);
         notes.append(&mut wanted.notes);
         let aliases: BTreeSet<String> = endpoint.aliases.iter().cloned().collect();
         if wanted.name == endpoint.name && wanted.aliases == aliases {
             return Ok(());
         }
         endpoint.name.clone_from(&wanted.name);
-        self.call(key, wanted).await
+        self.set_names(key, wanted).await
     }
 
     async fn set_health(
@@ -152,32 +167,32 @@ impl Plugin {
         endpoint: &Endpoint,
         health: Health,
     ) -> Result<(), CallError> {
-        let told = match health {
-            Health::Well => "healthy",
-            Health::Unwell => "unhealthy",
-            // One that starts goes on as it began.
+        let status = match health {
+            Health::Healthy => "healthy",
+            Health::Unhealthy => "unhealthy",
+            // A starting container keeps its initial health.
             Health::Starting => return Ok(()),
         };
-        if endpoint.backend.as_ref().is_none_or(|backend| backend.health == told) {
+        if endpoint.backend.as_ref().is_none_or(|backend| backend.health == status) {
             return Ok(());
         }
-        let change = ChangeBackend { health: Some(told.to_owned()), ..ChangeBackend::default() };
-        ignore_unknown(self.node.change_backend(key, &change).await.map(|_| ()))
+        let change = ChangeBackend { health: Some(status.to_owned()), ..ChangeBackend::default() };
+        ignore_not_found(self.node.change_backend(key, &change).await.map(|_| ()))
     }
 
-    /// Changes the names of an endpoint. If its name is another's, it gets the further ones all the same.
-    async fn call(&self, key: &str, called: Called) -> Result<(), CallError> {
-        let (name, aliases) = (Some(called.name), Some(called.aliases.into_iter().collect()));
+    /// Sets an endpoint's name and aliases. The aliases are set even if the name is already taken.
+    async fn set_names(&self, key: &str, dns_names: DnsNames) -> Result<(), CallError> {
+        let (name, aliases) = (Some(dns_names.name), Some(dns_names.aliases.into_iter().collect()));
         let mut change = ChangeEndpoint { name, aliases, ..ChangeEndpoint::default() };
         let changed = self.node.change_endpoint(key, &change).await.map(|_| ());
-        if changed.as_ref().is_err_and(|error| !is_unknown(error)) {
+        if changed.as_ref().is_err_and(|error| !is_not_found(error)) {
             change.name = None;
-            ignore_unknown(self.node.change_endpoint(key, &change).await.map(|_| ()))?;
+            ignore_not_found(self.node.change_endpoint(key, &change).await.map(|_| ()))?;
         }
-        ignore_unknown(changed)
+        ignore_not_found(changed)
     }
 
-    /// The engine does not say of a container that it is stopping, so that has to outlive netnode.
+    /// Persists a stop signal across restarts of netnode, because Docker has no "stopping" state to query.
     fn remember_stop(&self, id: &str, stop: Stop, now: SystemTime) {
         let stored = self.state.change(|all| {
             all.stops.retain(|_, stop| !stop.is_over(now));

@@ -22,10 +22,10 @@ use crate::{
 
 /// The label with the paths of a container's Compose files, separated by commas.
 const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
-/// The most files of a project, and bytes of a file, that are read.
+/// The maximum number of Compose files to read per project, and the maximum bytes per file.
 const MAX_FILES: usize = 8;
 const MAX_BYTES: u64 = 1 << 20;
-/// The time limit for reading them: they may be on a network file system.
+/// Reading needs a timeout because the files may be on a network file system.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The misplaced labels of each container. The files are read once for a container.

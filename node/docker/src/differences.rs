@@ -1,5 +1,5 @@
-//! Networks of the engine that are not what the engine says of them: those from before the cluster's network was made anew,
-//! or from a release that took any network of the name.
+//! Finds Docker networks whose settings differ from their cluster network. This happens if the cluster
+//! network was recreated, or if an older release matched the two by name alone.
 
 use std::time::Duration;
 
@@ -13,47 +13,48 @@ use crate::{
     state::{State, Stored},
 };
 
-/// How long the engine may take to list its networks.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a network of the engine differs from the cluster's.
+/// A mismatch between a Docker network and its cluster network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Docker's name for it.
+    /// The network's name in Docker.
     pub name: String,
-    /// The cluster's name for it.
+    /// The network's name in the cluster.
     pub network: String,
     /// The differences, each as `OPTION is VALUE, not VALUE`.
     pub what: Vec<String>,
-    /// Whether containers of this engine are on the cluster's network all the same. Otherwise they are refused.
+    /// Whether local containers attach to the cluster network despite the mismatch. Otherwise they are
+    /// rejected.
     pub is_used: bool,
 }
 
-/// All networks of the engine that differ from those of the cluster. None if the engine does not answer.
+/// Lists the Docker networks that differ from their cluster networks. The list is empty if Docker does not
+/// respond.
 pub async fn differences(config: &Config, cluster: &[Network]) -> Vec<Difference> {
     let engine = Engine::new(&config.engine);
-    let Ok(Ok(all)) = timeout(PATIENCE, engine.networks()).await else { return Vec::new() };
-    let (driver, stored) = (config.driver(), State::load(&config.state).now());
-    let ours = all.iter().filter(|there| there.driver == driver);
-    ours.filter_map(|there| difference(there, &stored, cluster, &driver)).collect()
+    let Ok(Ok(all)) = timeout(LIST_TIMEOUT, engine.networks()).await else { return Vec::new() };
+    let (driver, stored) = (config.driver(), State::load(&config.state).snapshot());
+    let ours = all.iter().filter(|in_docker| in_docker.driver == driver);
+    ours.filter_map(|in_docker| difference(in_docker, &stored, cluster, &driver)).collect()
 }
 
 fn difference(
-    there: &EngineNetwork,
+    in_docker: &EngineNetwork,
     stored: &Stored,
     cluster: &[Network],
     driver: &str,
 ) -> Option<Difference> {
-    let id = stored.networks.get(&there.id).and_then(|known| known.network.as_ref());
-    let named = there.spec.options.get(NETWORK).cloned();
-    let name = named.unwrap_or_else(|| cluster_name(&there.spec.name));
+    let id = stored.networks.get(&in_docker.id).and_then(|known| known.network.as_ref());
+    let named = in_docker.spec.options.get(NETWORK).cloned();
+    let name = named.unwrap_or_else(|| cluster_name(&in_docker.spec.name));
     let network = cluster.iter().find(|network| match id {
         Some(id) => network.id == *id,
         None => network.name == name,
     })?;
-    let what = networks::differences(&there.spec, network, driver);
+    let what = networks::differences(&in_docker.spec, network, driver);
     (!what.is_empty()).then(|| Difference {
-        name: there.spec.name.clone(),
+        name: in_docker.spec.name.clone(),
         network: network.name.clone(),
         what,
         is_used: id.is_some(),

@@ -1,8 +1,8 @@
-//! The network driver: networks of the engine stand for networks of the cluster, and its endpoints are netnode's.
+//! The network driver, which maps Docker's networks and endpoints to netnode's.
 //!
-//! netnode makes the pair of interfaces and hands one end over; the engine moves it into the sandbox, names it and sets
-//! addresses. Without a gateway in the answer the engine connects the container to a bridge of its own as well, which is
-//! its egress and has its published ports.
+//! netnode creates a veth pair and hands one end to Docker, which moves it into the sandbox, renames it and
+//! assigns its addresses. The `Join` response has no gateway, so Docker also connects the container to its
+//! own gateway bridge for egress and published ports.
 
 use std::{
     sync::{Arc, PoisonError, atomic::Ordering},
@@ -20,58 +20,62 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     CallError, Plugin,
-    engine::is_unknown,
-    networks::{MACVLAN, asked_for, bare, cluster_name, wish, with_subnet},
+    engine::is_not_found,
+    networks::{
+        MACVLAN, cluster_name, create_request, definition, find_by_subnet, strip_prefix_len,
+    },
     protocol::{self, Interface},
     state::StoredNetwork,
 };
 
 /// The network namespace of the host itself.
 pub(crate) const HOST: &str = "host";
-/// How long an engine may take from joining an endpoint to its interface being up. Netnode waits 10 s at a time.
-const HAND_OVER: Duration = Duration::from_mins(1);
+/// The time that Docker has after `Join` to bring the interface up. Each request to netnode waits for up to
+/// 10 s.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_mins(1);
 const HAND_OVER_RETRY: Duration = Duration::from_millis(100);
 
-/// Tries to create a network that another host creates at the same time.
+/// The maximum number of retries when another host is creating the same network.
 const CREATE_TRIES: usize = 10;
 const CREATE_RETRY: Duration = Duration::from_millis(50);
 
-/// The key of an endpoint of the engine.
-pub(crate) fn key_of(endpoint: &str) -> String {
+/// Converts a Docker endpoint ID to a netnode endpoint key.
+pub(crate) fn endpoint_key(endpoint: &str) -> String {
     format!("{KEY}{endpoint}")
 }
 
-/// How the keys of the engine's endpoints begin.
+/// The key prefix of endpoints that belong to Docker.
 pub const KEY: &str = "docker:";
 
 /// The name of an endpoint until its container is known.
-fn name_of(endpoint: &str) -> String {
+fn placeholder_name(endpoint: &str) -> String {
     format!("docker-{}", endpoint.get(..12).unwrap_or(endpoint))
 }
 
 impl Plugin {
-    /// Creates the cluster's network at once, so that the user hears of errors. If the name is not said, it has a provisional
-    /// one until the engine tells its own, which it does after this call.
+    /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
+    /// name only after this call, so a provisional name is used unless an option specifies the name.
     pub(crate) async fn create_network(
         &self,
-        asked: protocol::CreateNetwork,
+        request: protocol::CreateNetwork,
     ) -> Result<(), CallError> {
-        let wish = self.with_ranges(wish(&asked, &self.driver)?);
-        let id = asked.network_id;
-        let chosen = self.has_chosen(&wish.subnets);
-        let settling = self.settling.lock().await;
+        let definition = self.with_ranges(definition(&request, &self.driver)?);
+        let id = request.network_id;
+        let chosen = self.has_chosen(&definition.subnets);
+        let registering = self.registering.lock().await;
         let all = self.node.networks().await?;
-        let is_known = !wish.name.is_empty() || with_subnet(&all, &wish.subnets).is_some();
-        let held = if is_known || self.is_following.load(Ordering::Relaxed) {
+        let is_known =
+            !definition.name.is_empty() || find_by_subnet(&all, &definition.subnets).is_some();
+        let held = if is_known || self.is_mirroring.load(Ordering::Relaxed) {
             None
         } else {
-            let name = self.provisional(&all).await?;
-            Some(self.create_shared(&CreateNetwork { name, ..wish.clone() }).await?.id)
+            let name = self.provisional_name(&all).await?;
+            Some(self.create_shared(&CreateNetwork { name, ..definition.clone() }).await?.id)
         };
-        drop(settling);
-        let known = StoredNetwork { wish, held, chosen, ..StoredNetwork::default() };
+        drop(registering);
+        let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
         self.state.change(|all| all.networks.insert(id.clone(), known))?;
-        if is_known && let Err(error) = self.settle(&id).await {
+        if is_known && let Err(error) = self.register_network(&id).await {
             self.state.change(|all| all.networks.remove(&id))?;
             return Err(error);
         }
@@ -79,45 +83,51 @@ impl Plugin {
         Ok(())
     }
 
-    /// The cluster's id of a network of the engine. The network is created if it isn't there.
-    pub(crate) async fn settle(&self, id: &str) -> Result<String, CallError> {
-        let _settling = self.settling.lock().await;
+    /// Returns the ID of the cluster network for a Docker network, and creates the cluster network if
+    /// necessary.
+    pub(crate) async fn register_network(&self, id: &str) -> Result<String, CallError> {
+        let _registering = self.registering.lock().await;
         let known = match self.state.network(id) {
             Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
             Some(known) => known,
-            // The state was lost.
+            // The state file was lost, so recover the definition from the Engine API.
             None => {
                 let spec = self.engine.network(id).await?.spec;
                 StoredNetwork {
-                    wish: wish(&asked_for(id, &spec), &self.driver)?,
+                    definition: definition(&create_request(id, &spec), &self.driver)?,
                     ..StoredNetwork::default()
                 }
             }
         };
-        let mut wish = known.wish.clone();
+        let mut definition = known.definition.clone();
         let all = self.node.networks().await?;
-        let found = with_subnet(&all, &wish.subnets);
-        let found = found.filter(|found| wish.name.is_empty() || wish.name == found.name);
+        let found = find_by_subnet(&all, &definition.subnets);
+        let found =
+            found.filter(|found| definition.name.is_empty() || definition.name == found.name);
         let network = if let Some(found) = found {
-            wish.check(found).map_err(ClientError::Refused)?;
+            definition.check(found).map_err(ClientError::Refused)?;
             found.clone()
         } else {
-            if wish.name.is_empty() {
-                wish.name = cluster_name(&self.engine.network(id).await?.spec.name);
+            if definition.name.is_empty() {
+                definition.name = cluster_name(&self.engine.network(id).await?.spec.name);
             }
-            if known.chosen && all.iter().any(|network| network.name == wish.name) {
-                return Err(chosen_in_vain(&wish.name).into());
+            if known.chosen && all.iter().any(|network| network.name == definition.name) {
+                return Err(subnet_mismatch_error(&definition.name).into());
             }
             if let Some(held) = &known.held {
-                ignore_unknown(self.node.remove_network(held).await)?;
+                ignore_not_found(self.node.remove_network(held).await)?;
             }
-            self.create_shared(&wish).await?
+            self.create_shared(&definition).await?
         };
-        (wish.name, wish.driver) = (network.name, network.driver);
+        (definition.name, definition.driver) = (network.name, network.driver);
         self.state.change(|all| {
             all.removed.remove(&network.id);
-            let known =
-                StoredNetwork { wish, network: Some(network.id.clone()), held: None, ..known };
+            let known = StoredNetwork {
+                definition,
+                network: Some(network.id.clone()),
+                held: None,
+                ..known
+            };
             all.networks.insert(id.to_owned(), known)
         })?;
         Ok(network.id)
@@ -125,17 +135,18 @@ impl Plugin {
 
     async fn create_shared(
         &self,
-        wish: &CreateNetwork,
+        definition: &CreateNetwork,
     ) -> Result<netnode_api::networks::Network, CallError> {
-        for subnet in &wish.subnets {
-            self.give_up_pool(subnet).await;
+        for subnet in &definition.subnets {
+            self.release_pool(subnet).await;
         }
-        // The same file on another host may have made it. What its user wrote has to hold here as well.
-        let wish = CreateNetwork { compare: true, ..wish.clone() };
+        // Another host may have created the network from the same Compose file. If so, the settings must
+        // match.
+        let definition = CreateNetwork { compare: true, ..definition.clone() };
         let mut tries = 0;
         loop {
-            match self.node.create_network(&wish).await {
-                // Another host creates it just now, and we have not heard of it yet.
+            match self.node.create_network(&definition).await {
+                // Another host is creating the network, and its row has not arrived yet.
                 Err(ClientError::Refused(problem))
                     if problem.code == Code::Exists && tries < CREATE_TRIES =>
                 {
@@ -149,21 +160,21 @@ impl Plugin {
 
     pub(crate) async fn create_endpoint(
         &self,
-        asked: &protocol::CreateEndpoint,
+        request: &protocol::CreateEndpoint,
     ) -> Result<Interface, CallError> {
-        let network = self.settle(&asked.network_id).await?;
-        let endpoint = match self.enter(&network, asked).await {
-            // Somebody removed it from the cluster. The engine still has it, and containers that want it.
-            Err(error) if is_unknown(&error) => {
+        let network = self.register_network(&request.network_id).await?;
+        let endpoint = match self.attach_endpoint(&network, request).await {
+            // The network was removed from the cluster, but a Docker container still needs it. Recreate it.
+            Err(error) if is_not_found(&error) => {
                 self.state.change(|all| {
-                    all.networks.get_mut(&asked.network_id).map(|known| known.network.take())
+                    all.networks.get_mut(&request.network_id).map(|known| known.network.take())
                 })?;
-                let network = self.settle(&asked.network_id).await?;
-                self.enter(&network, asked).await?
+                let network = self.register_network(&request.network_id).await?;
+                self.attach_endpoint(&network, request).await?
             }
             entered => entered?,
         };
-        let Interface { address, address_v6, mac_address } = &asked.interface;
+        let Interface { address, address_v6, mac_address } = &request.interface;
         let of_family = |v6: bool, given: &str| {
             let mut own = endpoint.addresses.iter().filter(|own| own.contains(':') == v6);
             if given.is_empty() { own.next().cloned().unwrap_or_default() } else { String::new() }
@@ -175,30 +186,30 @@ impl Plugin {
         })
     }
 
-    /// Makes an endpoint, or takes over the one that reserves the addresses that our IPAM driver gave.
-    async fn enter(
+    /// Creates an endpoint, or takes over the endpoint with which the IPAM driver reserved the addresses.
+    async fn attach_endpoint(
         &self,
         network: &str,
-        asked: &protocol::CreateEndpoint,
+        request: &protocol::CreateEndpoint,
     ) -> Result<Endpoint, ClientError> {
-        let Interface { address, address_v6, mac_address } = &asked.interface;
-        let key = key_of(&asked.endpoint_id);
+        let Interface { address, address_v6, mac_address } = &request.interface;
+        let key = endpoint_key(&request.endpoint_id);
         let addresses: Vec<String> = [address, address_v6]
             .into_iter()
             .filter(|address| !address.is_empty())
-            .map(|address| bare(address).to_owned())
+            .map(|address| strip_prefix_len(address).to_owned())
             .collect();
         if !addresses.is_empty() {
             let reserved = crate::ipam::reservation(network, mac_address);
             let change = ChangeEndpoint { key: Some(key.clone()), ..ChangeEndpoint::default() };
             match self.node.change_endpoint(&reserved, &change).await {
-                Err(error) if is_unknown(&error) => {}
+                Err(error) if is_not_found(&error) => {}
                 taken_over => return taken_over,
             }
         }
         let wanted = AttachEndpoint {
             network: network.to_owned(),
-            name: name_of(&asked.endpoint_id),
+            name: placeholder_name(&request.endpoint_id),
             addresses,
             mac: Some(mac_address.clone()).filter(|mac| !mac.is_empty()),
             netns: HOST.to_owned(),
@@ -209,9 +220,9 @@ impl Plugin {
         self.node.attach_endpoint(&wanted).await
     }
 
-    pub(crate) async fn join(self: Arc<Self>, asked: protocol::Join) -> Result<Value, CallError> {
-        let protocol::Join { network_id, endpoint_id, sandbox_key } = asked;
-        let key = key_of(&endpoint_id);
+    pub(crate) async fn join(self: Arc<Self>, request: protocol::Join) -> Result<Value, CallError> {
+        let protocol::Join { network_id, endpoint_id, sandbox_key } = request;
+        let key = endpoint_key(&endpoint_id);
         let endpoint = self.node.endpoint(&key).await?;
         let is_new = self.state.change(|all| {
             let known = all.networks.get_mut(&network_id);
@@ -224,14 +235,15 @@ impl Plugin {
         // Docker binds the ports of the container next.
         self.inventory.ports_released().await;
         self.hand_over(key, sandbox_key);
-        if known.is_some_and(|known| known.wish.driver == MACVLAN) {
-            // netnode plugs the sandbox itself, and its egress is the wire's.
+        if known.is_some_and(|known| known.definition.driver == MACVLAN) {
+            // netnode creates the interface in the sandbox itself, and egress uses the physical network.
             return Ok(json!({ "DisableGatewayService": true }));
         }
         Ok(json!({ "InterfaceName": { "SrcName": endpoint.interface, "DstPrefix": "eth" } }))
     }
 
-    /// Tells netnode where an interface goes, in the background: the engine moves it after its request was answered.
+    /// Reports an interface's sandbox to netnode. Runs in the background, because Docker moves the interface
+    /// only after `Join` has returned.
     pub(crate) fn hand_over(self: Arc<Self>, key: String, sandbox: String) {
         let (plugin, endpoint) = (self.clone(), key.clone());
         let task = tokio::spawn(async move {
@@ -247,12 +259,12 @@ impl Plugin {
     }
 
     async fn follow_interface(&self, key: &str, sandbox: String) {
-        let deadline = Instant::now() + HAND_OVER;
+        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
         let change = ChangeEndpoint { netns: Some(sandbox), ..ChangeEndpoint::default() };
         loop {
             match self.node.change_endpoint(key, &change).await {
                 Ok(_) => return,
-                Err(error) if is_unknown(&error) => return,
+                Err(error) if is_not_found(&error) => return,
                 Err(error) if Instant::now() > deadline => {
                     tracing::warn!(endpoint = key, %error, "failed to find a container's interface");
                     return;
@@ -262,23 +274,23 @@ impl Plugin {
         }
     }
 
-    /// The engine is about to take the interface back: names and rules in the sandbox go before.
+    /// Removes netnode's DNS setup and rules from the sandbox before Docker moves the interface out.
     pub(crate) async fn leave(&self, endpoint: &str) -> Result<(), CallError> {
-        let key = key_of(endpoint);
+        let key = endpoint_key(endpoint);
         self.stop_joining(&key);
         let change = ChangeEndpoint { netns: Some(HOST.to_owned()), ..ChangeEndpoint::default() };
-        ignore_unknown(self.node.change_endpoint(&key, &change).await.map(|_| ()))
+        ignore_not_found(self.node.change_endpoint(&key, &change).await.map(|_| ()))
     }
 
     pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<(), CallError> {
-        let key = key_of(endpoint);
+        let key = endpoint_key(endpoint);
         self.stop_joining(&key);
         self.notes.forget(&key);
         self.starting.forget(&key);
-        ignore_unknown(self.node.remove_endpoint(&key).await)
+        ignore_not_found(self.node.remove_endpoint(&key).await)
     }
 
-    /// Whether its interface is on its way into a sandbox.
+    /// Whether the endpoint's interface is being moved into a sandbox.
     pub(crate) fn is_joining(&self, key: &str) -> bool {
         self.joining.lock().unwrap_or_else(PoisonError::into_inner).contains_key(key)
     }
@@ -291,8 +303,9 @@ impl Plugin {
     }
 }
 
-/// The error for a network that the cluster has already, with other subnets than netnode chose for it.
-fn chosen_in_vain(name: &str) -> String {
+/// The error for a network that already exists in the cluster with different subnets than netnode has just
+/// allocated.
+fn subnet_mismatch_error(name: &str) -> String {
     format!(
         "network {name} already exists in the cluster, but Docker chose a different subnet for it. In a \
          Compose file, write `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next \
@@ -300,10 +313,10 @@ fn chosen_in_vain(name: &str) -> String {
     )
 }
 
-/// After a crash the engine takes back endpoints that are gone already: that is no error.
-pub(crate) fn ignore_unknown(done: Result<(), ClientError>) -> Result<(), CallError> {
+/// Treats "not found" as success. After a crash, Docker deletes endpoints that no longer exist.
+pub(crate) fn ignore_not_found(done: Result<(), ClientError>) -> Result<(), CallError> {
     match done {
-        Err(error) if is_unknown(&error) => Ok(()),
+        Err(error) if is_not_found(&error) => Ok(()),
         done => Ok(done?),
     }
 }

@@ -1,4 +1,5 @@
-//! The engine's events: after each, its container is looked at. And endpoints that the engine has forgotten.
+//! The loop that follows Docker's events and syncs each affected container. It also removes orphaned
+//! endpoints.
 
 use std::{
     collections::BTreeSet,
@@ -14,47 +15,46 @@ use tokio::{
 
 use crate::{
     CallError, Plugin,
-    driver::{KEY, ignore_unknown, key_of},
-    engine::{Actor, Event, Events, Listed},
+    driver::{KEY, endpoint_key, ignore_not_found},
+    engine::{Actor, ContainerSummary, Event, Events},
     follow::SERVICES,
-    health::STOPPING,
-    ipam::RESERVED,
-    looks::{Looks, News},
+    health::STOP_TIMEOUT,
+    ipam::RESERVATION_PREFIX,
     names,
+    queue::{PendingEvents, SyncQueue},
     review::Review,
     usage::USAGE,
 };
 
-/// Pause before the engine is called again.
-const RECONNECT: Duration = Duration::from_secs(1);
-/// Period of looks at all containers.
-const LIST_PERIOD: Duration = Duration::from_mins(5);
-/// An endpoint that the engine doesn't know for this long is forgotten: a new one is known a moment later.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The interval between syncs of all containers.
+const RESYNC_INTERVAL: Duration = Duration::from_mins(5);
+/// The grace period before an endpoint that Docker does not list is removed. Docker lists new endpoints with
+/// a short delay.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
-/// Pause after a review: events come in bursts.
+/// The minimum time between reviews, which coalesces bursts of events.
 const REVIEW_PAUSE: Duration = Duration::from_secs(1);
-/// With this many tasks, new containers are described only when they start.
+/// At this number of tasks, new containers are inspected when they start instead of when they are created.
 const MAX_TASKS: usize = 256;
 
-/// The result of a task.
-enum Done {
-    /// With the news that it had, if the look failed.
-    Looked(String, Option<News>),
-    /// Containers to look at.
-    Wanted(Vec<(String, News)>),
-    /// Starting containers that need another weight.
-    Outweighed(Vec<String>),
+enum TaskResult {
+    /// A container's sync has ended. After a failure, this carries the events to retry.
+    Synced(String, Option<PendingEvents>),
+    /// Containers to add to the sync queue.
+    NeedsSync(Vec<(String, PendingEvents)>),
+    /// Starting containers whose load-balancing weight must change.
+    WeightsOutdated(Vec<String>),
     Finished,
 }
 
 impl Plugin {
-    /// Follows the engine's containers, for ever, whenever it runs.
+    /// Keeps containers in sync, and reconnects whenever Docker restarts. Never returns.
     pub(crate) async fn follow_containers(self: Arc<Self>) {
         loop {
             match self.engine.events().await {
                 Ok(events) => {
                     tracing::info!("connected to Docker");
-                    // Networks may have changed before the events began.
+                    // Networks may have changed before the event stream was opened.
                     self.changed.notify_one();
                     self.inventory.set_connected(true);
                     tokio::select! {
@@ -64,15 +64,16 @@ impl Plugin {
                     self.inventory.set_connected(false);
                     self.notes.keys().iter().for_each(|key| self.notes.forget(key));
                     self.notes.set_others(Vec::new());
-                    self.engine.note_end();
+                    self.engine.record_disconnect();
                 }
                 Err(error) => tracing::trace!(%error, "Docker is not available yet"),
             }
-            sleep(RECONNECT).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
-    /// Reviews services after each change of containers, and while one lacks a port after each change of services.
+    /// Reviews services whenever containers change. While a port is unavailable, changes to services also
+    /// trigger a review.
     async fn follow_services(&self) {
         let changed = Notify::new();
         let reviews = async {
@@ -98,39 +99,39 @@ impl Plugin {
     }
 
     async fn follow_events(self: Arc<Self>, mut events: Events) {
-        let (mut looks, mut work) = (Looks::default(), JoinSet::new());
+        let (mut queue, mut work) = (SyncQueue::default(), JoinSet::new());
         work.spawn(self.clone().missed_signals());
         work.spawn(self.clone().watch_starting());
-        let [mut to_list, mut to_clean] = [LIST_PERIOD, self.cleanup_period].map(interval);
+        let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.cleanup_period].map(interval);
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            while let Some((id, news)) = looks.begin(Instant::now().into_std()) {
-                work.spawn(self.clone().look_once(id, news));
+            while let Some((id, pending)) = queue.begin(Instant::now().into_std()) {
+                work.spawn(self.clone().sync_task(id, pending));
             }
-            let due = looks.next_due().map(Instant::from_std);
+            let due = queue.next_due().map(Instant::from_std);
             tokio::select! {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 Some(done) = work.join_next() => match done {
-                    Ok(Done::Looked(id, again)) => looks.done(id, again, Instant::now().into_std()),
-                    Ok(Done::Wanted(all)) => all.into_iter().for_each(|(id, news)| looks.want(id, news)),
-                    Ok(Done::Outweighed(all)) => {
+                    Ok(TaskResult::Synced(id, again)) => queue.done(id, again, Instant::now().into_std()),
+                    Ok(TaskResult::NeedsSync(all)) => all.into_iter().for_each(|(id, pending)| queue.enqueue(id, pending)),
+                    Ok(TaskResult::WeightsOutdated(all)) => {
                         for id in all {
-                            looks.want(id, News::default());
+                            queue.enqueue(id, PendingEvents::default());
                         }
                         work.spawn(self.clone().watch_starting());
                     }
-                    Ok(Done::Finished) => {}
-                    Err(_) => looks.lost(),
+                    Ok(TaskResult::Finished) => {}
+                    Err(_) => queue.reset_after_panic(),
                 },
                 _ = to_list.tick() => drop(work.spawn(self.clone().list())),
                 _ = to_clean.tick() => drop(work.spawn(self.clone().clean())),
-                event = events.next(), if looks.has_room() => match event {
+                event = events.next(), if queue.has_room() => match event {
                     Ok(event) => {
                         if (&*event.kind, &*event.action) == ("container", "create") && work.len() < MAX_TASKS {
                             work.spawn(self.clone().created(event.actor.clone()));
                         }
-                        self.handle(event, &mut looks);
+                        self.handle(event, &mut queue);
                     }
                     Err(error) => {
                         tracing::info!(%error, "disconnected from Docker");
@@ -141,43 +142,53 @@ impl Plugin {
         }
     }
 
-    async fn look_once(self: Arc<Self>, id: String, news: News) -> Done {
-        let looked = self.look(&id, &news).await;
-        if let Err(error) = &looked {
+    async fn sync_task(self: Arc<Self>, id: String, pending: PendingEvents) -> TaskResult {
+        let synced = self.sync_container(&id, &pending).await;
+        if let Err(error) = &synced {
             tracing::debug!(container = id, %error, "failed to register a container's name or service");
         }
-        let has_failed = |error| !matches!(error, CallError::EarlierHosts);
-        Done::Looked(id, looked.err().map(|error| News { has_failed: has_failed(error), ..news }))
+        let has_failed = |error| !matches!(error, CallError::OlderHosts);
+        TaskResult::Synced(
+            id,
+            synced.err().map(|error| PendingEvents { has_failed: has_failed(error), ..pending }),
+        )
     }
 
-    /// This is not a look: it blocks if the container starts at once, and would delay the container's early name.
-    fn created(self: Arc<Self>, Actor { id, attributes }: Actor) -> impl Future<Output = Done> {
+    /// Adds a new container to the inventory. Bypasses the sync queue, because the inspection blocks if the
+    /// container starts immediately, which would delay the early registration of its name.
+    fn created(
+        self: Arc<Self>,
+        Actor { id, attributes }: Actor,
+    ) -> impl Future<Output = TaskResult> {
         let name = attributes.get("name").map_or("", String::as_str);
-        if let Some(serves) = names::serves(name, &attributes) {
-            self.inventory.announce(&id, serves.service);
+        if let Some(spec) = names::service_spec(name, &attributes) {
+            self.inventory.announce(&id, spec.service);
         }
         async move {
             self.add_created(&id).await;
-            Done::Finished
+            TaskResult::Finished
         }
     }
 
-    async fn watch_starting(self: Arc<Self>) -> Done {
-        Done::Outweighed(self.containers_to_weigh().await)
+    async fn watch_starting(self: Arc<Self>) -> TaskResult {
+        TaskResult::WeightsOutdated(self.outdated_weights().await)
     }
 
-    fn handle(&self, event: Event, looks: &mut Looks) {
+    fn handle(&self, event: Event, queue: &mut SyncQueue) {
         let Event { kind, action, actor, .. } = &event;
         // Labels are among the attributes of a container's event.
-        let has_labels = names::serves("", &actor.attributes).is_some()
-            || names::ours(&actor.attributes).next().is_some();
+        let has_labels = names::service_spec("", &actor.attributes).is_some()
+            || names::netnode_labels(&actor.attributes).next().is_some();
         match (kind.as_str(), action.as_str()) {
             ("network", "connect" | "disconnect") => {
                 let is_ours = self.state.network(&actor.id).is_some();
                 if let Some(container) = actor.attributes.get("container") {
                     let connects_to =
                         Some(actor.id.clone()).filter(|_| is_ours && action == "connect");
-                    looks.want(container.clone(), News { connects_to, ..News::default() });
+                    queue.enqueue(
+                        container.clone(),
+                        PendingEvents { connects_to, ..PendingEvents::default() },
+                    );
                 }
                 if is_ours {
                     self.containers_changed.notify_one();
@@ -188,79 +199,86 @@ impl Plugin {
                 if has_labels {
                     self.containers_changed.notify_one();
                 }
-                // A container that was starting when the events began had its `connect` event before, and was not listed as
-                // running.
+                // A container that was starting when the stream opened has no `connect` event in it, and was
+                // not listed as running.
                 if action == "start" || action == "destroy" {
-                    looks.want(event.actor.id, News::default());
+                    queue.enqueue(event.actor.id, PendingEvents::default());
                 }
             }
-            ("container", "kill") => looks.want(actor.id.clone(), signalled(&event)),
+            ("container", "kill") => queue.enqueue(actor.id.clone(), signalled(&event)),
             ("container", "pause" | "unpause" | "rename") => {
-                looks.want(event.actor.id, News::default());
+                queue.enqueue(event.actor.id, PendingEvents::default());
             }
             ("container", action) if action.starts_with("health_status") => {
-                looks.want(event.actor.id, News::default());
+                queue.enqueue(event.actor.id, PendingEvents::default());
             }
             _ => {}
         }
     }
 
-    /// Containers that were sent a signal before the events began, as far as the engine remembers.
-    async fn missed_signals(self: Arc<Self>) -> Done {
+    /// Searches Docker's event history for signals sent before the event stream was opened.
+    async fn missed_signals(self: Arc<Self>) -> TaskResult {
         let now = SystemTime::now();
-        let kills = self.engine.kills(now.checked_sub(STOPPING).unwrap_or(now)..now).await;
+        let kills = self.engine.kills(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
         let kills = kills.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to read past events from Docker");
             Vec::new()
         });
-        Done::Wanted(kills.iter().map(|kill| (kill.actor.id.clone(), signalled(kill))).collect())
+        TaskResult::NeedsSync(
+            kills.iter().map(|kill| (kill.actor.id.clone(), signalled(kill))).collect(),
+        )
     }
 
-    /// All containers: events may have been missed, or names have become free.
-    async fn list(self: Arc<Self>) -> Done {
+    /// Requests a sync of all containers, because events may have been missed or names may have become free.
+    async fn list(self: Arc<Self>) -> TaskResult {
         let all = loop {
             match self.engine.containers().await {
                 Ok(all) => break all,
                 Err(error) => tracing::debug!(%error, "failed to list Docker's containers"),
             }
-            sleep(RECONNECT).await;
+            sleep(RECONNECT_DELAY).await;
         };
-        let has_service = |one: &Listed| names::serves(one.name(), &one.labels).is_some();
-        let (running, stopped): (Vec<_>, Vec<_>) = all.into_iter().partition(Listed::runs);
-        let mut wanted = self.inventory.expect(&running.into_iter().map(|one| one.id).collect());
-        wanted.extend(stopped.into_iter().filter(has_service).map(|one| one.id));
-        Done::Wanted(wanted.into_iter().map(|id| (id, News::default())).collect())
+        let has_service = |container: &ContainerSummary| {
+            names::service_spec(container.name(), &container.labels).is_some()
+        };
+        let (running, stopped): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(ContainerSummary::is_running);
+        let mut wanted =
+            self.inventory.expect(&running.into_iter().map(|container| container.id).collect());
+        wanted.extend(stopped.into_iter().filter(has_service).map(|container| container.id));
+        TaskResult::NeedsSync(wanted.into_iter().map(|id| (id, PendingEvents::default())).collect())
     }
 
-    /// Removes endpoints that the engine has forgotten: it gives up on requests that fail for long, and after a crash.
-    async fn clean(self: Arc<Self>) -> Done {
+    /// Removes orphaned endpoints, which Docker leaves behind when it crashes or stops retrying a request.
+    async fn clean(self: Arc<Self>) -> TaskResult {
         let removed = async {
-            let before = self.forgotten().await?;
+            let before = self.orphaned_endpoints().await?;
             if before.is_empty() {
                 return Ok::<_, CallError>(());
             }
             sleep(FORGOTTEN_AFTER).await;
-            for key in self.forgotten().await?.intersection(&before) {
+            for key in self.orphaned_endpoints().await?.intersection(&before) {
                 tracing::info!(
                     endpoint = key,
                     "removing an endpoint that no longer exists in Docker"
                 );
-                ignore_unknown(self.node.remove_endpoint(key).await)?;
+                ignore_not_found(self.node.remove_endpoint(key).await)?;
             }
             Ok(())
         };
         if let Err(error) = removed.await {
             tracing::debug!(%error, "failed to reconcile endpoints with Docker");
         }
-        Done::Finished
+        TaskResult::Finished
     }
 
-    /// Keys of endpoints that the engine doesn't know.
-    async fn forgotten(&self) -> Result<BTreeSet<String>, CallError> {
-        // Before the engine is asked: what is created meanwhile is not missed.
+    /// The keys of endpoints that exist in netnode but not in Docker.
+    async fn orphaned_endpoints(&self) -> Result<BTreeSet<String>, CallError> {
+        // Query netnode before Docker, so that an endpoint created in between is not mistaken for an orphan.
         let ours = self.node.endpoints().await?.into_iter().filter_map(|endpoint| endpoint.key);
-        let ours: Vec<_> =
-            ours.filter(|key| key.starts_with(KEY) || key.starts_with(RESERVED)).collect();
+        let ours: Vec<_> = ours
+            .filter(|key| key.starts_with(KEY) || key.starts_with(RESERVATION_PREFIX))
+            .collect();
         if ours.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -271,19 +289,22 @@ impl Plugin {
     /// The keys of the endpoints that the engine has on our networks.
     async fn known_by_engine(&self) -> Result<BTreeSet<String>, CallError> {
         let mut endpoints = BTreeSet::new();
-        for network in self.state.now().networks.keys() {
+        for network in self.state.snapshot().networks.keys() {
             let there = match self.engine.network(network).await {
-                Err(error) if error.is_unknown() => continue,
+                Err(error) if error.is_not_found() => continue,
                 there => there?,
             };
-            endpoints.extend(there.containers.values().map(|it| key_of(&it.endpoint_id)));
+            endpoints.extend(there.containers.values().map(|it| endpoint_key(&it.endpoint_id)));
         }
         Ok(endpoints)
     }
 }
 
-fn signalled(kill: &Event) -> News {
+fn signalled(kill: &Event) -> PendingEvents {
     let signal = kill.actor.attributes.get("signal").and_then(|text| text.parse().ok());
     let at = UNIX_EPOCH + Duration::from_nanos(kill.time_ns);
-    News { signals: signal.map(|signal| (signal, at)).into_iter().collect(), ..News::default() }
+    PendingEvents {
+        signals: signal.map(|signal| (signal, at)).into_iter().collect(),
+        ..PendingEvents::default()
+    }
 }

@@ -1,5 +1,5 @@
-//! The same networks on every engine: what one engine makes, or `netdbctl`, the others get. Each netnode asks its own
-//! engine for it, never from within a request of that engine.
+//! Mirrors cluster networks into the local Docker Engine, so that a network created on one host exists on all
+//! hosts. Applies the steps from `plan` in a background task, never while handling a request from Docker.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -11,64 +11,66 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     CallError, Plugin,
-    driver::ignore_unknown,
+    driver::ignore_not_found,
     engine::{EngineError, Spec},
-    networks::LABEL,
-    plan::{Claim, Seen, Step, steps},
+    networks::MANAGED_LABEL,
+    plan::{Claim, Snapshot, Step, steps},
     state::StoredNetwork,
 };
 
-/// The cluster's networks.
+/// The name of the cluster's network table.
 const NETWORKS: &str = "networks";
-/// The cluster's services.
+/// The name of the cluster's service table.
 pub(crate) const SERVICES: &str = "services";
-/// Claims of engines: the key is `NETWORK/NODE`, the value the network as that engine has it.
+/// The table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's [`Spec`] on that node.
 const CLAIMS: &str = "docker-networks";
-/// Period of looks without a reason.
-const PERIOD: Duration = Duration::from_secs(30);
-/// Pause after an error.
-const RETRY: Duration = Duration::from_secs(1);
-/// How long netnode may take to open its control socket. Engines wait for 30 s.
-const START: Duration = Duration::from_secs(20);
+/// The interval between reconciliations when no change is signalled.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 const START_RETRY: Duration = Duration::from_millis(20);
-/// The most rounds at a time: steps lead to further ones.
+/// The maximum number of planning rounds per reconciliation. Applying a step can make more steps necessary.
 const MAX_ROUNDS: usize = 8;
 
-/// This node.
 #[derive(Clone, Debug)]
-pub(crate) struct Who {
+pub(crate) struct NodeIdentity {
     pub(crate) id: String,
     pub(crate) name: String,
 }
 
 impl Plugin {
-    /// Keeps the engine's networks and the cluster's alike, for ever.
+    /// Keeps Docker's networks in sync with the cluster's. Never returns.
     pub(crate) async fn follow_networks(self: Arc<Self>) {
-        let look = async {
+        let reconcile = async {
             loop {
-                // After the timeout it looks anyway.
-                let _ = timeout(PERIOD, self.changed.notified()).await;
-                match self.align().await {
-                    // An engine that is away is looked for elsewhere, and leads here when it answers.
+                // A timeout triggers a reconciliation too.
+                let _ = timeout(RECONCILE_INTERVAL, self.changed.notified()).await;
+                match self.reconcile_networks().await {
+                    // If Docker is down, the event loop signals `changed` after it has reconnected.
                     Ok(()) | Err(CallError::Engine(EngineError::Unreachable { .. })) => {}
                     Err(error) => {
                         tracing::debug!(%error, "failed to reconcile networks with Docker; retrying");
-                        sleep(RETRY).await;
+                        sleep(RETRY_DELAY).await;
                         self.changed.notify_one();
                     }
                 }
             }
         };
-        tokio::join!(look, self.watch(NETWORKS, &self.changed), self.watch(CLAIMS, &self.changed));
+        tokio::join!(
+            reconcile,
+            self.watch(NETWORKS, &self.changed),
+            self.watch(CLAIMS, &self.changed)
+        );
     }
 
-    async fn align(&self) -> Result<(), CallError> {
+    async fn reconcile_networks(&self) -> Result<(), CallError> {
         for _ in 0..MAX_ROUNDS {
             let engine = self.engine.networks().await?;
             let (cluster, claims) = (self.node.networks().await?, self.claims().await?);
             let stored = self.state.change(|all| {
-                for there in &engine {
-                    if let Some(known) = all.networks.get_mut(&there.id) {
+                for in_docker in &engine {
+                    if let Some(known) = all.networks.get_mut(&in_docker.id) {
                         known.listed = true;
                     }
                 }
@@ -76,22 +78,22 @@ impl Plugin {
                 all.clone()
             })?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            let steps = steps(&Seen {
+            let steps = steps(&Snapshot {
                 cluster: &cluster,
                 claims: &claims,
                 engine: &engine,
                 stored: &stored,
                 driver: &self.driver,
-                own: &self.own().await?.id,
+                own: &self.local_node().await?.id,
                 now_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
             });
             let mut has_changed = false;
             for step in steps {
-                let told = format!("{step:?}");
-                match self.take(step).await {
+                let message = format!("{step:?}");
+                match self.apply_step(step).await {
                     Ok(changed) => has_changed |= changed,
                     Err(error) => {
-                        tracing::info!(step = told, %error, "failed to synchronise a network with Docker");
+                        tracing::info!(step = message, %error, "failed to synchronise a network with Docker");
                     }
                 }
             }
@@ -102,16 +104,16 @@ impl Plugin {
         Ok(())
     }
 
-    /// Takes a step; tells whether something changed.
-    async fn take(&self, step: Step) -> Result<bool, CallError> {
+    /// Returns whether the step changed anything.
+    async fn apply_step(&self, step: Step) -> Result<bool, CallError> {
         match step {
-            Step::Settle { id } => drop(self.settle(&id).await?),
+            Step::Settle { id } => drop(self.register_network(&id).await?),
             Step::Forget { id } => self.delete_network(&id).await?,
             Step::Claim { network, spec } => self.claim(&network, &spec).await?,
             Step::Create { network, spec } => {
-                self.is_following.store(true, Ordering::Relaxed);
+                self.is_mirroring.store(true, Ordering::Relaxed);
                 let created = self.engine.create_network(&self.driver, &spec).await;
-                self.is_following.store(false, Ordering::Relaxed);
+                self.is_mirroring.store(false, Ordering::Relaxed);
                 let id = created?;
                 tracing::info!(name = spec.name, network, "added a cluster network to Docker");
                 self.state.change(|all| {
@@ -122,15 +124,15 @@ impl Plugin {
             }
             Step::Remove { id } => return self.remove_unused(&id).await,
             Step::Drop { network } => {
-                // Refused as long as something is on it.
+                // This fails while the network is still in use.
                 return Ok(self.drop_network(&network).await.is_ok());
             }
         }
         Ok(true)
     }
 
-    /// Removes a network of the engine that the cluster has no more, or a duplicate. One that containers name is kept: it comes back to
-    /// the cluster when one of them starts.
+    /// Removes a Docker network that is a duplicate or no longer exists in the cluster. A network that
+    /// containers refer to is kept, and is recreated in the cluster when one of them starts.
     async fn remove_unused(&self, id: &str) -> Result<bool, CallError> {
         if !self.is_synced().await? || !self.engine.containers_on(id).await?.is_empty() {
             return Ok(false);
@@ -139,11 +141,11 @@ impl Plugin {
         Ok(true)
     }
 
-    /// A network was removed from the engine: it doesn't come back by itself, and leaves the cluster if no other engine
-    /// has it and it was made for engines.
+    /// Handles a network's removal from Docker, and stops mirroring it to this host. Also removes the cluster
+    /// network if the plugin created it and no other host claims it.
     pub(crate) async fn delete_network(&self, id: &str) -> Result<(), CallError> {
         if let Some(StoredNetwork { held: Some(held), .. }) = self.state.network(id) {
-            ignore_unknown(self.node.remove_network(&held).await)?;
+            ignore_not_found(self.node.remove_network(&held).await)?;
         }
         let gone = self.state.change(|all| {
             let known = all.networks.remove(id)?;
@@ -157,15 +159,16 @@ impl Plugin {
         })?;
         self.changed.notify_one();
         match gone {
-            Some(network) => self.give_up(&network).await,
+            Some(network) => self.release_claim(&network).await,
             None => Ok(()),
         }
     }
 
-    async fn give_up(&self, network: &str) -> Result<(), CallError> {
-        self.delete(CLAIMS, network, &self.own().await?.id).await?;
+    async fn release_claim(&self, network: &str) -> Result<(), CallError> {
+        self.delete(CLAIMS, network, &self.local_node().await?.id).await?;
         let mut all = self.node.networks().await?.into_iter();
-        let is_for_engines = all.any(|one| one.id == network && one.labels.contains_key(LABEL));
+        let is_for_engines =
+            all.any(|one| one.id == network && one.labels.contains_key(MANAGED_LABEL));
         if !is_for_engines || self.claims().await?.iter().any(|claim| claim.network == network) {
             return Ok(());
         }
@@ -177,20 +180,21 @@ impl Plugin {
 
     async fn claim(&self, network: &str, spec: &Spec) -> Result<(), CallError> {
         let value = serde_json::to_vec(spec).map_err(EngineError::from)?;
-        let own = &self.own().await?.id;
+        let own = &self.local_node().await?.id;
         Ok(self.write(CLAIMS, (network, own), Operation::Upsert, Some(value)).await?)
     }
 
-    /// The claims of all engines. Those that can't be read are a newer netnode's. Those of nodes that have left go.
+    /// Reads all claims, and deletes the claims of departed nodes. Skips unparsable rows, which come from
+    /// newer releases.
     async fn claims(&self) -> Result<Vec<Claim>, CallError> {
-        let (rows, is_former) = (self.rows(CLAIMS, "").await?, self.is_former().await?);
+        let (rows, departure_check) = (self.rows(CLAIMS, "").await?, self.departure_check().await?);
         let mut claims = Vec::new();
         for row in rows {
             let Some((network, node)) = row.key.as_text().and_then(|key| key.split_once('/'))
             else {
                 continue;
             };
-            if is_former(node) {
+            if departure_check(node) {
                 self.delete(CLAIMS, network, node).await?;
             } else if let Ok(spec) = serde_json::from_slice(&row.value.0) {
                 let (network, node) = (network.to_owned(), node.to_owned());
@@ -200,18 +204,18 @@ impl Plugin {
         Ok(claims)
     }
 
-    /// The node beside the engine. It starts after this plugin: an engine that starts at the same time has to wait, since it
-    /// gives up on containers whose requests fail.
-    pub(crate) async fn own(&self) -> Result<&Who, CallError> {
+    /// Returns the local node's identity, waiting for the daemon if necessary. The plugin starts before the
+    /// daemon, and failing a request would make Docker abandon the container's start.
+    pub(crate) async fn local_node(&self) -> Result<&NodeIdentity, CallError> {
         let ask = async || {
-            let deadline = Instant::now() + START;
+            let deadline = Instant::now() + STARTUP_TIMEOUT;
             loop {
                 match self.node.status().await {
                     Err(ClientError::Unreachable { .. }) if Instant::now() < deadline => {
                         sleep(START_RETRY).await;
                     }
                     Err(error) => return Err(error),
-                    Ok(status) => return Ok(Who { id: status.node, name: status.name }),
+                    Ok(status) => return Ok(NodeIdentity { id: status.node, name: status.name }),
                 }
             }
         };

@@ -1,4 +1,5 @@
-//! Whether a container gets new connections: its health checks, and signals that ask it to stop. Decides only.
+//! Decides whether a container receives new connections, based on health checks and stop signals. This module
+//! does no I/O.
 
 use std::{
     collections::BTreeMap,
@@ -10,36 +11,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::Container;
 
-/// How long a container may take to stop, unless its own timeout is longer. One that still runs then ignores the signal.
-pub(crate) const STOPPING: Duration = Duration::from_mins(10);
+/// The time after which a container is assumed to have ignored its stop signal, unless its own stop timeout
+/// is longer.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_mins(10);
 /// The numbers that Docker gives `SIGRTMIN` and `SIGRTMAX`, whatever the C library.
 const REAL_TIME: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
 
-/// Signals that a container was sent: when last, by number.
+/// The time at which each signal number was last sent to a container.
 pub(crate) type Signals = BTreeMap<i32, SystemTime>;
 
-/// Health of a container, by the engine's checks.
+/// A container's health according to Docker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// It was found well, or is not checked.
-    Well,
-    /// No check has succeeded yet. It gets connections only while no other backend is ready.
+    /// The health check passes, or the container has no health check.
+    Healthy,
+    /// No check has succeeded yet. The container receives connections only while no other backend is ready.
     Starting,
-    /// It is to get no new connections.
-    Unwell,
+    /// The container must not receive new connections.
+    Unhealthy,
 }
 
 pub(crate) fn health(container: &Container) -> Health {
     let state = &container.state;
     match state.health.as_ref().map_or("", |health| &health.status) {
-        _ if state.paused => Health::Unwell,
-        "" | "none" | "healthy" => Health::Well,
+        _ if state.paused => Health::Unhealthy,
+        "" | "none" | "healthy" => Health::Healthy,
         "starting" => Health::Starting,
-        _ => Health::Unwell,
+        _ => Health::Unhealthy,
     }
 }
 
-/// A container was asked to stop. It may refuse connections long before it ends.
+/// The period after a stop signal. A container may refuse connections long before it exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stop {
     since: SystemTime,
@@ -47,18 +49,19 @@ pub(crate) struct Stop {
 }
 
 impl Stop {
-    /// The stop signal among these, if there is one.
-    pub(crate) fn among(signals: &Signals, container: &Container) -> Option<Self> {
+    /// Returns the stop period if `signals` includes the container's stop signal.
+    pub(crate) fn from_signals(signals: &Signals, container: &Container) -> Option<Self> {
         let since = *signals.get(&stop_signal(&container.config.stop_signal))?;
         let timeout_s = container.config.stop_timeout.and_then(|s| u32::try_from(s).ok());
         let timeout = Duration::from_secs(timeout_s.unwrap_or(0).into());
-        Some(Self { since, until: since.checked_add(timeout.max(STOPPING))? })
+        Some(Self { since, until: since.checked_add(timeout.max(STOP_TIMEOUT))? })
     }
 
-    /// Whether the container is still stopping. A signal means nothing to one that was started after it.
-    pub(crate) fn holds(&self, container: &Container, now: SystemTime) -> bool {
+    /// Whether the container is still stopping. A signal sent before the container's latest start does not
+    /// count.
+    pub(crate) fn is_in_progress(&self, container: &Container, now: SystemTime) -> bool {
         let started = humantime::parse_rfc3339(&container.state.started_at).ok();
-        // A start in the future is from before the clock was set back.
+        // A start time in the future means that the clock has been set back since the start.
         !self.is_over(now) && started.is_none_or(|at| at <= self.since || at > now)
     }
 
@@ -67,7 +70,7 @@ impl Stop {
     }
 }
 
-/// The number of the signal that asks a container to stop, as `STOPSIGNAL` has it. Docker's own is `SIGTERM`.
+/// Parses a `STOPSIGNAL` value into a signal number. Defaults to `SIGTERM`, as Docker does.
 fn stop_signal(text: &str) -> i32 {
     let text = text.to_ascii_uppercase();
     let name = text.strip_prefix("SIG").unwrap_or(&text);
@@ -93,11 +96,11 @@ mod tests {
     #[test]
     fn health_is_what_the_engine_says_and_a_pause_is_none() {
         let with = |state: &str| health(&container(state, ""));
-        assert_eq!(with(r#""Paused":false"#), Health::Well);
-        assert_eq!(with(r#""Health":{"Status":"healthy"}"#), Health::Well);
+        assert_eq!(with(r#""Paused":false"#), Health::Healthy);
+        assert_eq!(with(r#""Health":{"Status":"healthy"}"#), Health::Healthy);
         assert_eq!(with(r#""Health":{"Status":"starting"}"#), Health::Starting);
         for state in [r#""Health":{"Status":"unhealthy"}"#, r#""Paused":true"#] {
-            assert_eq!(with(state), Health::Unwell, "{state}");
+            assert_eq!(with(state), Health::Unhealthy, "{state}");
         }
     }
 
@@ -114,13 +117,23 @@ mod tests {
             container(&format!(r#""StartedAt":"2026-01-01T{time}Z""#), config)
         };
         let (running, signals) = (started("09:00:00.5", ""), [(15, at("10:00:00"))].into());
-        let stop = Stop::among(&signals, &running).unwrap();
-        assert!(stop.holds(&running, at("10:09:00")));
-        assert!(!stop.holds(&running, at("10:11:00")));
-        assert!(!stop.holds(&started("10:00:00.001", ""), at("10:00:01")));
-        assert!(stop.holds(&started("23:00:00", ""), at("10:00:01")), "the clock was set back");
+        let stop = Stop::from_signals(&signals, &running).unwrap();
+        assert!(stop.is_in_progress(&running, at("10:09:00")));
+        assert!(!stop.is_in_progress(&running, at("10:11:00")));
+        assert!(!stop.is_in_progress(&started("10:00:00.001", ""), at("10:00:01")));
+        assert!(
+            stop.is_in_progress(&started("23:00:00", ""), at("10:00:01")),
+            "the clock was set back"
+        );
         let patient = started("09:00:00", r#""StopTimeout":3600"#);
-        assert!(Stop::among(&signals, &patient).unwrap().holds(&patient, at("10:59:00")));
-        assert_eq!(Stop::among(&signals, &started("09:00:00", r#""StopSignal":"QUIT""#)), None);
+        assert!(
+            Stop::from_signals(&signals, &patient)
+                .unwrap()
+                .is_in_progress(&patient, at("10:59:00"))
+        );
+        assert_eq!(
+            Stop::from_signals(&signals, &started("09:00:00", r#""StopSignal":"QUIT""#)),
+            None
+        );
     }
 }

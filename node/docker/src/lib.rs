@@ -1,39 +1,23 @@
-//! Docker's remote network and IPAM drivers, as a client of netnode's control API: plain `docker run --network` puts
-//! containers on networks of the cluster.
+//! Docker's remote network and IPAM drivers, which let `docker run --network` attach containers to cluster
+//! networks.
 //!
-//! | module | what it owns |
+//! | Modules | Purpose |
 //! | --- | --- |
-//! | `protocol` | requests of the engine, and what it expects |
-//! | `socket` | the plugin's socket |
-//! | `engine` | a client of the engine's API |
-//! | `state` | the file with what the engine tells only once |
-//! | `driver` | networks and endpoints: the network driver |
-//! | `ipam` | subnets and addresses: the IPAM driver |
-//! | `differences` | networks of the engine that are not what it says |
-//! | `networks` | what a network of the engine is in the cluster: decides only |
-//! | `follow` | the same networks on every engine |
-//! | `plan` | which networks an engine lacks or has for nothing: decides only |
-//! | `events` | what the engine tells of its containers; endpoints without a container |
-//! | `looks` | which container to look at, and when: decides only |
-//! | `containers` | names and health of containers |
-//! | `inventory` | the containers of the engine, shared with netnode's resolver and its published ports |
-//! | `starting` | the weights of containers that are not healthy yet |
-//! | `deploy_labels` | labels that Compose does not pass on |
-//! | `vips` | virtual addresses that containers are unlikely to ask for |
-//! | `volumes` | which mounts hold data |
-//! | `backends` | containers as backends, on each of their networks |
-//! | `services` | the services that they serve |
-//! | `publish` | the ports of these services |
-//! | `review` | services compared with all containers of the engine |
-//! | `usage` | which engine has containers of which service: decides only |
-//! | `names` | what a container is called and serves: decides only |
-//! | `ports` | the label with its ports: decides only |
-//! | `health` | whether it gets new connections: decides only |
-//! | `notes` | what containers asked for and don't have |
-//! | `tables` | the plugin's rows in the cluster |
+//! | `socket`, `protocol` | the plugin's HTTP server and its request types |
+//! | `driver`, `ipam` | the network and IPAM drivers |
+//! | `engine` | a client for the Docker Engine API |
+//! | `state`, `tables` | the plugin's state on disk and in cluster tables |
+//! | `networks`, `plan`, `follow` | mirroring networks between the cluster and Docker |
+//! | `events`, `queue`, `containers` | syncing a container after each Docker event |
+//! | `names`, `ports`, `health`, `volumes` | interpreting a container's labels and state |
+//! | `services`, `backends`, `publish`, `starting`, `vips` | creating services, backends and published ports |
+//! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
+//! | `inventory` | container data for netnode's DNS server and port publishing |
+//! | `notes`, `deploy_labels`, `differences`, `lookup` | diagnostics |
 //!
-//! It knows nothing of the daemon's insides: netnode runs it as a task of its own, from its first moment to its last. An
-//! engine that finds no plugin waits for it, and starts no container meanwhile.
+//! The plugin is a client of the control API and does not depend on the daemon's internals. netnode runs it
+//! as a task for the whole life of the process, because Docker starts no containers while it waits for a
+//! missing plugin.
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
@@ -50,7 +34,6 @@ mod follow;
 mod health;
 mod inventory;
 mod ipam;
-mod looks;
 mod lookup;
 mod names;
 mod networks;
@@ -59,6 +42,7 @@ mod plan;
 mod ports;
 mod protocol;
 mod publish;
+mod queue;
 mod review;
 mod services;
 mod socket;
@@ -99,29 +83,29 @@ use socket::PluginSocket;
 use state::State;
 pub use usage::{USAGE, Usages, listed_as};
 
-/// Pause before the socket is tried again.
+/// The delay between attempts to bind the plugin socket.
 const BIND_RETRY: Duration = Duration::from_secs(10);
-/// The file with the inventory, beside the state.
-const DESCRIPTIONS: &str = "docker-containers.json";
-/// What the engine calls a plugin whose socket has no name.
+/// Stored in the same directory as the state file.
+const INVENTORY_FILE: &str = "docker-containers.json";
+/// The driver name to use if the socket path has no file name.
 const DEFAULT_DRIVER: &str = "netnode";
 
-/// Where everything is.
+/// The plugin's paths, timing and shared state.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The plugin's socket. Its name without the ending is what Docker calls the driver.
+    /// The plugin's socket. Docker uses its file stem as the driver name.
     pub plugin: PathBuf,
     /// The socket of the engine's API.
     pub engine: PathBuf,
     /// netnode's control socket.
     pub node: PathBuf,
-    /// The file for what has to outlive netnode.
+    /// The file for state that must survive a restart of netnode.
     pub state: PathBuf,
     /// The interval between two searches for endpoints and services that no container uses.
     pub cleanup_period: Duration,
-    /// Where the plugin notes what containers don't get.
+    /// Receives the plugin's warnings and faults about containers.
     pub notes: Notes,
-    /// Where the plugin describes the containers of the engine.
+    /// Receives the names, networks and ports of local containers.
     pub inventory: Inventory,
 }
 
@@ -133,15 +117,15 @@ impl Config {
     }
 }
 
-/// Serves the plugin's socket for ever.
+/// Runs the plugin's server and background tasks.
 pub async fn run(config: Config) -> Infallible {
-    let socket = bound(&config.plugin).await;
+    let socket = bind_with_retry(&config.plugin).await;
     let plugin = Arc::new(Plugin::new(&config));
-    let descriptions = config.state.with_file_name(DESCRIPTIONS);
+    let descriptions = config.state.with_file_name(INVENTORY_FILE);
     config.inventory.load(&descriptions);
-    let called = plugin.clone();
+    let shared = plugin.clone();
     let answer = move |method: String, body: Bytes| {
-        let plugin = called.clone();
+        let plugin = shared.clone();
         async move { plugin.answer(&method, &body).await }
     };
     tokio::join!(
@@ -153,19 +137,19 @@ pub async fn run(config: Config) -> Infallible {
     std::future::pending().await
 }
 
-/// Answers every request with an error, for ever: netnode can't start.
+/// Rejects Docker's requests with the error `why`. Used when netnode cannot start.
 pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
-    let socket = bound(plugin).await;
+    let socket = bind_with_retry(plugin).await;
     let why: Arc<str> = why.into();
     let answer = move |method: String, _: Bytes| {
         let why = why.clone();
-        async move { fixed(&method).unwrap_or_else(|| failed(&method, &why)) }
+        async move { static_response(&method).unwrap_or_else(|| failed(&method, &why)) }
     };
     socket.serve(answer).await;
     std::future::pending().await
 }
 
-async fn bound(path: &Path) -> PluginSocket {
+async fn bind_with_retry(path: &Path) -> PluginSocket {
     loop {
         match PluginSocket::bind(path).await {
             Ok(socket) => return socket,
@@ -177,20 +161,20 @@ async fn bound(path: &Path) -> PluginSocket {
     }
 }
 
-/// Answers that depend on nothing. The engine asks for them once and keeps them, errors included.
-fn fixed(method: &str) -> Option<Value> {
+/// Responses that need no state. These must not fail, because Docker caches them, including errors.
+fn static_response(method: &str) -> Option<Value> {
     Some(match method {
         "Plugin.Activate" => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
         "NetworkDriver.GetCapabilities" => {
             json!({ "Scope": "local", "ConnectivityScope": "global" })
         }
-        // With the hardware address, the requests for an endpoint's addresses belong together.
+        // The MAC address identifies the address requests that belong to the same endpoint.
         "IpamDriver.GetCapabilities" => json!({ "RequiresMACAddress": true }),
         "IpamDriver.GetDefaultAddressSpaces" => {
             json!({ "LocalDefaultAddressSpace": "netnode", "GlobalDefaultAddressSpace": "netnode-global" })
         }
         "NetworkDriver.EndpointOperInfo" => json!({ "Value": {} }),
-        // Ports are published by the engine itself. The others come from a swarm.
+        // Docker publishes ports itself, and discovery applies only to swarm.
         "NetworkDriver.ProgramExternalConnectivity"
         | "NetworkDriver.RevokeExternalConnectivity"
         | "NetworkDriver.DiscoverNew"
@@ -199,7 +183,7 @@ fn fixed(method: &str) -> Option<Value> {
     })
 }
 
-/// Why a request can't be carried out.
+/// The failure of a plugin request or background operation.
 #[derive(Debug, thiserror::Error)]
 enum CallError {
     #[error("{}", with_hint(.0))]
@@ -208,16 +192,16 @@ enum CallError {
     Engine(#[from] EngineError),
     #[error("netnode failed to save the state of its Docker plugin: {0}")]
     State(#[from] io::Error),
-    /// A service on a further network would take all requests from their containers.
+    /// A service on an additional network would divert all requests from the containers on older hosts.
     #[error("some hosts still run an older release of netnode")]
-    EarlierHosts,
+    OlderHosts,
     #[error("{0}")]
-    Told(String),
+    Other(String),
 }
 
 impl From<String> for CallError {
-    fn from(told: String) -> Self {
-        Self::Told(told)
+    fn from(message: String) -> Self {
+        Self::Other(message)
     }
 }
 
@@ -228,30 +212,30 @@ fn with_hint(error: &ClientError) -> String {
     }
 }
 
-/// All that the calls of the engine and the tasks beside them share.
+/// The state shared by request handlers and background tasks.
 struct Plugin {
-    /// What Docker calls this plugin.
+    /// The plugin's driver name in Docker.
     driver: String,
     node: Client,
     engine: Engine,
     state: State,
-    /// The node beside the engine, once that has told who it is.
-    own: OnceCell<follow::Who>,
-    /// Subnets that networks are about to have.
-    pools: Mutex<BTreeMap<String, ipam::Asked>>,
-    /// Interfaces on their way into a sandbox, by the key of their endpoint.
+    /// The local node's identity, fetched on first use.
+    own: OnceCell<follow::NodeIdentity>,
+    /// Pending pools, by subnet.
+    pools: Mutex<BTreeMap<String, ipam::PendingPool>>,
+    /// The tasks that wait for an interface to move into its sandbox, by endpoint key.
     joining: Mutex<BTreeMap<String, AbortHandle>>,
-    /// Held while a network of the engine gets its subnet, or its network of the cluster.
-    settling: tokio::sync::Mutex<()>,
+    /// Held while a subnet is allocated or a Docker network is registered in the cluster.
+    registering: tokio::sync::Mutex<()>,
     /// Held while ports of a service are published.
     publishing: tokio::sync::Mutex<()>,
     /// Held while a service is created with chosen virtual addresses.
     choosing_vips: tokio::sync::Mutex<()>,
-    /// The engine is being asked for a network that the cluster has already.
-    is_following: AtomicBool,
-    /// Networks of the engine or of the cluster may have changed.
+    /// Set while the plugin creates a Docker network to mirror an existing cluster network.
+    is_mirroring: AtomicBool,
+    /// Notified when Docker's or the cluster's networks may have changed.
     changed: Notify,
-    /// Containers with services may have changed.
+    /// Notified when the containers of a service may have changed.
     containers_changed: Notify,
     cleanup_period: Duration,
     notes: Notes,
@@ -270,10 +254,10 @@ impl Plugin {
             own: OnceCell::new(),
             pools: Mutex::default(),
             joining: Mutex::default(),
-            settling: tokio::sync::Mutex::default(),
+            registering: tokio::sync::Mutex::default(),
             publishing: tokio::sync::Mutex::default(),
             choosing_vips: tokio::sync::Mutex::default(),
-            is_following: AtomicBool::new(false),
+            is_mirroring: AtomicBool::new(false),
             changed: Notify::new(),
             containers_changed: Notify::new(),
             cleanup_period: config.cleanup_period,
@@ -285,11 +269,11 @@ impl Plugin {
     }
 
     async fn answer(self: Arc<Self>, method: &str, body: &[u8]) -> Value {
-        if let Some(answer) = fixed(method) {
+        if let Some(answer) = static_response(method) {
             return answer;
         }
         tracing::debug!(method, body = %String::from_utf8_lossy(body), "received a request from Docker");
-        match self.carry_out(method, body).await {
+        match self.dispatch(method, body).await {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::warn!(method, %error, "rejected a request from Docker");
@@ -298,8 +282,8 @@ impl Plugin {
         }
     }
 
-    async fn carry_out(self: Arc<Self>, method: &str, body: &[u8]) -> Result<Value, CallError> {
-        self.own().await?;
+    async fn dispatch(self: Arc<Self>, method: &str, body: &[u8]) -> Result<Value, CallError> {
+        self.local_node().await?;
         match method {
             "NetworkDriver.CreateNetwork" => self.create_network(read(body)?).await?,
             "NetworkDriver.DeleteNetwork" => {
@@ -312,17 +296,17 @@ impl Plugin {
             }
             "NetworkDriver.Join" => return self.join(read(body)?).await,
             "NetworkDriver.Leave" => {
-                let protocol::OfEndpoint { endpoint_id } = read(body)?;
+                let protocol::EndpointRequest { endpoint_id } = read(body)?;
                 self.leave(&endpoint_id).await?;
             }
             "NetworkDriver.DeleteEndpoint" => {
-                let protocol::OfEndpoint { endpoint_id } = read(body)?;
+                let protocol::EndpointRequest { endpoint_id } = read(body)?;
                 self.delete_endpoint(&endpoint_id).await?;
             }
             "IpamDriver.RequestPool" => return self.request_pool(read(body)?).await,
             "IpamDriver.ReleasePool" => {
                 let protocol::ReleasePool { pool_id } = read(body)?;
-                self.give_up_pool(&pool_id).await;
+                self.release_pool(&pool_id).await;
             }
             "IpamDriver.RequestAddress" => {
                 return Ok(json!({ "Address": self.request_address(&read(body)?).await? }));

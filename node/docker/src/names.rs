@@ -1,4 +1,4 @@
-//! A container's DNS names and its service, from its name and labels. Decides only.
+//! Derives a container's DNS names and service from its name and labels. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +8,12 @@ use crate::notes::Note;
 
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
-/// True for `docker compose run`: a container beside the service. Images that Compose builds have the two labels above, but
-/// only its containers have this one.
+/// True for `docker compose run` containers, which are not backends. This label also identifies Compose
+/// containers, because the two labels above can be inherited from an image that Compose built.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
-/// The label that names the cluster's service of a container.
+/// The label that selects a container's service in the cluster.
 pub(crate) const SERVICE: &str = "netnode.service";
-/// The label that names ports which every host opens for the service of a container.
+/// The label that lists the ports that every host publishes for a container's service.
 pub(crate) const PUBLISH: &str = "netnode.publish";
 /// The label that makes clients use the containers on their own host.
 pub(crate) const PREFER_LOCAL: &str = "netnode.prefer-local";
@@ -22,46 +22,46 @@ const VOLUMES: &str = "netnode.volumes";
 const INTENDED_VOLUMES: [&str; 2] = ["per-host", "shared"];
 pub(crate) const KNOWN_LABELS: [&str; 4] = [PREFER_LOCAL, PUBLISH, SERVICE, VOLUMES];
 
-/// Limits of names in DNS, and of netnode.
+/// The maximum lengths of a netnode name and of a DNS label.
 const MAX_NAME: usize = 64;
 const MAX_LABEL: usize = 63;
-/// Characters that are kept of a name that is too long: a hash follows them.
-const MAX_KEPT: usize = 46;
-/// The engine's short form of an id, which is a name of the container too.
-const SHORT_ID: usize = 12;
+/// The number of characters kept when an invalid name is replaced by a prefix and a hash.
+const MAX_PREFIX_LEN: usize = 46;
+/// The length of Docker's short container ID, which is also a DNS name.
+const SHORT_ID_LEN: usize = 12;
 
 /// Labels of a container or a service.
 pub(crate) type Labels = BTreeMap<String, String>;
 
 /// The names of a container on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Called {
+pub(crate) struct DnsNames {
     pub(crate) name: String,
     pub(crate) aliases: BTreeSet<String>,
-    /// Names that it does not get.
+    /// Explanations for names that could not be registered.
     pub(crate) notes: Vec<Note>,
 }
 
-/// The names of a container with this name and id, and with these aliases on the network.
+/// Computes a container's endpoint name and aliases on one network.
 ///
-/// The same compose file may be up on several hosts, and its containers are called alike there. So the host is part of
-/// their names, and what the engine calls them is an alias.
-pub(crate) fn called(
+/// A Compose file produces the same container names on every host. For Compose containers, the endpoint name
+/// therefore includes the host name, and Docker's name becomes an alias.
+pub(crate) fn dns_names(
     (name, id): (&str, &str),
     labels: &Labels,
     aliases: &[String],
     host: &str,
-) -> Called {
+) -> DnsNames {
     let own = name.trim_start_matches('/');
-    let of_service = of_compose(labels, COMPOSE_SERVICE).filter(|_| !is_one_off(labels));
-    let full = if of_compose(labels, COMPOSE_PROJECT).is_some() {
+    let of_service = compose_label(labels, COMPOSE_SERVICE).filter(|_| !is_one_off(labels));
+    let full = if compose_label(labels, COMPOSE_PROJECT).is_some() {
         format!("{own}.{host}")
     } else {
         own.to_owned()
     };
-    let name = fitted(&full);
-    // If there are too many, those that the engine gives every container stay.
-    let all = [own].into_iter().chain(of_service.map(String::as_str)).chain(id.get(..SHORT_ID));
+    let name = to_valid_name(&full);
+    // Docker's standard names come first, so that the alias limit never drops them.
+    let all = [own].into_iter().chain(of_service.map(String::as_str)).chain(id.get(..SHORT_ID_LEN));
     let all = all.chain([full.as_str()].into_iter().filter(|full| check_alias(full).is_ok()));
     let all = all.chain(aliases.iter().map(String::as_str)).filter(|alias| *alias != name);
     let (mut aliases, mut notes, mut surplus) = (BTreeSet::new(), Vec::new(), 0);
@@ -89,64 +89,71 @@ pub(crate) fn called(
         );
         notes.push(Note::fault(what));
     }
-    Called { name, aliases, notes }
+    DnsNames { name, aliases, notes }
 }
 
-/// What a container serves.
+/// The service that a container's labels ask for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Serves {
-    /// The service's name in the cluster, where that is the only one of this name.
+pub(crate) struct ServiceSpec {
+    /// The service's cluster-wide unique name.
     pub(crate) service: String,
-    /// The name that its labels ask for, which may be none that a service can have.
+    /// The requested name, which may not be a valid service name.
     pub(crate) wanted: String,
-    /// What its network calls it as well: each compose file may have a `web`.
+    /// An alias within the network, so that each Compose project can have its own `web`.
     pub(crate) alias: Option<String>,
-    /// The ports that every host opens for it, as its label has them.
+    /// The unparsed value of the [`PUBLISH`] label.
     pub(crate) publish: String,
     /// The value of the label [`PREFER_LOCAL`], if it has a valid one.
     pub(crate) prefer_local: Option<bool>,
-    /// Compose has made it, perhaps in the place of another one.
+    /// Whether Compose created the container, possibly to replace another container.
     pub(crate) by_compose: bool,
 }
 
-impl Serves {
-    /// The service's name on a further network. A service has its virtual addresses on one network, so each network gets a
-    /// service of its own.
+impl ServiceSpec {
+    /// The service's name on an additional network. Each network needs its own service, because a service has
+    /// virtual addresses on only one network.
     pub(crate) fn name_on(&self, network: &str) -> String {
-        fitted(&format!("{}.{network}", self.service))
+        to_valid_name(&format!("{}.{network}", self.service))
     }
 }
 
-/// The service of a container: its label names it, or its compose file does. With ports and without either it is a service
-/// by itself.
-pub(crate) fn serves(name: &str, labels: &Labels) -> Option<Serves> {
+/// Determines a container's service from its label or its Compose service. A container that has neither but
+/// publishes ports gets a service named after the container.
+pub(crate) fn service_spec(name: &str, labels: &Labels) -> Option<ServiceSpec> {
     if is_one_off(labels) {
         return None;
     }
-    let of_compose = of_compose(labels, COMPOSE_SERVICE);
+    let of_compose = compose_label(labels, COMPOSE_SERVICE);
     let with_project = || Some(format!("{}_{}", labels.get(COMPOSE_PROJECT)?, of_compose?));
     let publish = labels.get(PUBLISH).cloned().unwrap_or_default();
     let own = || Some(name.trim_start_matches('/').to_owned());
     let wanted = labels.get(SERVICE).cloned().or_else(with_project);
     let wanted = wanted.or_else(|| own().filter(|_| !publish.is_empty()));
     let wanted = wanted.filter(|name| !name.is_empty())?;
-    let service = fitted(&wanted);
+    let service = to_valid_name(&wanted);
     let alias = of_compose.filter(|alias| is_name(alias) && **alias != service).cloned();
     let prefer_local = labels.get(PREFER_LOCAL).and_then(|value| boolean(value));
-    Some(Serves { service, wanted, alias, publish, prefer_local, by_compose: of_compose.is_some() })
+    Some(ServiceSpec {
+        service,
+        wanted,
+        alias,
+        publish,
+        prefer_local,
+        by_compose: of_compose.is_some(),
+    })
 }
 
-/// Labels of a container on our networks that have no effect, or another one than they say.
+/// Reports netnode labels that are unknown, invalid or ineffective.
 pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
     let is_known = |label: &&String| KNOWN_LABELS.contains(&label.as_str());
-    let unknown = ours(labels).map(|(label, _)| label).filter(|label| !is_known(label));
+    let unknown = netnode_labels(labels).map(|(label, _)| label).filter(|label| !is_known(label));
     let unknown = unknown.map(|label| {
         Note::warning(format!(
             "unknown label {label}; the supported labels are {}",
             KNOWN_LABELS.join(", ")
         ))
     });
-    let invalid = ours(labels).filter_map(|(label, value)| {
+    let invalid = netnode_labels(labels).filter_map(|(label, value)| {
         let expected = match label.as_str() {
             PREFER_LOCAL if boolean(value).is_none() => "true or false".to_owned(),
             VOLUMES if !intends_volumes(labels) => INTENDED_VOLUMES.join(" or "),
@@ -157,10 +164,10 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
         )))
     });
     let publishes = labels.get(PUBLISH).is_some_and(|ports| !ports.is_empty());
-    let of_service = match serves(name, labels) {
-        Some(Serves { service, wanted, .. }) if service != wanted => Some(Note::warning(format!(
-            "{wanted:?} is not a valid service name, so the service is named {service}"
-        ))),
+    let of_service = match service_spec(name, labels) {
+        Some(ServiceSpec { service, wanted, .. }) if service != wanted => Some(Note::warning(
+            format!("{wanted:?} is not a valid service name, so the service is named {service}"),
+        )),
         None if publishes && !is_one_off(labels) => Some(Note::fault(format!(
             "the label {PUBLISH} has no effect, because only services can publish ports and the label \
              {SERVICE} is empty"
@@ -185,16 +192,16 @@ fn boolean(text: &str) -> Option<bool> {
 
 /// The name of a container's service in its Compose file.
 pub(crate) fn compose_service(labels: &Labels) -> Option<&String> {
-    of_compose(labels, COMPOSE_SERVICE)
+    compose_label(labels, COMPOSE_SERVICE)
 }
 
-/// The labels for netnode that ask for something.
-pub(crate) fn ours(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
+/// The `netnode.*` labels that have a non-empty value.
+pub(crate) fn netnode_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
     labels.iter().filter(|(label, value)| label.starts_with("netnode.") && !value.is_empty())
 }
 
-/// A label of Compose, if Compose has made the container.
-fn of_compose<'a>(labels: &'a Labels, label: &str) -> Option<&'a String> {
+/// Reads a Compose label, but only if Compose created the container.
+fn compose_label<'a>(labels: &'a Labels, label: &str) -> Option<&'a String> {
     labels.get(label).filter(|_| labels.contains_key(COMPOSE_ONE_OFF))
 }
 
@@ -202,24 +209,24 @@ pub(crate) fn is_one_off(labels: &Labels) -> bool {
     labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// A name that netnode takes: the text itself, or else its start and a hash, the same on every host.
-fn fitted(text: &str) -> String {
+/// Returns `text` if it is a valid name, or else a prefix and a hash. The result is the same on every host.
+fn to_valid_name(text: &str) -> String {
     if is_name(text) {
         return text.to_owned();
     }
     let kept = text.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' });
-    let start: String = kept.skip_while(|c| *c == '-').take(MAX_KEPT).collect();
+    let start: String = kept.skip_while(|c| *c == '-').take(MAX_PREFIX_LEN).collect();
     format!("{start}-{:016x}", hash(text)).trim_start_matches('-').to_owned()
 }
 
-/// FNV-1a.
+/// The 64-bit FNV-1a hash.
 pub(crate) fn hash(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     })
 }
 
-/// Whether a container can ask for it, and netnode takes it.
+/// Whether `text` is valid both as a DNS name and as a netnode name.
 pub(crate) fn is_name(text: &str) -> bool {
     let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_');
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
@@ -245,17 +252,19 @@ mod tests {
     fn a_container_has_its_name_its_aliases_and_its_short_id() {
         let long = ["x"; 100].join(".");
         let aliases = ["www", "no name", "94770be76173", "a..b", &long].map(str::to_owned);
-        let found = called(("/c1", ID), &Labels::new(), &aliases, "h1");
+        let found = dns_names(("/c1", ID), &Labels::new(), &aliases, "h1");
         assert_eq!(found.name, "c1");
         assert!(found.aliases.iter().eq(["94770be76173", "www", &long]));
-        let told: Vec<_> = found.notes.iter().map(|note| &note.what).collect();
-        assert!(told.len() == 2 && told[0].contains("no name") && told[1].contains("a..b"));
+        let message: Vec<_> = found.notes.iter().map(|note| &note.what).collect();
+        assert!(
+            message.len() == 2 && message[0].contains("no name") && message[1].contains("a..b")
+        );
     }
 
     #[test]
     fn aliases_beyond_the_limit_are_counted_and_the_engines_own_names_stay() {
         let aliases: Vec<_> = (0..MAX_ALIASES).map(|n| format!("a{n}")).collect();
-        let found = called(("/shop_web_1", ID), &labels(&WEB), &aliases, "h1");
+        let found = dns_names(("/shop_web_1", ID), &labels(&WEB), &aliases, "h1");
         assert!(found.aliases.len() == MAX_ALIASES && found.aliases.contains("web"));
         assert!(found.notes[0].what.contains("last 3 aliases"), "{:?}", found.notes);
     }
@@ -263,45 +272,49 @@ mod tests {
     #[test]
     fn names_that_are_too_long_are_shortened_and_stay_apart() {
         let [one, two] = ["1", "2"].map(|end| format!("{}{end}", "x".repeat(70)));
-        let names = [&one, &two, "--", "my service", "\u{e9}"].map(fitted);
+        let names = [&one, &two, "--", "my service", "\u{e9}"].map(to_valid_name);
         assert!(names.iter().all(|name| is_name(name)) && names[0] != names[1], "{names:?}");
-        let found = called((&one, ID), &Labels::new(), &[], "h1");
+        let found = dns_names((&one, ID), &Labels::new(), &[], "h1");
         assert!(found.name == names[0] && found.notes[0].what.ends_with(&names[0]));
         let long = labels(&[(COMPOSE_PROJECT, &one), WEB[1], WEB[2]]);
-        let service = serves("/c1", &long).unwrap();
+        let service = service_spec("/c1", &long).unwrap();
         assert!(is_name(&service.service) && is_name(&service.name_on("back")));
         assert!(label_notes("/c1", &long)[0].what.ends_with(&service.service));
     }
 
     #[test]
     fn a_compose_service_has_its_project_in_its_name_and_containers_have_their_host() {
-        let serves_as = |labels: &Labels| serves("/c1", labels).map(|it| (it.service, it.alias));
+        let serves_as =
+            |labels: &Labels| service_spec("/c1", labels).map(|it| (it.service, it.alias));
         assert_eq!(serves_as(&labels(&WEB)), Some(("shop_web".into(), Some("web".into()))));
-        let found = called(("/shop_web_1", "0123456789abcdef"), &labels(&WEB), &[], "h1");
+        let found = dns_names(("/shop_web_1", "0123456789abcdef"), &labels(&WEB), &[], "h1");
         assert_eq!(found.name, "shop_web_1.h1");
         assert!(found.aliases.iter().eq(["0123456789ab", "shop_web_1", "web"]));
         let named = labels(&[&WEB[..], &[(SERVICE, "api")]].concat());
         assert_eq!(serves_as(&named), Some(("api".into(), Some("web".into()))));
         let beside = labels(&[&WEB[..], &[(COMPOSE_ONE_OFF, "True")]].concat());
         assert_eq!(serves_as(&beside), None);
-        // Clusters that find each other by name say so.
+        // An empty label opts out, for clustered applications that discover their peers by name.
         assert_eq!(serves_as(&labels(&[&WEB[..], &[(SERVICE, "")]].concat())), None);
         assert_eq!(serves_as(&labels(&[(PUBLISH, "80:80")])), Some(("c1".into(), None)));
         assert_eq!(serves_as(&labels(&[])), None);
         let of_image = labels(&WEB[..2]);
         assert_eq!(serves_as(&of_image), None, "`docker run` of an image that Compose built");
-        assert!(called(("/a", "b"), &of_image, &[], "h1").aliases.is_empty());
-        assert!(called(("/a", "b"), &beside, &[], "h1").aliases.iter().eq(["a"]));
+        assert!(dns_names(("/a", "b"), &of_image, &[], "h1").aliases.is_empty());
+        assert!(dns_names(("/a", "b"), &beside, &[], "h1").aliases.iter().eq(["a"]));
     }
 
     #[test]
     fn labels_without_effect_are_noted() {
-        let told = |all: &[(&str, &str)]| label_notes("/c1", &labels(all)).pop().map(|it| it.what);
-        assert_eq!(told(&[(PUBLISH, "80"), (SERVICE, "web"), ("other", "x")]), None);
-        assert!(told(&[("netnode.ports", "80")]).unwrap().contains("unknown label netnode.ports"));
-        assert!(told(&[(PUBLISH, "80"), (SERVICE, "")]).unwrap().contains("has no effect"));
-        assert_eq!(told(&[(PREFER_LOCAL, "True"), (VOLUMES, "per-host")]), None);
-        assert!(told(&[(PREFER_LOCAL, "local")]).unwrap().ends_with("true or false"));
-        assert!(told(&[(VOLUMES, "yes")]).unwrap().ends_with("per-host or shared"));
+        let message =
+            |all: &[(&str, &str)]| label_notes("/c1", &labels(all)).pop().map(|it| it.what);
+        assert_eq!(message(&[(PUBLISH, "80"), (SERVICE, "web"), ("other", "x")]), None);
+        assert!(
+            message(&[("netnode.ports", "80")]).unwrap().contains("unknown label netnode.ports")
+        );
+        assert!(message(&[(PUBLISH, "80"), (SERVICE, "")]).unwrap().contains("has no effect"));
+        assert_eq!(message(&[(PREFER_LOCAL, "True"), (VOLUMES, "per-host")]), None);
+        assert!(message(&[(PREFER_LOCAL, "local")]).unwrap().ends_with("true or false"));
+        assert!(message(&[(VOLUMES, "yes")]).unwrap().ends_with("per-host or shared"));
     }
 }

@@ -1,4 +1,4 @@
-//! What a network of the engine is in the cluster, and the other way round. Decides only.
+//! Converts between Docker's and the cluster's network definitions. This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,101 +11,108 @@ use crate::{
     protocol::{self, GENERIC, Options, Pool, text},
 };
 
-/// The option that names a network of the cluster, for both drivers.
+/// The network or IPAM option that selects a cluster network by name.
 pub(crate) const NETWORK: &str = "netnode.network";
-/// The option that names the cluster's driver for it; netnode's default if it isn't said.
+/// The option that overrides netnode's default driver for the cluster network.
 const DRIVER: &str = "netnode.driver";
-/// Drivers whose networks are on every engine.
+/// The drivers whose networks are mirrored to every Docker host.
 const OVERLAY: &str = "overlay";
 pub(crate) const MACVLAN: &str = "macvlan";
-/// The label of networks and services that were made for an engine, and go with the last one that has them.
-pub(crate) const LABEL: &str = "netnode.docker";
-/// How the names of networks begin that hold a subnet until the engine has told the right name.
-pub(crate) const PROVISIONAL: &str = "docker-subnet-";
-/// Address spaces of the engine's own IPAM driver.
-const OF_ENGINE: [&str; 2] = ["LocalDefault", "GlobalDefault"];
-/// The driver of networks that the engine gives no addresses on.
+/// Marks networks and services that the plugin created, and removes when no Docker host uses them.
+pub(crate) const MANAGED_LABEL: &str = "netnode.docker";
+/// The name prefix of networks that reserve a subnet until Docker reveals the real name.
+pub(crate) const PROVISIONAL_PREFIX: &str = "docker-subnet-";
+/// The address spaces of Docker's built-in IPAM driver.
+const DOCKER_ADDRESS_SPACES: [&str; 2] = ["LocalDefault", "GlobalDefault"];
+/// The IPAM driver with which Docker allocates no addresses.
 const NULL: &str = "null";
-/// Characters that are kept of a name that the cluster can't have.
-const MAX_KEPT: usize = 32;
+/// The number of characters kept from a name that is invalid in the cluster.
+const MAX_PREFIX_LEN: usize = 32;
 
-/// What a new network of the engine is to be in the cluster. It has no name if the user said none: the engine tells its
-/// own name only afterwards. `driver` is what the engine calls this plugin.
-pub(crate) fn wish(asked: &protocol::CreateNetwork, driver: &str) -> Result<CreateNetwork, String> {
-    let pools = || asked.v4.iter().chain(&asked.v6);
-    if pools().any(|pool| OF_ENGINE.contains(&pool.address_space.as_str())) {
+/// Converts Docker's request into a cluster network definition. The request lacks Docker's network name, so
+/// the name is empty unless an option sets it. `driver` is this plugin's name in Docker.
+pub(crate) fn definition(
+    request: &protocol::CreateNetwork,
+    driver: &str,
+) -> Result<CreateNetwork, String> {
+    let pools = || request.v4.iter().chain(&request.v6);
+    if pools().any(|pool| DOCKER_ADDRESS_SPACES.contains(&pool.address_space.as_str())) {
         return Err(format!(
             "Docker's default IPAM driver would assign the same addresses on several hosts. In a Compose file, add \
              `ipam: {{ driver: \"null\" }}` to the network; if the network sets its own subnet, add `driver: {driver}` \
              under its `ipam:` instead. With `docker network create`, add `--ipam-driver {driver}`"
         ));
     }
-    let flag = |name: &str| asked.options.get(name).and_then(serde_json::Value::as_bool);
-    let mut options = generic(&asked.options);
+    let flag = |name: &str| request.options.get(name).and_then(serde_json::Value::as_bool);
+    let mut options = generic(&request.options);
     let named: Vec<&Pool> = pools().filter(|pool| !is_null(&pool.subnet)).collect();
     if named.is_empty() && flag("com.docker.network.enable_ipv4") == Some(false) {
         return Err(format!("a network without IPv4 needs `--ipam-driver {driver}`"));
     }
     let aux = named.iter().flat_map(|pool| &pool.aux_addresses);
-    let gateways = named.iter().map(|pool| bare(&pool.gateway)).filter(|text| !text.is_empty());
+    let gateways =
+        named.iter().map(|pool| strip_prefix_len(&pool.gateway)).filter(|text| !text.is_empty());
     Ok(CreateNetwork {
         name: options.remove(NETWORK).unwrap_or_default(),
         driver: options.remove(DRIVER).unwrap_or_default(),
         subnets: named.iter().map(|pool| pool.subnet.clone()).collect(),
         gateways: gateways.map(str::to_owned).collect(),
-        aux_addresses: aux.map(|(name, at)| (name.clone(), bare(at).to_owned())).collect(),
+        aux_addresses: aux
+            .map(|(name, at)| (name.clone(), strip_prefix_len(at).to_owned()))
+            .collect(),
         ipv6: flag("com.docker.network.enable_ipv6").unwrap_or(false),
         internal: flag("com.docker.network.internal").unwrap_or(false),
         options,
         attachable: true,
-        labels: [(LABEL.to_owned(), "yes".to_owned())].into(),
+        labels: [(MANAGED_LABEL.to_owned(), "yes".to_owned())].into(),
         or_existing: true,
         ..CreateNetwork::default()
     })
 }
 
-/// What the cluster calls a network that has this name on an engine. Docker takes any text there. What containers could not
-/// ask for is replaced, and a hash (FNV-1a) keeps such names apart.
+/// Converts a Docker network name, which can be any text, into a cluster name. In a name that is invalid in
+/// DNS, special characters are replaced and a hash is appended to avoid collisions.
 pub(crate) fn cluster_name(text: &str) -> String {
     if is_name(text) {
         return text.to_owned();
     }
     let replaced = text.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
-    let start: String = replaced.take(MAX_KEPT).collect();
+    let start: String = replaced.take(MAX_PREFIX_LEN).collect();
     format!("net-{start}-{:016x}", hash(text))
 }
 
-/// The options that a user typed.
+/// The options from `docker network create -o`.
 fn generic(options: &Options) -> BTreeMap<String, String> {
     let typed = options.get(GENERIC).and_then(serde_json::Value::as_object);
     let typed = typed.into_iter().flatten();
     typed.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
 }
 
-/// The network with one of these subnets: no two have the same. One that only holds it doesn't count.
-pub(crate) fn with_subnet<'a>(all: &'a [Network], subnets: &[String]) -> Option<&'a Network> {
+/// Finds the network that has one of these subnets, which are unique in the cluster. Skips provisional
+/// networks.
+pub(crate) fn find_by_subnet<'a>(all: &'a [Network], subnets: &[String]) -> Option<&'a Network> {
     let has = |network: &&Network| network.subnets.iter().any(|own| subnets.contains(&own.subnet));
-    all.iter().filter(|network| !network.name.starts_with(PROVISIONAL)).find(has)
+    all.iter().filter(|network| !network.name.starts_with(PROVISIONAL_PREFIX)).find(has)
 }
 
-/// Whether engines on all hosts can have a network.
-pub(crate) fn is_for_all(network: &Network) -> bool {
+/// Whether a network can be mirrored to Docker on every host.
+pub(crate) fn is_cluster_wide(network: &Network) -> bool {
     network.scope == "cluster" && [OVERLAY, MACVLAN].contains(&&*network.driver)
 }
 
-/// How a network of the cluster differs from what an engine says of it.
+/// Lists the settings in which a cluster network differs from a Docker network.
 pub(crate) fn differences(spec: &Spec, network: &Network, driver: &str) -> Vec<String> {
-    match wish(&asked_for("", spec), driver) {
-        Ok(mut wish) => {
+    match definition(&create_request("", spec), driver) {
+        Ok(mut definition) => {
             let ranges = spec.ipam.config.iter().map(|config| &config.ip_range);
-            wish.ip_ranges = ranges.filter(|range| !range.is_empty()).cloned().collect();
-            wish.differences(network)
+            definition.ip_ranges = ranges.filter(|range| !range.is_empty()).cloned().collect();
+            definition.differences(network)
         }
         Err(why) => vec![why],
     }
 }
 
-/// A network of the cluster as an engine would have made it.
+/// Converts a cluster network into a Docker network configuration.
 pub(crate) fn spec_of(network: &Network, driver: &str) -> Spec {
     let config = network.subnets.iter().map(|subnet| IpamConfig {
         subnet: subnet.subnet.clone(),
@@ -129,16 +136,16 @@ pub(crate) fn spec_of(network: &Network, driver: &str) -> Spec {
     }
 }
 
-/// How another engine is asked for the same network. The null driver refuses its own pool.
-pub(crate) fn repeatable(mut spec: Spec) -> Spec {
+/// Prepares a configuration for use on another host. The null IPAM driver rejects the pool that it reports.
+pub(crate) fn portable_spec(mut spec: Spec) -> Spec {
     if spec.ipam.driver == NULL {
         spec.ipam.config.clear();
     }
     spec
 }
 
-/// The same for an engine before Docker 28. It insists on a pool of IPv4, and its null driver refuses IPv6. With that driver
-/// and no word of IPv6, it takes the addresses that netnode gives.
+/// Adapts a configuration for Docker before version 28, which requires an IPv4 pool and rejects IPv6 with the
+/// null driver. With the null driver and IPv6 disabled, it accepts any addresses that netnode assigns.
 pub(crate) fn for_older_engine(mut spec: Spec) -> Spec {
     if spec.enable_v4.take() == Some(false) || spec.ipam.driver == NULL {
         spec.ipam = Ipam { driver: NULL.to_owned(), ..Ipam::default() };
@@ -147,8 +154,8 @@ pub(crate) fn for_older_engine(mut spec: Spec) -> Spec {
     spec
 }
 
-/// What the engine told when it made the network, as far as its API still knows it.
-pub(crate) fn asked_for(id: &str, spec: &Spec) -> protocol::CreateNetwork {
+/// Reconstructs a network's `CreateNetwork` request, as far as the Engine API allows.
+pub(crate) fn create_request(id: &str, spec: &Spec) -> protocol::CreateNetwork {
     let typed = spec.options.iter().map(|(name, value)| (name.clone(), value.clone().into()));
     let mut options = Options::new();
     options.insert(GENERIC.to_owned(), typed.collect::<Options>().into());
@@ -169,8 +176,8 @@ pub(crate) fn asked_for(id: &str, spec: &Spec) -> protocol::CreateNetwork {
     }
 }
 
-/// The network that `--ipam-opt` names; empty if it does not.
-pub(crate) fn named_by(options: &Options) -> &str {
+/// The cluster network selected with `--ipam-opt`; empty if unspecified.
+pub(crate) fn network_option(options: &Options) -> &str {
     text(options, NETWORK)
 }
 
@@ -187,8 +194,7 @@ pub(crate) fn with_subnets(mut spec: Spec, network: &Network, driver: &str) -> S
     spec
 }
 
-/// An address without the length of its prefix.
-pub(crate) fn bare(address: &str) -> &str {
+pub(crate) fn strip_prefix_len(address: &str) -> &str {
     address.split_once('/').map_or(address, |(bare, _)| bare)
 }
 
@@ -202,21 +208,21 @@ mod tests {
         "com.docker.network.enable_ipv6": false, "com.docker.network.generic": {
         "com.docker.network.driver.mtu": "1400", "netnode.network": "web"}}, "IPv4Data": [{"AddressSpace": "netnode",
         "AuxAddresses": {"rtr": "10.50.1.5/16"}, "Gateway": "10.50.0.1/16", "Pool": "10.50.0.0/16"}], "IPv6Data": []}"#;
-    /// As Docker 20.10 asked with `--ipam-driver null` and without options.
+    /// Recorded from Docker 20.10, with `--ipam-driver null` and no options.
     const NULL_IPAM: &str = r#"{"NetworkID": "17463ffc7a09", "Options": {"com.docker.network.enable_ipv6": false,
         "com.docker.network.generic": {}}, "IPv4Data": [{"AddressSpace": "null", "Pool": "0.0.0.0/0"}], "IPv6Data": []}"#;
-    /// As Docker 20.10 asked with its own IPAM left in.
+    /// Recorded from Docker 20.10, with the default IPAM driver.
     const OWN_IPAM: &str = r#"{"NetworkID": "84012d5c6ba8", "Options": {"com.docker.network.enable_ipv6": false,
         "com.docker.network.generic": {}}, "IPv4Data": [{"AddressSpace": "LocalDefault", "Gateway": "10.60.0.1/24",
         "Pool": "10.60.0.0/24"}], "IPv6Data": []}"#;
 
-    fn wished(text: &str) -> Result<CreateNetwork, String> {
-        wish(&protocol::read(text.as_bytes()).unwrap(), "netnode")
+    fn parse_definition(text: &str) -> Result<CreateNetwork, String> {
+        definition(&protocol::read(text.as_bytes()).unwrap(), "netnode")
     }
 
     #[test]
     fn all_that_docker_tells_of_a_network_is_wished_for() {
-        let full = wished(FULL).unwrap();
+        let full = parse_definition(FULL).unwrap();
         assert_eq!((full.name.as_str(), full.driver.as_str()), ("web", ""));
         assert_eq!(
             (full.subnets, full.gateways),
@@ -224,7 +230,7 @@ mod tests {
         );
         assert_eq!(full.aux_addresses, [("rtr".into(), "10.50.1.5".into())].into());
         assert_eq!(full.options, [("com.docker.network.driver.mtu".into(), "1400".into())].into());
-        let bare = wished(NULL_IPAM).unwrap();
+        let bare = parse_definition(NULL_IPAM).unwrap();
         assert!(bare.name.is_empty() && bare.subnets.is_empty() && bare.gateways.is_empty());
     }
 
@@ -237,11 +243,11 @@ mod tests {
         }))
         .unwrap();
         let spec = |text: &str| serde_json::from_str::<Spec>(text).unwrap();
-        // As engines tell of networks of Compose, with and without an IPAM driver of ours.
+        // Compose networks as Docker reports them, with and without netnode's IPAM driver.
         let null = r#"{"Name": "web", "IPAM": {"Driver": "null", "Options": null, "Config": [{"Subnet": "0.0.0.0/0"}]},
             "Internal": true, "Options": {"encrypted": ""}}"#;
-        let told = ["internal is false, not true", "option encrypted is false, not true"];
-        assert_eq!(differences(&spec(null), &network, "netnode"), told);
+        let message = ["internal is false, not true", "option encrypted is false, not true"];
+        assert_eq!(differences(&spec(null), &network, "netnode"), message);
         let same = Network {
             internal: true,
             options: [("encrypted".into(), "true".into())].into(),
@@ -261,20 +267,23 @@ mod tests {
 
     #[test]
     fn with_dockers_own_ipam_the_line_to_type_is_told() {
-        let told = wished(OWN_IPAM).unwrap_err();
-        assert!(told.contains("`--ipam-driver netnode`"), "{told}");
-        assert!(told.contains(r#"`ipam: { driver: "null" }`"#), "{told}");
+        let message = parse_definition(OWN_IPAM).unwrap_err();
+        assert!(message.contains("`--ipam-driver netnode`"), "{message}");
+        assert!(message.contains(r#"`ipam: { driver: "null" }`"#), "{message}");
     }
 
     #[test]
     fn a_lost_state_is_made_good_from_what_the_engine_knows() {
-        let asked: protocol::CreateNetwork = protocol::read(FULL.as_bytes()).unwrap();
+        let request: protocol::CreateNetwork = protocol::read(FULL.as_bytes()).unwrap();
         let spec: Spec = serde_json::from_str(
             r#"{"Name": "web", "Options": {"com.docker.network.driver.mtu": "1400", "netnode.network": "web"},
             "IPAM": {"Driver": "netnode", "Options": null, "Config": [{"Subnet": "10.50.0.0/16", "Gateway": "10.50.0.1",
             "AuxiliaryAddresses": {"rtr": "10.50.1.5"}}]}}"#,
         )
         .unwrap();
-        assert_eq!(wish(&asked_for("id", &spec), "netnode"), wish(&asked, "netnode"));
+        assert_eq!(
+            definition(&create_request("id", &spec), "netnode"),
+            definition(&request, "netnode")
+        );
     }
 }

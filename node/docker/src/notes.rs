@@ -5,12 +5,12 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// Something that was left out, shortened or refused.
+/// A warning or fault about a container setting that was ignored, shortened or rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// What, why, and what to do.
+    /// The problem, its cause and the remedy.
     pub what: String,
-    /// Whether something does not work because of it.
+    /// Whether the problem breaks functionality, as opposed to being a warning.
     pub is_fault: bool,
 }
 
@@ -23,7 +23,7 @@ impl Note {
         Self { what: what.into(), is_fault: false }
     }
 
-    /// The same with its subject in front.
+    /// Returns a copy with `subject` prefixed to the message.
     #[must_use]
     pub fn about(&self, subject: &str) -> Self {
         Self { what: format!("{subject}: {}", self.what), is_fault: self.is_fault }
@@ -32,13 +32,13 @@ impl Note {
 
 /// The notes about this host's containers. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Notes(Arc<Mutex<All>>);
+pub struct Notes(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
-struct All {
-    /// By the endpoint's key, with the name of its container.
+struct Inner {
+    /// The container name and notes for each endpoint key.
     of_endpoints: BTreeMap<String, (String, Vec<Note>)>,
-    /// Of containers without an endpoint.
+    /// Notes about containers without an endpoint.
     others: Vec<Note>,
 }
 
@@ -69,7 +69,7 @@ impl Notes {
         }
     }
 
-    /// The same for all containers without an endpoint.
+    /// Replaces the notes about containers without an endpoint, and logs the new ones.
     pub(crate) fn set_others(&self, notes: Vec<Note>) {
         let mut all = self.lock();
         for note in notes.iter().filter(|note| !all.others.contains(note)) {
@@ -87,7 +87,7 @@ impl Notes {
         self.lock().of_endpoints.remove(key);
     }
 
-    fn lock(&self) -> MutexGuard<'_, All> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,71 +1,72 @@
-//! Which networks an engine lacks, and which it has for nothing. Decides only.
+//! Plans which networks to create or remove so that Docker mirrors the cluster. This module does no I/O.
 //!
-//! An engine whose user created a network, or whose containers used it, has a claim: a row with how the engine made it, from
-//! which the other engines make theirs. A network that was made for engines goes with the last claim.
+//! A host *claims* a network that its user created or its containers used. The claim is a row with the Docker
+//! configuration, which other hosts copy. A cluster network that the plugin created is removed with its last
+//! claim.
 
 use netnode_api::networks::Network;
 
 use crate::{
     engine::{EngineNetwork, Spec},
     networks::{
-        LABEL, PROVISIONAL, cluster_name, differences, for_older_engine, is_for_all, repeatable,
-        spec_of, with_subnets,
+        MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, differences, for_older_engine,
+        is_cluster_wide, portable_spec, spec_of, with_subnets,
     },
     state::{Stored, StoredNetwork},
 };
 
-/// How long a network may be without a claim: the engine that made it has not told its name yet.
-const UNCLAIMED_US: u64 = 60_000_000;
-/// Networks of netnode's own.
+/// The grace period for a new network without a claim, while its creator waits for Docker to reveal the name.
+const CLAIM_TIMEOUT_US: u64 = 60_000_000;
+/// The routing mesh's network, which is never mirrored.
 const INGRESS: &str = "ingress";
 
-/// An engine has a network for its user.
+/// A record that a host's Docker Engine uses a cluster network.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Claim {
     /// The cluster's id of the network.
     pub(crate) network: String,
-    /// The node beside the engine.
+    /// The ID of the claiming node.
     pub(crate) node: String,
     pub(crate) spec: Spec,
 }
 
-/// All that is known.
+/// The input to [`steps`].
 #[derive(Debug)]
-pub(crate) struct Seen<'a> {
+pub(crate) struct Snapshot<'a> {
     pub(crate) cluster: &'a [Network],
     pub(crate) claims: &'a [Claim],
     pub(crate) engine: &'a [EngineNetwork],
     pub(crate) stored: &'a Stored,
-    /// What the engine calls this plugin.
+    /// The plugin's driver name in Docker.
     pub(crate) driver: &'a str,
     /// This node's id.
     pub(crate) own: &'a str,
     pub(crate) now_us: u64,
 }
 
-/// Something to do.
+/// A reconciliation step. `id` is a Docker network ID, and `network` is a cluster network ID.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Step {
-    /// The engine has told the name of its network `id`: the cluster can have it.
+    /// Register a Docker network in the cluster, now that its name is known.
     Settle { id: String },
-    /// The engine's network was removed while netnode was away.
+    /// Clean up after a Docker network that was removed while netnode was down.
     Forget { id: String },
-    /// This engine's user has the network.
+    /// Publish this host's claim on a network.
     Claim { network: String, spec: Spec },
-    /// The engine lacks it.
+    /// Create a missing Docker network.
     Create { network: String, spec: Spec },
-    /// The cluster has it no more, or the engine has it twice.
+    /// Remove a Docker network that is a duplicate or no longer exists in the cluster.
     Remove { id: String },
-    /// No engine has it any more.
+    /// Remove a cluster network that no host claims.
     Drop { network: String },
 }
 
-/// The next steps. There may be more after them.
-pub(crate) fn steps(seen: &Seen<'_>) -> Vec<Step> {
+/// Plans one round of steps. Applying them can make more steps necessary.
+pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
     let mut steps = Vec::new();
-    let in_cluster = |id: &str| seen.cluster.iter().any(|network| network.id == id);
-    for (id, known) in &seen.stored.networks {
-        let Some(there) = seen.engine.iter().find(|there| there.id == *id) else {
+    let in_cluster = |id: &str| snapshot.cluster.iter().any(|network| network.id == id);
+    for (id, known) in &snapshot.stored.networks {
+        let Some(in_docker) = snapshot.engine.iter().find(|in_docker| in_docker.id == *id) else {
             if known.listed {
                 steps.push(Step::Forget { id: id.clone() });
             }
@@ -74,67 +75,68 @@ pub(crate) fn steps(seen: &Seen<'_>) -> Vec<Step> {
         match &known.network {
             None => steps.push(Step::Settle { id: id.clone() }),
             Some(network) if !in_cluster(network) => steps.push(Step::Remove { id: id.clone() }),
-            Some(_) if is_surplus(seen, known, there) => {
+            Some(_) if is_duplicate(snapshot, known, in_docker) => {
                 steps.push(Step::Remove { id: id.clone() });
             }
             Some(network) => {
-                let is_own = |claim: &Claim| claim.network == *network && claim.node == seen.own;
-                if !known.followed && !seen.claims.iter().any(is_own) {
-                    let spec = repeatable(there.spec.clone());
+                let is_own =
+                    |claim: &Claim| claim.network == *network && claim.node == snapshot.own;
+                if !known.followed && !snapshot.claims.iter().any(is_own) {
+                    let spec = portable_spec(in_docker.spec.clone());
                     steps.push(Step::Claim { network: network.clone(), spec });
                 }
             }
         }
     }
-    steps.extend(seen.cluster.iter().filter_map(|network| create_or_drop(seen, network)));
+    steps.extend(snapshot.cluster.iter().filter_map(|network| create_or_drop(snapshot, network)));
     steps
 }
 
-/// Whether netnode created this network on the engine just when the user did. Older engines don't lock the name, and then
-/// refuse to start containers because it is ambiguous.
-fn is_surplus(seen: &Seen<'_>, known: &StoredNetwork, there: &EngineNetwork) -> bool {
+/// Whether netnode mirrored this network while the user was creating it too. Older Docker versions allow the
+/// duplicate name, and then refuse to start containers because it is ambiguous.
+fn is_duplicate(snapshot: &Snapshot<'_>, known: &StoredNetwork, in_docker: &EngineNetwork) -> bool {
     let is_users = |other: &EngineNetwork| {
-        let stored = seen.stored.networks.get(&other.id);
-        other.spec.name == there.spec.name
+        let stored = snapshot.stored.networks.get(&other.id);
+        other.spec.name == in_docker.spec.name
             && stored.is_some_and(|stored| !stored.followed && stored.network == known.network)
     };
-    known.followed && seen.engine.iter().any(is_users)
+    known.followed && snapshot.engine.iter().any(is_users)
 }
 
-fn create_or_drop(seen: &Seen<'_>, network: &Network) -> Option<Step> {
-    let mut claims = seen.claims.iter().filter(|claim| claim.network == network.id).peekable();
-    let for_engines = network.labels.contains_key(LABEL);
+fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
+    let mut claims = snapshot.claims.iter().filter(|claim| claim.network == network.id).peekable();
+    let for_engines = network.labels.contains_key(MANAGED_LABEL);
     let id = network.id.clone();
     if claims.peek().is_none() && for_engines {
-        // Its name and labels are on their way.
-        let is_old = network.created_us.saturating_add(UNCLAIMED_US) < seen.now_us;
+        // The claim with the network's name and labels may still be in transit.
+        let is_old = network.created_us.saturating_add(CLAIM_TIMEOUT_US) < snapshot.now_us;
         return is_old.then_some(Step::Drop { network: id });
     }
-    let can_be = is_for_all(network)
+    let can_be = is_cluster_wide(network)
         && network.name != INGRESS
-        && !network.name.starts_with(PROVISIONAL)
+        && !network.name.starts_with(PROVISIONAL_PREFIX)
         && !network.conflicts.iter().any(|conflict| conflict.claim.starts_with("the name"));
-    if !can_be || seen.stored.removed.contains(&id) {
+    if !can_be || snapshot.stored.removed.contains(&id) {
         return None;
     }
-    // An engine may say of a network what the cluster's is not. That is not repeated on others.
-    let claim = claims.find(|claim| differences(&claim.spec, network, seen.driver).is_empty());
-    let spec = claim.map(|claim| with_subnets(claim.spec.clone(), network, seen.driver));
-    let spec = spec.unwrap_or_else(|| spec_of(network, seen.driver));
-    let is_older = seen.engine.iter().all(|there| there.spec.enable_v4.is_none());
+    // Never copy a claim whose settings differ from the cluster network.
+    let claim = claims.find(|claim| differences(&claim.spec, network, snapshot.driver).is_empty());
+    let spec = claim.map(|claim| with_subnets(claim.spec.clone(), network, snapshot.driver));
+    let spec = spec.unwrap_or_else(|| spec_of(network, snapshot.driver));
+    let is_older = snapshot.engine.iter().all(|in_docker| in_docker.spec.enable_v4.is_none());
     let spec = if is_older { for_older_engine(spec) } else { spec };
-    let mut known = seen.stored.networks.iter();
-    let is_known = known.any(|(id_there, known)| {
-        let there = seen.engine.iter().find(|there| there.id == *id_there);
-        let is_it = match (&known.network, there) {
+    let mut known = snapshot.stored.networks.iter();
+    let is_known = known.any(|(docker_id, known)| {
+        let in_docker = snapshot.engine.iter().find(|in_docker| in_docker.id == *docker_id);
+        let is_it = match (&known.network, in_docker) {
             (Some(other), _) => *other == id,
-            (None, Some(there)) => cluster_name(&there.spec.name) == network.name,
-            // The engine's user is creating one just now, whose name is not known yet.
+            (None, Some(in_docker)) => cluster_name(&in_docker.spec.name) == network.name,
+            // The user is creating a network whose name is not known yet.
             (None, None) => true,
         };
-        is_it || known.wish.name == network.name
+        is_it || known.definition.name == network.name
     });
-    let is_taken = seen.engine.iter().any(|there| there.spec.name == spec.name);
+    let is_taken = snapshot.engine.iter().any(|in_docker| in_docker.spec.name == spec.name);
     (!is_known && !is_taken).then_some(Step::Create { network: id, spec })
 }
 

@@ -1,4 +1,4 @@
-//! The label `netnode.publish`: its ports, and how a service keeps it. Decides only.
+//! Parses the `netnode.publish` label, and stores it in a service's labels. This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use crate::{
 const INGRESS: &str = "ingress";
 const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
 const EXPECTED: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
-/// The most bytes of a service's label. A longer one of a container is kept in several.
+/// The maximum size of a service label, in bytes. A longer container label is split into parts.
 const MAX_PART: usize = 256;
-/// The most of these parts: room for more ports than a service can have.
+/// Enough parts for more ports than a service can have.
 const MAX_PARTS: usize = 16;
 
-/// The ports in a label, separated by commas (`8080:80, 53:53/udp`), and what is wrong with the rest.
+/// Parses a comma-separated list such as `8080:80, 53:53/udp`. Also returns a message for each invalid entry.
 pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
     let (mut ports, mut wrong) = (Vec::new(), Vec::new());
     for text in label.split(',').map(str::trim).filter(|text| !text.is_empty()) {
@@ -48,7 +48,7 @@ fn port(text: &str) -> Result<PublishedPort, String> {
     Ok(PublishedPort { mode: mode.to_owned(), ..port })
 }
 
-/// One port of the host, if a service could publish it too.
+/// Builds a single-port mapping, unless a service could not publish that port or protocol.
 pub(crate) fn single(protocol: &str, published: u16, target: u16) -> Option<PublishedPort> {
     let (protocol, mode) = (protocol.to_owned(), INGRESS.to_owned());
     let port = PublishedPort { protocol, published, target, mode, bind: None, count: None };
@@ -66,18 +66,18 @@ pub(crate) fn published_twice(label: &str, by_docker: &[PublishedPort]) -> Optio
     )))
 }
 
-/// The label that a service has from its latest container.
+/// Reassembles the publish label that a service stored from its latest container.
 pub(crate) fn label_of(service: &Service) -> String {
     (0..MAX_PARTS).map_while(|part| service.labels.get(&part_name(part))).cloned().collect()
 }
 
-/// A container's label as labels of a service.
+/// Splits a container's publish label into service labels.
 pub(crate) fn parts(label: &str) -> Labels {
     let (mut rest, mut parts) = (label, Labels::new());
     for part in 0..MAX_PARTS {
         let (mut start, end) = rest.split_at(rest.floor_char_boundary(MAX_PART));
         if part + 1 == MAX_PARTS && !end.is_empty() {
-            // The start of a port would be another port.
+            // Cut at a comma, because a truncated port number would be a different port.
             start = start.rsplit_once(',').map_or(start, |(whole, _)| whole);
         }
         parts.insert(part_name(part), start.to_owned());
@@ -93,7 +93,8 @@ fn part_name(part: usize) -> String {
     if part == 0 { PUBLISH.to_owned() } else { format!("{PUBLISH}.{part}") }
 }
 
-/// Gives a service another label, and takes back the ports that only the old one names. `None` if it has that label.
+/// The update that replaces a service's label and unpublishes the ports that only the old label lists.
+/// Returns `None` if the label is unchanged.
 pub(crate) fn relabelled(service: &Service, label: &str) -> Option<UpdateService> {
     let (before, parts) = (label_of(service), parts(label));
     let is_there = |part: &String| service.labels.contains_key(part);
@@ -107,13 +108,13 @@ pub(crate) fn relabelled(service: &Service, label: &str) -> Option<UpdateService
     Some(UpdateService { label: parts, unlabel, ..change })
 }
 
-/// Takes some of a service's ports back.
+/// The update that unpublishes the ports that match `is_gone`.
 pub(crate) fn without(
     all: &[PublishedPort],
     is_gone: impl Fn(&PublishedPort) -> bool,
 ) -> UpdateService {
     let target = |port: &PublishedPort| (port.target, port.protocol.clone());
-    // Ports are taken back by their targets. Others with the same target are published again.
+    // The API unpublishes by target port, so other mappings with the same target must be published again.
     let targets: BTreeSet<_> = all.iter().filter(|port| is_gone(port)).map(target).collect();
     let kept = all.iter().filter(|port| !is_gone(port) && targets.contains(&target(port)));
     UpdateService {
@@ -126,8 +127,8 @@ pub(crate) fn without(
     }
 }
 
-/// The ports of a service that keep another service from publishing this one.
-pub(crate) fn in_the_way<'a>(
+/// The ports of `holder` that prevent another service from publishing `wanted`.
+pub(crate) fn conflicting<'a>(
     holder: &'a Service,
     wanted: &'a PublishedPort,
 ) -> impl Iterator<Item = &'a PublishedPort> {
@@ -135,7 +136,7 @@ pub(crate) fn in_the_way<'a>(
 }
 
 /// Whether these ports of a service are all from its label, and none was published by hand.
-pub(crate) fn are_of_label<'a>(
+pub(crate) fn are_from_label<'a>(
     service: &Service,
     mut ports: impl Iterator<Item = &'a PublishedPort>,
 ) -> bool {

@@ -1,18 +1,18 @@
-//! What Docker's engine sends to a plugin, and what it expects (remote network and IPAM drivers of libnetwork).
+//! The requests and responses of libnetwork's remote network and IPAM driver protocols.
 //!
-//! Fields that are not needed here, and those of newer engines, pass unseen. `null` stands for nothing everywhere.
+//! Unknown fields are ignored, and `null` is treated as an empty value.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value, json};
 
-/// Options of the engine and of its user, by name.
+/// Options set by Docker or by the user.
 pub(crate) type Options = Map<String, Value>;
 
-/// Where the options that a user typed are (`docker network create -o`).
+/// The key under which Docker nests the user's options (`docker network create -o`).
 pub(crate) const GENERIC: &str = "com.docker.network.generic";
-/// The hardware address that a container is to have, in the options of `RequestAddress`.
+/// The `RequestAddress` option that holds the container's MAC address.
 pub(crate) const MAC_ADDRESS: &str = "com.docker.network.endpoint.macaddress";
 const REQUEST_ADDRESS_TYPE: &str = "RequestAddressType";
 const GATEWAY: &str = "com.docker.network.gateway";
@@ -30,7 +30,7 @@ pub(crate) struct CreateNetwork {
     pub(crate) v6: Vec<Pool>,
 }
 
-/// Addresses of a network, as its IPAM driver gave them.
+/// A subnet as allocated by the network's IPAM driver.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Pool {
@@ -59,7 +59,7 @@ pub(crate) struct CreateEndpoint {
     pub(crate) interface: Interface,
 }
 
-/// Addresses of an endpoint. An answer has only those that the request left open.
+/// An endpoint's addresses. A response contains only the fields that were empty in the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Interface {
@@ -81,9 +81,9 @@ pub(crate) struct Join {
     pub(crate) sandbox_key: String,
 }
 
-/// `Leave` and `DeleteEndpoint`.
+/// The body of `Leave` and `DeleteEndpoint`.
 #[derive(Clone, Debug, Deserialize)]
-pub(crate) struct OfEndpoint {
+pub(crate) struct EndpointRequest {
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
 }
@@ -98,10 +98,10 @@ pub(crate) struct RequestPool {
     pub(crate) v6: bool,
 }
 
-/// `RequestAddress` and `ReleaseAddress`.
+/// The body of `RequestAddress` and `ReleaseAddress`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct OfAddress {
+pub(crate) struct AddressRequest {
     #[serde(rename = "PoolID")]
     pub(crate) pool_id: String,
     pub(crate) address: String,
@@ -109,7 +109,7 @@ pub(crate) struct OfAddress {
     pub(crate) options: Options,
 }
 
-impl OfAddress {
+impl AddressRequest {
     /// Whether the network's gateway is asked for.
     pub(crate) fn is_gateway(&self) -> bool {
         text(&self.options, REQUEST_ADDRESS_TYPE) == GATEWAY
@@ -122,27 +122,27 @@ pub(crate) struct ReleasePool {
     pub(crate) pool_id: String,
 }
 
-/// An option that is a text; empty if there is none.
+/// Returns a string option, or an empty string if it is missing.
 pub(crate) fn text<'a>(options: &'a Options, name: &str) -> &'a str {
     options.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The body of a request; the error is for the engine's user.
+/// Parses a request body. Docker shows the error to its user.
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     if body.trim_ascii().is_empty() {
-        // Engines repeat a request whose connection broke, without its body.
+        // After a broken connection, Docker retries the request without its body.
         return Err("netnode restarted while it was handling the request; try again".to_owned());
     }
     serde_json::from_slice(body)
         .map_err(|error| format!("netnode failed to parse Docker's request: {error}"))
 }
 
-/// The answer to a request that failed.
+/// Builds an error response. The two driver protocols use different field names.
 pub(crate) fn failed(method: &str, why: &str) -> Value {
     if method.starts_with("IpamDriver.") { json!({ "Error": why }) } else { json!({ "Err": why }) }
 }
 
-/// A field that may be `null`.
+/// Deserialises `null` as the default value.
 pub(crate) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -157,20 +157,21 @@ mod tests {
 
     #[test]
     fn nothing_is_written_in_several_ways() {
-        let asked: CreateNetwork =
+        let request: CreateNetwork =
             read(br#"{"NetworkID":"a","Options":null,"IPv4Data":null,"New":7}"#).unwrap();
-        assert_eq!(asked, CreateNetwork { network_id: "a".into(), ..CreateNetwork::default() });
-        let asked: OfAddress = read(br#"{"PoolID":"p","Address":"","Options":null}"#).unwrap();
-        assert!(!asked.is_gateway());
-        let told = read::<CreateNetwork>(b"").unwrap_err();
-        assert!(told.contains("try again"), "{told}");
+        assert_eq!(request, CreateNetwork { network_id: "a".into(), ..CreateNetwork::default() });
+        let request: AddressRequest =
+            read(br#"{"PoolID":"p","Address":"","Options":null}"#).unwrap();
+        assert!(!request.is_gateway());
+        let message = read::<CreateNetwork>(b"").unwrap_err();
+        assert!(message.contains("try again"), "{message}");
     }
 
     #[test]
     fn an_answer_repeats_nothing_that_was_asked_for() {
         let left_open =
             Interface { mac_address: "02:42:0a:00:00:02".into(), ..Interface::default() };
-        let told = serde_json::to_string(&left_open).unwrap();
-        assert_eq!(told, r#"{"MacAddress":"02:42:0a:00:00:02"}"#);
+        let message = serde_json::to_string(&left_open).unwrap();
+        assert_eq!(message, r#"{"MacAddress":"02:42:0a:00:00:02"}"#);
     }
 }

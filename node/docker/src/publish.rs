@@ -1,4 +1,5 @@
-//! Publishes the ports of a service's label. A port that can't be had must never keep the others closed.
+//! Publishes the ports in a service's label. An unavailable port must never prevent the other ports from
+//! being published.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +10,18 @@ use netnode_api::{
 
 use crate::{CallError, Plugin, ports, services::is_idle, with_hint};
 
-/// Which services without backends lose a port that another one wants.
+/// Selects which idle services (those without backends) lose a port that another service requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Evict<'a> {
-    /// All of them: a container that starts gets the ports of stopped ones, as in Docker itself.
+    /// Every idle service. As in Docker, a starting container can take the ports of stopped containers.
     Idle,
-    /// Services without any container, and these long-idle ones. A service that restarts keeps its ports.
+    /// Services without any container, and the given long-idle services. A restarting service keeps its
+    /// ports.
     Abandoned(&'a BTreeSet<String>),
 }
 
 impl Plugin {
-    /// Gives a service of the engines the label of its latest container. Ports that were published by hand stay.
+    /// Stores the latest container's publish label in a service. Manually published ports are kept.
     pub(crate) async fn relabel(
         &self,
         service: Service,
@@ -31,7 +33,7 @@ impl Plugin {
         }
     }
 
-    /// Publishes the ports that a service lacks of its label. Returns what is left out, and why.
+    /// Publishes the missing ports from a service's label. Returns a message for each port that was skipped.
     pub(crate) async fn publish(
         &self,
         service: &Service,
@@ -42,7 +44,7 @@ impl Plugin {
         if missing.is_empty() {
             return Ok(notes);
         }
-        // Replicas start together, and each would publish the same.
+        // Replicas start concurrently, and would all try to publish the same ports.
         let _publishing = self.publishing.lock().await;
         let (all, mut free) = (self.node.services().await?, Vec::new());
         let Some(service) = all.iter().find(|now| now.id == service.id) else { return Ok(notes) };
@@ -62,7 +64,8 @@ impl Plugin {
         if free.is_empty() || self.add(service, &free).await?.is_none() {
             return Ok(notes);
         }
-        // Another host may have been faster with some, and the others are refused for different reasons.
+        // Retry individually. Another host may have published some ports, and the rest can fail for different
+        // reasons.
         let there = self.node.service(&service.id).await?.service.ports;
         for port in free.into_iter().filter(|port| !there.contains(port)) {
             let refused = self.add(service, std::slice::from_ref(&port)).await?;
@@ -71,7 +74,7 @@ impl Plugin {
         Ok(notes)
     }
 
-    /// Publishes further ports; returns the reason if that is refused.
+    /// Publishes additional ports. Returns the reason if the daemon rejects them.
     async fn add(
         &self,
         service: &Service,
@@ -85,7 +88,8 @@ impl Plugin {
         }
     }
 
-    /// Takes a port from the services that have it, or returns the name of one that keeps it.
+    /// Unpublishes a port from the services that hold it, or returns the name of a service that cannot be
+    /// evicted.
     async fn free(
         &self,
         port: &PublishedPort,
@@ -93,9 +97,9 @@ impl Plugin {
         evict: Evict<'_>,
     ) -> Result<Option<String>, CallError> {
         let mut holders = Vec::new();
-        for holder in others.filter(|other| ports::in_the_way(other, port).next().is_some()) {
+        for holder in others.filter(|other| ports::conflicting(other, port).next().is_some()) {
             let yields = is_idle(holder)
-                && ports::are_of_label(holder, ports::in_the_way(holder, port))
+                && ports::are_from_label(holder, ports::conflicting(holder, port))
                 && match evict {
                     Evict::Idle => true,
                     Evict::Abandoned(idle) => {
@@ -108,9 +112,9 @@ impl Plugin {
             holders.push(&holder.id);
         }
         for id in holders {
-            // It may have lost other ports since it was listed.
+            // Reload the service, which may have lost other ports since it was listed.
             let holder = self.node.service(id).await?.service;
-            let gone: Vec<_> = ports::in_the_way(&holder, port).collect();
+            let gone: Vec<_> = ports::conflicting(&holder, port).collect();
             if !gone.is_empty() {
                 let change = ports::without(&holder.ports, |own| gone.contains(&own));
                 self.node.update_service(id, &change).await?;

@@ -1,5 +1,5 @@
-//! Services and the containers of this engine, compared as a whole: rows of [`USAGE`], ports that have become free, and
-//! services without containers.
+//! A *review* reconciles services with all local containers. It updates the [`USAGE`] table, publishes ports
+//! that have become free, and removes unused services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,41 +7,42 @@ use netnode_api::{rows::Operation, services::Service};
 
 use crate::{
     CallError, Plugin,
-    driver::{ignore_unknown, key_of},
-    engine::{EngineError, Listed},
+    driver::{endpoint_key, ignore_not_found},
+    engine::{ContainerSummary, EngineError},
     names::PUBLISH,
     ports,
     publish::Evict,
-    services::{is_idle, is_of_engines},
+    services::{is_docker_managed, is_idle},
     usage::{self, ClusterIds, USAGE, Usage, Usages, listed_as},
 };
 
 /// State that is kept between reviews.
 #[derive(Debug, Default)]
 pub(crate) struct Review {
-    /// This engine's rows, by service.
+    /// This host's rows in [`USAGE`], by service name.
     written: BTreeMap<String, Usage>,
     /// Services without backends at the last full review.
     idle: BTreeSet<String>,
     /// The idle services without a container on any engine.
     unused: BTreeSet<String>,
-    /// A service lacks a port, which may become free with any change of the cluster's services.
+    /// Whether a service is waiting for a port, which any change to the cluster's services could free.
     pub(crate) lacks_ports: bool,
 }
 
 impl Plugin {
-    /// Reviews this engine's services. A `full` review also reads all rows, and removes what nothing uses.
+    /// Reviews this host's services. A `full` review also rereads all rows and removes unused services.
     pub(crate) async fn review(&self, review: &mut Review, full: bool) -> Result<(), CallError> {
         let containers = self.list_containers().await?;
         let mut rows = usage::rows(&containers, &self.cluster_ids().await?);
-        let publishes = |one: &Listed| one.runs() && one.labels.contains_key(PUBLISH);
+        let publishes =
+            |one: &ContainerSummary| one.is_running() && one.labels.contains_key(PUBLISH);
         let needs_services = full || containers.iter().any(publishes);
         let services = if needs_services { self.node.services().await? } else { Vec::new() };
         review.lacks_ports = false;
-        for service in services.iter().filter(|service| is_of_engines(service)) {
+        for service in services.iter().filter(|service| is_docker_managed(service)) {
             let row = rows.get_mut(listed_as(&service.name, &service.labels));
             let on = row.and_then(|row| row.get_mut(&service.network));
-            // A service without backends must not take its ports back from one that has some.
+            // An idle service must not reclaim its ports from a service that has backends.
             if let Some(on) = on.filter(|on| !on.images.is_empty() && !is_idle(service)) {
                 let closed = self.publish(service, Evict::Abandoned(&review.idle)).await?;
                 review.lacks_ports |= !closed.is_empty();
@@ -55,27 +56,27 @@ impl Plugin {
         if full { self.remove_unused_services(review, &services).await } else { Ok(()) }
     }
 
-    /// All containers of the engine. Notes are brought up to date with them.
-    async fn list_containers(&self) -> Result<Vec<Listed>, CallError> {
-        // Before the engine is asked: notes of a container that starts meanwhile stay.
+    /// Lists all Docker containers, and updates the notes to match.
+    async fn list_containers(&self) -> Result<Vec<ContainerSummary>, CallError> {
+        // Read the keys before querying Docker, to keep the notes of a container that starts in between.
         let mut stale = self.notes.keys();
         let containers = self.engine.containers().await?;
         for on in containers.iter().flat_map(|one| one.network_settings.networks.values()) {
-            stale.remove(&key_of(&on.endpoint_id));
+            stale.remove(&endpoint_key(&on.endpoint_id));
         }
         for key in stale {
             self.notes.forget(&key);
         }
-        let ours = self.state.now().networks;
+        let ours = self.state.snapshot().networks;
         self.notes.set_others(usage::unused_labels(&containers, |id| ours.contains_key(id)));
         Ok(containers)
     }
 
     async fn cluster_ids(&self) -> Result<ClusterIds, CallError> {
-        let (stored, mut ids) = (self.state.now().networks, ClusterIds::new());
-        for there in self.engine.networks().await? {
-            if let Some(id) = stored.get(&there.id).and_then(|known| known.network.as_ref()) {
-                ids.extend([(there.id, id.clone()), (there.spec.name, id.clone())]);
+        let (stored, mut ids) = (self.state.snapshot().networks, ClusterIds::new());
+        for in_docker in self.engine.networks().await? {
+            if let Some(id) = stored.get(&in_docker.id).and_then(|known| known.network.as_ref()) {
+                ids.extend([(in_docker.id, id.clone()), (in_docker.spec.name, id.clone())]);
             }
         }
         Ok(ids)
@@ -95,14 +96,14 @@ impl Plugin {
         Ok(usages)
     }
 
-    /// This engine's rows as the table has them. Rows of nodes that have left are deleted.
+    /// Reads this host's rows from the table, and deletes the rows of departed nodes.
     async fn own_usage(&self) -> Result<BTreeMap<String, Usage>, CallError> {
-        let (all, is_former) = (self.usages("").await?, self.is_former().await?);
-        let (own, mut rows) = (&self.own().await?.id, BTreeMap::new());
+        let (all, departure_check) = (self.usages("").await?, self.departure_check().await?);
+        let (own, mut rows) = (&self.local_node().await?.id, BTreeMap::new());
         for (service, node, usage) in all.iter() {
             if node == own {
                 rows.insert(service.clone(), usage.clone());
-            } else if is_former(node) {
+            } else if departure_check(node) {
                 self.delete(USAGE, service, node).await?;
             }
         }
@@ -114,7 +115,7 @@ impl Plugin {
         written: &mut BTreeMap<String, Usage>,
         wanted: BTreeMap<String, Usage>,
     ) -> Result<(), CallError> {
-        let own = &self.own().await?.id;
+        let own = &self.local_node().await?.id;
         let gone: Vec<_> = written.keys().filter(|of| !wanted.contains_key(*of)).cloned().collect();
         for service in gone {
             self.delete(USAGE, &service, own).await?;
@@ -130,8 +131,8 @@ impl Plugin {
         Ok(())
     }
 
-    /// Removes services of the engines that had no container at the last full review either. Ports that were published by
-    /// hand would be lost with a service, so it stays for them.
+    /// Removes plugin-created services that had no container in two consecutive full reviews. A service with
+    /// manually published ports is kept, because those ports would be lost.
     async fn remove_unused_services(
         &self,
         review: &mut Review,
@@ -141,7 +142,7 @@ impl Plugin {
         review.idle.clear();
         for service in services.iter().filter(|service| is_idle(service)) {
             review.idle.insert(service.id.clone());
-            if !ports::are_of_label(service, service.ports.iter())
+            if !ports::are_from_label(service, service.ports.iter())
                 || !self.users_of(service).await?.is_empty()
             {
                 continue;
@@ -149,7 +150,7 @@ impl Plugin {
             review.unused.insert(service.id.clone());
             if before.contains(&service.id) {
                 tracing::info!(service = service.name, "removing a service without containers");
-                ignore_unknown(self.node.remove_service(&service.id).await)?;
+                ignore_not_found(self.node.remove_service(&service.id).await)?;
             }
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Services of the cluster that containers serve: one on each of their networks, created with the first container.
+//! Finds, creates and moves the cluster services of containers. Each network gets its own service when the
+//! first container starts.
 
 use std::time::Duration;
 
@@ -13,56 +14,58 @@ use tokio::time::sleep;
 
 use crate::{
     CallError, Plugin,
-    driver::ignore_unknown,
-    engine::is_unknown,
-    names::{SERVICE, Serves},
-    networks::LABEL,
+    driver::ignore_not_found,
+    engine::is_not_found,
+    names::{SERVICE, ServiceSpec},
+    networks::MANAGED_LABEL,
     ports, vips,
 };
 
-/// Tries to find a service that another node is creating.
-const TRIES: usize = 20;
-const RETRY: Duration = Duration::from_millis(50);
-/// Hosts that speak this version of the protocol make their containers backends on all their networks.
+/// The maximum number of retries when another node is creating the same service.
+const CREATE_TRIES: usize = 20;
+const CREATE_RETRY: Duration = Duration::from_millis(50);
+/// The protocol version from which hosts register a container as a backend on all of its networks.
 const ALL_NETWORKS_SINCE: u8 = 4;
 
 impl Plugin {
-    /// The service that an endpoint is about to serve, created on first use, without ports. `networks` are all of its
+    /// Finds the service for an endpoint, or creates it without ports. `networks` lists all networks of the
     /// container.
     pub(crate) async fn service(
         &self,
-        serves: &Serves,
+        spec: &ServiceSpec,
         endpoint: &Endpoint,
         networks: &[String],
     ) -> Result<Service, CallError> {
-        let further = serves.name_on(network_name(endpoint));
+        let qualified = spec.name_on(network_name(endpoint));
         let mut tries = 0;
         loop {
-            let (plain, other) = (self.find(&serves.service).await?, self.find(&further).await?);
+            let (plain, other) = (self.find(&spec.service).await?, self.find(&qualified).await?);
             if let Some(found) =
                 other.iter().chain(&plain).find(|found| found.network == endpoint.network)
             {
                 return Ok(found.clone());
             }
-            let mut create = new(serves, &serves.service);
+            let mut create = new(spec, &spec.service);
             if let Some(plain) = plain {
-                if self.vacate(serves, &plain, networks).await? {
+                if self.remove_if_moved(spec, &plain, networks).await? {
                     create = moved(plain);
-                } else if self.has_earlier_hosts().await? {
-                    return Err(CallError::EarlierHosts);
+                } else if self.has_older_hosts().await? {
+                    return Err(CallError::OlderHosts);
                 } else {
-                    // Its network was removed, and another one has that name.
+                    // The qualified name may be left over from a removed network that had the same name.
                     if let Some(other) = other {
-                        self.vacate(serves, &other, networks).await?;
+                        self.remove_if_moved(spec, &other, networks).await?;
                     }
-                    create = new(serves, &further);
+                    create = new(spec, &qualified);
                 }
             }
             create.network.clone_from(&endpoint.network);
             match self.create_service(create).await {
-                // Another node creates it just now.
-                Err(ClientError::Refused(why)) if why.code == Code::Exists && tries < TRIES => {
-                    sleep(RETRY).await;
+                // Another node is creating the service concurrently.
+                Err(ClientError::Refused(why))
+                    if why.code == Code::Exists && tries < CREATE_TRIES =>
+                {
+                    sleep(CREATE_RETRY).await;
                 }
                 created => return Ok(created?),
             }
@@ -72,16 +75,18 @@ impl Plugin {
 
     /// Creates a service, if possible with virtual addresses that no container will ask for.
     async fn create_service(&self, create: CreateService) -> Result<Service, ClientError> {
-        let mut known = self.state.now().networks.into_values();
-        let wish =
-            known.find(|known| known.network.as_ref() == Some(&create.network)).map(|it| it.wish);
-        // Containers can't ask for addresses without a subnet, and a range keeps theirs apart already.
-        if let Some(wish) =
-            wish.filter(|wish| !wish.subnets.is_empty() && wish.ip_ranges.is_empty())
+        let mut known = self.state.snapshot().networks.into_values();
+        let definition = known
+            .find(|known| known.network.as_ref() == Some(&create.network))
+            .map(|it| it.definition);
+        // Containers can request fixed addresses only in an explicit subnet, and an IP range already
+        // separates them from allocated addresses.
+        if let Some(definition) = definition
+            .filter(|definition| !definition.subnets.is_empty() && definition.ip_ranges.is_empty())
         {
             // The services of a stack start together, and each would choose the same addresses.
             let _choosing = self.choosing_vips.lock().await;
-            let vips = vips::unlikely(&wish.subnets, &self.node.services().await?);
+            let vips = vips::choose(&definition.subnets, &self.node.services().await?);
             if let Ok(created) =
                 self.node.create_service(&CreateService { vips, ..create.clone() }).await
             {
@@ -91,18 +96,19 @@ impl Plugin {
         self.node.create_service(&create).await
     }
 
-    /// The service of exactly this name.
+    /// Looks up a service by its exact name, never by ID.
     pub(crate) async fn find(&self, name: &str) -> Result<Option<Service>, CallError> {
         match self.node.service(name).await {
-            Err(error) if is_unknown(&error) => Ok(None),
+            Err(error) if is_not_found(&error) => Ok(None),
             found => Ok(Some(found?.service).filter(|service| service.name == name)),
         }
     }
 
-    /// Removes a service whose containers have moved to other `networks`. False if it is still needed where it is.
-    async fn vacate(
+    /// Removes a service whose containers have moved to `networks`. Returns false if the service is still
+    /// needed on its current network.
+    async fn remove_if_moved(
         &self,
-        serves: &Serves,
+        spec: &ServiceSpec,
         service: &Service,
         networks: &[String],
     ) -> Result<bool, CallError> {
@@ -110,48 +116,48 @@ impl Plugin {
             return Ok(false);
         }
         // Compose may remove this host's old container after it has started the new one.
-        let own = &self.own().await?.id;
+        let own = &self.local_node().await?.id;
         let is_used =
-            self.users_of(service).await?.iter().any(|node| node != own || !serves.by_compose);
+            self.users_of(service).await?.iter().any(|node| node != own || !spec.by_compose);
         if is_used && service.network_name.is_some() {
             return Ok(false);
         }
-        ignore_unknown(self.node.remove_service(&service.id).await).map(|()| true)
+        ignore_not_found(self.node.remove_service(&service.id).await).map(|()| true)
     }
 
-    async fn has_earlier_hosts(&self) -> Result<bool, CallError> {
+    async fn has_older_hosts(&self) -> Result<bool, CallError> {
         let behind = self.node.upgrade().await?.behind;
         let mut up = behind.iter().filter(|host| host.state != MemberState::Failed);
         Ok(up.any(|host| host.speaks < ALL_NETWORKS_SINCE))
     }
 
-    /// Removes a network from the cluster that was made for engines, with services that nobody serves any more.
+    /// Removes a plugin-created network from the cluster, along with its idle services.
     pub(crate) async fn drop_network(&self, network: &str) -> Result<(), CallError> {
         for service in self.node.services().await? {
             if is_idle(&service) && service.network == network {
-                ignore_unknown(self.node.remove_service(&service.id).await)?;
+                ignore_not_found(self.node.remove_service(&service.id).await)?;
             }
         }
-        ignore_unknown(self.node.remove_network(network).await)
+        ignore_not_found(self.node.remove_network(network).await)
     }
 }
 
-fn new(serves: &Serves, name: &str) -> CreateService {
+fn new(spec: &ServiceSpec, name: &str) -> CreateService {
     let mut create = CreateService {
         name: name.to_owned(),
-        aliases: serves.alias.iter().cloned().collect(),
+        aliases: spec.alias.iter().cloned().collect(),
         labels: ports::parts(""),
         ..CreateService::default()
     };
-    create.labels.insert(LABEL.to_owned(), "yes".to_owned());
-    if name != serves.service {
-        create.aliases.push(serves.service.clone());
-        create.labels.insert(SERVICE.to_owned(), serves.service.clone());
+    create.labels.insert(MANAGED_LABEL.to_owned(), "yes".to_owned());
+    if name != spec.service {
+        create.aliases.push(spec.service.clone());
+        create.labels.insert(SERVICE.to_owned(), spec.service.clone());
     }
     create
 }
 
-/// A service as it was, for another network.
+/// The request that recreates a service with the same settings on another network.
 fn moved(service: Service) -> CreateService {
     CreateService {
         name: service.name,
@@ -170,12 +176,12 @@ pub(crate) fn network_name(endpoint: &Endpoint) -> &str {
     endpoint.network_name.as_deref().unwrap_or(&endpoint.network)
 }
 
-/// Whether a service was made for engines, and not by hand.
-pub(crate) fn is_of_engines(service: &Service) -> bool {
-    service.labels.contains_key(LABEL)
+/// Whether the Docker plugin created the service.
+pub(crate) fn is_docker_managed(service: &Service) -> bool {
+    service.labels.contains_key(MANAGED_LABEL)
 }
 
-/// Whether a service was made for engines and has no backend, on failed nodes neither.
+/// Whether a plugin-created service has no backends, not even on failed nodes.
 pub(crate) fn is_idle(service: &Service) -> bool {
-    is_of_engines(service) && service.backends.is_some_and(|backends| backends.all == 0)
+    is_docker_managed(service) && service.backends.is_some_and(|backends| backends.all == 0)
 }

@@ -1,6 +1,7 @@
-//! The plugin's socket: its file, its connections, and requests as bytes.
+//! The HTTP server on the plugin's Unix socket.
 //!
-//! Must never leave the engine without an answer: it would ask again for 15 s, and nothing else would start meanwhile.
+//! Every request must get a response. Otherwise Docker retries for 15 s and starts nothing else in the
+//! meantime.
 
 use std::{
     fs::{self, DirBuilder},
@@ -26,19 +27,19 @@ use tokio::{
 
 use crate::protocol::failed;
 
-/// The most requests at a time; further ones wait.
+/// Connections beyond this limit wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 256;
-/// The most bytes of a request. Engines send a few hundred.
+/// The maximum size of a request body, in bytes. Docker sends a few hundred.
 const MAX_BODY: usize = 1 << 20;
-/// How long the head of a request may take, and its body: clients that stall must not keep out the engine.
+/// Applies separately to a request's head and body, so that stalled clients cannot lock Docker out.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Period of looks whether the socket's file is still there.
-const PERIOD: Duration = Duration::from_secs(2);
-/// Pause after a connection could not be accepted: the process is out of files or memory.
+/// The interval between checks that the socket file still exists.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay after `accept` fails, which means that the process is out of file descriptors or memory.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
-/// A socket that listens; dropping it removes its file.
+/// A listening socket that removes its file when dropped.
 #[derive(Debug)]
 pub(crate) struct PluginSocket {
     /// Declared first, so that the file is removed before the listener closes.
@@ -47,7 +48,7 @@ pub(crate) struct PluginSocket {
 }
 
 impl PluginSocket {
-    /// Listens at `path`. What a dead process left there is replaced, without a moment in which there is nothing.
+    /// Listens at `path`, atomically replacing any stale socket file.
     pub(crate) async fn bind(path: &Path) -> io::Result<Self> {
         if UnixStream::connect(path).await.is_ok() {
             return Err(io::Error::new(
@@ -58,27 +59,27 @@ impl PluginSocket {
         if let Some(folder) = path.parent() {
             DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
         }
-        let unfinished = path.with_extension(format!("{}.new", std::process::id()));
+        let temporary = path.with_extension(format!("{}.new", std::process::id()));
         // Left by an earlier process with the same PID.
-        let _ = fs::remove_file(&unfinished);
-        let listener = UnixListener::bind(&unfinished)?;
-        let metadata = fs::symlink_metadata(&unfinished)?;
-        let renamed = fs::rename(&unfinished, path);
+        let _ = fs::remove_file(&temporary);
+        let listener = UnixListener::bind(&temporary)?;
+        let metadata = fs::symlink_metadata(&temporary)?;
+        let renamed = fs::rename(&temporary, path);
         if renamed.is_err() {
-            let _ = fs::remove_file(&unfinished);
+            let _ = fs::remove_file(&temporary);
         }
         renamed?;
         Ok(Self { file: SocketFile { path: path.to_owned(), metadata }, listener })
     }
 
-    /// Answers requests for ever. `answer` is given the method and the body.
+    /// Serves requests indefinitely. `handler` receives the plugin method and the request body.
     pub(crate) async fn serve<A>(
         mut self,
-        answer: impl Fn(String, Bytes) -> A + Clone + Send + 'static,
+        handler: impl Fn(String, Bytes) -> A + Clone + Send + 'static,
     ) where
         A: Future<Output = Value> + Send + 'static,
     {
-        let (mut connections, mut period) = (JoinSet::new(), interval(PERIOD));
+        let (mut connections, mut period) = (JoinSet::new(), interval(FILE_CHECK_INTERVAL));
         loop {
             let accepted = tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
@@ -89,7 +90,7 @@ impl PluginSocket {
                 }
             };
             match accepted {
-                Ok((stream, _)) => drop(connections.spawn(connection(stream, answer.clone()))),
+                Ok((stream, _)) => drop(connections.spawn(connection(stream, handler.clone()))),
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection on the Docker plugin socket");
                     sleep(ACCEPT_RETRY).await;
@@ -98,7 +99,7 @@ impl PluginSocket {
         }
     }
 
-    /// Opens the socket anew if its file is gone: whoever installs or removes an engine cleans up its folder.
+    /// Binds the socket again if its file is gone. Installing or removing Docker clears the plugin directory.
     async fn restore(&mut self) {
         if self.file.exists() {
             return;
@@ -115,12 +116,13 @@ impl PluginSocket {
     }
 }
 
-async fn connection<A>(stream: UnixStream, answer: impl Fn(String, Bytes) -> A + Clone)
+async fn connection<A>(stream: UnixStream, handler: impl Fn(String, Bytes) -> A + Clone)
 where
     A: Future<Output = Value> + Send + 'static,
 {
-    let service = service_fn(move |request| respond(request, answer.clone()));
-    // One request each: the engine would repeat a request without its body if we closed an idle connection just then.
+    let service = service_fn(move |request| respond(request, handler.clone()));
+    // Keep-alive is off: if closing an idle connection raced with a request, Docker would retry without the
+    // body.
     let served = http1::Builder::new()
         .keep_alive(false)
         .timer(TokioTimer::new())
@@ -134,7 +136,7 @@ where
 
 async fn respond<A>(
     request: Request<Incoming>,
-    answer: impl Fn(String, Bytes) -> A,
+    handler: impl Fn(String, Bytes) -> A,
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error>
 where
     A: Future<Output = Value> + Send + 'static,
@@ -143,8 +145,8 @@ where
     let body = timeout(READ_TIMEOUT, http::read_body(request.into_body(), MAX_BODY)).await;
     let value = match body.unwrap_or_else(|late| Err(late.into())) {
         Ok(body) => {
-            // A task of its own: it is not left half done if the engine hangs up.
-            let done = tokio::spawn(answer(method.clone(), body)).await;
+            // A separate task lets the handler finish even if Docker disconnects.
+            let done = tokio::spawn(handler(method.clone(), body)).await;
             done.unwrap_or_else(|error| {
                 failed(&method, &format!("internal error in netnode: {error}"))
             })
@@ -178,8 +180,8 @@ mod tests {
             }
         };
         stream.write_all(b"POST /Plugin.Activate HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
-        let mut told = String::new();
-        stream.read_to_string(&mut told).await.unwrap();
-        assert!(told.ends_with("\"Plugin.Activate\""), "{told}");
+        let mut message = String::new();
+        stream.read_to_string(&mut message).await.unwrap();
+        assert!(message.ends_with("\"Plugin.Activate\""), "{message}");
     }
 }

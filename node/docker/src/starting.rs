@@ -17,7 +17,9 @@ use netnode_api::{
 };
 use tokio::{sync::Notify, time::sleep};
 
-use crate::{CallError, Plugin, backends::Plug, driver::ignore_unknown, health::Health};
+use crate::{
+    CallError, Plugin, backends::ContainerEndpoint, driver::ignore_not_found, health::Health,
+};
 
 /// The prefix of the task names of starting containers.
 const STARTING: &str = "starting-";
@@ -61,17 +63,17 @@ impl Plugin {
     }
 
     /// Sets the weight of a starting backend, or makes it an ordinary one when it has become healthy.
-    pub(crate) async fn weigh(
+    pub(crate) async fn update_weight(
         &self,
         container: &str,
-        plug: &Plug,
+        attached: &ContainerEndpoint,
         health: Health,
     ) -> Result<(), CallError> {
-        let Plug { key, endpoint, .. } = plug;
+        let ContainerEndpoint { key, endpoint, .. } = attached;
         self.starting.forget(key);
         let backend = endpoint.backend.as_ref().filter(|it| it.task.starts_with(STARTING));
         let change = match (backend, health) {
-            (Some(_), Health::Well) => ChangeEndpoint {
+            (Some(_), Health::Healthy) => ChangeEndpoint {
                 task: Some(endpoint.name.clone()),
                 weight: Some(1),
                 ..ChangeEndpoint::default()
@@ -88,11 +90,11 @@ impl Plugin {
             }
             _ => return Ok(()),
         };
-        ignore_unknown(self.node.change_endpoint(key, &change).await.map(|_| ()))
+        ignore_not_found(self.node.change_endpoint(key, &change).await.map(|_| ()))
     }
 
-    /// Waits until starting containers need another weight, and returns them.
-    pub(crate) async fn containers_to_weigh(self: Arc<Self>) -> Vec<String> {
+    /// Waits until the weights of some starting containers must change, and returns their IDs.
+    pub(crate) async fn outdated_weights(self: Arc<Self>) -> Vec<String> {
         loop {
             sleep(CHECK_INTERVAL).await;
             let watched = self.starting.lock().clone();

@@ -1,5 +1,5 @@
-//! What has to outlive netnode: which network of the cluster each network of the engine stands for. The engine tells it
-//! once, when a network is created, and its containers start before its API answers.
+//! The plugin's persistent state, mainly the mapping from Docker networks to cluster networks. Docker sends a
+//! network's settings only on creation, and starts containers before its API is available.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,46 +16,49 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::Stop;
 
-/// The state as it is on disk.
+/// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Stored {
-    /// By the engine's id.
+    /// The plugin's networks, by Docker network ID.
     pub(crate) networks: BTreeMap<String, StoredNetwork>,
-    /// Networks of the cluster that were removed from this engine: they don't come back by themselves.
+    /// The IDs of cluster networks that were removed from the local Docker Engine and must not be mirrored
+    /// again.
     pub(crate) removed: BTreeSet<String>,
     /// Containers that were asked to stop, by their ids.
     pub(crate) stops: BTreeMap<String, Stop>,
 }
 
-/// A network of the engine.
+/// The link between a Docker network and its cluster network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StoredNetwork {
-    /// What it is in the cluster. Its name is empty until the engine has told it.
-    pub(crate) wish: CreateNetwork,
-    /// Its id in the cluster, once it is there.
+    /// The definition of the cluster network. The name is empty until Docker reveals it.
+    #[serde(rename = "wish")]
+    pub(crate) definition: CreateNetwork,
+    /// The cluster network's ID, once registered.
     pub(crate) network: Option<String>,
-    /// A network of the cluster with a provisional name, which holds its subnets until the engine has told the right one.
+    /// The ID of the provisional network that reserves the subnets until the real name is known.
     #[serde(default)]
     pub(crate) held: Option<String>,
-    /// It was made because the cluster has it, and no container here has used it.
+    /// Whether the network was mirrored from the cluster and no local container has used it yet.
     pub(crate) followed: bool,
-    /// The engine has listed it: if it doesn't any more, it was removed while netnode was away.
+    /// Whether Docker has ever listed the network. If it then disappears, it was removed while netnode was
+    /// down.
     #[serde(default)]
     pub(crate) listed: bool,
-    /// netnode chose its subnets, before it knew which network of the cluster is meant.
+    /// Whether netnode allocated the subnets before it knew the network's name.
     #[serde(default)]
     pub(crate) chosen: bool,
 }
 
 impl StoredNetwork {
-    /// Whether it is a network of this host alone.
+    /// Whether the network exists only on this host.
     pub(crate) fn is_local(&self) -> bool {
-        self.wish.driver == "bridge"
+        self.definition.driver == "bridge"
     }
 }
 
-/// The state, and its file.
+/// The in-memory state, which is written to disk on every change.
 #[derive(Debug)]
 pub(crate) struct State {
     path: PathBuf,
@@ -63,7 +66,8 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// The state that was saved last. A file that can't be read counts as none: the engine's API tells most of it.
+    /// Loads the saved state. An unreadable file counts as empty, because the Engine API can restore most of
+    /// it.
     pub(crate) fn load(path: &Path) -> Self {
         let read = match fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
@@ -77,8 +81,7 @@ impl State {
         Self { path: path.to_owned(), stored: Mutex::new(stored) }
     }
 
-    /// All of it, as it is now.
-    pub(crate) fn now(&self) -> Stored {
+    pub(crate) fn snapshot(&self) -> Stored {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -90,7 +93,7 @@ impl State {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).stops.get(container).copied()
     }
 
-    /// Changes it; what changed is on disk when this returns.
+    /// Modifies the state. Any change is durable when this returns successfully.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Stored) -> T) -> io::Result<T> {
         let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
         let before = stored.clone();
@@ -114,6 +117,6 @@ mod tests {
         State::load(&path).change(|all| all.networks.insert("d1".into(), known.clone())).unwrap();
         assert_eq!(State::load(&path).network("d1"), Some(known));
         fs::write(&path, "{").unwrap();
-        assert_eq!(State::load(&path).now(), Stored::default());
+        assert_eq!(State::load(&path).snapshot(), Stored::default());
     }
 }

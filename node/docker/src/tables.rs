@@ -1,4 +1,5 @@
-//! The plugin's rows in the cluster's own scope. Each has the key `SUBJECT/NODE`, and outlives restarts of its node.
+//! Reads and writes the plugin's rows in the cluster-wide scope. Each row has the key `SUBJECT/NODE` and
+//! survives restarts of its node.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,15 +11,15 @@ use netnode_api::{
 };
 use tokio::{sync::Notify, time::sleep};
 
-use crate::{CallError, Plugin, driver::ignore_unknown};
+use crate::{CallError, Plugin, driver::ignore_not_found};
 
-/// The cluster's own scope of tables.
+/// The gossip scope that every node replicates.
 pub(crate) const SCOPE: &str = "_cluster";
-/// Pause before a watch is opened again.
+/// The delay before a watch is reopened.
 const RETRY: Duration = Duration::from_secs(1);
 
 impl Plugin {
-    /// Signals every change of a table, for ever.
+    /// Notifies `changed` whenever the table changes. Never returns.
     pub(crate) async fn watch(&self, table: &str, changed: &Notify) {
         loop {
             if let Ok(mut events) = self.node.watch(&query(table, "")).await {
@@ -58,18 +59,18 @@ impl Plugin {
         subject: &str,
         node: &str,
     ) -> Result<(), CallError> {
-        ignore_unknown(self.write(table, (subject, node), Operation::Delete, None).await)
+        ignore_not_found(self.write(table, (subject, node), Operation::Delete, None).await)
     }
 
-    /// Whether the cluster's own scope holds what the other nodes hold.
+    /// Whether this node's replica of the cluster-wide scope is in sync.
     pub(crate) async fn is_synced(&self) -> Result<bool, CallError> {
         let scopes = self.node.scopes().await?.attached;
         Ok(scopes.iter().any(|scope| scope.name == SCOPE && scope.synced))
     }
 
-    /// Tells whether a node has left the cluster or was given up: others delete its rows. Ask after the rows were read, or
-    /// a node that has just joined would count as gone.
-    pub(crate) async fn is_former(&self) -> Result<impl Fn(&str) -> bool, CallError> {
+    /// Returns a predicate for nodes that have left or expired, whose rows the remaining nodes delete. Call
+    /// this after reading the rows, or a node that has just joined would count as departed.
+    pub(crate) async fn departure_check(&self) -> Result<impl Fn(&str) -> bool, CallError> {
         let is_synced = self.is_synced().await?;
         let members = self.node.members().await?.into_iter();
         let members = members.filter(|member| member.state != MemberState::Left);

@@ -1,91 +1,100 @@
-//! Which engine has containers of which service, running or not: the table [`USAGE`]. Decides only.
+//! The [`USAGE`] table, which records the hosts that have running or stopped containers of each service. This
+//! module does no I/O.
 //!
-//! A service keeps its virtual addresses while a row names it. Rows come from other hosts, so what is shown of them is
-//! bounded.
+//! A service keeps its virtual addresses while any row refers to it. Rows come from other hosts, so text from
+//! them is truncated for display.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    engine::Listed,
+    engine::ContainerSummary,
     names::{self, Labels, SERVICE, hash},
-    networks::LABEL,
+    networks::MANAGED_LABEL,
     notes::Note,
     volumes::holds_data,
 };
 
-/// The table in the cluster's own scope. The key is `SERVICE/NODE`; hosts of earlier releases pass it on unread.
+/// The table's name in the cluster-wide scope. The key is `SERVICE/NODE`. Older releases replicate it without
+/// reading it.
 pub const USAGE: &str = "docker-services";
-/// The most images, hosts or notes of one service that are kept or shown.
+/// The maximum number of images, hosts or notes that are stored or shown per service.
 const MAX_LISTED: usize = 8;
-/// The most characters of one of them.
+/// The maximum length of a stored or displayed string, in characters.
 const MAX_TEXT: usize = 300;
 
-/// One engine's containers of one service, by the cluster's id of their networks.
-pub(crate) type Usage = BTreeMap<String, OnNetwork>;
+/// One host's containers of one service, by cluster network ID.
+pub(crate) type Usage = BTreeMap<String, NetworkUsage>;
 
-/// Its containers on one network.
+/// A summary of one host's containers for one service and network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct OnNetwork {
-    /// Images of those that run.
+pub(crate) struct NetworkUsage {
+    /// The images of the running containers.
     pub(crate) images: BTreeSet<String>,
-    /// Hashes of their commands, too short to give away a secret in one.
+    /// Hashes of the running containers' commands, too short to reveal a secret in a command.
     commands: BTreeSet<u16>,
-    /// Ports that the service does not get, and why.
+    /// A message for each port that could not be published.
     closed: Vec<String>,
     /// The path of a writable volume in a running container, unless a label says that it is intended.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
 }
 
-impl OnNetwork {
+impl NetworkUsage {
     pub(crate) fn set_closed(&mut self, notes: &[String]) {
-        self.closed = notes.iter().take(MAX_LISTED - 1).map(|note| cut(note)).collect();
+        self.closed = notes.iter().take(MAX_LISTED - 1).map(|note| truncate(note)).collect();
         if let Some(more @ 1..) = notes.len().checked_sub(self.closed.len()) {
             self.closed.push(format!("additional ports that are not published: {more}"));
         }
     }
 }
 
-/// The cluster's ids of an engine's networks, by the engine's ids and names.
+/// Maps Docker network IDs and names to cluster network IDs.
 pub(crate) type ClusterIds = BTreeMap<String, String>;
 
-/// The networks of the cluster that a container is on, or is to be on when it runs.
-fn networks_of<'a>(container: &'a Listed, ids: &'a ClusterIds) -> impl Iterator<Item = &'a String> {
+/// The cluster networks that a running or stopped container is configured for.
+fn networks_of<'a>(
+    container: &'a ContainerSummary,
+    ids: &'a ClusterIds,
+) -> impl Iterator<Item = &'a String> {
     // A container that never ran has the names of its networks, and no ids.
     let all = container.network_settings.networks.iter();
     all.filter_map(|(name, on)| ids.get(&on.network_id).or_else(|| ids.get(name)))
 }
 
-/// The rows of an engine with these containers, by the name of the service.
-pub(crate) fn rows(containers: &[Listed], ids: &ClusterIds) -> BTreeMap<String, Usage> {
+/// Computes this host's rows from its containers, by service name.
+pub(crate) fn rows(containers: &[ContainerSummary], ids: &ClusterIds) -> BTreeMap<String, Usage> {
     let mut rows = BTreeMap::<String, Usage>::new();
     for container in containers {
-        let Some(serves) = names::serves(container.name(), &container.labels) else { continue };
+        let Some(spec) = names::service_spec(container.name(), &container.labels) else { continue };
         for network in networks_of(container, ids) {
-            let row = rows.entry(serves.service.clone()).or_default();
+            let row = rows.entry(spec.service.clone()).or_default();
             let on = row.entry(network.clone()).or_default();
-            if container.runs() && on.images.len().max(on.commands.len()) < MAX_LISTED {
-                on.images.insert(cut(short_image(&container.image)));
+            if container.is_running() && on.images.len().max(on.commands.len()) < MAX_LISTED {
+                on.images.insert(truncate(short_image(&container.image)));
                 let [low, high, ..] = hash(&container.command).to_le_bytes();
                 on.commands.insert(u16::from_le_bytes([low, high]));
                 let data = container.mounts.iter().filter(|mount| holds_data(mount));
                 let data = data.filter(|_| !names::intends_volumes(&container.labels));
-                on.volume = data.map(|mount| cut(&mount.destination)).chain(on.volume.take()).min();
+                on.volume =
+                    data.map(|mount| truncate(&mount.destination)).chain(on.volume.take()).min();
             }
         }
     }
     rows
 }
 
-/// Notes about running containers that have labels for netnode, and none of its networks.
-pub(crate) fn unused_labels(containers: &[Listed], ours: impl Fn(&str) -> bool) -> Vec<Note> {
-    let note = |container: &Listed| {
-        let (label, value) = names::ours(&container.labels).next()?;
+/// Reports running containers that have netnode labels but are not on a netnode network.
+pub(crate) fn unused_labels(
+    containers: &[ContainerSummary],
+    ours: impl Fn(&str) -> bool,
+) -> Vec<Note> {
+    let note = |container: &ContainerSummary| {
+        let (label, value) = names::netnode_labels(&container.labels).next()?;
         let mut networks = container.network_settings.networks.values();
-        if !container.runs() || names::is_one_off(&container.labels) {
+        if !container.is_running() || names::is_one_off(&container.labels) {
             return None;
         }
         if networks.any(|on| ours(&on.network_id)) {
@@ -94,28 +103,29 @@ pub(crate) fn unused_labels(containers: &[Listed], ours: impl Fn(&str) -> bool) 
         let why = match container.host_config.network_mode.strip_prefix("container:") {
             Some(owner) => {
                 let known = containers.iter().find(|other| other.id == owner);
-                let owner = known.map_or(owner, Listed::name);
+                let owner = known.map_or(owner, ContainerSummary::name);
                 format!("the container shares the network of container {owner}. Move the label to that container")
             }
             None => "the container is not on a netnode network. Connect it to a network that uses the netnode driver".to_owned(),
         };
-        let what = format!("the label {label}={} has no effect: {why}", cut(value));
+        let what = format!("the label {label}={} has no effect: {why}", truncate(value));
         Some(Note::fault(what).about(&format!("container {}", container.name())))
     };
     containers.iter().filter_map(note).collect()
 }
 
-/// The name under which rows list a service: on a further network of its containers it has another one.
+/// The name under which the table lists a service. A service on an additional network is listed under its
+/// unqualified name.
 pub fn listed_as<'a>(name: &'a str, labels: &'a Labels) -> &'a str {
-    labels.get(SERVICE).filter(|_| labels.contains_key(LABEL)).map_or(name, String::as_str)
+    labels.get(SERVICE).filter(|_| labels.contains_key(MANAGED_LABEL)).map_or(name, String::as_str)
 }
 
-/// Rows of the table, decoded.
+/// The decoded [`USAGE`] table.
 #[derive(Clone, Debug, Default)]
 pub struct Usages(BTreeMap<String, BTreeMap<String, Usage>>);
 
 impl Usages {
-    /// Adds a row. One that can't be read is a newer netnode's.
+    /// Adds a row. Skips unparsable rows, which come from newer releases.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         let key = std::str::from_utf8(key).ok().and_then(|key| key.split_once('/'));
         if let (Some((service, node)), Ok(usage)) = (key, serde_json::from_slice(value)) {
@@ -134,7 +144,8 @@ impl Usages {
         self.on(service, network).map(|(node, _)| node.clone()).collect()
     }
 
-    /// The engines' notes about a service. `host` gives the name of a node that is up; rows of others may be stale.
+    /// Returns the warnings and faults of a service. `host` maps a node ID to its name, or to `None` if the
+    /// node is down and its rows may be stale.
     pub fn notes(
         &self,
         service: &str,
@@ -145,22 +156,24 @@ impl Usages {
         let running: BTreeMap<_, _> =
             running.filter_map(|(node, on)| Some((host(node)?, on))).collect();
         let closed: BTreeSet<_> = running.values().flat_map(|on| &on.closed).collect();
-        let closed = closed.into_iter().take(MAX_LISTED).map(|what| Note::fault(cut(what)));
-        closed.chain(split_data(&running)).chain(strangers(&running)).collect()
+        let closed = closed.into_iter().take(MAX_LISTED).map(|what| Note::fault(truncate(what)));
+        closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
     }
 
-    fn on(&self, service: &str, network: &str) -> impl Iterator<Item = (&String, &OnNetwork)> {
+    fn on(&self, service: &str, network: &str) -> impl Iterator<Item = (&String, &NetworkUsage)> {
         let rows = self.0.get(service).into_iter().flatten();
         rows.filter_map(move |(node, usage)| Some((node, usage.get(network)?)))
     }
 }
 
-/// A note if several hosts keep data for one service, as they do when a file with a database is started on all of them.
-fn split_data(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
+/// Warns if several hosts store data for one service, as when a Compose file with a database is started on
+/// each host.
+fn split_data_warning(hosts: &BTreeMap<String, &NetworkUsage>) -> Option<Note> {
     let with_volume =
         hosts.iter().filter_map(|(host, on)| Some((host.as_str(), on.volume.as_deref()?)));
     let (hosts, volumes): (Vec<&str>, Vec<&str>) = with_volume.take(MAX_LISTED).unzip();
-    let (volume, hosts) = (cut(volumes.first().filter(|_| hosts.len() > 1)?), hosts.join(", "));
+    let (volume, hosts) =
+        (truncate(volumes.first().filter(|_| hosts.len() > 1)?), hosts.join(", "));
     Some(Note::warning(format!(
         "the service has a separate writable volume ({volume}) on each of the hosts {hosts}, so clients see \
          different data depending on which host responds. Run the service on one host only. If this is \
@@ -168,11 +181,17 @@ fn split_data(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
     )))
 }
 
-/// A note if hosts run different programs under one name, as unrelated Compose projects in folders of one name do.
-fn strangers(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
+/// Warns if hosts run different images or commands for one service. Unrelated Compose projects cause this if
+/// their directories have the same name.
+fn mismatch_warning(hosts: &BTreeMap<String, &NetworkUsage>) -> Option<Note> {
     let (first, own) = hosts.first_key_value()?;
-    let images = |on: &OnNetwork| {
-        on.images.iter().take(MAX_LISTED).map(|image| cut(image)).collect::<Vec<_>>().join(", ")
+    let images = |on: &NetworkUsage| {
+        on.images
+            .iter()
+            .take(MAX_LISTED)
+            .map(|image| truncate(image))
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     let what = if let Some((other, on)) = hosts.iter().find(|(_, on)| on.images != own.images) {
         format!(
@@ -190,13 +209,13 @@ fn strangers(hosts: &BTreeMap<String, &OnNetwork>) -> Option<Note> {
     )))
 }
 
-/// An image without the parts that Docker adds by itself.
+/// Strips Docker's default registry, namespace and tag from an image name.
 fn short_image(image: &str) -> &str {
     let image = image.trim_start_matches("docker.io/").trim_start_matches("library/");
     image.trim_end_matches(":latest")
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT).collect()
 }
 
@@ -206,7 +225,11 @@ mod tests {
 
     use super::*;
 
-    fn container(state: &str, (image, command): (&str, &str), networks: &Value) -> Listed {
+    fn container(
+        state: &str,
+        (image, command): (&str, &str),
+        networks: &Value,
+    ) -> ContainerSummary {
         serde_json::from_value(json!({
             "Id": "c1", "Names": ["/other/link", "/db"], "Image": image, "Command": command, "State": state,
             "Labels": { "netnode.service": "db" }, "NetworkSettings": { "Networks": networks },
@@ -236,17 +259,19 @@ mod tests {
 
     #[test]
     fn other_programs_under_one_name_are_noted_while_they_run() {
-        let told = |(node, state), program| {
+        let message = |(node, state), program| {
             let table = table(&[("a", "running", ("pg", "serve")), (node, state, program)]);
             let host = |node: &str| (node != "down").then(|| node.to_owned());
             table.notes("db", "n1", host).pop().map(|note| note.what)
         };
         let running = ("b", "running");
-        assert_eq!(told(running, ("docker.io/library/pg:latest", "serve")), None);
-        assert!(told(running, ("mysql", "serve")).unwrap().contains("pg on a, mysql on b"));
-        assert!(told(running, ("pg", "other")).unwrap().contains("different commands on a and b"));
-        assert_eq!(told(("b", "exited"), ("mysql", "")), None);
-        assert_eq!(told(("down", "running"), ("mysql", "")), None);
+        assert_eq!(message(running, ("docker.io/library/pg:latest", "serve")), None);
+        assert!(message(running, ("mysql", "serve")).unwrap().contains("pg on a, mysql on b"));
+        assert!(
+            message(running, ("pg", "other")).unwrap().contains("different commands on a and b")
+        );
+        assert_eq!(message(("b", "exited"), ("mysql", "")), None);
+        assert_eq!(message(("down", "running"), ("mysql", "")), None);
     }
 
     #[test]
@@ -272,16 +297,17 @@ mod tests {
     fn a_label_without_our_network_is_noted() {
         let on =
             |id: &str| container("running", ("pg", ""), &json!({ "net": { "NetworkID": id } }));
-        let told = |container: Listed| unused_labels(&[container], |id| id == "ours").pop();
-        assert_eq!(told(on("ours")), None);
+        let message =
+            |container: ContainerSummary| unused_labels(&[container], |id| id == "ours").pop();
+        assert_eq!(message(on("ours")), None);
         assert!(
-            told(on("bridge"))
+            message(on("bridge"))
                 .unwrap()
                 .what
                 .starts_with("container db: the label netnode.service=db")
         );
         let mut guest = container("running", ("pg", ""), &json!({}));
         guest.host_config.network_mode = "container:vpn".into();
-        assert!(told(guest).unwrap().what.contains("network of container vpn"));
+        assert!(message(guest).unwrap().what.contains("network of container vpn"));
     }
 }

@@ -11,8 +11,8 @@ use netnode_api::services::Service;
 /// Only this many addresses at the start of a subnet are considered.
 const MAX_SIZE_BITS: u8 = 12;
 
-/// An address for each IP version of these subnets that no service has, or none if there is no such address.
-pub(crate) fn unlikely(subnets: &[String], services: &[Service]) -> Vec<String> {
+/// Chooses one address per IP family that no service uses. Omits a family that has no such address.
+pub(crate) fn choose(subnets: &[String], services: &[Service]) -> Vec<String> {
     let used: Vec<IpAddr> =
         services.iter().flat_map(|it| &it.vips).filter_map(|vip| vip.parse().ok()).collect();
     let subnets = || subnets.iter().filter_map(|subnet| subnet.parse::<IpNet>().ok());
@@ -43,6 +43,6 @@ mod tests {
         assert!(first("10.9.0.0/24").eq(["10.9.0.223", "10.9.0.222", "10.9.0.221", "10.9.0.219"]));
         assert_eq!(first("10.9.0.0/30").count(), 0);
         let both = ["fd00::/64", "172.20.0.0/16", "10.9.0.0/24"].map(String::from);
-        assert_eq!(unlikely(&both, &[]), ["172.20.13.254", "fd00::dff"]);
+        assert_eq!(choose(&both, &[]), ["172.20.13.254", "fd00::dff"]);
     }
 }

@@ -1,6 +1,7 @@
-//! Connections of the control API, of metrics and of health checks: their number, their timeouts, and how they end.
+//! The HTTP server for the control API, metrics, health checks and the dashboard.
 //!
-//! Must never let a client that stalls keep a slot for ever, or the daemon from stopping.
+//! Connection limits and timeouts ensure that a stalled client can neither hold a slot indefinitely nor block
+//! shutdown.
 
 use std::{future::ready, io, time::Duration};
 
@@ -39,41 +40,39 @@ use super::{
     stopped,
 };
 
-/// The most open connections, including those of watches.
+/// The maximum number of open connections, including watches.
 const MAX_CONNECTIONS: usize = 256;
 
 /// How long a client may take to send the head of a request, and be idle between two requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same when there are too many connections already.
+/// Replaces [`HEAD_TIMEOUT`] for connections beyond the limit.
 const HEAD_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(1);
 
-/// How long a client may take to send the body of a request. Loads of rows may take any time, and are limited in number.
+/// The timeout for receiving a request body. Bulk loads are exempt, and are limited in number instead.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long requests may take to finish once the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause after a connection could not be accepted: the process is out of files or memory.
+/// The delay after `accept` fails, which means that the process is out of file descriptors or memory.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// The most bytes of a request's head, which also bounds what is read ahead.
+/// The maximum size of a request head in bytes, which also limits the read buffer.
 const MAX_HEAD: usize = 64 * 1024;
 
-/// Connections above the limit that are answered with an error; further ones are closed at once.
+/// The number of excess connections that receive an error response. Any more are closed immediately.
 const MAX_REFUSED: usize = 16;
 
 /// A socket that clients connect to.
 pub(crate) trait Listen: Send + 'static {
-    /// Its name in messages.
+    /// The listener's name in log and error messages.
     const NAME: &str;
-    /// A connection.
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
     /// The user at the other end, where that is known.
     fn asker(_stream: &Self::Stream) -> Option<Asker> {
         None
     }
-    /// Accepts the next connection.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 }
 
@@ -88,7 +87,7 @@ impl Listen for ControlSocket {
     }
 }
 
-/// For metrics and the health of services, and nothing else.
+/// TCP serves only metrics, service health checks and the dashboard.
 impl Listen for TcpListener {
     const NAME: &str = "a metrics, health check or dashboard port";
     type Stream = TcpStream;
@@ -110,7 +109,7 @@ impl Server {
         Self(tokio::spawn(serve(listener, router, stopping)))
     }
 
-    /// Waits until every request is finished or cut off, and the socket's file is gone.
+    /// Waits until all requests have finished or been aborted, and the socket file has been removed.
     pub(crate) async fn ended(self) {
         if let Err(error) = self.0.await {
             tracing::error!(%error, "the control API server stopped unexpectedly");
@@ -150,7 +149,7 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
             }
         }
     }
-    // From here on clients find no socket, instead of one that doesn't answer.
+    // Close the socket first, so that new clients fail instead of waiting.
     drop(listener);
     let ended = async { while connections.join_next().await.is_some() {} };
     if timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
@@ -160,7 +159,7 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
     refused.shutdown().await;
 }
 
-/// Ends the body of a request with an error when its time is over.
+/// Middleware that enforces [`BODY_TIMEOUT`].
 pub(super) async fn limit_body_time(request: Request, next: Next) -> Response {
     if request.uri().path() == paths::LOAD || request.body().is_end_stream() {
         return next.run(request).await;
@@ -186,11 +185,11 @@ fn too_many(name: &str) -> Refused {
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
-    patience: Duration,
+    head_timeout: Duration,
     mut stopping: signal::Receiver<bool>,
 ) {
     let router = TowerToHyperService::new(router);
-    // Begins each request at once: hyper drops one that has not begun when it finds that the client is gone.
+    // Poll each request immediately, because hyper drops an unpolled request if the client has disconnected.
     let service = service_fn(move |request| {
         let mut response = Box::pin(router.call(request));
         match (&mut response).now_or_never() {
@@ -200,7 +199,7 @@ async fn connection(
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(patience)
+        .header_read_timeout(head_timeout)
         .max_buf_size(MAX_HEAD)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);

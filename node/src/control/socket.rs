@@ -1,5 +1,5 @@
-//! The control socket as a file: it has its mode and group before anybody can find it, replaces a stale one, and is
-//! never taken from a process that answers on it.
+//! Binds the control socket. The file appears with its final mode and group, and replaces a stale socket but
+//! never a socket in use.
 
 use std::{
     fs, io,
@@ -21,44 +21,38 @@ use tokio::{
 /// Owner and group may read and write.
 const MODE: u32 = 0o660;
 
-/// How long the process that has the socket may take to accept. One that takes longer still has it.
-const PROBE: Duration = Duration::from_secs(2);
+/// The timeout for connecting to an existing socket. After a timeout, the socket counts as in use.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The control socket can't be opened.
+/// A failure to bind the control socket.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SocketError {
-    /// Another process answers on it.
     #[error(
         "control socket {} is already in use by {}; stop that process, or choose a different path \
          with --socket",
         path.display(), holder(*pid)
     )]
     InUse { path: PathBuf, pid: Option<i32> },
-    /// Something else has this name.
     #[error("{} exists and is not a socket; choose a different path with --socket, or remove the file", .0.display())]
     NotASocket(PathBuf),
-    /// Its directory doesn't exist.
     #[error("control socket directory {} does not exist; create it, or choose a different path with --socket", .0.display())]
     NoDirectory(PathBuf),
     /// The path is longer than the system's limit of about 100 bytes.
     #[error("control socket path {} is too long; choose a shorter path with --socket", .0.display())]
     TooLong(PathBuf),
-    /// No such group.
     #[error("group {0} does not exist; create it, or choose a different group with --socket-group")]
     UnknownGroup(String),
-    /// The socket can't be given to the group.
     #[error("failed to change the group of control socket {} to {group}: {error}", path.display())]
     Group { path: PathBuf, group: String, error: nix::Error },
-    /// The system refused.
-    #[error("failed to {doing} control socket {}: {error}", path.display())]
-    Io { doing: &'static str, path: PathBuf, error: io::Error },
+    #[error("failed to {operation} control socket {}: {error}", path.display())]
+    Io { operation: &'static str, path: PathBuf, error: io::Error },
 }
 
 fn holder(pid: Option<i32>) -> String {
     pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
 }
 
-/// A socket that listens; dropping it removes its file.
+/// A listening socket that removes its file when dropped.
 #[derive(Debug)]
 pub(crate) struct ControlSocket {
     /// Declared first, so that the file is removed before the listener closes.
@@ -70,42 +64,43 @@ impl ControlSocket {
     /// Listens at `path`.
     pub(crate) async fn bind(path: &Path, group: Option<&str>) -> Result<Self, SocketError> {
         let gid = group.map(find_group).transpose()?;
-        make_way(path).await?;
+        check_available(path).await?;
         StartFailure::remove(path);
-        // Created under a temporary name: it has its mode and group when clients find it.
+        // Bind under a temporary name, so that the mode and group are set before clients can find the socket.
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".{}", std::process::id()));
-        let unfinished = PathBuf::from(name);
-        if SocketAddr::from_pathname(&unfinished).is_err() {
+        let temporary = PathBuf::from(name);
+        if SocketAddr::from_pathname(&temporary).is_err() {
             return Err(SocketError::TooLong(path.to_owned()));
         }
         // Left by an earlier process with the same PID, which was killed before the rename.
-        let _ = fs::remove_file(&unfinished);
-        let bound = Self::bind_as(&unfinished, path, gid);
+        let _ = fs::remove_file(&temporary);
+        let bound = Self::bind_as(&temporary, path, gid);
         if bound.is_err() {
-            let _ = fs::remove_file(&unfinished);
+            let _ = fs::remove_file(&temporary);
         }
         bound
     }
 
     fn bind_as(
-        unfinished: &Path,
+        temporary: &Path,
         path: &Path,
         group: Option<(String, Gid)>,
     ) -> Result<Self, SocketError> {
-        let io = |doing| move |error| SocketError::Io { doing, path: path.to_owned(), error };
-        let listener = StdListener::bind(unfinished).map_err(io("create"))?;
+        let io =
+            |operation| move |error| SocketError::Io { operation, path: path.to_owned(), error };
+        let listener = StdListener::bind(temporary).map_err(io("create"))?;
         let mode = fs::Permissions::from_mode(MODE);
-        fs::set_permissions(unfinished, mode).map_err(io("set the permissions of"))?;
+        fs::set_permissions(temporary, mode).map_err(io("set the permissions of"))?;
         if let Some((group, gid)) = group {
             let refused =
                 |error| SocketError::Group { path: path.to_owned(), group: group.clone(), error };
-            chown(unfinished, None, Some(gid)).map_err(refused)?;
+            chown(temporary, None, Some(gid)).map_err(refused)?;
         }
         listener.set_nonblocking(true).map_err(io("configure"))?;
         let listener = UnixListener::from_std(listener).map_err(io("listen on"))?;
-        let metadata = fs::symlink_metadata(unfinished).map_err(io("create"))?;
-        fs::rename(unfinished, path).map_err(io("rename the temporary socket to"))?;
+        let metadata = fs::symlink_metadata(temporary).map_err(io("create"))?;
+        fs::rename(temporary, path).map_err(io("rename the temporary socket to"))?;
         Ok(Self { _file: SocketFile { path: path.to_owned(), metadata }, listener })
     }
 }
@@ -122,9 +117,9 @@ fn find_group(text: &str) -> Result<(String, Gid), SocketError> {
     Ok((text.to_owned(), gid))
 }
 
-/// Checks that the path is free, or has a socket without a process.
-async fn make_way(path: &Path) -> Result<(), SocketError> {
-    let io = |doing| move |error| SocketError::Io { doing, path: path.to_owned(), error };
+/// Checks that the path is unused or holds a stale socket.
+async fn check_available(path: &Path) -> Result<(), SocketError> {
+    let io = |operation| move |error| SocketError::Io { operation, path: path.to_owned(), error };
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     if let Some(parent) = parent.filter(|parent| !parent.exists()) {
         return Err(SocketError::NoDirectory(parent.to_owned()));
@@ -137,10 +132,10 @@ async fn make_way(path: &Path) -> Result<(), SocketError> {
         }
         Ok(_) => {}
     }
-    match timeout(PROBE, UnixStream::connect(path)).await {
+    match timeout(PROBE_TIMEOUT, UnixStream::connect(path)).await {
         // A stale socket: the new one replaces it.
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
-        // It was removed meanwhile.
+        // The file was removed after the check above.
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Ok(Err(error)) => Err(io("connect to the existing")(error)),
         Ok(Ok(stream)) => {

@@ -1,4 +1,4 @@
-//! Requests that change how all hosts talk to each other.
+//! Client methods for protocol upgrades and WireGuard.
 
 use http_body_util::Full;
 use hyper::Method;
@@ -11,22 +11,22 @@ use crate::{
 };
 
 impl Client {
-    /// The version of the protocol that the cluster follows, and who keeps it from the next.
+    /// Returns the cluster's protocol version and the hosts that block an upgrade.
     pub async fn upgrade(&self) -> Result<Upgrade, ClientError> {
         self.get(paths::UPGRADE).await
     }
 
-    /// Moves the cluster on to the next version of the protocol without the members that are absent.
+    /// Upgrades the cluster's protocol version without waiting for hosts that are down.
     pub async fn finish_upgrade(&self) -> Result<Upgrade, ClientError> {
         self.call(Method::POST, paths::FINISH_UPGRADE, Full::default()).await
     }
 
-    /// Whether the cluster runs over WireGuard, and the way to each host.
+    /// Returns whether the cluster uses WireGuard, and the path to each host.
     pub async fn wireguard(&self) -> Result<WireGuard, ClientError> {
         self.get(paths::WIREGUARD).await
     }
 
-    /// Switches the cluster into WireGuard or back. The hosts follow within some seconds.
+    /// Turns WireGuard on or off for the cluster. Hosts apply the change within seconds.
     pub async fn switch_wireguard(
         &self,
         switch: SwitchWireGuard,

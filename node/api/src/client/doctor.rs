@@ -1,4 +1,4 @@
-//! Requests about the diagnosis of a host.
+//! Client methods for `doctor` and `why`.
 
 use hyper::Method;
 

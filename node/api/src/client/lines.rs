@@ -1,4 +1,4 @@
-//! Cuts a body into lines, none longer than [`MAX_LINE`].
+//! Splits a streaming response body into lines of at most [`MAX_LINE`] bytes.
 
 use std::collections::VecDeque;
 
@@ -7,14 +7,14 @@ use hyper::body::Incoming;
 
 use super::ClientError;
 
-/// The most bytes of one line: an update of the largest value, escaped in the worst way, twice.
+/// Fits an update event whose old and new values both have the maximum size and worst-case escaping.
 pub(super) const MAX_LINE: usize = 2 << 20;
 
-/// The lines that a body has brought so far.
+/// Received bytes that have not been returned as a line yet.
 #[derive(Default)]
 pub(super) struct LineBuffer {
     bytes: VecDeque<u8>,
-    /// Bytes at the front that are known to hold no line end.
+    /// The number of leading bytes already searched for a newline.
     searched: usize,
 }
 
@@ -27,12 +27,12 @@ impl LineBuffer {
         self.bytes.extend(data);
     }
 
-    /// The next whole line, without its end.
+    /// Takes the next complete line, without its terminator.
     pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, TooLong> {
         let found = self.bytes.iter().skip(self.searched).position(|byte| *byte == b'\n');
         match found {
-            Some(place) => {
-                let mut line: Vec<u8> = self.bytes.drain(..=self.searched + place).collect();
+            Some(offset) => {
+                let mut line: Vec<u8> = self.bytes.drain(..=self.searched + offset).collect();
                 line.pop();
                 if line.last() == Some(&b'\r') {
                     line.pop();
@@ -48,7 +48,7 @@ impl LineBuffer {
         }
     }
 
-    /// The rest when the body has ended: a last line without an end.
+    /// Takes the unterminated last line after the body has ended.
     pub(super) fn rest(&mut self) -> Vec<u8> {
         self.searched = 0;
         std::mem::take(&mut self.bytes).into()

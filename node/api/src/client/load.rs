@@ -1,4 +1,4 @@
-//! Sends many rows in one request, as fast as the daemon takes them.
+//! Bulk loading, which streams rows in one request with backpressure from the daemon.
 
 use std::io;
 
@@ -10,42 +10,43 @@ use http_body_util::{
 use hyper::Method;
 use tokio::task::JoinHandle;
 
-use super::{Client, ClientError, collect, good, parse};
+use super::{Client, ClientError, collect, parse, success_body};
 use crate::{
     paths,
     rows::{Load, LoadRow, Loaded},
 };
 
-/// Chunks on their way that the daemon has not taken yet.
+/// The maximum number of chunks queued for sending.
 const CHUNKS_IN_FLIGHT: usize = 8;
 
 /// Lines are sent together in chunks of about this many bytes.
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// A load under way. Dropping it without [`Loader::finish`] cuts the request short; rows that the
-/// daemon has read by then are written.
+/// A bulk load in progress. Dropping it without [`Loader::finish`] ends the request early, but the daemon
+/// still writes the rows that it has read.
 pub struct Loader {
     chunk: Vec<u8>,
     body: Sender<Bytes, io::Error>,
-    answer: JoinHandle<Result<Loaded, ClientError>>,
+    outcome: JoinHandle<Result<Loaded, ClientError>>,
 }
 
 impl Client {
-    /// Begins to load rows.
+    /// Starts a bulk load.
     pub fn load(&self, load: &Load) -> Loader {
         let (body, channel) = Channel::new(CHUNKS_IN_FLIGHT);
         let path = paths::with_query(paths::LOAD, &load.parameters());
         let client = self.clone();
-        let answer = tokio::spawn(async move {
+        let outcome = tokio::spawn(async move {
             let response = client.request(Method::POST, &path, Either::Right(channel)).await?;
-            parse(&collect(good(response).await?).await?)
+            parse(&collect(success_body(response).await?).await?)
         });
-        Loader { chunk: Vec::new(), body, answer }
+        Loader { chunk: Vec::new(), body, outcome }
     }
 }
 
 impl Loader {
-    /// Adds a row. False when the daemon wants no more: [`Loader::finish`] tells why.
+    /// Adds a row. Returns false if the daemon has stopped reading; [`Loader::finish`] then reports the
+    /// reason.
     pub async fn send(&mut self, row: &LoadRow) -> Result<bool, ClientError> {
         serde_json::to_writer(&mut self.chunk, row)
             .map_err(|error| ClientError::Broken(error.into()))?;
@@ -53,20 +54,21 @@ impl Loader {
         if self.chunk.len() < CHUNK_BYTES { Ok(true) } else { Ok(self.flush().await) }
     }
 
-    /// Adds a blank line, which counts as a line and is no row. False as for [`Loader::send`].
+    /// Adds a blank line, which only advances the daemon's line number. Returns false if the daemon has
+    /// stopped reading.
     pub async fn send_blank(&mut self) -> bool {
         self.chunk.push(b'\n');
         self.chunk.len() < CHUNK_BYTES || self.flush().await
     }
 
-    /// Says that these were all, and waits until they are safe.
+    /// Ends the input and waits until the rows are committed.
     pub async fn finish(mut self) -> Result<Loaded, ClientError> {
         if !self.chunk.is_empty() {
             self.flush().await;
         }
         drop(self.body);
-        match self.answer.await {
-            Ok(answer) => answer,
+        match self.outcome.await {
+            Ok(outcome) => outcome,
             Err(error) => Err(ClientError::broken(error)),
         }
     }

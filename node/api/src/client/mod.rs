@@ -1,4 +1,4 @@
-//! A small client: one connection per request, every answer bounded in size and time.
+//! The control API client. Each request uses a new connection, with a timeout and a response size limit.
 
 mod cluster;
 mod doctor;
@@ -47,7 +47,7 @@ use crate::{
     traffic::{AllFlows, AllLinks, AllSpread},
 };
 
-/// The most bytes of an answer that comes as one JSON document.
+/// The maximum size of a non-streaming response, in bytes.
 pub const MAX_ANSWER: usize = 16 << 20;
 
 /// Default timeout of requests. Leaving and durable writes take the longest.
@@ -58,24 +58,24 @@ type RequestBody = Either<Full<Bytes>, Channel<Bytes, io::Error>>;
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody answers on the socket.
+    /// Connecting to the control socket failed.
     #[error("cannot connect to netnode at {}: {source}", socket.display())]
     Unreachable {
-        /// The socket.
+        /// The path of the control socket.
         socket: PathBuf,
-        /// The problem.
+        /// The connection error, or the reason why netnode failed to start.
         source: io::Error,
     },
     /// The connection broke; whether the request took effect is not known.
     #[error("lost the connection to netnode: {0}")]
     Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// No answer in time; whether the request took effect is not known.
+    /// The request timed out, and may or may not have taken effect.
     #[error("netnode did not respond within {0:?}")]
     TimedOut(Duration),
-    /// The daemon refused, and says why.
+    /// The daemon returned an error response.
     #[error("{0}")]
     Refused(Problem),
-    /// The answer is not what this version of the client understands.
+    /// This version of the client cannot parse the response.
     #[error("unexpected response from netnode: {0}")]
     NotUnderstood(String),
 }
@@ -115,7 +115,7 @@ impl ClientError {
     }
 }
 
-/// Asks one netnode. Cheap to clone.
+/// A client for one daemon's control API. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
@@ -123,29 +123,29 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the netnode that listens on `socket`.
+    /// Creates a client for the daemon at `socket`, without connecting yet.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { socket: socket.into(), timeout: DEFAULT_TIMEOUT }
     }
 
-    /// The same with another limit on how long a request may take.
+    /// Sets the request timeout.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// The socket.
+    /// The path of the control socket.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// The node and its cluster in short.
+    /// Returns a summary of the node and its cluster.
     pub async fn status(&self) -> Result<Status, ClientError> {
         self.get(paths::STATUS).await
     }
 
-    /// Every member known.
+    /// Lists all known cluster members.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
         self.get(paths::MEMBERS).await
     }
@@ -165,7 +165,7 @@ impl Client {
         self.get(&paths::with_query(paths::FIND, &[("what", what)])).await
     }
 
-    /// Round trips and losses between all hosts.
+    /// Returns the round-trip times and packet loss between all hosts.
     pub async fn links(&self) -> Result<AllLinks, ClientError> {
         self.get(paths::LINKS).await
     }
@@ -180,74 +180,74 @@ impl Client {
         self.get(paths::SPREAD).await
     }
 
-    /// Opens a dashboard on this loopback port, or on any with 0. It closes when the result is dropped.
+    /// Opens a dashboard on a loopback port (0 for any free port) until the result is dropped.
     pub async fn open_dashboard(&self, port: u16) -> Result<OpenedDashboard, ClientError> {
-        let wanted = json(&OpenDashboard { port })?;
-        let exchange = self.begin(Method::POST, paths::DASHBOARD, wanted);
+        let request = json(&OpenDashboard { port })?;
+        let exchange = self.open_with(Method::POST, paths::DASHBOARD, request);
         OpenedDashboard::new(exchange.await?).await
     }
 
-    /// Follows changes on all hosts, beginning with those of so many seconds ago.
+    /// Streams events from all hosts, starting `since_s` seconds ago.
     pub async fn events(&self, since_s: u64) -> Result<EventStream, ClientError> {
         let path = paths::with_query(paths::EVENTS, &[("since_s", &since_s.to_string())]);
         Ok(EventStream::new(self.open(&path).await?))
     }
 
-    /// The same without what happens from now on.
+    /// Like [`Self::events`], but ends after the past events.
     pub async fn past_events(&self, since_s: u64) -> Result<EventStream, ClientError> {
         let query = [("since_s", &*since_s.to_string()), ("once", "true")];
         Ok(EventStream::new(self.open(&paths::with_query(paths::EVENTS, &query)).await?))
     }
 
-    /// Plugs a sandbox of this host into a network.
-    pub async fn attach_endpoint(&self, wanted: &AttachEndpoint) -> Result<Endpoint, ClientError> {
-        self.call(Method::POST, paths::ENDPOINTS, json(wanted)?).await
+    /// Attaches a local sandbox to a network.
+    pub async fn attach_endpoint(&self, request: &AttachEndpoint) -> Result<Endpoint, ClientError> {
+        self.call(Method::POST, paths::ENDPOINTS, json(request)?).await
     }
 
-    /// One endpoint of this host, by its name, its id, the start of that, or the caller's id.
+    /// Looks up a local endpoint by name, ID, ID prefix or key.
     pub async fn endpoint(&self, endpoint: &str) -> Result<Endpoint, ClientError> {
         self.get(&paths::of_one_endpoint(endpoint)).await
     }
 
-    /// Changes an endpoint of this host while it works.
+    /// Modifies a local endpoint without detaching it.
     pub async fn change_endpoint(
         &self,
         endpoint: &str,
-        wanted: &ChangeEndpoint,
+        request: &ChangeEndpoint,
     ) -> Result<Endpoint, ClientError> {
-        self.call(Method::POST, &paths::of_one_endpoint(endpoint), json(wanted)?).await
+        self.call(Method::POST, &paths::of_one_endpoint(endpoint), json(request)?).await
     }
 
     /// Detaches an endpoint of this host, named as in [`Client::endpoint`].
     pub async fn remove_endpoint(&self, endpoint: &str) -> Result<(), ClientError> {
-        self.tell(Method::DELETE, &paths::of_one_endpoint(endpoint)).await
+        self.call_without_body(Method::DELETE, &paths::of_one_endpoint(endpoint)).await
     }
 
-    /// Plugs an endpoint of this host out of its network.
+    /// Detaches a local endpoint, identified by its network and name.
     pub async fn detach_endpoint(&self, network: &str, name: &str) -> Result<(), ClientError> {
-        self.tell(Method::DELETE, &paths::of_endpoint(network, name)).await
+        self.call_without_body(Method::DELETE, &paths::of_endpoint(network, name)).await
     }
 
-    /// Changes what an endpoint of this host is to its service.
+    /// Changes the health or drain state of a local service backend.
     pub async fn change_backend(
         &self,
         endpoint: &str,
-        wanted: &ChangeBackend,
+        request: &ChangeBackend,
     ) -> Result<Endpoint, ClientError> {
-        self.call(Method::POST, &paths::of_backend(endpoint), json(wanted)?).await
+        self.call(Method::POST, &paths::of_backend(endpoint), json(request)?).await
     }
 
-    /// All services.
+    /// Lists the cluster's services.
     pub async fn services(&self) -> Result<Vec<Service>, ClientError> {
         self.get(paths::SERVICES).await
     }
 
     /// Creates a service.
-    pub async fn create_service(&self, wanted: &CreateService) -> Result<Service, ClientError> {
-        self.call(Method::POST, paths::SERVICES, json(wanted)?).await
+    pub async fn create_service(&self, request: &CreateService) -> Result<Service, ClientError> {
+        self.call(Method::POST, paths::SERVICES, json(request)?).await
     }
 
-    /// A service and who serves it, by its name, its id or the start of that.
+    /// Looks up a service and its backends by name, ID or ID prefix.
     pub async fn service(&self, service: &str) -> Result<ServiceDetail, ClientError> {
         self.get(&paths::of_service(service)).await
     }
@@ -256,14 +256,14 @@ impl Client {
     pub async fn update_service(
         &self,
         service: &str,
-        wanted: &UpdateService,
+        request: &UpdateService,
     ) -> Result<Service, ClientError> {
-        self.call(Method::POST, &paths::of_service(service), json(wanted)?).await
+        self.call(Method::POST, &paths::of_service(service), json(request)?).await
     }
 
-    /// Removes a service; its endpoints go on.
+    /// Removes a service. Its endpoints stay attached.
     pub async fn remove_service(&self, service: &str) -> Result<(), ClientError> {
-        self.tell(Method::DELETE, &paths::of_service(service)).await
+        self.call_without_body(Method::DELETE, &paths::of_service(service)).await
     }
 
     /// Usage of subnets and pools: of one network, or of all.
@@ -272,7 +272,7 @@ impl Client {
         self.get(&paths::with_query(paths::IPAM_USAGE, &query)).await
     }
 
-    /// The answer that the sandbox of an endpoint of this host would get for a name.
+    /// Resolves a name as the sandbox of a local endpoint would.
     pub async fn dns_query(
         &self,
         endpoint: &str,
@@ -283,8 +283,8 @@ impl Client {
         self.get(&paths::with_query(paths::DNS_QUERY, &query)).await
     }
 
-    /// Backends and shares of virtual addresses: of one service, of those that the sandbox of an endpoint of this host
-    /// reaches, or of all.
+    /// Lists virtual addresses with their backends and traffic shares. The list can be limited to one
+    /// service, or to the services that a local endpoint can reach.
     pub async fn lb(
         &self,
         endpoint: Option<&str>,
@@ -296,22 +296,22 @@ impl Client {
         self.get(&paths::with_query(paths::LB, &query)).await
     }
 
-    /// Takes over what nodes held that are down for good, or says what that would be.
-    pub async fn reclaim(&self, wanted: &Reclaim) -> Result<Takeovers, ClientError> {
-        self.call(Method::POST, paths::IPAM_RECLAIM, json(wanted)?).await
+    /// Reclaims the ranges of permanently failed nodes, or previews the result.
+    pub async fn reclaim(&self, request: &Reclaim) -> Result<Takeovers, ClientError> {
+        self.call(Method::POST, paths::IPAM_RECLAIM, json(request)?).await
     }
 
-    /// Ranges that wait for the nodes that take them over.
+    /// Lists the ranges that are waiting to be taken over by their new owners.
     pub async fn takeovers(&self) -> Result<Takeovers, ClientError> {
         self.get(paths::IPAM_TAKEOVERS).await
     }
 
-    /// Attached networks and the ones heard of.
+    /// Lists the gossip scopes of this node, and the scopes known to exist elsewhere.
     pub async fn scopes(&self) -> Result<Scopes, ClientError> {
         self.get(paths::SCOPES).await
     }
 
-    /// The live members attached to a network, the answering node included.
+    /// Lists the live members attached to a network, including this node.
     pub async fn peers(&self, network: &str) -> Result<Vec<Member>, ClientError> {
         self.get(&paths::of_network(paths::PEERS, network)).await
     }
@@ -322,40 +322,40 @@ impl Client {
         self.call(Method::PUT, &path, Full::default()).await
     }
 
-    /// Detaches it again; its rows there go.
+    /// Detaches the node from a network, which removes the node's rows there.
     pub async fn detach(&self, network: &str) -> Result<(), ClientError> {
         let path = paths::of_network(paths::SCOPE, network);
-        self.tell(Method::DELETE, &path).await
+        self.call_without_body(Method::DELETE, &path).await
     }
 
-    /// Says that this node's rows in a network are whole again after a restart.
+    /// Declares that this node has republished all its rows in a network after a restart.
     pub async fn mark_complete(&self, network: &str) -> Result<(), ClientError> {
-        self.tell(Method::POST, &paths::of_network(paths::COMPLETE, network)).await
+        self.call_without_body(Method::POST, &paths::of_network(paths::COMPLETE, network)).await
     }
 
-    /// The tables that have rows, summed up.
+    /// Returns a summary of each non-empty table.
     pub async fn tables(&self, query: &RowQuery) -> Result<Vec<Table>, ClientError> {
         self.get(&paths::with_query(paths::TABLES, &query.parameters())).await
     }
 
-    /// The rows that a query selects, one by one, sorted by network, table, key and owner.
+    /// Streams the matching rows, sorted by network, table, key and owner.
     pub async fn rows(&self, query: &RowQuery) -> Result<RowStream, ClientError> {
         let path = paths::with_query(paths::ROWS, &query.parameters());
         Ok(RowStream::new(self.open(&path).await?))
     }
 
-    /// The rows that a query selects, then every change to them.
+    /// Streams the matching rows, and then every change to them.
     pub async fn watch(&self, query: &RowQuery) -> Result<WatchStream, ClientError> {
         let path = paths::with_query(paths::WATCH, &query.parameters());
         Ok(WatchStream::new(self.open(&path).await?))
     }
 
-    /// Writes one row; answered when the write is safe (rows of `Cluster` lifetime: on disk).
+    /// Writes one row and waits for the commit. A `Cluster` row is then on disk.
     pub async fn write(&self, write: &Write) -> Result<Receipt, ClientError> {
         self.call(Method::POST, paths::ROWS, json(write)?).await
     }
 
-    /// Keys and rotation.
+    /// Returns the keyring's status, including any rotation in progress.
     pub async fn keys(&self) -> Result<Keys, ClientError> {
         self.get(paths::KEYS).await
     }
@@ -365,27 +365,27 @@ impl Client {
         self.call(Method::POST, paths::ROTATE_KEYS, Full::default()).await
     }
 
-    /// Throws nodes out of the cluster, or says who would go.
+    /// Evicts nodes from the cluster, or previews the result.
     pub async fn evict(&self, request: &Evict) -> Result<Evicted, ClientError> {
         self.call(Method::POST, paths::EVICTIONS, json(request)?).await
     }
 
-    /// The evicted nodes, and who has not heard of it yet.
+    /// Lists the evicted nodes, and the members that have not confirmed the evictions.
     pub async fn evictions(&self) -> Result<Evictions, ClientError> {
         self.get(paths::EVICTIONS).await
     }
 
-    /// Who can evict nodes.
+    /// Returns the status of the authority key, which signs evictions.
     pub async fn authority(&self) -> Result<Authority, ClientError> {
         self.get(paths::AUTHORITY).await
     }
 
-    /// Makes the key that evicts nodes, in a cluster that has none.
+    /// Creates the authority key in a cluster that has none.
     pub async fn create_authority(&self) -> Result<Authority, ClientError> {
         self.call(Method::POST, paths::AUTHORITY, Full::default()).await
     }
 
-    /// The key that evicts nodes, under a passphrase.
+    /// Exports the authority key, encrypted with a passphrase.
     pub async fn export_authority(
         &self,
         request: &ExportAuthority,
@@ -393,7 +393,7 @@ impl Client {
         self.call(Method::POST, paths::EXPORT_AUTHORITY, json(request)?).await
     }
 
-    /// Gives this node an exported key.
+    /// Imports an exported authority key.
     pub async fn import_authority(
         &self,
         request: &ImportAuthority,
@@ -401,7 +401,7 @@ impl Client {
         self.call(Method::POST, paths::IMPORT_AUTHORITY, json(request)?).await
     }
 
-    /// Has this node obey an authority that was made on another one.
+    /// Makes this node trust an authority key that was created on another node.
     pub async fn trust_authority(
         &self,
         request: &TrustAuthority,
@@ -409,42 +409,42 @@ impl Client {
         self.call(Method::POST, paths::TRUST_AUTHORITY, json(request)?).await
     }
 
-    /// Deletes the key that evicts nodes on this host.
+    /// Deletes the authority key from this host.
     pub async fn forget_authority(&self) -> Result<Authority, ClientError> {
         self.call(Method::DELETE, paths::AUTHORITY, Full::default()).await
     }
 
-    /// The join token: a secret.
+    /// Returns the join token, which is a secret.
     pub async fn token(&self) -> Result<Token, ClientError> {
         self.get(paths::TOKEN).await
     }
 
-    /// A new join token; the old one ends at once.
+    /// Creates a new join token, and invalidates the old token immediately.
     pub async fn rotate_token(&self, request: &RotateToken) -> Result<Token, ClientError> {
         self.call(Method::POST, paths::ROTATE_TOKEN, json(request)?).await
     }
 
-    /// Counters since start.
+    /// Returns the counters accumulated since the daemon started.
     pub async fn stats(&self) -> Result<Stats, ClientError> {
         self.get(paths::STATS).await
     }
 
-    /// The node's figures in Prometheus' text format 0.0.4.
+    /// Returns the node's metrics in the Prometheus text format 0.0.4.
     pub async fn metrics(&self) -> Result<String, ClientError> {
         self.text(paths::METRICS).await
     }
 
-    /// In what two members differ.
+    /// Compares the replicas of two members.
     pub async fn diff(&self, query: &DiffQuery) -> Result<Diff, ClientError> {
         self.get(&paths::with_query(paths::DIFF, &query.parameters())).await
     }
 
-    /// The insides of the node.
+    /// Returns the node's internal state for debugging.
     pub async fn debug(&self) -> Result<Debug, ClientError> {
         self.get(paths::DEBUG).await
     }
 
-    /// Every setting: what it is, and who said so.
+    /// Lists every setting with its value and source.
     pub async fn settings(&self) -> Result<Vec<Setting>, ClientError> {
         self.get(paths::SETTINGS).await
     }
@@ -454,7 +454,7 @@ impl Client {
         self.text(paths::OPENAPI).await
     }
 
-    /// Takes new settings where they can change live.
+    /// Reloads the settings that can change without a restart.
     pub async fn reload(&self) -> Result<Reloaded, ClientError> {
         self.call(Method::POST, paths::RELOAD, Full::default()).await
     }
@@ -462,12 +462,12 @@ impl Client {
     /// Reconnects the node to its own cluster.
     pub async fn rejoin(
         &self,
-        wanted: &crate::node::Rejoin,
+        request: &crate::node::Rejoin,
     ) -> Result<crate::node::Rejoined, ClientError> {
-        self.call(Method::POST, paths::REJOIN, json(wanted)?).await
+        self.call(Method::POST, paths::REJOIN, json(request)?).await
     }
 
-    /// Hands over what the node holds, and leaves the cluster for good; netnode ends.
+    /// Hands over the node's allocations and leaves the cluster permanently. The daemon then exits.
     pub async fn leave(&self) -> Result<Left, ClientError> {
         self.call(Method::POST, paths::LEAVE, Full::default()).await
     }
@@ -491,7 +491,7 @@ impl Client {
         parse(&self.exchange(method, path, body).await?)
     }
 
-    /// The whole body of a good answer.
+    /// Sends a request and reads the whole body of a successful response.
     async fn exchange(
         &self,
         method: Method,
@@ -500,28 +500,29 @@ impl Client {
     ) -> Result<Bytes, ClientError> {
         let exchange = async {
             let response = self.request(method, path, Either::Left(body)).await?;
-            collect(good(response).await?).await
+            collect(success_body(response).await?).await
         };
         timeout(self.timeout, exchange).await.map_err(|_| ClientError::TimedOut(self.timeout))?
     }
 
-    async fn tell(&self, method: Method, path: &str) -> Result<(), ClientError> {
-        self.begin(method, path, Full::default()).await.map(drop)
+    async fn call_without_body(&self, method: Method, path: &str) -> Result<(), ClientError> {
+        self.open_with(method, path, Full::default()).await.map(drop)
     }
 
-    /// The body of a good answer, to be read bit by bit.
+    /// Sends a `GET` request and returns the streaming response body.
     async fn open(&self, path: &str) -> Result<Incoming, ClientError> {
-        self.begin(Method::GET, path, Full::default()).await
+        self.open_with(Method::GET, path, Full::default()).await
     }
 
-    /// The body of a good answer, of which only the beginning has a time limit.
-    async fn begin(
+    /// Sends a request and returns the streaming response body, to which the timeout does not apply.
+    async fn open_with(
         &self,
         method: Method,
         path: &str,
         body: Full<Bytes>,
     ) -> Result<Incoming, ClientError> {
-        let exchange = async { good(self.request(method, path, Either::Left(body)).await?).await };
+        let exchange =
+            async { success_body(self.request(method, path, Either::Left(body)).await?).await };
         timeout(self.timeout, exchange).await.map_err(|_| ClientError::TimedOut(self.timeout))?
     }
 
@@ -553,8 +554,8 @@ async fn collect(body: Incoming) -> Result<Bytes, ClientError> {
     http::read_body(body, MAX_ANSWER).await.map_err(ClientError::Broken)
 }
 
-/// The body of a success; anything else as an error.
-async fn good(response: Response<Incoming>) -> Result<Incoming, ClientError> {
+/// Returns the body of a 2xx response, and converts any other response into an error.
+async fn success_body(response: Response<Incoming>) -> Result<Incoming, ClientError> {
     let status = response.status();
     if status.is_success() {
         return Ok(response.into_body());

@@ -1,4 +1,4 @@
-//! Requests about networks.
+//! Client methods for managing networks.
 
 use hyper::Method;
 
@@ -9,29 +9,31 @@ use crate::{
 };
 
 impl Client {
-    /// All networks.
+    /// Lists all networks.
     pub async fn networks(&self) -> Result<Vec<Network>, ClientError> {
         self.get(paths::NETWORKS).await
     }
 
     /// Creates a network for the whole cluster.
-    pub async fn create_network(&self, wanted: &CreateNetwork) -> Result<Network, ClientError> {
-        self.call(Method::POST, paths::NETWORKS, json(wanted)?).await
+    pub async fn create_network(&self, request: &CreateNetwork) -> Result<Network, ClientError> {
+        self.call(Method::POST, paths::NETWORKS, json(request)?).await
     }
 
-    /// A network, by its name, its id or the start of that.
+    /// Looks up a network by name, ID or ID prefix.
     pub async fn network(&self, network: &str) -> Result<NetworkDetail, ClientError> {
         self.get(&paths::of_network(paths::NETWORK, network)).await
     }
 
     /// Removes a network for the whole cluster.
     pub async fn remove_network(&self, network: &str) -> Result<(), ClientError> {
-        self.tell(Method::DELETE, &paths::of_network(paths::NETWORK, network)).await
+        self.call_without_body(Method::DELETE, &paths::of_network(paths::NETWORK, network)).await
     }
 
-    /// Removes a network though hosts that don't answer may have endpoints on it, which are cut off.
+    /// Removes a network even if unresponsive hosts may have endpoints on it. Those endpoints lose
+    /// connectivity.
     pub async fn force_remove_network(&self, network: &str) -> Result<(), ClientError> {
         let path = paths::of_network(paths::NETWORK, network);
-        self.tell(Method::DELETE, &paths::with_query(&path, &[("force", "true")])).await
+        self.call_without_body(Method::DELETE, &paths::with_query(&path, &[("force", "true")]))
+            .await
     }
 }

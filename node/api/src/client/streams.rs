@@ -1,4 +1,4 @@
-//! Answers that come bit by bit: rows one per line, watches as server-sent events.
+//! Streaming responses: rows as JSON Lines, and watches as server-sent events.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::{
     rows::{Row, WatchEvent},
 };
 
-/// Least interval between signs of life from the daemon.
+/// The maximum interval between the daemon's keep-alive messages on an idle event stream.
 pub const HEARTBEAT: Duration = Duration::from_secs(10);
 
-/// Silence after which the daemon is taken for hung.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The daemon is considered hung if a stream is silent for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Rows, one by one.
+/// A streamed list of rows.
 pub struct RowStream(Lines);
 
-/// A line of a list that could not be finished says why.
+/// A row, or the error that ended the list early.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum RowLine {
@@ -36,7 +36,7 @@ impl RowStream {
         Self(Lines::new(body))
     }
 
-    /// The next row; `None` when all have been told.
+    /// Returns the next row, or `None` at the end of the list.
     pub async fn next(&mut self) -> Result<Option<Row>, ClientError> {
         let Some(line) = self.0.next().await? else { return Ok(None) };
         match super::parse(&line)? {
@@ -45,7 +45,7 @@ impl RowStream {
         }
     }
 
-    /// All rows; for queries that are known to select few.
+    /// Reads all rows into memory. Use this only for small results.
     pub async fn collect(mut self) -> Result<Vec<Row>, ClientError> {
         let mut rows = Vec::new();
         while let Some(row) = self.next().await? {
@@ -66,7 +66,7 @@ impl WatchStream {
         Self { lines: Lines::new(body), ended: false }
     }
 
-    /// The next event; `None` when the node stopped in good order.
+    /// Returns the next event, or `None` after a graceful shutdown of the node.
     pub async fn next(&mut self) -> Result<Option<WatchEvent>, ClientError> {
         if self.ended {
             return Ok(None);
@@ -81,7 +81,7 @@ impl WatchStream {
     }
 }
 
-/// Changes on all hosts.
+/// A stream of events from all hosts.
 pub struct EventStream {
     lines: Lines,
     ended: bool,
@@ -92,7 +92,7 @@ impl EventStream {
         Self { lines: Lines::new(body), ended: false }
     }
 
-    /// The next change; `None` when the node stopped in good order.
+    /// Returns the next event, or `None` when the daemon ends the stream gracefully.
     pub async fn next(&mut self) -> Result<Option<HostEvent>, ClientError> {
         if self.ended {
             return Ok(None);
@@ -105,7 +105,7 @@ impl EventStream {
 
 /// An open dashboard, which closes when this is dropped.
 pub struct OpenedDashboard {
-    /// Its link, with a secret in it.
+    /// The dashboard's URL, which contains a secret.
     pub url: String,
     lines: Lines,
 }
@@ -123,17 +123,17 @@ impl OpenedDashboard {
     }
 }
 
-/// The next of a stream of server-sent events.
+/// Reads and parses the next server-sent event.
 async fn next_event<T: DeserializeOwned>(lines: &mut Lines) -> Result<T, ClientError> {
     loop {
-        let line = timeout(PATIENCE, lines.next())
+        let line = timeout(IDLE_TIMEOUT, lines.next())
             .await
-            .map_err(|_| ClientError::TimedOut(PATIENCE))??;
+            .map_err(|_| ClientError::TimedOut(IDLE_TIMEOUT))??;
         let Some(line) = line else {
             let cut = "the event stream ended unexpectedly";
             return Err(ClientError::Broken(cut.into()));
         };
-        // Events have one data line each; names, comments and blank lines say nothing new.
+        // Each event has exactly one data line, so event names, comments and blank lines can be skipped.
         if let Some(data) = line.strip_prefix(b"data:") {
             return super::parse(data);
         }

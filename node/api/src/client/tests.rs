@@ -1,4 +1,4 @@
-//! The client against canned answers on a real socket.
+//! Tests the client against canned responses on a real socket.
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -11,8 +11,9 @@ use crate::{
     rows::{Lifetime, Load, LoadRow, Operation, WatchEvent},
 };
 
-/// A client of a daemon that answers the first connection with `answer`, and what it was asked.
-fn answering(answer: String) -> (Client, tempfile::TempDir, tokio::task::JoinHandle<String>) {
+/// Starts a mock daemon that sends `answer` on its first connection. The task returns the request that it
+/// received.
+fn mock_daemon(answer: String) -> (Client, tempfile::TempDir, tokio::task::JoinHandle<String>) {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("s");
     let listener = UnixListener::bind(&socket).unwrap();
@@ -50,7 +51,7 @@ async fn a_missing_socket_is_named_and_hinted_at() {
 #[tokio::test]
 async fn a_refusal_carries_code_and_hint() {
     let body = r#"{"error":{"code":"not_attached","message":"no blue here","hint":"attach"}}"#;
-    let (client, _dir, asked) = answering(http("404 Not Found", body));
+    let (client, _dir, asked) = mock_daemon(http("404 Not Found", body));
     let error = client.peers("blue").await.unwrap_err();
     assert_eq!(error.to_string(), "no blue here");
     assert_eq!(error.hint().as_deref(), Some("attach"));
@@ -60,19 +61,19 @@ async fn a_refusal_carries_code_and_hint() {
 
 #[tokio::test]
 async fn another_servers_answer_is_not_understood() {
-    let (client, _dir, _asked) = answering(http("502 Bad Gateway", "<html>"));
+    let (client, _dir, _asked) = mock_daemon(http("502 Bad Gateway", "<html>"));
     let error = client.members().await.unwrap_err();
     assert!(error.to_string().contains("502 Bad Gateway"), "{error}");
-    let (client, _dir, _asked) = answering(http("200 OK", "{}"));
+    let (client, _dir, _asked) = mock_daemon(http("200 OK", "{}"));
     assert!(matches!(client.members().await, Err(ClientError::NotUnderstood(_))));
 }
 
 #[tokio::test]
 async fn a_list_ends_with_its_last_line_or_with_the_reason_why_not() {
-    let (client, _dir, _asked) = answering(http("200 OK", ""));
+    let (client, _dir, _asked) = mock_daemon(http("200 OK", ""));
     assert!(client.rows(&RowQuery::default()).await.unwrap().collect().await.unwrap().is_empty());
     let failed = r#"{"error":{"code":"stopping","message":"going"}}"#;
-    let (client, _dir, _asked) = answering(http("200 OK", failed));
+    let (client, _dir, _asked) = mock_daemon(http("200 OK", failed));
     let error = client.rows(&RowQuery::default()).await.unwrap().collect().await.unwrap_err();
     assert_eq!(error.to_string(), "going");
 }
@@ -81,12 +82,12 @@ async fn a_list_ends_with_its_last_line_or_with_the_reason_why_not() {
 async fn a_watch_tells_a_good_end_from_a_cut() {
     let body = ": heartbeat\n\nevent: snapshot\ndata: {\"type\":\"snapshot\"}\n\n";
     let end = "event: end\ndata: {\"type\":\"end\"}\n\n";
-    let (client, _dir, _asked) = answering(http("200 OK", &format!("{body}{end}")));
+    let (client, _dir, _asked) = mock_daemon(http("200 OK", &format!("{body}{end}")));
     let mut watch = client.watch(&RowQuery::default()).await.unwrap();
     assert_eq!(watch.next().await.unwrap(), Some(WatchEvent::Snapshot));
     assert_eq!(watch.next().await.unwrap(), None);
     assert_eq!(watch.next().await.unwrap(), None);
-    let (client, _dir, _asked) = answering(http("200 OK", body));
+    let (client, _dir, _asked) = mock_daemon(http("200 OK", body));
     let mut watch = client.watch(&RowQuery::default()).await.unwrap();
     assert_eq!(watch.next().await.unwrap(), Some(WatchEvent::Snapshot));
     assert!(matches!(watch.next().await, Err(ClientError::Broken(_))));
@@ -95,7 +96,7 @@ async fn a_watch_tells_a_good_end_from_a_cut() {
 #[tokio::test]
 async fn a_load_goes_out_as_one_body() {
     let answer = http("200 OK", r#"{"written":2,"refused":0,"refusals":[]}"#);
-    let (client, _dir, asked) = answering(answer);
+    let (client, _dir, asked) = mock_daemon(answer);
     let load = Load {
         network: "blue".into(),
         table: "hosts".into(),

@@ -1,12 +1,12 @@
-//! Comparing a network that exists with a request that asks for it.
+//! Checks whether an existing network satisfies a request to create it.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{CreateNetwork, Network, Subnet};
 use crate::error::{Code, Problem};
 
-/// Docker's names for options, and ours.
-const DOCKERS: [(&str, &str); 2] = [
+/// Pairs of Docker's and netnode's names for the same option.
+const DOCKER_OPTION_NAMES: [(&str, &str); 2] = [
     ("com.docker.network.driver.mtu", "mtu"),
     ("com.docker.network.driver.overlay.vxlanid_list", "vni"),
 ];
@@ -16,13 +16,13 @@ const FLAGS: [&str; 2] = ["encrypted", "masquerade"];
 const UNSET: &str = "not set";
 
 impl CreateNetwork {
-    /// How a network differs from what this request says, each as `OPTION is VALUE, not VALUE`. What the request leaves
-    /// out is not compared, nor are labels and `attachable`.
+    /// Lists how `network` differs from this request, as `OPTION is VALUE, not VALUE`. Ignores labels,
+    /// `attachable`, and settings that the request omits.
     pub fn differences(&self, network: &Network) -> Vec<String> {
         let mut all = Vec::new();
-        let mut compare = |what: &str, is: &str, wanted: &str| {
-            if is != wanted {
-                all.push(format!("{what} is {is}, not {wanted}"));
+        let mut compare = |what: &str, actual: &str, wanted: &str| {
+            if actual != wanted {
+                all.push(format!("{what} is {actual}, not {wanted}"));
             }
         };
         if !self.driver.is_empty() {
@@ -32,46 +32,49 @@ impl CreateNetwork {
             compare("scope", &network.scope, if scope == "swarm" { "cluster" } else { scope });
         }
         let has_v6 = network.subnets.iter().any(|subnet| subnet.subnet.contains(':'));
-        for (what, wanted, is) in
+        for (what, wanted, actual) in
             [("internal", self.internal, network.internal), ("ipv6", self.ipv6, has_v6)]
         {
             if wanted {
-                compare(what, &is.to_string(), "true");
+                compare(what, &actual.to_string(), "true");
             }
         }
         for (name, wanted) in &self.options {
-            let (name, wanted) = option(name, wanted);
-            let set = network.options.iter().map(|(name, value)| option(name, value));
-            let is = set.into_iter().find_map(|(other, value)| (other == name).then_some(value));
-            let is = is.unwrap_or_else(|| unset(name).to_owned());
-            compare(&format!("option {name}"), &is, &wanted);
+            let (name, wanted) = normalize_option(name, wanted);
+            let set = network.options.iter().map(|(name, value)| normalize_option(name, value));
+            let actual =
+                set.into_iter().find_map(|(other, value)| (other == name).then_some(value));
+            let actual = actual.unwrap_or_else(|| default_value(name).to_owned());
+            compare(&format!("option {name}"), &actual, &wanted);
         }
         let subnets = |of: fn(&Subnet) -> Option<&String>| network.subnets.iter().filter_map(of);
-        for (what, wanted, is) in [
+        for (what, wanted, actual) in [
             ("subnet", &self.subnets, addresses(subnets(|subnet| Some(&subnet.subnet)))),
             ("ip-range", &self.ip_ranges, addresses(subnets(|subnet| subnet.ip_range.as_ref()))),
             ("gateway", &self.gateways, addresses(subnets(|subnet| subnet.gateway.as_ref()))),
         ] {
             let missing: Vec<String> =
-                addresses(wanted.iter()).into_iter().filter(|one| !is.contains(one)).collect();
+                addresses(wanted.iter()).into_iter().filter(|one| !actual.contains(one)).collect();
             if !missing.is_empty() {
-                let is: Vec<String> = is.into_iter().collect();
-                let is = if is.is_empty() { UNSET.to_owned() } else { is.join(" and ") };
-                compare(what, &is, &missing.join(" and "));
+                let actual: Vec<String> = actual.into_iter().collect();
+                let actual =
+                    if actual.is_empty() { UNSET.to_owned() } else { actual.join(" and ") };
+                compare(what, &actual, &missing.join(" and "));
             }
         }
         for (name, wanted) in &self.aux_addresses {
-            let is = network.subnets.iter().find_map(|subnet| subnet.aux_addresses.get(name));
-            let is = is.map_or_else(|| UNSET.to_owned(), |is| address(is));
-            compare(&format!("aux-address {name}"), &is, &address(wanted));
+            let actual = network.subnets.iter().find_map(|subnet| subnet.aux_addresses.get(name));
+            let actual =
+                actual.map_or_else(|| UNSET.to_owned(), |actual| normalize_address(actual));
+            compare(&format!("aux-address {name}"), &actual, &normalize_address(wanted));
         }
         all
     }
 
-    /// Refuses a network that [differs](Self::differences) from what this request says.
+    /// Rejects a network that [differs](Self::differences) from this request.
     ///
     /// # Errors
-    /// All differences, and what to do.
+    /// Returns a conflict that lists all differences and suggests a remedy.
     pub fn check(&self, network: &Network) -> Result<(), Problem> {
         let differences = self.differences(network);
         if differences.is_empty() {
@@ -91,9 +94,13 @@ impl CreateNetwork {
     }
 }
 
-/// An option in one spelling: people leave the value of a flag out, and Docker has names of its own.
-fn option<'a>(name: &'a str, value: &str) -> (&'a str, String) {
-    let name = DOCKERS.iter().find(|(dockers, _)| *dockers == name).map_or(name, |(_, own)| own);
+/// Normalises an option for comparison. Translates Docker's option names, and treats a flag without a value
+/// as true.
+fn normalize_option<'a>(name: &'a str, value: &str) -> (&'a str, String) {
+    let name = DOCKER_OPTION_NAMES
+        .iter()
+        .find(|(dockers, _)| *dockers == name)
+        .map_or(name, |(_, own)| own);
     let value = match value {
         "" if FLAGS.contains(&name) => "true".to_owned(),
         _ => value.parse::<u32>().map_or_else(|_| value.to_owned(), |number| number.to_string()),
@@ -102,7 +109,7 @@ fn option<'a>(name: &'a str, value: &str) -> (&'a str, String) {
 }
 
 /// The value of an option that a network does not list.
-fn unset(name: &str) -> &'static str {
+fn default_value(name: &str) -> &'static str {
     match name {
         "macvlan_mode" => "bridge",
         _ if FLAGS.contains(&name) => "false",
@@ -111,11 +118,11 @@ fn unset(name: &str) -> &'static str {
 }
 
 fn addresses<'a>(all: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
-    all.map(|text| address(text)).collect()
+    all.map(|text| normalize_address(text)).collect()
 }
 
-/// An address in one spelling, with the length of its prefix if it has one.
-fn address(text: &str) -> String {
+/// Formats an address canonically, keeping any prefix length.
+fn normalize_address(text: &str) -> String {
     let spelled = |text: &str| {
         text.parse::<IpAddr>().map_or_else(|_| text.to_owned(), |address| address.to_string())
     };
@@ -172,7 +179,7 @@ mod tests {
 
     #[test]
     fn each_difference_is_named_with_both_values() {
-        for (fields, told) in [
+        for (fields, expected) in [
             (json!({ "driver": "macvlan" }), "driver is overlay, not macvlan"),
             (json!({ "scope": "local" }), "scope is cluster, not local"),
             (json!({ "internal": true }), "internal is false, not true"),
@@ -190,7 +197,7 @@ mod tests {
                 "aux-address rtr is 10.9.1.5, not 10.9.1.6",
             ),
         ] {
-            assert_eq!(wanted(&fields).differences(&network()), [told]);
+            assert_eq!(wanted(&fields).differences(&network()), [expected]);
         }
         let both = wanted(&json!({ "internal": true, "options": { "encrypted": "" } }));
         let problem = both.check(&network()).unwrap_err();

@@ -1,4 +1,4 @@
-//! Commands about names.
+//! Arguments of `netdbctl dns`.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! `netdbctl endpoint`: sandboxes of this host plugged into networks.
+//! Arguments of `netdbctl endpoint`.
 
 use clap::{Args, Subcommand};
 

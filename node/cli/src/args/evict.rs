@@ -1,4 +1,4 @@
-//! Commands that throw nodes out, and those about the key that it takes.
+//! Arguments of `netdbctl host` and `netdbctl authority`.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! Commands about numbers that are given without a quorum.
+//! Arguments of `netdbctl ipam`.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! Commands about the cluster's keys and the join token.
+//! Arguments of `netdbctl keys` and `netdbctl token`.
 
 use clap::Subcommand;
 
@@ -43,20 +43,20 @@ pub(crate) enum Token {
     },
 }
 
-/// When a token ends.
+/// The lifetime of a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
-    /// After so many seconds.
+    /// The token expires after this many seconds.
     After(u64),
     Never,
 }
 
 fn parse_expiry(text: &str) -> Result<Expiry, String> {
-    if text == "never" { Ok(Expiry::Never) } else { parse_span(text).map(Expiry::After) }
+    if text == "never" { Ok(Expiry::Never) } else { parse_duration_secs(text).map(Expiry::After) }
 }
 
-/// Seconds, from a number and its unit.
-pub(super) fn parse_span(text: &str) -> Result<u64, String> {
+/// Parses a duration such as `90s` or `24h`.
+pub(super) fn parse_duration_secs(text: &str) -> Result<u64, String> {
     let (number, unit) = text.split_at(text.trim_end_matches(char::is_alphabetic).len());
     let factor = match unit {
         "s" => 1,
@@ -79,10 +79,10 @@ mod tests {
 
     #[test]
     fn spans_need_a_unit() {
-        assert_eq!(parse_span("24h"), Ok(86_400));
-        assert_eq!(parse_span("90s"), Ok(90));
+        assert_eq!(parse_duration_secs("24h"), Ok(86_400));
+        assert_eq!(parse_duration_secs("90s"), Ok(90));
         for wrong in ["24", "h", "1w", "-1s", "0s", "1.5h", "99999999999999999999s"] {
-            assert!(parse_span(wrong).is_err(), "{wrong}");
+            assert!(parse_duration_secs(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Commands about load balancing.
+//! Arguments of `netdbctl lb`.
 
 use clap::Subcommand;
 

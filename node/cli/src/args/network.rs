@@ -1,4 +1,4 @@
-//! `netdbctl network`: the options that people know from `docker network`.
+//! Arguments of `netdbctl network`, modelled on `docker network`.
 
 use clap::{Args, Subcommand};
 
@@ -85,7 +85,7 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-// clap wants a result from this function.
+// clap requires value parsers to return a `Result`.
 #[allow(clippy::unnecessary_wraps)]
 pub(super) fn option(text: &str) -> Result<(String, String), std::convert::Infallible> {
     let (name, value) = text.split_once('=').unwrap_or((text, ""));

@@ -1,4 +1,4 @@
-//! `netdbctl service`: the options that people know from `docker service`.
+//! Arguments of `netdbctl service`, modelled on `docker service`.
 
 use clap::{Args, Subcommand};
 use netnode_api::services::{PublishedPort, TargetPort};

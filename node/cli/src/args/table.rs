@@ -1,4 +1,4 @@
-//! `netdbctl table`: rows of tables.
+//! Arguments of `netdbctl table`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! The command line of `wireguard`.
+//! Arguments of `netdbctl wireguard`.
 
 use clap::{Args, Subcommand};
 

@@ -1,4 +1,4 @@
-//! The settings of the running node.
+//! `config show` lists the running daemon's settings and their sources.
 
 use netnode_api::{
     client::Client,
@@ -11,7 +11,7 @@ use crate::{
     args::Format,
     failure::Failure,
     layout::{Cell, Column},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -19,8 +19,8 @@ const COLUMNS: [Column; 6] = [
     Column::new("SETTING", 20),
     Column::new("VALUE", 10).cut_at_start(),
     Column::new("DEFAULT", 7),
-    Column::new("UNIT", 5).first_to_go(),
-    Column::new("LIVE", 4).titled("RELOADABLE").first_to_go(),
+    Column::new("UNIT", 5).low_priority(),
+    Column::new("LIVE", 4).titled("RELOADABLE").low_priority(),
     Column::new("FROM", 7).titled("SOURCE").cut_at_start(),
 ];
 
@@ -38,12 +38,12 @@ pub(super) async fn show(
         let Setting { value, default, origin, .. } = setting;
         let shown = |text: &Option<String>| match text {
             Some(text) => Cell::new(text::escaped(text)),
-            None => Cell::new("-").look(Look::Aside),
+            None => Cell::new("-").tone(Tone::Dimmed),
         };
         let same = value == default;
         vec![
             Cell::new(&*setting.name),
-            if same { shown(value) } else { shown(value).look(Look::Doubtful) },
+            if same { shown(value) } else { shown(value).tone(Tone::Warning) },
             shown(default),
             Cell::new(&*setting.unit),
             Cell::new(if setting.live { "yes" } else { "no" }),

@@ -1,23 +1,23 @@
-//! Queues, timers and peers inside the node.
+//! `debug` prints the node's internal queues, replication progress, links and timers.
 
 use netnode_api::{
     client::Client,
     debug::{Debug, NetworkDebug},
 };
 
-use super::{called, heading, print_items, print_json, sync_state};
+use super::{heading, host_name, print_items, print_json, sync_state};
 use crate::{
     Io,
     failure::Failure,
     layout::{Cell, Column},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
-/// Timers and links that are shown of all of them, unless everything is asked for.
-const SHOWN: usize = 20;
+/// The number of entries to show from long lists.
+const MAX_ROWS: usize = 20;
 
-/// Prints it, or only what concerns one network.
+/// Prints the node's internal state, optionally limited to one network.
 pub(super) async fn debug(
     client: &Client,
     io: &mut Io<'_>,
@@ -45,8 +45,8 @@ pub(super) async fn debug(
         drops(io, &debug, wide)?;
     }
     networks(io, &debug, wide)?;
-    writers(io, &debug, wide, if whole { SHOWN } else { usize::MAX })?;
-    aside(io, &debug, wide)?;
+    writers(io, &debug, wide, if whole { MAX_ROWS } else { usize::MAX })?;
+    deferred_writes(io, &debug, wide)?;
     children(io, &debug, wide)?;
     if whole {
         links(io, &debug, wide)?;
@@ -54,17 +54,17 @@ pub(super) async fn debug(
     timers(io, &debug, wide)
 }
 
-/// Whether somebody was heard of lately.
-fn voice(answers: bool) -> Cell {
+/// A cell that shows whether a peer has responded recently.
+fn responsiveness(answers: bool) -> Cell {
     if answers {
-        Cell::new("answers").on_terminal("responsive").look(Look::Good)
+        Cell::new("answers").on_terminal("responsive").tone(Tone::Good)
     } else {
-        Cell::new("silent").on_terminal("unresponsive").look(Look::Bad)
+        Cell::new("silent").on_terminal("unresponsive").tone(Tone::Bad)
     }
 }
 
-/// Says how many there are besides.
-fn more(io: &mut Io<'_>, shown: usize, all: usize) -> Result<(), Failure> {
+/// Prints the number of entries that were omitted from a table.
+fn print_omitted(io: &mut Io<'_>, shown: usize, all: usize) -> Result<(), Failure> {
     if shown < all {
         writeln!(io.out, "and {} more (use --json for a longer list)", all - shown)?;
     }
@@ -80,8 +80,8 @@ fn queues(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     print_items(io, &COLUMNS, wide, &debug.queues, |queue| {
         let limit = queue.limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string());
         let busy = queue.limit.is_some_and(|limit| queue.depth > limit / 2);
-        let look = if busy { Look::Bad } else { Look::Plain };
-        let depth = Cell::new(queue.depth.to_string()).look(look);
+        let tone = if busy { Tone::Bad } else { Tone::Plain };
+        let depth = Cell::new(queue.depth.to_string()).tone(tone);
         vec![Cell::new(&*queue.name).on_terminal(queue_title(&queue.name)), depth, Cell::new(limit)]
     })
 }
@@ -124,9 +124,9 @@ fn networks(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     heading(io, "networks")?;
     print_items(io, &COLUMNS, wide, &debug.networks, |network| {
         let fetches = match (&network.pull, &network.gap) {
-            (Some(pull), _) if pull.all => format!("all from {}", called(&pull.from)),
-            (Some(pull), _) => format!("some from {}", called(&pull.from)),
-            (None, Some(gap)) => format!("soon from {}", called(&gap.from)),
+            (Some(pull), _) if pull.all => format!("all from {}", host_name(&pull.from)),
+            (Some(pull), _) => format!("some from {}", host_name(&pull.from)),
+            (None, Some(gap)) => format!("soon from {}", host_name(&gap.from)),
             (None, None) => "-".to_owned(),
         };
         vec![
@@ -135,15 +135,15 @@ fn networks(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
             Cell::new(network.writer_count.to_string()),
             Cell::new(network.retired.to_string()),
             Cell::new(network.aside_count.to_string()),
-            Cell::new(text::soon(network.next_compare_us)),
-            Cell::new(text::soon(network.compare_interval_us)),
+            Cell::new(text::time_until(network.next_compare_us)),
+            Cell::new(text::time_until(network.compare_interval_us)),
             Cell::new(fetches),
         ]
     })
 }
 
-/// The parts that belong to a network, each with its name.
-fn of_networks<'d, T>(
+/// Collects up to `limit` items from each network, paired with the network's name.
+fn items_by_network<'d, T>(
     debug: &'d Debug,
     limit: usize,
     of: impl Fn(&'d NetworkDebug) -> &'d [T],
@@ -158,23 +158,23 @@ fn writers(io: &mut Io<'_>, debug: &Debug, wide: bool, limit: usize) -> Result<(
         Column::new("NETWORK", 8),
         Column::new("WRITER", 8),
         Column::new("WRITES", 7),
-        Column::new("GENERATION", 4).first_to_go(),
+        Column::new("GENERATION", 4).low_priority(),
         Column::new("RECEIVED", 4).right(),
         Column::new("MISSING", 7),
         Column::new("PURGED", 4).right(),
     ];
-    let shown = of_networks(debug, limit, |network| &network.writers);
+    let shown = items_by_network(debug, limit, |network| &network.writers);
     heading(io, "replication progress by writer")?;
     print_items(io, &COLUMNS, wide, &shown, |(network, writer)| {
         let missing = match writer.missing {
             Some(missing) => {
-                Cell::new(format!("{}-{}", missing.from, missing.through)).look(Look::Bad)
+                Cell::new(format!("{}-{}", missing.from, missing.through)).tone(Tone::Bad)
             }
             None => Cell::new("-"),
         };
         vec![
             Cell::new(*network),
-            Cell::new(called(&writer.writer)),
+            Cell::new(host_name(&writer.writer)),
             Cell::new(writer.lifetime.as_str()),
             Cell::new(writer.generation.to_string()),
             Cell::new(writer.contiguous.to_string()),
@@ -182,10 +182,10 @@ fn writers(io: &mut Io<'_>, debug: &Debug, wide: bool, limit: usize) -> Result<(
             Cell::new(writer.purged.to_string()),
         ]
     })?;
-    more(io, shown.len(), debug.networks.iter().map(|network| network.writer_count).sum())
+    print_omitted(io, shown.len(), debug.networks.iter().map(|network| network.writer_count).sum())
 }
 
-fn aside(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn deferred_writes(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 5] = [
         Column::new("NETWORK", 8),
         Column::new("TABLE", 8),
@@ -193,7 +193,7 @@ fn aside(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         Column::new("WRITE", 12).titled("WRITE ID"),
         Column::new("AHEAD", 5).right(),
     ];
-    let shown = of_networks(debug, SHOWN, |network| &network.aside);
+    let shown = items_by_network(debug, MAX_ROWS, |network| &network.aside);
     if shown.is_empty() {
         return Ok(());
     }
@@ -204,10 +204,10 @@ fn aside(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
             Cell::new(&*aside.table),
             Cell::new(text::payload(&aside.key)),
             Cell::new(aside.dot.to_string()),
-            Cell::new(text::span(aside.ahead_ms)),
+            Cell::new(text::duration(aside.ahead_ms)),
         ]
     })?;
-    more(io, shown.len(), debug.networks.iter().map(|network| network.aside_count).sum())
+    print_omitted(io, shown.len(), debug.networks.iter().map(|network| network.aside_count).sum())
 }
 
 fn children(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
@@ -217,11 +217,16 @@ fn children(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         Column::new("PASSES ON TO", 6).titled("RELAYS TO").right(),
         Column::new("STATE", 8),
     ];
-    let shown = of_networks(debug, usize::MAX, |network| &network.children);
+    let shown = items_by_network(debug, usize::MAX, |network| &network.children);
     heading(io, "hosts that receive writes directly from this host")?;
     print_items(io, &COLUMNS, wide, &shown, |(network, child)| {
         let others = Cell::new(child.passes_on_to.to_string());
-        vec![Cell::new(*network), Cell::new(called(&child.node)), others, voice(child.trusted)]
+        vec![
+            Cell::new(*network),
+            Cell::new(host_name(&child.node)),
+            others,
+            responsiveness(child.trusted),
+        ]
     })
 }
 
@@ -238,21 +243,21 @@ fn links(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     ];
     let mut links: Vec<_> = debug.links.iter().collect();
     links.sort_by_key(|link| (std::cmp::Reverse((link.late, link.bytes)), link.rtt_us));
-    let shown = links.get(..SHOWN).unwrap_or(&links);
+    let shown = links.get(..MAX_ROWS).unwrap_or(&links);
     heading(io, "links (busiest first)")?;
     print_items(io, &COLUMNS, wide, shown, |link| {
         vec![
-            Cell::new(called(&link.node)),
+            Cell::new(host_name(&link.node)),
             Cell::new(link.rtt_us.map_or_else(|| "-".to_owned(), text::millis)),
             Cell::new(link.queued.to_string()),
             Cell::new(text::size(link.bytes)),
             Cell::new(link.in_flight.to_string()),
             Cell::new(link.window.to_string()),
             Cell::new(link.late.to_string()),
-            voice(link.responsive),
+            responsiveness(link.responsive),
         ]
     })?;
-    more(io, shown.len(), links.len())
+    print_omitted(io, shown.len(), links.len())
 }
 
 fn timers(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
@@ -261,12 +266,12 @@ fn timers(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         Column::new("DUE", 10).titled("TIMER").essential(),
         Column::new("NETWORK", 8),
     ];
-    let next = debug.next_deadline_us.map_or_else(|| "none".to_owned(), text::soon);
+    let next = debug.next_deadline_us.map_or_else(|| "none".to_owned(), text::time_until);
     heading(io, &format!("timers (next deadline: {next})"))?;
-    let shown = debug.timers.get(..SHOWN).unwrap_or(&debug.timers);
+    let shown = debug.timers.get(..MAX_ROWS).unwrap_or(&debug.timers);
     print_items(io, &COLUMNS, wide, shown, |timer| {
         vec![
-            Cell::new(text::soon(timer.within_us)),
+            Cell::new(text::time_until(timer.within_us)),
             Cell::new(&*timer.what),
             Cell::new(timer.network.as_deref().unwrap_or("-")),
         ]

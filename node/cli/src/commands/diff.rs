@@ -1,4 +1,4 @@
-//! In what two members differ.
+//! `diff` compares the replicas of two members.
 
 use netnode_api::{
     client::Client,
@@ -6,16 +6,16 @@ use netnode_api::{
     rows::Dot,
 };
 
-use super::{called, heading, print_items, print_json};
+use super::{heading, host_name, print_items, print_json};
 use crate::{
     Io,
     failure::Failure,
     layout::{Cell, Column, Layout},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
-/// Prints what differs; the exit code says whether anything does.
+/// Prints the differences. The exit code follows `diff(1)`.
 pub(super) async fn diff(
     client: &Client,
     io: &mut Io<'_>,
@@ -23,11 +23,11 @@ pub(super) async fn diff(
     wide: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let trouble = |failure: Failure| Failure::Trouble(Box::new(failure));
+    let trouble = |failure: Failure| Failure::DiffFailed(Box::new(failure));
     let diff = client.diff(query).await.map_err(|error| trouble(error.into()))?;
     let printed = if json { print_json(io, &diff) } else { print(io, &diff, wide) };
     match printed {
-        // The exit code counts even if the reader has closed the output.
+        // Report differences in the exit code even if the output pipe is closed.
         Ok(()) | Err(Failure::Closed) if diff.verdict == Verdict::Different => {
             Err(Failure::Differs)
         }
@@ -38,8 +38,8 @@ pub(super) async fn diff(
 
 fn print(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
     for (label, who) in [("left ", &diff.left), ("right", &diff.right)] {
-        let label = Look::Heading.paint(label, io.terminal.color);
-        writeln!(io.out, "{label}  {} ({})", called(who), who.id)?;
+        let label = Tone::Heading.paint(label, io.terminal.color);
+        writeln!(io.out, "{label}  {} ({})", host_name(who), who.id)?;
     }
     writeln!(io.out)?;
     networks(io, diff, wide)?;
@@ -64,12 +64,12 @@ fn print(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
 }
 
 fn verdict(verdict: Verdict) -> Cell {
-    let look = match verdict {
-        Verdict::Equal => Look::Good,
-        Verdict::OnItsWay => Look::Doubtful,
-        Verdict::Different => Look::Bad,
+    let tone = match verdict {
+        Verdict::Equal => Tone::Good,
+        Verdict::OnItsWay => Tone::Warning,
+        Verdict::Different => Tone::Bad,
     };
-    let cell = Cell::new(verdict.as_str()).look(look);
+    let cell = Cell::new(verdict.as_str()).tone(tone);
     if verdict == Verdict::OnItsWay { cell.on_terminal("in transit") } else { cell }
 }
 
@@ -96,9 +96,9 @@ fn networks(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
         layout.row(io.out, cells)?;
     }
     for apart in &diff.apart {
-        let only = format!("only {}", called(&apart.attached));
-        let nothing = || Cell::new("-").look(Look::Aside);
-        let only = Cell::new(only).look(Look::Aside);
+        let only = format!("only {}", host_name(&apart.attached));
+        let nothing = || Cell::new("-").tone(Tone::Dimmed);
+        let only = Cell::new(only).tone(Tone::Dimmed);
         let network = Cell::new(&*apart.network);
         layout.row(io.out, vec![network, only, nothing(), nothing(), nothing(), nothing()])?;
     }
@@ -109,7 +109,7 @@ fn writers(io: &mut Io<'_>, network: &NetworkDiff, wide: bool) -> Result<(), Fai
     const COLUMNS: [Column; 8] = [
         Column::new("WRITER", 8),
         Column::new("WRITES", 7),
-        Column::new("GENERATION", 4).first_to_go(),
+        Column::new("GENERATION", 4).low_priority(),
         Column::new("RECEIVED LEFT", 4).titled("LEFT SEQ").right(),
         Column::new("RIGHT", 4).titled("RIGHT SEQ").right(),
         Column::new("HELD LEFT", 4).titled("LEFT ROWS").right(),
@@ -122,7 +122,7 @@ fn writers(io: &mut Io<'_>, network: &NetworkDiff, wide: bool) -> Result<(), Fai
         };
         let (left, right) = (writer.left.as_ref(), writer.right.as_ref());
         vec![
-            Cell::new(called(&writer.writer)),
+            Cell::new(host_name(&writer.writer)),
             Cell::new(writer.lifetime.as_str()),
             Cell::new(writer.generation.to_string()),
             number(left.map(|side| side.contiguous)),
@@ -146,10 +146,10 @@ fn rows(io: &mut Io<'_>, diff: &Diff, network: &NetworkDiff, wide: bool) -> Resu
     print_items(io, &COLUMNS, wide, &network.rows, |row| {
         let of = if row.on_its_way { Verdict::OnItsWay } else { Verdict::Different };
         let key = match &row.owner {
-            Some(owner) => format!("{} of {}", text::payload(&row.key), called(owner)),
+            Some(owner) => format!("{} of {}", text::payload(&row.key), host_name(owner)),
             None => text::payload(&row.key),
         };
-        let shown = |standing| Cell::new(standing_of(standing, diff, network, wide));
+        let shown = |standing| Cell::new(describe_row_state(standing, diff, network, wide));
         vec![
             Cell::new(&*row.table),
             Cell::new(key),
@@ -161,7 +161,12 @@ fn rows(io: &mut Io<'_>, diff: &Diff, network: &NetworkDiff, wide: bool) -> Resu
     })
 }
 
-fn standing_of(standing: &Standing, diff: &Diff, network: &NetworkDiff, wide: bool) -> String {
+fn describe_row_state(
+    standing: &Standing,
+    diff: &Diff,
+    network: &NetworkDiff,
+    wide: bool,
+) -> String {
     let dot = |dot: &Dot| {
         if wide {
             dot.to_string()
@@ -177,12 +182,12 @@ fn standing_of(standing: &Standing, diff: &Diff, network: &NetworkDiff, wide: bo
     }
 }
 
-/// The name of a dot's writer, if the answer has it.
+/// The name of the node that made a write, or its short ID if the response lacks the name.
 fn writer_of(dot: &Dot, diff: &Diff, network: &NetworkDiff) -> String {
     let known = network.writers.iter().map(|writer| &writer.writer);
     let mut known = known.chain([&diff.left, &diff.right]);
     let found = known.find(|who| who.id == dot.node);
-    found.map_or_else(|| text::short(&dot.node).to_owned(), called)
+    found.map_or_else(|| text::short_id(&dot.node).to_owned(), host_name)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Resolving names as a container would, with the reasons.
+//! `dns query` resolves a name as a container would, and can explain the result.
 
 use netnode_api::{
     client::Client,
@@ -6,18 +6,18 @@ use netnode_api::{
     rows::RowState,
 };
 
-use super::{called, heading, print_facts, print_json};
+use super::{heading, host_name, print_fields, print_json};
 use crate::{
     Io,
     args::dns::Dns,
     failure::Failure,
     layout::{Cell, Column, print_fitted},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
-const PARTS: [Column; 7] = [
-    Column::new("NETWORK", 8).first_to_go(),
+const MATCH_COLUMNS: [Column; 7] = [
+    Column::new("NETWORK", 8).low_priority(),
     Column::new("WHAT", 8).titled("TYPE"),
     Column::new("NAME", 8),
     Column::new("ADDRESSES", 12),
@@ -50,8 +50,8 @@ fn records(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
 
 fn explain(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
     let mut facts = vec![("status", answer.status.clone())];
-    let nobody = answer.resolvers.is_empty();
-    facts.push(match (answer.ours, nobody) {
+    let has_no_resolvers = answer.resolvers.is_empty();
+    facts.push(match (answer.ours, has_no_resolvers) {
         (true, _) => ("answered by", "netnode".to_owned()),
         // The daemon reports a timeout and an upstream failure in the same way.
         (false, false) if answer.status == "SERVFAIL" => (
@@ -64,10 +64,10 @@ fn explain(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
         }
     });
     facts.extend(answer.networks.iter().map(|on| ("network", network(on))));
-    print_facts(io, 12, &facts)?;
+    print_fields(io, 12, &facts)?;
     if !answer.parts.is_empty() {
         heading(io, "matches")?;
-        print_fitted(io.out, &PARTS, io.terminal, answer.parts.iter().map(part))?;
+        print_fitted(io.out, &MATCH_COLUMNS, io.terminal, answer.parts.iter().map(match_cells))?;
     }
     if !answer.records.is_empty() {
         heading(io, "answer")?;
@@ -81,25 +81,25 @@ fn network(on: &DnsNetwork) -> String {
     format!("{}{internal}{synced}", on.name)
 }
 
-fn part(part: &DnsPart) -> Vec<Cell> {
+fn match_cells(part: &DnsPart) -> Vec<Cell> {
     let state = part.node_state.as_ref().map_or("", |state| state.as_str());
-    let look = match part.node_state {
-        Some(RowState::Failed) => Look::Bad,
-        Some(RowState::Alive) | None => Look::Good,
-        Some(_) => Look::Doubtful,
+    let tone = match part.node_state {
+        Some(RowState::Failed) => Tone::Bad,
+        Some(RowState::Alive) | None => Tone::Good,
+        Some(_) => Tone::Warning,
     };
-    let (told, told_look) = match (&part.why, part.told) {
-        (_, true) => ("yes".to_owned(), Look::Good),
-        (Some(why), false) => (format!("no: {why}"), Look::Doubtful),
-        (None, false) => ("no".to_owned(), Look::Doubtful),
+    let (in_answer, answer_tone) = match (&part.why, part.told) {
+        (_, true) => ("yes".to_owned(), Tone::Good),
+        (Some(why), false) => (format!("no: {why}"), Tone::Warning),
+        (None, false) => ("no".to_owned(), Tone::Warning),
     };
     vec![
         Cell::new(&*part.network),
         Cell::new(&*part.kind),
         Cell::new(&*part.name),
         Cell::new(part.addresses.join(" ")),
-        Cell::new(part.node.as_ref().map(called).unwrap_or_default()),
-        Cell::new(state).look(look),
-        Cell::new(told).look(told_look),
+        Cell::new(part.node.as_ref().map(host_name).unwrap_or_default()),
+        Cell::new(state).tone(tone),
+        Cell::new(in_answer).tone(answer_tone),
     ]
 }

@@ -1,4 +1,4 @@
-//! Prints the diagnosis of the host, and runs commands that are safe.
+//! `doctor` prints the host's diagnosis, and applies safe fixes with `--fix`.
 
 use std::{
     collections::BTreeSet,
@@ -13,18 +13,16 @@ use netnode_api::{
 use tokio::time::sleep;
 
 use super::print_json;
-use crate::{Io, failure::Failure, terminal::Look, text};
+use crate::{Io, failure::Failure, terminal::Tone, text};
 
-/// Hosts that a firewall kept apart find each other again within this time.
-const MENDING: Duration = Duration::from_secs(20);
-/// The most commands of one run.
+/// The time allowed for hosts to reconnect after a firewall has been opened.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The maximum number of fixes per run.
 const MAX_COMMANDS: usize = 64;
-/// Time between two examinations.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 const FIREWALL_GUIDE: &str = "/usr/share/doc/netnode/docs/guides/firewalls.md";
 
-/// Prints what is wrong and what to do; the exit code says whether there are faults. With `fix`, runs the commands that
-/// are safe.
+/// Prints findings and remedies, and fails if there are faults. With `fix`, applies the safe fixes first.
 pub(super) async fn doctor(
     client: &Client,
     io: &mut Io<'_>,
@@ -33,14 +31,14 @@ pub(super) async fn doctor(
 ) -> Result<(), Failure> {
     let mut diagnosis = client.doctor().await?;
     let (mut end, mut done) = (Instant::now(), BTreeSet::new());
-    // A second firewall shows only once the first one is open.
+    // Repeat, because a second firewall can be detected only after the first has been opened.
     while fix && done.len() < MAX_COMMANDS {
-        if mend(io, &diagnosis.findings, &mut done)? {
-            end = Instant::now() + MENDING;
-        } else if Instant::now() >= end || !may_pass(&diagnosis) {
+        if apply_fixes(io, &diagnosis.findings, &mut done)? {
+            end = Instant::now() + RECOVERY_TIMEOUT;
+        } else if Instant::now() >= end || !has_transient_faults(&diagnosis) {
             break;
         }
-        sleep(PAUSE).await;
+        sleep(RECHECK_INTERVAL).await;
         diagnosis = client.doctor().await?;
     }
     if done.iter().any(|command| is_temporary(command)) {
@@ -63,13 +61,13 @@ pub(super) async fn doctor(
 
 fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
     for finding in &diagnosis.findings {
-        let (label, look) =
-            if finding.is_fault { ("fault", Look::Bad) } else { ("note", Look::Aside) };
-        let label = look.paint(&format!("{label} {}", finding.cause.name()), io.terminal.color);
-        writeln!(io.out, "{label}: {}", text::harmless(&finding.told()))?;
+        let (label, tone) =
+            if finding.is_fault { ("fault", Tone::Bad) } else { ("note", Tone::Dimmed) };
+        let label = tone.paint(&format!("{label} {}", finding.cause.name()), io.terminal.color);
+        writeln!(io.out, "{label}: {}", text::escape_controls(&finding.told()))?;
     }
     if !diagnosis.findings.iter().any(|finding| finding.is_fault) {
-        writeln!(io.out, "{}", without_faults(diagnosis))?;
+        writeln!(io.out, "{}", healthy_summary(diagnosis))?;
     }
     Ok(())
 }
@@ -87,8 +85,8 @@ fn fix_advice(findings: &[Finding], executed: &BTreeSet<String>) -> Option<Strin
     })
 }
 
-/// The last line if there are no faults: a member that is down is none of this host.
-fn without_faults(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> String {
+/// The summary when there are no faults. Another host being down is not a fault of this host.
+fn healthy_summary(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> String {
     match (members, down) {
         (0, 0) => "no faults: this is the only host; run `netdbctl join` to see how to add another"
             .to_owned(),
@@ -105,14 +103,14 @@ fn without_faults(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> String
     }
 }
 
-/// Whether there are faults that may only last until gossip has noticed that packets get through.
-fn may_pass(diagnosis: &Diagnosis) -> bool {
+/// Whether any fault may clear once gossip detects that connectivity is restored.
+fn has_transient_faults(diagnosis: &Diagnosis) -> bool {
     let mut faults = diagnosis.findings.iter().filter(|finding| finding.is_fault);
     faults.any(|fault| matches!(fault.cause, Cause::Blocked | Cause::CutOff))
 }
 
-/// Runs the commands that are safe, each once. Whether there were any.
-fn mend(
+/// Runs the safe commands that are not in `done` yet. Returns whether any command ran.
+fn apply_fixes(
     io: &mut Io<'_>,
     findings: &[Finding],
     done: &mut BTreeSet<String>,
@@ -127,14 +125,14 @@ fn mend(
     }
     let has_run = done.len() > before;
     if has_run {
-        writeln!(io.err, "checking again for up to {} seconds", MENDING.as_secs())?;
+        writeln!(io.err, "checking again for up to {} seconds", RECOVERY_TIMEOUT.as_secs())?;
     }
     Ok(has_run)
 }
 
 /// Runs one command. Its output is shown only if it fails, and so never mixes with JSON.
 fn run(io: &mut Io<'_>, command: &str) -> Result<(), Failure> {
-    writeln!(io.err, "running `{}`", text::harmless(command))?;
+    writeln!(io.err, "running `{}`", text::escape_controls(command))?;
     // The firewall tools are outside of the PATH of some root shells.
     let script = format!("PATH=$PATH:/usr/sbin:/sbin; {command}");
     let output = Command::new("sh").arg("-c").arg(script).output();
@@ -168,8 +166,8 @@ mod tests {
     use super::*;
     use crate::terminal::Terminal;
 
-    /// A daemon that gives these answers, one after the other.
-    fn answering(socket: &std::path::Path, answers: Vec<Diagnosis>) -> thread::JoinHandle<()> {
+    /// Starts a mock daemon that sends these responses in order.
+    fn mock_daemon(socket: &std::path::Path, answers: Vec<Diagnosis>) -> thread::JoinHandle<()> {
         let listener = UnixListener::bind(socket).unwrap();
         thread::spawn(move || {
             for answer in answers {
@@ -202,7 +200,7 @@ mod tests {
             found(Cause::CutOff, None),
             Diagnosis { members: 2, ..Diagnosis::default() },
         ];
-        let daemon = answering(&socket, repaired.into());
+        let daemon = mock_daemon(&socket, repaired.into());
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let terminal = Terminal::default();
         let mut io = Io { out: &mut out, err: &mut err, input: &mut io::empty(), terminal };
@@ -223,7 +221,7 @@ mod tests {
     #[test]
     fn the_last_line_counts_members_that_are_down() {
         let line = |members, down, paths| {
-            without_faults(&Diagnosis { members, down, paths, ..Diagnosis::default() })
+            healthy_summary(&Diagnosis { members, down, paths, ..Diagnosis::default() })
         };
         assert_eq!(line(2, 0, 3), "no faults: 2 other hosts up, 3 tunnels tested");
         assert_eq!(

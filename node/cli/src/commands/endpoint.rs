@@ -1,4 +1,4 @@
-//! Endpoints of this host: attaching, detaching, listing.
+//! The `endpoint` commands, which attach, detach, drain and list endpoints.
 
 pub(super) mod lookup;
 
@@ -6,17 +6,17 @@ use std::path::Path;
 
 use netnode_api::{
     client::Client,
-    endpoints::{AttachEndpoint, Backend, ChangeBackend, Endpoint as Shown, EndpointState},
+    endpoints::{AttachEndpoint, Backend, ChangeBackend, Endpoint as ApiEndpoint, EndpointState},
 };
 use serde_json::json;
 
-use super::{hosts, print_facts, print_json, print_list, print_notes};
+use super::{hosts, print_fields, print_json, print_list, print_notes};
 use crate::{
     Io,
     args::endpoint::{Attach, Detach, Endpoint, List, Selector},
     failure::Failure,
     layout::{Cell, Column},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -29,7 +29,7 @@ const COLUMNS: [Column; 9] = [
     Column::new("SERVICE", 7),
     Column::new("STATE", 5),
     Column::new("NETNS", 8),
-    Column::new("ALIASES", 7).first_to_go(),
+    Column::new("ALIASES", 7).low_priority(),
 ];
 
 pub(super) async fn run(
@@ -49,18 +49,18 @@ pub(super) async fn run(
             let grace_s = (state == "draining").then_some(grace);
             let state = Some(state.to_owned());
             let wanted = ChangeBackend { state, health: None, grace_s };
-            serve(client, io, &endpoint, &wanted, json.json).await
+            change_backend(client, io, &endpoint, &wanted, json.json).await
         }
         Endpoint::Health { endpoint, health, json } => {
             let wanted = ChangeBackend { health: Some(health), ..ChangeBackend::default() };
-            serve(client, io, &endpoint, &wanted, json.json).await
+            change_backend(client, io, &endpoint, &wanted, json.json).await
         }
         Endpoint::Inspect { endpoint: Selector { endpoint, network }, json } => {
             let endpoint = lookup::find(client, &endpoint, network.as_deref()).await?;
             if json.json {
                 print_json(io, &endpoint)
             } else {
-                print_facts(io, 12, &facts(&endpoint))
+                print_fields(io, 12, &facts(&endpoint))
             }
         }
         Endpoint::Ls(args) => list(args, client, io).await,
@@ -103,7 +103,7 @@ async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Fa
     Ok(writeln!(io.out, "{}", text::escaped(&name))?)
 }
 
-fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
+fn facts(endpoint: &ApiEndpoint) -> Vec<(&'static str, String)> {
     let mut facts = vec![
         ("id", endpoint.id.clone()),
         ("name", endpoint.name.clone()),
@@ -114,7 +114,7 @@ fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
         ("mac", endpoint.mac.clone()),
     ];
     facts.extend(endpoint.mtu.map(|mtu| ("mtu", mtu.to_string())));
-    facts.extend(endpoint.backend.as_ref().map(|backend| ("service", serving(backend))));
+    facts.extend(endpoint.backend.as_ref().map(|backend| ("service", backend_summary(backend))));
     let limits = [("in", endpoint.bandwidth.ingress_bps), ("out", endpoint.bandwidth.egress_bps)];
     let limits = limits.into_iter().filter_map(|(way, bps)| Some(format!("{} bit/s {way}", bps?)));
     facts.extend(limits.map(|limit| ("limit", limit)));
@@ -130,7 +130,7 @@ fn facts(endpoint: &Shown) -> Vec<(&'static str, String)> {
     facts
 }
 
-async fn serve(
+async fn change_backend(
     client: &Client,
     io: &mut Io<'_>,
     selector: &Selector,
@@ -145,7 +145,8 @@ async fn serve(
     if let Some(backend) = changed.backend.as_ref().filter(|_| io.terminal.width.is_some()) {
         return Ok(writeln!(io.out, "{}", text::escaped(&confirmation(&changed.name, backend)))?);
     }
-    let (name, serves) = (text::escaped(&changed.name), changed.backend.as_ref().map(serving));
+    let (name, serves) =
+        (text::escaped(&changed.name), changed.backend.as_ref().map(backend_summary));
     Ok(writeln!(io.out, "{name}: {}", serves.unwrap_or_default())?)
 }
 
@@ -162,8 +163,8 @@ fn confirmation(name: &str, backend: &Backend) -> String {
     format!("{name} {condition}, so it receives no new connections for service {}", backend.service)
 }
 
-/// The service, and what keeps its backend from taking something new.
-fn serving(backend: &Backend) -> String {
+/// The service name, followed by any reasons why the backend receives no new connections.
+fn backend_summary(backend: &Backend) -> String {
     let words = [("ready", &backend.state), ("healthy", &backend.health)];
     let odd = words.into_iter().filter(|(usual, word)| usual != word);
     let odd: Vec<&str> = odd.map(|(_, word)| word.as_str()).collect();
@@ -203,42 +204,47 @@ async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), 
         ..AttachEndpoint::default()
     };
     let endpoint = client.attach_endpoint(&request).await?;
-    let Shown { interface, addresses, .. } = &endpoint;
+    let ApiEndpoint { interface, addresses, .. } = &endpoint;
     if wanted.json.json {
         print_json(io, &endpoint)?;
     } else {
-        let state = text::harmless(&state(&endpoint.state).0);
+        let state = text::escape_controls(&state(&endpoint.state).0);
         writeln!(io.out, "{interface} {} {state}", addresses.join(" "))?;
         for fault in &endpoint.degraded {
-            writeln!(io.err, "warning: {}", text::harmless(fault))?;
+            writeln!(io.err, "warning: {}", text::escape_controls(fault))?;
         }
     }
     let network = lookup::network_of(&endpoint);
-    if endpoint.works { Ok(()) } else { works(network, &endpoint.name, &endpoint.state) }
+    if endpoint.works {
+        Ok(())
+    } else {
+        check_connectivity(network, &endpoint.name, &endpoint.state)
+    }
 }
 
-/// A warning for scripts that start a program in the sandbox next: it can't be reached.
-fn works(network: &str, name: &str, state: &EndpointState) -> Result<(), Failure> {
+/// Fails if the new endpoint is unreachable, so that a script does not go on to start a process in the
+/// sandbox.
+fn check_connectivity(network: &str, name: &str, state: &EndpointState) -> Result<(), Failure> {
     let (EndpointState::Conflict(why) | EndpointState::Error(why)) = state else { return Ok(()) };
-    let told = format!(
+    let message = format!(
         "{name} was attached, but has a connectivity problem: {why}\n\
          To detach it, run `netdbctl endpoint detach {name} --network {network}`"
     );
-    Err(Failure::Failed(told))
+    Err(Failure::Failed(message))
 }
 
-/// What people on other hosts want to know of an endpoint.
-pub(super) fn told_elsewhere(endpoint: &Shown) -> [Cell; 7] {
+/// The cells for the cluster-wide endpoint list, which omits the interface and namespace.
+pub(super) fn cluster_cells(endpoint: &ApiEndpoint) -> [Cell; 7] {
     let [network, name, addresses, _interface, ports, service, state, _netns, aliases] =
         cells(endpoint);
     [network, name, addresses, ports, service, state, aliases]
 }
 
-fn cells(endpoint: &Shown) -> [Cell; 9] {
-    let network = endpoint.network_name.as_deref().unwrap_or(text::short(&endpoint.network));
-    let (state, look) = match &*endpoint.degraded {
+fn cells(endpoint: &ApiEndpoint) -> [Cell; 9] {
+    let network = endpoint.network_name.as_deref().unwrap_or(text::short_id(&endpoint.network));
+    let (state, tone) = match &*endpoint.degraded {
         [_, ..] if endpoint.state == EndpointState::Ready => {
-            (format!("degraded: {}", endpoint.degraded.join("; ")), Look::Bad)
+            (format!("degraded: {}", endpoint.degraded.join("; ")), Tone::Bad)
         }
         _ => state(&endpoint.state),
     };
@@ -248,20 +254,20 @@ fn cells(endpoint: &Shown) -> [Cell; 9] {
         Cell::new(endpoint.addresses.join(" ")),
         Cell::new(&*endpoint.interface),
         Cell::new(endpoint.published.join(" ")),
-        Cell::new(endpoint.backend.as_ref().map_or_else(String::new, serving)),
-        Cell::new(state).look(look),
+        Cell::new(endpoint.backend.as_ref().map_or_else(String::new, backend_summary)),
+        Cell::new(state).tone(tone),
         Cell::new(&*endpoint.netns),
         Cell::new(endpoint.aliases.join(" ")),
     ]
 }
 
-/// State of an endpoint.
-pub(super) fn state(state: &EndpointState) -> (String, Look) {
+/// The text and colour for an endpoint's state.
+pub(super) fn state(state: &EndpointState) -> (String, Tone) {
     match state {
-        EndpointState::Ready => ("ready".into(), Look::Good),
-        EndpointState::Pending(why) => (format!("pending: {why}"), Look::Aside),
-        EndpointState::Conflict(why) => (format!("conflict: {why}"), Look::Bad),
-        EndpointState::Error(why) => (format!("error: {why}"), Look::Bad),
+        EndpointState::Ready => ("ready".into(), Tone::Good),
+        EndpointState::Pending(why) => (format!("pending: {why}"), Tone::Dimmed),
+        EndpointState::Conflict(why) => (format!("conflict: {why}"), Tone::Bad),
+        EndpointState::Error(why) => (format!("error: {why}"), Tone::Bad),
     }
 }
 
@@ -271,11 +277,14 @@ mod tests {
 
     #[test]
     fn an_attach_that_does_not_work_fails_and_says_how_it_is_undone() {
-        assert!(works("web", "api", &EndpointState::Pending("a moment".into())).is_ok());
-        let failure = works("web", "api", &EndpointState::Error("no VXLAN".into())).unwrap_err();
-        let told = "api was attached, but has a connectivity problem: no VXLAN\n\
+        assert!(
+            check_connectivity("web", "api", &EndpointState::Pending("a moment".into())).is_ok()
+        );
+        let failure =
+            check_connectivity("web", "api", &EndpointState::Error("no VXLAN".into())).unwrap_err();
+        let message = "api was attached, but has a connectivity problem: no VXLAN\n\
                     To detach it, run `netdbctl endpoint detach api --network web`";
-        assert_eq!((failure.to_string().as_str(), failure.code()), (told, 1));
+        assert_eq!((failure.to_string().as_str(), failure.code()), (message, 1));
     }
 
     #[test]
@@ -287,14 +296,14 @@ mod tests {
             health: "healthy".into(),
             state: "ready".into(),
         };
-        assert_eq!(serving(&backend), "web");
+        assert_eq!(backend_summary(&backend), "web");
         assert_eq!(confirmation("web-1", &backend), "web-1 is healthy and ready");
         backend.state = "draining".into();
         assert!(
             confirmation("web-1", &backend).starts_with("web-1 is draining, so it receives no")
         );
-        assert_eq!(serving(&backend), "web draining");
+        assert_eq!(backend_summary(&backend), "web draining");
         (backend.health, backend.weight) = ("unhealthy".into(), 0);
-        assert_eq!(serving(&backend), "web draining unhealthy weight 0");
+        assert_eq!(backend_summary(&backend), "web draining unhealthy weight 0");
     }
 }

@@ -1,4 +1,4 @@
-//! Throwing nodes out of the cluster, and the key that it takes.
+//! The commands that evict hosts and manage the authority key, which signs evictions.
 
 use std::io::stdin;
 
@@ -9,7 +9,7 @@ use netnode_api::{
 };
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 
-use super::{called, confirm, print_json};
+use super::{confirm, host_name, print_json};
 use crate::{
     Io,
     args::evict::{Authority as Command, Node},
@@ -22,7 +22,7 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
         Node::Evict { nodes, with_let_in, force, yes, json } => {
             let wanted = Evict { nodes, with_let_in, force, check: true };
             if !yes {
-                ask(io, &client.evict(&wanted).await?)?;
+                confirm_eviction(io, &client.evict(&wanted).await?)?;
             }
             let evicted = client.evict(&Evict { check: false, ..wanted }).await?;
             if json.json {
@@ -36,7 +36,7 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
                 return print_json(io, &evictions);
             }
             for node in &evictions.evicted {
-                writeln!(io.out, "{} {}", called(node), node.id)?;
+                writeln!(io.out, "{} {}", host_name(node), node.id)?;
             }
             if !evictions.unconfirmed.is_empty() {
                 writeln!(
@@ -51,10 +51,10 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
 }
 
 fn list(nodes: &[Who]) -> String {
-    nodes.iter().map(called).collect::<Vec<_>>().join(", ")
+    nodes.iter().map(host_name).collect::<Vec<_>>().join(", ")
 }
 
-fn ask(io: &mut Io<'_>, plan: &Evicted) -> Result<(), Failure> {
+fn confirm_eviction(io: &mut Io<'_>, plan: &Evicted) -> Result<(), Failure> {
     if !io.terminal.interactive {
         let refused = "cannot ask for confirmation without a terminal; pass --yes to evict these hosts permanently";
         return Err(Failure::Usage(refused.to_owned()));
@@ -84,7 +84,7 @@ fn print_evicted(io: &mut Io<'_>, evicted: &Evicted) -> Result<(), Failure> {
             list(&evicted.let_in)
         )?;
     }
-    let names: Vec<String> = evicted.evicted.iter().map(called).collect();
+    let names: Vec<String> = evicted.evicted.iter().map(host_name).collect();
     writeln!(
         io.err,
         "To reuse the addresses of the evicted hosts, run: netdbctl ipam reclaim {}",
@@ -120,9 +120,9 @@ pub(super) async fn authority(
         }
         Command::Export { remove, json } => {
             if !client.authority().await?.here {
-                let told = "cannot export the authority key because it is not on this host; run \
+                let message = "cannot export the authority key because it is not on this host; run \
                     this command on the host that holds the key";
-                return Err(Failure::NotFound(told.to_owned()));
+                return Err(Failure::NotFound(message.to_owned()));
             }
             let passphrase = passphrase(io, true)?;
             let exported = client.export_authority(&ExportAuthority { passphrase }).await?;
@@ -131,7 +131,7 @@ pub(super) async fn authority(
             } else {
                 writeln!(io.out, "{}", exported.text)?;
             }
-            // What is removed here must have been written out.
+            // Flush the exported key before deleting the original.
             io.out.flush()?;
             if remove {
                 client.forget_authority().await?;
@@ -167,7 +167,7 @@ pub(super) async fn authority(
 }
 
 fn summary(authority: &Authority) -> String {
-    let id = authority.id.as_deref().map(text::short);
+    let id = authority.id.as_deref().map(text::short_id);
     match (authority.missing, authority.here, id) {
         (true, ..) => {
             "this host does not trust an authority key, which is required to evict hosts; create \
@@ -183,21 +183,21 @@ fn summary(authority: &Authority) -> String {
     }
 }
 
-/// The next line of the input, not shown while somebody types it.
+/// Reads a passphrase. On a terminal, echo is disabled and a new passphrase must be entered twice.
 fn passphrase(io: &mut Io<'_>, is_new: bool) -> Result<String, Failure> {
     if !io.terminal.interactive {
         let mut line = String::new();
         io.input.read_line(&mut line)?;
         return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
     }
-    let first = unseen(io, "Passphrase: ")?;
-    if is_new && unseen(io, "Confirm passphrase: ")? != first {
+    let first = read_without_echo(io, "Passphrase: ")?;
+    if is_new && read_without_echo(io, "Confirm passphrase: ")? != first {
         return Err(Failure::Usage("the passphrases do not match".to_owned()));
     }
     Ok(first)
 }
 
-fn unseen(io: &mut Io<'_>, prompt: &str) -> Result<String, Failure> {
+fn read_without_echo(io: &mut Io<'_>, prompt: &str) -> Result<String, Failure> {
     write!(io.err, "{prompt}")?;
     io.err.flush()?;
     let before = tcgetattr(stdin()).ok();

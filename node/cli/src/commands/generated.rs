@@ -7,17 +7,16 @@ use clap_complete::Shell;
 
 use crate::{Io, args::Args, failure::Failure};
 
-/// The name of the command.
 const NAME: &str = "netdbctl";
 
 pub(super) fn completions(io: &mut Io<'_>, shell: Shell) -> Result<(), Failure> {
-    // Into memory first: the generator panics if it can't write.
+    // Generate into a buffer, because the generator panics on write errors.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Args::command(), NAME, &mut script);
     Ok(io.out.write_all(&script)?)
 }
 
-/// One page for each command.
+/// Writes a man page for each command to `dir`.
 pub(super) fn man(io: &mut Io<'_>, dir: &Path) -> Result<(), Failure> {
     let failed = |error| {
         Failure::Failed(format!("failed to write the man pages to {}: {error}", dir.display()))

@@ -1,4 +1,4 @@
-//! All hosts of the cluster: their endpoints, who has a name or an address, and what happens.
+//! The commands that query all hosts: `ps --all`, `find`, `events` and `dashboard`.
 
 use netnode_api::{
     client::Client,
@@ -7,13 +7,13 @@ use netnode_api::{
     node::Who,
 };
 
-use super::{called, endpoint, print_line, print_list, print_notes};
+use super::{endpoint, host_name, print_line, print_list, print_notes};
 use crate::{
     Io,
     args::Format,
     failure::Failure,
     layout::{Cell, Column},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -25,7 +25,7 @@ const ENDPOINTS: [Column; 8] = [
     Column::new("PORTS", 8),
     Column::new("SERVICE", 7),
     Column::new("STATE", 5),
-    Column::new("ALIASES", 7).first_to_go(),
+    Column::new("ALIASES", 7).low_priority(),
 ];
 
 const FOUND: [Column; 6] = [
@@ -44,16 +44,16 @@ pub(super) async fn endpoints(
 ) -> Result<(), Failure> {
     let all = client.all_endpoints().await?;
     print_list(io, format, &ENDPOINTS, &all.endpoints, |HostEndpoint { host, endpoint }| {
-        let mut cells = vec![Cell::new(called(host))];
-        cells.extend(endpoint::told_elsewhere(endpoint));
+        let mut cells = vec![Cell::new(host_name(host))];
+        cells.extend(endpoint::cluster_cells(endpoint));
         cells
     })?;
     let endpoints = all.endpoints.iter().map(|one| &one.endpoint);
     print_notes(io, format, endpoints.map(|one| (&one.name, &one.notes)))?;
-    tell_silent(io, &all.silent)
+    warn_unresponsive(io, &all.silent)
 }
 
-/// Serves until the node stops or this program is interrupted.
+/// Keeps the dashboard open until the daemon stops or the command is interrupted.
 pub(super) async fn dashboard(
     client: &Client,
     io: &mut Io<'_>,
@@ -75,12 +75,12 @@ pub(super) async fn dashboard(
     Err(Failure::Stopped)
 }
 
-/// Members that did not answer may have what is missing.
-fn tell_silent(io: &mut Io<'_>, silent: &[Who]) -> Result<(), Failure> {
+/// Warns that the results may be incomplete because some hosts did not respond.
+fn warn_unresponsive(io: &mut Io<'_>, silent: &[Who]) -> Result<(), Failure> {
     if silent.is_empty() {
         return Ok(());
     }
-    let names: Vec<String> = silent.iter().map(called).collect();
+    let names: Vec<String> = silent.iter().map(host_name).collect();
     let names = names.join(", ");
     Ok(writeln!(
         io.err,
@@ -99,13 +99,13 @@ pub(super) async fn find(
         vec![
             Cell::new(found.kind.to_string()),
             Cell::new(&*found.name),
-            Cell::new(found.host.as_ref().map_or_else(String::new, called)),
+            Cell::new(found.host.as_ref().map_or_else(String::new, host_name)),
             Cell::new(found.network.as_deref().unwrap_or_default()),
             Cell::new(found.addresses.join(" ")),
             Cell::new(&*found.state),
         ]
     })?;
-    tell_silent(io, &all.silent)?;
+    warn_unresponsive(io, &all.silent)?;
     if all.found.is_empty() {
         let what = text::escaped(what);
         return Err(Failure::NotFound(format!("nothing in the cluster matches {what}")));
@@ -113,7 +113,7 @@ pub(super) async fn find(
     Ok(())
 }
 
-/// How events are shown.
+/// Options of the `events` command.
 #[derive(Clone, Copy)]
 pub(super) struct Events {
     pub(super) since_s: u64,
@@ -145,7 +145,7 @@ pub(super) async fn events(
         } else {
             writeln!(io.out, "{}", line(&event, io.terminal.color))?;
         }
-        // A reader in a pipe gets each line at once.
+        // Flush, so that a pipe receives each event immediately.
         io.out.flush()?;
         left = left.map(|left| left - 1);
     }
@@ -156,13 +156,13 @@ fn line(event: &HostEvent, color: bool) -> String {
     let HostEvent { at_us, host, kind, name, network, what, by, repeated } = event;
     let on = network.as_ref().map(|network| format!(" on {}", text::escaped(network)));
     let by = by.as_ref().map(|by| format!(", by {}", text::escaped(by)));
-    let moment = Look::Aside.paint(&text::moment(*at_us), color);
-    let (name, what) = (text::escaped(name), text::harmless(what));
+    let timestamp = Tone::Dimmed.paint(&text::timestamp(*at_us), color);
+    let (name, what) = (text::escaped(name), text::escape_controls(what));
     let (on, by) = (on.unwrap_or_default(), by.unwrap_or_default());
     let again =
-        repeated.map(|it| format!(" ({} times since {})", it.times, text::moment(it.first_us)));
+        repeated.map(|it| format!(" ({} times since {})", it.times, text::timestamp(it.first_us)));
     let again = again.unwrap_or_default();
-    format!("{moment} {}: {kind} {name}{on}: {what}{by}{again}", called(host))
+    format!("{timestamp} {}: {kind} {name}{on}: {what}{by}{again}", host_name(host))
 }
 
 #[cfg(test)]

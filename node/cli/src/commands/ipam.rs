@@ -1,4 +1,5 @@
-//! Allocation of addresses, subnets and VNIs: usage, and taking over those of lost hosts.
+//! The `ipam` commands, which show the usage of addresses, subnets and VNIs, and reclaim them from failed
+//! hosts.
 
 mod reclaim;
 
@@ -8,17 +9,17 @@ use netnode_api::{
     node::Who,
 };
 
-use super::{called, print_json, print_list};
+use super::{host_name, print_json, print_list};
 use crate::{
     Io,
     args::{Format, ipam::Ipam},
     failure::Failure,
     layout::{Cell, Column, print_table},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
-const SPACES: [Column; 8] = [
+const POOL_COLUMNS: [Column; 8] = [
     Column::new("NETWORK", 8),
     Column::new("SPACE", 16),
     Column::new("SIZE", 4).right(),
@@ -50,8 +51,8 @@ pub(super) async fn run(command: Ipam, client: &Client, io: &mut Io<'_>) -> Resu
         }
         Ipam::Reclaim { nodes, failed, yes, no_wait, json } => {
             let nodes = if failed { reclaim::failed(client).await? } else { nodes };
-            let how = reclaim::How { yes, wait: !no_wait, json: json.json };
-            reclaim::reclaim(client, io, nodes, how).await
+            let options = reclaim::Options { yes, wait: !no_wait, json: json.json };
+            reclaim::reclaim(client, io, nodes, options).await
         }
     }
 }
@@ -66,30 +67,30 @@ fn show(io: &mut Io<'_>, usage: &Usage, nodes: bool, format: Format) -> Result<(
             node_rows(&usage.spaces, format.wide),
         )?;
     } else {
-        print_list(io, format, &SPACES, &usage.spaces, |space| cells(space, format.wide))?;
+        print_list(io, format, &POOL_COLUMNS, &usage.spaces, |space| cells(space, format.wide))?;
     }
-    tell_warnings(io, &usage.spaces, &usage.silent)
+    print_warnings(io, &usage.spaces, &usage.silent)
 }
 
-/// Warnings go to standard error, so that the table stays a table.
-pub(super) fn tell_warnings(
+/// Prints warnings to standard error, which keeps the table parsable.
+pub(super) fn print_warnings(
     io: &mut Io<'_>,
     spaces: &[SpaceUsage],
     silent: &[Who],
 ) -> Result<(), Failure> {
-    let label = Look::Bad.paint("warning:", io.terminal.err_color);
+    let label = Tone::Bad.paint("warning:", io.terminal.err_color);
     for warning in spaces.iter().filter_map(|space| space.warning.as_ref()) {
         writeln!(io.err, "{label} {}", text::escaped(warning))?;
     }
     if !silent.is_empty() {
-        let silent: Vec<String> = silent.iter().map(called).collect();
+        let silent: Vec<String> = silent.iter().map(host_name).collect();
         let silent = silent.join(", ");
         writeln!(io.err, "{label} no response from {silent}; usage figures may be incomplete")?;
     }
     Ok(())
 }
 
-/// Each node's part, space after space.
+/// Returns one table row per pool and node.
 pub(super) fn node_rows(spaces: &[SpaceUsage], wide: bool) -> impl Iterator<Item = Vec<Cell>> {
     let lines = spaces.iter().flat_map(|space| space.nodes.iter().map(move |node| (space, node)));
     lines.map(move |(space, node)| {
@@ -97,7 +98,7 @@ pub(super) fn node_rows(spaces: &[SpaceUsage], wide: bool) -> impl Iterator<Item
         vec![
             Cell::new(space.network.as_deref().unwrap_or("-")),
             Cell::new(&*space.space),
-            Cell::new(called(&node.node)),
+            Cell::new(host_name(&node.node)),
             count(&node.used),
             count(&node.holds),
             count(node.free.as_deref().unwrap_or("?")),
@@ -114,7 +115,7 @@ fn cells(space: &SpaceUsage, wide: bool) -> Vec<Cell> {
         count(&space.size),
         count(&space.used),
         count(&space.free),
-        Cell::new(format!("{}%", space.percent)).look(look(space.percent)),
+        Cell::new(format!("{}%", space.percent)).tone(tone(space.percent)),
         Cell::new(space.ranges.to_string()),
         Cell::new(space.nodes.len().to_string()),
     ]
@@ -124,11 +125,11 @@ fn count(number: &str, wide: bool) -> String {
     if wide { number.to_owned() } else { text::count(number) }
 }
 
-fn look(percent: u8) -> Look {
+fn tone(percent: u8) -> Tone {
     match percent {
-        90.. => Look::Bad,
-        75.. => Look::Doubtful,
-        _ => Look::Good,
+        90.. => Tone::Bad,
+        75.. => Tone::Warning,
+        _ => Tone::Good,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Keys, rotation, and the join token.
+//! The `keys`, `token` and `join` commands, which show and rotate cluster keys and join tokens.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -10,7 +10,7 @@ use netnode_api::{
     keys::{Keys as Keyring, RotateToken, Rotation, RotationStep, Token as JoinToken},
 };
 
-use super::{called, print_json, print_list};
+use super::{host_name, print_json, print_list};
 use crate::{
     Io,
     args::{
@@ -19,12 +19,11 @@ use crate::{
     },
     failure::Failure,
     layout::{Cell, Column},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
-/// Interval of questions to the daemon.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const COLUMNS: [Column; 4] = [
     Column::new("KEY", 8),
@@ -51,9 +50,9 @@ async fn list(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fa
             Cell::new(&*key.id),
             Cell::new(key.epoch.to_string()),
             if key.primary {
-                Cell::new("seals").on_terminal("primary").look(Look::Good)
+                Cell::new("seals").on_terminal("primary").tone(Tone::Good)
             } else {
-                Cell::new("opens only").on_terminal("decrypt only").look(Look::Aside)
+                Cell::new("opens only").on_terminal("decrypt only").tone(Tone::Dimmed)
             },
             Cell::new(held),
         ]
@@ -72,11 +71,11 @@ async fn list(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fa
 }
 
 fn stragglers(keys: &Keyring) -> Option<String> {
-    let hosts: Vec<_> = keys.stragglers.iter().map(called).collect();
+    let hosts: Vec<_> = keys.stragglers.iter().map(host_name).collect();
     (!hosts.is_empty()).then(|| hosts.join(", "))
 }
 
-/// Whether nothing is left of a rotation but to wait for stragglers.
+/// Whether the rotation is complete on all hosts except stragglers.
 fn has_ended(keys: &Keyring) -> bool {
     match &keys.rotation {
         Rotation::Idle => true,
@@ -99,14 +98,14 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
             "key rotation started; run `netdbctl keys list` to see its progress"
         )?);
     }
-    let mut told = String::new();
+    let mut last_printed = String::new();
     while !has_ended(&now) || epoch(&now) <= epoch(&before) {
         let step = step(&now.rotation);
-        if step != told {
+        if step != last_printed {
             writeln!(io.err, "{step}")?;
-            told = step;
+            last_printed = step;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         now = client.keys().await?;
     }
     if json {
@@ -121,20 +120,20 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
     )?)
 }
 
-/// The epoch of the key that seals.
+/// The epoch of the primary key.
 fn epoch(keys: &Keyring) -> u64 {
     keys.keys.iter().find(|key| key.primary).map_or(0, |key| key.epoch)
 }
 
 fn step(rotation: &Rotation) -> String {
     let waiting = |what: &str, step: &RotationStep, done: &str| {
-        let nodes: Vec<_> = step.waiting_for.iter().map(|id| text::short(id)).collect();
+        let nodes: Vec<_> = step.waiting_for.iter().map(|id| text::short_id(id)).collect();
         let rest = if nodes.is_empty() {
             done.to_owned()
         } else {
             format!("waiting for {}", nodes.join(", "))
         };
-        format!("rotation: {what} key {}; {rest}", text::short(&step.key))
+        format!("rotation: {what} key {}; {rest}", text::short_id(&step.key))
     };
     match rotation {
         Rotation::Idle => "rotation: starting".to_owned(),
@@ -164,7 +163,7 @@ pub(super) async fn token(command: Token, client: &Client, io: &mut Io<'_>) -> R
     }
 }
 
-/// The token alone goes to standard output, so that scripts can take it as it is.
+/// Prints only the token to standard output, so that scripts can capture it.
 fn show(io: &mut Io<'_>, token: &JoinToken, json: bool) -> Result<(), Failure> {
     if json {
         return print_json(io, token);
@@ -172,7 +171,9 @@ fn show(io: &mut Io<'_>, token: &JoinToken, json: bool) -> Result<(), Failure> {
     writeln!(io.out, "{}", token.text)?;
     io.out.flush()?;
     match token.expires_us {
-        Some(us) => Ok(writeln!(io.err, "token {} is valid until {}", token.id, text::moment(us))?),
+        Some(us) => {
+            Ok(writeln!(io.err, "token {} is valid until {}", token.id, text::timestamp(us))?)
+        }
         None => Ok(writeln!(io.err, "token {} is valid until it is rotated", token.id)?),
     }
 }
@@ -206,6 +207,6 @@ pub(super) async fn join(client: &Client, io: &mut Io<'_>, json: bool) -> Result
     }
     let until = token
         .expires_us
-        .map(|us| writeln!(io.err, "The token is valid until {}.", text::moment(us)));
+        .map(|us| writeln!(io.err, "The token is valid until {}.", text::timestamp(us)));
     Ok(until.unwrap_or(Ok(()))?)
 }

@@ -1,4 +1,4 @@
-//! Backends and shares of virtual addresses.
+//! `lb show` prints the backends of each virtual address and their shares of the traffic.
 
 use netnode_api::{
     client::Client,
@@ -6,13 +6,13 @@ use netnode_api::{
     rows::RowState,
 };
 
-use super::{called, heading, print_json};
+use super::{heading, host_name, print_json};
 use crate::{
     Io,
     args::lb::Lb,
     failure::Failure,
     layout::{Cell, Column, print_fitted},
-    terminal::Look,
+    terminal::Tone,
 };
 
 const BACKENDS: [Column; 7] = [
@@ -53,18 +53,18 @@ fn show(io: &mut Io<'_>, of: &VirtualAddress) -> Result<(), Failure> {
 }
 
 fn cells(backend: &BackendShare) -> Vec<Cell> {
-    let look = match backend.node_state {
-        RowState::Failed => Look::Bad,
-        RowState::Alive => Look::Good,
-        _ => Look::Doubtful,
+    let tone = match backend.node_state {
+        RowState::Failed => Tone::Bad,
+        RowState::Alive => Tone::Good,
+        _ => Tone::Warning,
     };
     vec![
         Cell::new(&*backend.task),
         Cell::new(backend.address.as_deref().unwrap_or("-")),
-        Cell::new(called(&backend.node)),
-        Cell::new(backend.node_state.as_str()).look(look),
+        Cell::new(host_name(&backend.node)),
+        Cell::new(backend.node_state.as_str()).tone(tone),
         Cell::new(backend.weight.to_string()),
         Cell::new(format!("{:.1} %", backend.share_percent)),
-        Cell::new(backend.why.as_deref().unwrap_or_default()).look(Look::Doubtful),
+        Cell::new(backend.why.as_deref().unwrap_or_default()).tone(Tone::Warning),
     ]
 }

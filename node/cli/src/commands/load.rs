@@ -1,4 +1,4 @@
-//! Loading many rows from a file, one request for all of them.
+//! `table load` streams rows from a file to the daemon in a single request.
 
 mod lines;
 
@@ -15,23 +15,23 @@ use netnode_api::{
 
 use super::print_json;
 use crate::{Io, args::table::RowFormat, failure::Failure, text};
-pub(super) use lines::Dumped;
+pub(super) use lines::DumpedRow;
 use lines::{Line, Lines};
 
-/// What is loaded.
+/// The source and format of the rows.
 pub(super) struct Input<'a> {
-    /// A path, or standard input.
+    /// The input file; `None` for standard input.
     pub(super) file: Option<&'a Path>,
     pub(super) from: RowFormat,
-    /// The user chose the lifetime, whatever the rows had where they were dumped.
-    pub(super) is_sure: bool,
+    /// Whether `--lifetime` was given, which overrides the lifetime in a dump.
+    pub(super) has_explicit_lifetime: bool,
 }
 
 pub(super) async fn load(
     client: &Client,
     io: &mut Io<'_>,
     load: Load,
-    Input { file, from, is_sure }: Input<'_>,
+    Input { file, from, has_explicit_lifetime }: Input<'_>,
     json: bool,
 ) -> Result<(), Failure> {
     let mut opened;
@@ -45,12 +45,12 @@ pub(super) async fn load(
         None => (io.input, String::new()),
     };
     let mut sink = client.load(&load);
-    let assumed = (!is_sure).then_some(load.lifetime);
+    let assumed = (!has_explicit_lifetime).then_some(load.lifetime);
     let (mut lines, mut bad) = (Lines::new(input, source, from, assumed), 0);
     let stopped = loop {
         let wanted = match lines.next() {
             Ok(Some(Line::Row(row))) => sink.send(&row).await?,
-            // Sent along, so that the daemon counts lines as this file does.
+            // Send blank lines too, so that the daemon's line numbers match the file.
             Ok(Some(Line::Blank)) => sink.send_blank().await,
             Ok(Some(Line::Bad(what))) if load.keep_going => {
                 bad += 1;
@@ -72,7 +72,7 @@ pub(super) async fn load(
     if json {
         print_json(io, &loaded)?;
     } else {
-        tell(io, &load, &loaded)?;
+        print_summary(io, &load, &loaded)?;
     }
     if keyless > 0 {
         let skipped = text::counted(keyless, "line");
@@ -92,7 +92,7 @@ pub(super) async fn load(
     }
 }
 
-fn tell(io: &mut Io<'_>, load: &Load, loaded: &Loaded) -> Result<(), Failure> {
+fn print_summary(io: &mut Io<'_>, load: &Load, loaded: &Loaded) -> Result<(), Failure> {
     let Load { network, table, .. } = load;
     writeln!(io.out, "{} rows written to table {table} of network {network}", loaded.written)?;
     if let Some(unsaved) = &loaded.unsaved {

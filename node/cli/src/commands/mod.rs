@@ -1,4 +1,5 @@
-//! One function per command: asks the daemon, prints the answer.
+//! Dispatches commands, and provides their shared output helpers. Each command calls the daemon and prints
+//! the response.
 
 mod config;
 mod debug;
@@ -48,7 +49,7 @@ use crate::{
     },
     failure::Failure,
     layout::{Cell, Column, print_table},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -72,7 +73,8 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         }
         Command::Find { what, format } => hosts::find(client, io, &what, format).await,
         Command::Events { since, count, no_follow, follow, json } => {
-            // `tail` and `sort` wait for the end. Programs, which read JSON or count, go on as they asked.
+            // With `--since` in a pipe, don't follow by default, because `tail` and `sort` wait for EOF.
+            // `--json` and `--count` still follow.
             let is_piped = since.is_some() && io.terminal.width.is_none();
             let no_follow = no_follow || (is_piped && !follow && !json.json && count.is_none());
             let view =
@@ -173,7 +175,11 @@ async fn table(command: Table, client: &Client, io: &mut Io<'_>) -> Result<(), F
         Table::Load { network, table, input, file, from, lifetime, create, keep_going, json } => {
             let file = file.or(input).filter(|path| path.as_os_str() != "-");
             let operation = if create { Operation::Create } else { Operation::Upsert };
-            let file = load::Input { file: file.as_deref(), from, is_sure: lifetime.is_some() };
+            let file = load::Input {
+                file: file.as_deref(),
+                from,
+                has_explicit_lifetime: lifetime.is_some(),
+            };
             let lifetime = lifetime.unwrap_or(LifetimeArg::Cluster).into();
             let load = netnode_api::rows::Load { network, table, lifetime, operation, keep_going };
             load::load(client, io, load, file, json.json).await
@@ -181,7 +187,7 @@ async fn table(command: Table, client: &Client, io: &mut Io<'_>) -> Result<(), F
     }
 }
 
-/// One JSON document, on several lines for a reader, on one for a pipe.
+/// Prints JSON, indented on a terminal and compact in a pipe.
 fn print_json(io: &mut Io<'_>, document: &impl Serialize) -> Result<(), Failure> {
     let document = if io.terminal.width.is_some() {
         serde_json::to_string_pretty(document)?
@@ -191,12 +197,12 @@ fn print_json(io: &mut Io<'_>, document: &impl Serialize) -> Result<(), Failure>
     Ok(writeln!(io.out, "{}", text::json(&document))?)
 }
 
-/// One JSON object on one line.
+/// Prints one line of JSON Lines output.
 fn print_line(out: &mut dyn Write, object: &impl Serialize) -> Result<(), Failure> {
     Ok(writeln!(out, "{}", text::json(&serde_json::to_string(object)?))?)
 }
 
-/// A short list in the format asked for.
+/// Prints an in-memory list as a table, JSON or JSON Lines.
 fn print_list<T: Serialize>(
     io: &mut Io<'_>,
     format: Format,
@@ -213,7 +219,7 @@ fn print_list<T: Serialize>(
     print_items(io, columns, format.wide, items, cells)
 }
 
-/// Notes about the items of a table, below it, where no column cuts them. JSON has them in the items.
+/// Prints notes below a table, where they are not truncated. JSON output already includes them in the items.
 fn print_notes<'a>(
     io: &mut Io<'_>,
     format: Format,
@@ -222,13 +228,13 @@ fn print_notes<'a>(
     io.out.flush()?;
     for (name, notes) in items.into_iter().filter(|_| !format.json && !format.jsonl) {
         for note in notes {
-            writeln!(io.err, "{}", text::harmless(&format!("note: {name}: {note}")))?;
+            writeln!(io.err, "{}", text::escape_controls(&format!("note: {name}: {note}")))?;
         }
     }
     Ok(())
 }
 
-/// Items as the rows of a table.
+/// Prints a table with one row per item.
 fn print_items<T>(
     io: &mut Io<'_>,
     columns: &[Column],
@@ -239,16 +245,16 @@ fn print_items<T>(
     Ok(print_table(io.out, columns, io.terminal, wide, items.iter().map(cells))?)
 }
 
-/// Properties of one thing, a line each, behind labels of one width.
-fn print_facts(io: &mut Io<'_>, width: usize, facts: &[(&str, String)]) -> Result<(), Failure> {
+/// Prints one label and value per line, with labels padded to `width`.
+fn print_fields(io: &mut Io<'_>, width: usize, facts: &[(&str, String)]) -> Result<(), Failure> {
     for (label, text) in facts {
-        let label = Look::Heading.paint(&format!("{label:<width$}"), io.terminal.color);
+        let label = Tone::Heading.paint(&format!("{label:<width$}"), io.terminal.color);
         writeln!(io.out, "{label} {}", text::escaped(text))?;
     }
     Ok(())
 }
 
-/// Removes one thing after the other, also after one that can't be: scripts clean up by one such command.
+/// Removes each named object. Continues after failures, so that a script can clean up with a single command.
 async fn remove_each(
     io: &mut Io<'_>,
     names: &[String],
@@ -262,7 +268,7 @@ async fn remove_each(
             Ok(()) => writeln!(io.out, "{}", text::escaped(name))?,
             Err(error) => {
                 if let Some(before) = failed.replace(Failure::from(error)) {
-                    before.tell(io.err, io.terminal)?;
+                    before.report(io.err, io.terminal)?;
                 }
             }
         }
@@ -273,17 +279,21 @@ async fn remove_each(
     failed.map_or(Ok(()), Err)
 }
 
-/// A heading.
+/// Prints a section heading after a blank line.
 fn heading(io: &mut Io<'_>, text: &str) -> Result<(), Failure> {
-    Ok(writeln!(io.out, "\n{}", Look::Heading.paint(&text::harmless(text), io.terminal.color))?)
+    Ok(writeln!(
+        io.out,
+        "\n{}",
+        Tone::Heading.paint(&text::escape_controls(text), io.terminal.color)
+    )?)
 }
 
-/// The name of a node.
-fn called(who: &Who) -> String {
-    who.name.as_deref().map_or_else(|| text::short(&who.id).to_owned(), text::escaped)
+/// The escaped name of a host, or its short ID if it has no name.
+fn host_name(who: &Who) -> String {
+    who.name.as_deref().map_or_else(|| text::short_id(&who.id).to_owned(), text::escaped)
 }
 
-/// Asks somebody at the terminal; anything but a yes ends the command.
+/// Prompts for confirmation, and cancels the command unless the user answers yes.
 fn confirm(io: &mut Io<'_>, question: &str) -> Result<(), Failure> {
     write!(io.err, "{question} [y/N] ")?;
     io.err.flush()?;
@@ -295,13 +305,13 @@ fn confirm(io: &mut Io<'_>, question: &str) -> Result<(), Failure> {
     }
 }
 
-/// Progress of a node's copy of a network.
+/// A cell that shows whether a network's replica is in sync.
 fn sync_state(synced: bool, aside: usize) -> Cell {
     if aside > 0 {
-        Cell::new("rows set aside").on_terminal("rows deferred").look(Look::Bad)
+        Cell::new("rows set aside").on_terminal("rows deferred").tone(Tone::Bad)
     } else if synced {
-        Cell::new("in sync").look(Look::Good)
+        Cell::new("in sync").tone(Tone::Good)
     } else {
-        Cell::new("syncing").look(Look::Doubtful)
+        Cell::new("syncing").tone(Tone::Warning)
     }
 }

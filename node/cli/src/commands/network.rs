@@ -1,4 +1,4 @@
-//! Networks with a driver and subnets: creating, listing, inspecting and removing them.
+//! The `network` commands, which create, list, inspect and remove networks.
 
 use std::collections::BTreeMap;
 
@@ -6,20 +6,20 @@ use netnode_api::{
     client::Client,
     endpoints::Endpoint,
     ipam::SpaceUsage,
-    networks::{CreateNetwork, Network as Shown, NetworkDetail, Subnet},
+    networks::{CreateNetwork, Network as ApiNetwork, NetworkDetail, Subnet},
 };
 
 use super::{
     endpoint, heading,
-    ipam::{NODES, node_rows, tell_warnings},
-    print_facts, print_json, print_list, remove_each,
+    ipam::{NODES, node_rows, print_warnings},
+    print_fields, print_json, print_list, remove_each,
 };
 use crate::{
     Io,
     args::network::{Create, Network},
     failure::Failure,
     layout::{Cell, Column, print_fitted},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -41,7 +41,7 @@ const ENDPOINTS: [Column; 4] = [
 
 pub(super) async fn run(command: Network, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
-        Network::Create(wanted) => create(wanted, client, io).await,
+        Network::Create(options) => create(options, client, io).await,
         Network::Ls { format } => {
             let networks = client.networks().await?;
             print_list(io, format, &COLUMNS, &networks, cells)
@@ -63,30 +63,30 @@ pub(super) async fn run(command: Network, client: &Client, io: &mut Io<'_>) -> R
     }
 }
 
-async fn create(wanted: Create, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
-    let json = wanted.json.json;
+async fn create(options: Create, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    let json = options.json.json;
     let mut aux_addresses = BTreeMap::new();
-    for (name, address) in wanted.aux_address {
+    for (name, address) in options.aux_address {
         if let Some(first) = aux_addresses.insert(name.clone(), address.clone()) {
-            let told = format!(
+            let message = format!(
                 "--aux-address {name} is specified twice ({first} and {address}); use a different name for each address"
             );
-            return Err(Failure::Usage(told));
+            return Err(Failure::Usage(message));
         }
     }
     let request = CreateNetwork {
-        name: wanted.name,
-        driver: wanted.driver,
-        scope: wanted.scope,
-        subnets: wanted.subnet,
-        ip_ranges: wanted.ip_range,
-        gateways: wanted.gateway,
+        name: options.name,
+        driver: options.driver,
+        scope: options.scope,
+        subnets: options.subnet,
+        ip_ranges: options.ip_range,
+        gateways: options.gateway,
         aux_addresses,
-        options: wanted.opt.into_iter().collect(),
-        ipv6: wanted.ipv6,
-        internal: wanted.internal,
-        attachable: wanted.attachable,
-        labels: wanted.label.into_iter().collect(),
+        options: options.opt.into_iter().collect(),
+        ipv6: options.ipv6,
+        internal: options.internal,
+        attachable: options.attachable,
+        labels: options.label.into_iter().collect(),
         ..CreateNetwork::default()
     };
     let network = client.create_network(&request).await?;
@@ -96,10 +96,10 @@ async fn create(wanted: Create, client: &Client, io: &mut Io<'_>) -> Result<(), 
     Ok(writeln!(io.out, "{}", network.id)?)
 }
 
-fn cells(network: &Shown) -> Vec<Cell> {
+fn cells(network: &ApiNetwork) -> Vec<Cell> {
     let subnets: Vec<&str> = network.subnets.iter().map(|subnet| &*subnet.subnet).collect();
     vec![
-        Cell::new(text::short(&network.id)),
+        Cell::new(text::short_id(&network.id)),
         Cell::new(&*network.name),
         Cell::new(&*network.driver),
         Cell::new(&*network.scope),
@@ -108,21 +108,21 @@ fn cells(network: &Shown) -> Vec<Cell> {
     ]
 }
 
-fn state(network: &Shown) -> Cell {
+fn state(network: &ApiNetwork) -> Cell {
     let Some(conflict) = network.conflicts.first() else {
-        return Cell::new("ready").look(Look::Good);
+        return Cell::new("ready").tone(Tone::Good);
     };
-    let with = text::short(&conflict.with);
-    Cell::new(format!("conflict: network {with} already uses {}", conflict.claim)).look(Look::Bad)
+    let with = text::short_id(&conflict.with);
+    Cell::new(format!("conflict: network {with} already uses {}", conflict.claim)).tone(Tone::Bad)
 }
 
 fn endpoint_cells(endpoint: &Endpoint) -> Vec<Cell> {
-    let (state, look) = endpoint::state(&endpoint.state);
+    let (state, tone) = endpoint::state(&endpoint.state);
     vec![
         Cell::new(&*endpoint.name),
         Cell::new(endpoint.addresses.join(" ")),
         Cell::new(&*endpoint.interface),
-        Cell::new(state).look(look),
+        Cell::new(state).tone(tone),
     ]
 }
 
@@ -134,7 +134,7 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
         ("name", network.name.clone()),
         ("driver", network.driver.clone()),
         ("scope", network.scope.clone()),
-        ("created", text::moment(network.created_us)),
+        ("created", text::timestamp(network.created_us)),
         ("internal", yes(network.internal).to_owned()),
         ("attachable", yes(network.attachable).to_owned()),
     ];
@@ -160,12 +160,12 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
     if network.conflicts.is_empty() && detail.obstacle.is_none() {
         facts.push(("state", "ready".to_owned()));
     }
-    print_facts(io, 12, &facts)?;
+    print_fields(io, 12, &facts)?;
     if !detail.endpoints.is_empty() {
         heading(io, "endpoints on this host")?;
         print_fitted(io.out, &ENDPOINTS, io.terminal, detail.endpoints.iter().map(endpoint_cells))?;
     }
-    // Every node of the cluster holds free ones; `ipam usage --nodes` lists those as well.
+    // Every node owns some free addresses, so hide nodes that use none. `ipam usage --nodes` lists them all.
     let mut usage = detail.usage.clone();
     for space in &mut usage {
         space.nodes.retain(|node| node.used != "0");
@@ -174,7 +174,7 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
         heading(io, "addresses in use per host")?;
         print_fitted(io.out, &NODES, io.terminal, node_rows(&usage, false))?;
     }
-    tell_warnings(io, &detail.usage, &detail.silent)
+    print_warnings(io, &detail.usage, &detail.silent)
 }
 
 #[cfg(test)]

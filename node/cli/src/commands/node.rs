@@ -1,4 +1,4 @@
-//! The node itself: status, members, counters, reload, leave.
+//! The commands for the local node: `status`, `members`, `stats`, `metrics`, `reload` and `leave`.
 
 mod members;
 mod overview;
@@ -17,7 +17,7 @@ use crate::{
     Io,
     failure::Failure,
     layout::{Cell, Column, print_fitted},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -58,16 +58,21 @@ pub(super) async fn reload(client: &Client, io: &mut Io<'_>, json: bool) -> Resu
         return Ok(writeln!(io.out, "no settings changed")?);
     }
     for change in changed {
-        writeln!(io.out, "{}: {}", io.terminal.wording("in force", "applied"), shown(change))?;
+        writeln!(
+            io.out,
+            "{}: {}",
+            io.terminal.wording("in force", "applied"),
+            describe_change(change)
+        )?;
     }
     for change in needs_restart {
-        let label = Look::Doubtful.paint("needs a restart:", io.terminal.color);
-        writeln!(io.out, "{label} {}", shown(change))?;
+        let label = Tone::Warning.paint("needs a restart:", io.terminal.color);
+        writeln!(io.out, "{label} {}", describe_change(change))?;
     }
     Ok(())
 }
 
-fn shown(change: &Change) -> String {
+fn describe_change(change: &Change) -> String {
     let or_unset = |text: &Option<String>| text.clone().unwrap_or_else(|| "(not set)".to_owned());
     let (from, to) = (or_unset(&change.from), or_unset(&change.to));
     text::escaped(&format!("{} {from} -> {to}", change.setting))
@@ -88,7 +93,7 @@ pub(super) async fn leave(
     if json {
         return print_json(io, &left);
     }
-    let label = Look::Bad.paint("warning:", io.terminal.err_color);
+    let label = Tone::Bad.paint("warning:", io.terminal.err_color);
     for warning in &left.warnings {
         writeln!(io.err, "{label} {}", text::escaped(warning))?;
     }
@@ -113,7 +118,7 @@ async fn confirm_leave(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> 
     if let Some(warning) =
         client.wireguard().await.ok().and_then(|it| it.leave_warning(&status.node))
     {
-        writeln!(io.err, "{} {warning}", Look::Bad.paint("warning:", io.terminal.err_color))?;
+        writeln!(io.err, "{} {warning}", Tone::Bad.paint("warning:", io.terminal.err_color))?;
     }
     let question =
         format!("Permanently remove host {} from cluster {}?", status.name, status.cluster);

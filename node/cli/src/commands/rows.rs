@@ -1,4 +1,4 @@
-//! Reading rows: sums, dumps, single keys.
+//! The commands that read rows: `table ls`, `table dump` and `table get`.
 
 use netnode_api::{
     Payload,
@@ -16,7 +16,7 @@ use crate::{
     },
     failure::Failure,
     layout::{Cell, Column, Layout},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -28,13 +28,13 @@ const COLUMNS: [Column; 10] = [
     Column::new("KEY", 6),
     Column::new("VALUE", 10),
     Column::new("OWNER", 6),
-    Column::new("DOT", 7).titled("WRITE ID").first_to_go(),
+    Column::new("DOT", 7).titled("WRITE ID").low_priority(),
     Column::new("STAMP", 8).titled("WRITTEN"),
     Column::new("AGE", 4).right(),
     Column::new("STATE", 6),
 ];
 
-const SUMS: [Column; 6] = [
+const SUMMARY_COLUMNS: [Column; 6] = [
     Column::new("NETWORK", 8),
     Column::new("TABLE", 8),
     Column::new("LIFE", 7),
@@ -58,7 +58,7 @@ pub(super) async fn ls(
     format: Format,
 ) -> Result<(), Failure> {
     let tables = client.tables(&RowQuery { network, ..RowQuery::default() }).await?;
-    print_list(io, format, &SUMS, &tables, |table| {
+    print_list(io, format, &SUMMARY_COLUMNS, &tables, |table| {
         vec![
             Cell::new(&*table.network),
             Cell::new(&*table.table),
@@ -128,7 +128,7 @@ pub(super) async fn get(
     }
 }
 
-/// Bytes from the command line.
+/// Decodes a key or value argument from text or hexadecimal.
 pub(super) fn bytes(text: &str, hex: bool, what: &str) -> Result<Payload, Failure> {
     let encoding = if hex { Encoding::Hex } else { Encoding::Text };
     let usage = |error| Failure::Usage(format!("invalid {what} {}: {error}", text::escaped(text)));
@@ -173,7 +173,7 @@ async fn print_rows(
 /// The format of a row's cells.
 #[derive(Clone, Copy)]
 struct RowView {
-    /// Ids and moments in full.
+    /// Whether to show full timestamps.
     full: bool,
     raw: bool,
 }
@@ -181,9 +181,9 @@ struct RowView {
 impl RowView {
     fn cells(self, row: &Row) -> Vec<Cell> {
         let stamp = if self.full {
-            text::moment(row.stamp_us)
+            text::timestamp(row.stamp_us)
         } else {
-            text::short_moment(row.stamp_us, row.age_ms)
+            text::short_timestamp(row.stamp_us, row.age_ms)
         };
         vec![
             Cell::new(&*row.network),
@@ -192,15 +192,15 @@ impl RowView {
             Cell::new(text::payload(&row.key)),
             Cell::new(value(row, self.raw)),
             Cell::new(owner(row)),
-            Cell::new(row.dot.to_string()).look(Look::Aside),
-            Cell::new(stamp).look(Look::Aside),
+            Cell::new(row.dot.to_string()).tone(Tone::Dimmed),
+            Cell::new(stamp).tone(Tone::Dimmed),
             Cell::new(text::age(row.age_ms)),
-            Cell::new(row.state.as_str()).look(look(row.state)),
+            Cell::new(row.state.as_str()).tone(tone(row.state)),
         ]
     }
 }
 
-/// A row's value: field by field where the daemon knows how, else as it is.
+/// Formats a row's value as decoded fields if the daemon provides them, or else as raw bytes.
 pub(super) fn value(row: &Row, raw: bool) -> String {
     match &row.decoded {
         Some(fields) if !raw => {
@@ -211,21 +211,21 @@ pub(super) fn value(row: &Row, raw: bool) -> String {
     }
 }
 
-/// The owner's name, else the start of its id, else a dash.
+/// The owner's name or short ID, or a dash if the row has no owner.
 pub(super) fn owner(row: &Row) -> String {
     match (&row.owner_name, &row.owner) {
         (Some(name), _) => text::escaped(name),
-        (None, Some(id)) => text::short(id).to_owned(),
+        (None, Some(id)) => text::short_id(id).to_owned(),
         (None, None) => "-".to_owned(),
     }
 }
 
-fn look(state: RowState) -> Look {
+fn tone(state: RowState) -> Tone {
     match state {
-        RowState::Alive => Look::Good,
-        RowState::Suspect | RowState::Restarting => Look::Doubtful,
-        RowState::Failed => Look::Bad,
-        RowState::Unknown => Look::Aside,
+        RowState::Alive => Tone::Good,
+        RowState::Suspect | RowState::Restarting => Tone::Warning,
+        RowState::Failed => Tone::Bad,
+        RowState::Unknown => Tone::Dimmed,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Scopes of gossip: which there are, who is attached, and attaching this node.
+//! The `scope` commands, which list gossip scopes and their peers, and attach or detach this node.
 
 use std::time::Duration;
 
@@ -11,12 +11,11 @@ use crate::{
     args::{Format, Scope},
     failure::Failure,
     layout::{Cell, Column, Layout},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
-/// Interval of questions to the daemon.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const COLUMNS: [Column; 7] = [
     Column::new("NETWORK", 10),
@@ -78,9 +77,9 @@ async fn ls(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fail
         layout.row(io.out, cells)?;
     }
     for network in elsewhere {
-        let unknown = || Cell::new("-").look(Look::Aside);
+        let unknown = || Cell::new("-").tone(Tone::Dimmed);
         let peers = Cell::new(network.nodes.to_string());
-        let state = Cell::new("elsewhere").on_terminal("not attached").look(Look::Aside);
+        let state = Cell::new("elsewhere").on_terminal("not attached").tone(Tone::Dimmed);
         let name = Cell::new(&*network.name);
         layout.row(io.out, vec![name, state, unknown(), unknown(), unknown(), peers, unknown()])?;
     }
@@ -98,7 +97,7 @@ async fn attach(
     if json && !wait {
         return print_json(io, &attached);
     }
-    // The tables of a network are called by its id.
+    // A network's scope is named after the network's ID.
     let scope = attached.name.as_str();
     if !json && scope == network {
         writeln!(io.out, "attached to network {network}")?;
@@ -116,13 +115,13 @@ async fn attach(
                 return Ok(writeln!(io.out, "in sync: {} rows", found.entries)?);
             }
             Some(found) if found.aside > 0 => {
-                let told = format!(
+                let message = format!(
                     "network {network} cannot finish syncing because some rows have timestamps in \
                      the future; run `netdbctl doctor` to check the clocks"
                 );
-                return Err(Failure::Failed(told));
+                return Err(Failure::Failed(message));
             }
-            Some(_) => tokio::time::sleep(POLL).await,
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             None => {
                 let gone = format!(
                     "this host was detached from network {network} before it finished syncing"

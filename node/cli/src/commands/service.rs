@@ -6,27 +6,27 @@ use netnode_api::{
     error::{Code, Problem},
     rows::RowState,
     services::{
-        Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as Shown,
+        Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as ApiService,
         ServiceDetail, ServiceState, UpdateService,
     },
 };
 
 use super::{
-    called, heading, print_facts, print_items, print_json, print_list, print_notes, remove_each,
+    heading, host_name, print_fields, print_items, print_json, print_list, print_notes, remove_each,
 };
 use crate::{
     Io,
     args::service::{Create, Service, Update},
     failure::Failure,
     layout::{Cell, Column},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
 const COLUMNS: [Column; 7] = [
     Column::new("NAME", 8),
     Column::new("NETWORK", 8),
-    Column::new("MODE", 5).first_to_go(),
+    Column::new("MODE", 5).low_priority(),
     Column::new("VIP", 12),
     Column::new("PORTS", 8).essential(),
     Column::new("READY", 5),
@@ -40,7 +40,7 @@ const BACKEND_SUMMARY: [Column; 6] = [
     Column::new("ADDRESSES", 14),
     Column::new("STATE", 5),
     Column::new("WEIGHT", 4).right(),
-    Column::new("ENDPOINT", 8).first_to_go(),
+    Column::new("ENDPOINT", 8).low_priority(),
 ];
 
 /// The columns of `service inspect` in piped output.
@@ -56,7 +56,7 @@ const BACKENDS: [Column; 7] = [
 
 pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
-        Service::Create(wanted) => create(wanted, client, io).await,
+        Service::Create(options) => create(options, client, io).await,
         Service::Ls { format } => {
             let services = client.services().await?;
             print_list(io, format, &COLUMNS, &services, cells)?;
@@ -76,7 +76,7 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
             let detail = client.service(&service).await?;
             if json.json { print_json(io, &detail) } else { inspect(io, &detail, wide) }
         }
-        Service::Update(wanted) => update(wanted, client, io).await,
+        Service::Update(options) => update(options, client, io).await,
         Service::Rm { services, json } => {
             let remove = async |name: &str| client.remove_service(name).await;
             remove_each(io, &services, json.json, remove).await
@@ -84,20 +84,20 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
     }
 }
 
-async fn create(wanted: Create, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
-    let json = wanted.json.json;
+async fn create(options: Create, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    let json = options.json.json;
     let request = CreateService {
-        name: wanted.name,
-        network: wanted.network,
-        mode: Some(wanted.endpoint_mode),
-        vips: wanted.vip,
-        ports: wanted.publish,
-        labels: wanted.label.into_iter().collect(),
-        prefer_local: wanted.prefer_local,
-        external_traffic: wanted.external_traffic,
-        publish_on: wanted.publish_on,
-        health_port: wanted.health_port,
-        aliases: wanted.alias,
+        name: options.name,
+        network: options.network,
+        mode: Some(options.endpoint_mode),
+        vips: options.vip,
+        ports: options.publish,
+        labels: options.label.into_iter().collect(),
+        prefer_local: options.prefer_local,
+        external_traffic: options.external_traffic,
+        publish_on: options.publish_on,
+        health_port: options.health_port,
+        aliases: options.alias,
     };
     let service = client.create_service(&request).await?;
     if json {
@@ -106,32 +106,32 @@ async fn create(wanted: Create, client: &Client, io: &mut Io<'_>) -> Result<(), 
     Ok(writeln!(io.out, "{}", service.id)?)
 }
 
-async fn update(wanted: Update, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn update(options: Update, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let request = UpdateService {
-        mode: wanted.endpoint_mode,
-        vips: wanted.vip,
-        publish: wanted.publish_add,
-        unpublish: wanted.publish_rm,
-        label: wanted.label_add.into_iter().collect(),
-        unlabel: wanted.label_rm,
-        prefer_local: wanted.prefer_local,
-        external_traffic: wanted.external_traffic,
-        publish_on: wanted.publish_on,
-        health_port: wanted.health_port,
+        mode: options.endpoint_mode,
+        vips: options.vip,
+        publish: options.publish_add,
+        unpublish: options.publish_rm,
+        label: options.label_add.into_iter().collect(),
+        unlabel: options.label_rm,
+        prefer_local: options.prefer_local,
+        external_traffic: options.external_traffic,
+        publish_on: options.publish_on,
+        health_port: options.health_port,
     };
-    let service = client.update_service(&wanted.service, &request).await?;
-    if wanted.json.json {
+    let service = client.update_service(&options.service, &request).await?;
+    if options.json.json {
         return print_json(io, &service);
     }
-    Ok(writeln!(io.out, "{}", text::escaped(&wanted.service))?)
+    Ok(writeln!(io.out, "{}", text::escaped(&options.service))?)
 }
 
-fn cells(service: &Shown) -> Vec<Cell> {
-    let network = service.network_name.as_deref().unwrap_or(text::short(&service.network));
+fn cells(service: &ApiService) -> Vec<Cell> {
+    let network = service.network_name.as_deref().unwrap_or(text::short_id(&service.network));
     let ports: Vec<String> = service.ports.iter().map(port).collect();
-    let (state, look) = match &*service.degraded {
+    let (state, tone) = match &*service.degraded {
         [_, ..] if service.state == ServiceState::Ready => {
-            (format!("degraded: {}", service.degraded.join("; ")), Look::Bad)
+            (format!("degraded: {}", service.degraded.join("; ")), Tone::Bad)
         }
         _ => state(&service.state),
     };
@@ -142,26 +142,26 @@ fn cells(service: &Shown) -> Vec<Cell> {
         Cell::new(service.vips.join(" ")),
         Cell::new(ports.join(" ")),
         Cell::new(ready(service)),
-        Cell::new(state).look(look),
+        Cell::new(state).tone(tone),
     ]
 }
 
-/// Backends that are ready, of all, if somebody who knows them answered.
-fn ready(service: &Shown) -> String {
+/// The backend count as `READY/TOTAL`, or a dash if no host on the network responded.
+fn ready(service: &ApiService) -> String {
     service
         .backends
         .map_or_else(|| "-".to_owned(), |count| format!("{}/{}", count.ready, count.all))
 }
 
-fn state(state: &ServiceState) -> (String, Look) {
+fn state(state: &ServiceState) -> (String, Tone) {
     match state {
-        ServiceState::Ready => ("ready".into(), Look::Good),
-        ServiceState::Pending(why) => (format!("pending: {why}"), Look::Aside),
-        ServiceState::Conflict(with) => (format!("conflict: {with}"), Look::Bad),
+        ServiceState::Ready => ("ready".into(), Tone::Good),
+        ServiceState::Pending(why) => (format!("pending: {why}"), Tone::Dimmed),
+        ServiceState::Conflict(with) => (format!("conflict: {with}"), Tone::Bad),
     }
 }
 
-/// As it was asked for.
+/// Formats a port in the short `--publish` syntax, followed by any non-default mode.
 fn port(port: &PublishedPort) -> String {
     let mode = if port.mode == "ingress" { String::new() } else { format!("({})", port.mode) };
     format!("{}{mode}", PublishedPort { mode: "ingress".to_owned(), ..port.clone() })
@@ -175,7 +175,7 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
         ("name", service.name.clone()),
         ("network", network.to_owned()),
         ("mode", service.mode.clone()),
-        ("created", text::moment(service.created_us)),
+        ("created", text::timestamp(service.created_us)),
         ("state", state(&service.state).0),
         ("ready", ready(service)),
     ];
@@ -211,12 +211,12 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
         };
         facts.push((
             io.terminal.wording("hindered", "problem"),
-            format!("{endpoint} on {}: {how}", called(node)),
+            format!("{endpoint} on {}: {how}", host_name(node)),
         ));
     }
     facts.extend(service.degraded.iter().map(|why| ("degraded", why.clone())));
     facts.extend(service.notes.iter().map(|note| ("note", note.clone())));
-    print_facts(io, 12, &facts)?;
+    print_fields(io, 12, &facts)?;
     match &detail.backends {
         Some(backends) => {
             heading(io, "backends")?;
@@ -240,13 +240,13 @@ fn backend_summary(backend: &Backend) -> Vec<Cell> {
     ];
     let problems: Vec<_> = problems.into_iter().flatten().collect();
     let state = if problems.is_empty() {
-        Cell::new("ready").look(Look::Good)
+        Cell::new("ready").tone(Tone::Good)
     } else {
-        Cell::new(problems.join(", ")).look(Look::Doubtful)
+        Cell::new(problems.join(", ")).tone(Tone::Warning)
     };
     vec![
         Cell::new(&*backend.task),
-        Cell::new(called(&backend.node)),
+        Cell::new(host_name(&backend.node)),
         Cell::new(backend.addresses.join(" ")),
         state,
         Cell::new(backend.weight.to_string()),
@@ -255,20 +255,20 @@ fn backend_summary(backend: &Backend) -> Vec<Cell> {
 }
 
 fn backend(backend: &Backend) -> Vec<Cell> {
-    let look = match backend.node_state {
-        RowState::Alive => Look::Good,
-        RowState::Failed => Look::Bad,
-        _ => Look::Doubtful,
+    let tone = match backend.node_state {
+        RowState::Alive => Tone::Good,
+        RowState::Failed => Tone::Bad,
+        _ => Tone::Warning,
     };
-    let good = |is_good| if is_good { Look::Good } else { Look::Doubtful };
+    let good = |is_good| if is_good { Tone::Good } else { Tone::Warning };
     vec![
         Cell::new(&*backend.task),
         Cell::new(backend.addresses.join(" ")),
-        Cell::new(called(&backend.node)),
-        Cell::new(backend.node_state.as_str()).look(look),
+        Cell::new(host_name(&backend.node)),
+        Cell::new(backend.node_state.as_str()).tone(tone),
         Cell::new(backend.weight.to_string()),
-        Cell::new(&*backend.health).look(good(backend.health == "healthy")),
-        Cell::new(&*backend.state).look(good(backend.state == "ready")),
+        Cell::new(&*backend.health).tone(good(backend.health == "healthy")),
+        Cell::new(&*backend.state).tone(good(backend.state == "ready")),
     ]
 }
 
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
     use crate::{layout::print_table, terminal::Terminal};
 
-    fn shown(backends: Option<BackendCount>, state: ServiceState) -> Shown {
+    fn shown(backends: Option<BackendCount>, state: ServiceState) -> ApiService {
         let published = |published| PublishedPort {
             protocol: "tcp".into(),
             published,
@@ -288,7 +288,7 @@ mod tests {
             bind: Some("2001:db8::1".into()),
             count: None,
         };
-        Shown {
+        ApiService {
             id: "00".repeat(16),
             name: "a-service-with-a-long-name".into(),
             network: "11".repeat(16),

@@ -1,7 +1,7 @@
-//! Rows as CSV, for spreadsheets: what a cell holds is never taken for a formula, and can be read back.
+//! Writes and reads rows as CSV, losslessly and without formula injection in spreadsheets.
 //!
-//! A cell that would begin a formula gets an apostrophe before it. Bytes that are no plain text are in hexadecimal,
-//! and the column `encoding` says so.
+//! A cell that looks like a formula is prefixed with an apostrophe. Binary data is written in hexadecimal, as
+//! indicated by the `encoding` column.
 
 use std::io::Write;
 
@@ -11,16 +11,16 @@ use netnode_api::{
     rows::{Lifetime, Row},
 };
 
-use super::load::Dumped;
+use super::load::DumpedRow;
 use crate::{failure::Failure, text};
 
-/// What a dump has.
+/// The header row of a dump.
 const COLUMNS: [&str; 9] =
     ["network", "table", "lifetime", "key", "value", "encoding", "owner", "written", "state"];
 /// Separators that spreadsheets use, depending on the language.
 const SEPARATORS: [u8; 3] = *b",;\t";
-/// What makes a spreadsheet calculate.
-const FORMULA: [char; 11] = ['=', '+', '-', '@', '\t', '\r', '\n', '＝', '＋', '－', '＠'];
+/// The leading characters that make a spreadsheet evaluate a cell.
+const FORMULA_PREFIXES: [char; 11] = ['=', '+', '-', '@', '\t', '\r', '\n', '＝', '＋', '－', '＠'];
 
 /// Prints the heading.
 pub(super) fn head(out: &mut dyn Write) -> Result<(), Failure> {
@@ -37,7 +37,7 @@ pub(super) fn row(out: &mut dyn Write, row: &Row) -> Result<(), Failure> {
     let lifetime = row.lifetime.as_str().to_owned();
     let owner = row.owner_name.as_deref().or(row.owner.as_deref()).unwrap_or_default();
     let (network, table, owner) = (cell(&row.network), cell(&row.table), cell(owner));
-    let (written, state) = (text::moment(row.stamp_us), row.state.as_str().to_owned());
+    let (written, state) = (text::timestamp(row.stamp_us), row.state.as_str().to_owned());
     write(out, &[network, table, lifetime, key, value, encoding.into(), owner, written, state])
 }
 
@@ -50,21 +50,21 @@ fn write(out: &mut dyn Write, cells: &[String]) -> Result<(), Failure> {
 }
 
 fn cell(text: &str) -> String {
-    if is_guarded(text) { format!("'{text}") } else { text.to_owned() }
+    if needs_apostrophe(text) { format!("'{text}") } else { text.to_owned() }
 }
 
-/// Whether a text gets an apostrophe: where it begins a formula, or such an apostrophe would be taken off it.
-fn is_guarded(text: &str) -> bool {
+/// Whether `text` looks like a formula, or like an escaped formula that would lose its apostrophe on loading.
+fn needs_apostrophe(text: &str) -> bool {
     let rest = text.trim_start_matches('\'');
-    rest.starts_with(FORMULA)
+    rest.starts_with(FORMULA_PREFIXES)
 }
 
-/// The text of a cell.
-fn uncell(cell: &str) -> &str {
-    cell.strip_prefix('\'').filter(|rest| is_guarded(rest)).unwrap_or(cell)
+/// Removes the apostrophe that [`cell`] adds.
+fn unescape_cell(cell: &str) -> &str {
+    cell.strip_prefix('\'').filter(|rest| needs_apostrophe(rest)).unwrap_or(cell)
 }
 
-/// The places of the columns that a load needs.
+/// The separator and column indices of a CSV file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Columns {
     separator: u8,
@@ -77,21 +77,21 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    /// Finds them in the heading.
+    /// Detects the separator and columns from the header row.
     pub(super) fn of(heading: &[u8]) -> Result<Self, String> {
         let found = SEPARATORS.into_iter().find_map(|separator| {
             let names = cells(heading, separator).ok()?;
-            let place = |wanted: &str| {
+            let index = |wanted: &str| {
                 names.iter().position(|name| name.trim().eq_ignore_ascii_case(wanted))
             };
-            let (network, table, encoding) = (place("network"), place("table"), place("encoding"));
+            let (network, table, encoding) = (index("network"), index("table"), index("encoding"));
             Some(Self {
                 separator,
-                key: place("key")?,
-                value: place("value")?,
+                key: index("key")?,
+                value: index("value")?,
                 network,
                 table,
-                lifetime: place("lifetime"),
+                lifetime: index("lifetime"),
                 encoding,
             })
         });
@@ -100,10 +100,10 @@ impl Columns {
         })
     }
 
-    /// The row of a record.
-    pub(super) fn row(&self, record: &[u8]) -> Result<Dumped, String> {
+    /// Parses one CSV record into a row.
+    pub(super) fn row(&self, record: &[u8]) -> Result<DumpedRow, String> {
         let cells = cells(record, self.separator)?;
-        let at = |place: usize| cells.get(place).map_or("", |cell| uncell(cell));
+        let at = |index: usize| cells.get(index).map_or("", |cell| unescape_cell(cell));
         let encoding = match self.encoding.map_or("", at) {
             "hex" => Encoding::Hex,
             "text" | "" => Encoding::Text,
@@ -119,9 +119,9 @@ impl Columns {
             "cluster" => Some(Lifetime::Cluster),
             _ => None,
         };
-        let decoded = |place| encoding.decode(at(place)).map(Payload);
-        let named = |place: Option<usize>| place.map(|place| at(place).to_owned());
-        Ok(Dumped {
+        let decoded = |index| encoding.decode(at(index)).map(Payload);
+        let named = |index: Option<usize>| index.map(|index| at(index).to_owned());
+        Ok(DumpedRow {
             network: named(self.network),
             table: named(self.table),
             lifetime,
@@ -181,7 +181,7 @@ mod tests {
             head(&mut heading).unwrap();
             row(&mut record, &one).unwrap();
             let shown = cells(&record, b',').unwrap();
-            assert!(shown.iter().all(|cell| !cell.starts_with(FORMULA)), "{shown:?}");
+            assert!(shown.iter().all(|cell| !cell.starts_with(FORMULA_PREFIXES)), "{shown:?}");
             let read = Columns::of(&heading).unwrap().row(&record).unwrap();
             assert_eq!((read.key, read.value), (one.key, one.value));
             assert_eq!(read.table.as_deref(), Some("t"));

@@ -1,4 +1,4 @@
-//! The move of the cluster to a new version of the protocol.
+//! The `upgrade` commands, which show and finish a protocol version upgrade.
 
 use netnode_api::{client::Client, upgrade::Upgrade};
 
@@ -16,13 +16,13 @@ pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
     Ok(writeln!(io.out, "{}{}", io.terminal.wording("", "protocol version "), summary(&upgrade))?)
 }
 
-/// The version that the cluster follows, and what the next one waits for.
+/// Describes the cluster's protocol version and any pending upgrade.
 pub(super) fn summary(upgrade: &Upgrade) -> String {
     let Upgrade { protocol, speaks, behind, moves_in_ms } = upgrade;
     if let Some(left) = moves_in_ms {
         return format!(
             "{protocol}; all hosts support the next version, and the cluster will switch in about {}",
-            text::span(*left)
+            text::duration(*left)
         );
     }
     if speaks <= protocol || behind.is_empty() {
@@ -31,7 +31,7 @@ pub(super) fn summary(upgrade: &Upgrade) -> String {
     let hosts: Vec<String> = behind
         .iter()
         .map(|host| {
-            let name = host.name.as_deref().unwrap_or_else(|| text::short(&host.id));
+            let name = host.name.as_deref().unwrap_or_else(|| text::short_id(&host.id));
             format!("{} ({})", text::escaped(name), host.state.as_str())
         })
         .collect();

@@ -3,7 +3,7 @@
 use netnode_api::client::Client;
 use serde_json::json;
 
-use super::{print_facts, print_json};
+use super::{print_fields, print_json};
 use crate::{Io, failure::Failure, text};
 
 const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -11,13 +11,13 @@ const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(super) async fn version(client: &Client, io: &mut Io<'_>, json: bool) -> Result<(), Failure> {
     if !json {
         // Printed first, because an unresponsive daemon delays the rest until the timeout.
-        print_facts(io, 8, &[("netdbctl", CLIENT_VERSION.to_owned())])?;
+        print_fields(io, 8, &[("netdbctl", CLIENT_VERSION.to_owned())])?;
         io.out.flush()?;
     }
     let daemon = match client.status().await {
         Ok(status) => Some(status.version),
         Err(error) => {
-            let cause = text::harmless(&error.to_string());
+            let cause = text::escape_controls(&error.to_string());
             writeln!(io.err, "warning: failed to get the daemon's version: {cause}")?;
             None
         }
@@ -25,5 +25,5 @@ pub(super) async fn version(client: &Client, io: &mut Io<'_>, json: bool) -> Res
     if json {
         return print_json(io, &json!({ "client": CLIENT_VERSION, "daemon": daemon }));
     }
-    print_facts(io, 8, daemon.map(|version| ("netnode", version)).as_slice())
+    print_fields(io, 8, daemon.map(|version| ("netnode", version)).as_slice())
 }

@@ -1,4 +1,4 @@
-//! Following a table: one line per event.
+//! `table watch` prints a line for each change to a table.
 
 use netnode_api::{
     client::Client,
@@ -13,7 +13,7 @@ use crate::{
     Io,
     args::table::Select,
     failure::Failure,
-    terminal::{Look, Terminal},
+    terminal::{Terminal, Tone},
     text,
 };
 
@@ -22,7 +22,7 @@ use crate::{
 pub(super) struct View {
     pub(super) jsonl: bool,
     pub(super) raw: bool,
-    /// Leave out what was there at the start.
+    /// Whether to skip the initial snapshot of existing rows.
     pub(super) changes: bool,
     pub(super) count: Option<u64>,
 }
@@ -47,7 +47,7 @@ pub(super) async fn watch(
         } else {
             writeln!(io.out, "{}", line(&event, view.raw, io.terminal))?;
         }
-        // A reader in a pipe gets each line at once.
+        // Flush, so that a pipe receives each event immediately.
         io.out.flush()?;
         left = left.map(|left| left - 1);
     }
@@ -63,31 +63,31 @@ fn line(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
     match event {
         WatchEvent::Created { row } => {
             let text = format!("+ {} = {}", of(row), value(row, raw));
-            Look::Good.paint(&text, color)
+            Tone::Good.paint(&text, color)
         }
         WatchEvent::Updated { row, old } if old.dot == row.dot => {
             let text = format!("~ {} owner is {}", of(row), row.state.as_str());
-            Look::Doubtful.paint(&text, color)
+            Tone::Warning.paint(&text, color)
         }
         WatchEvent::Updated { row, old } => {
             let was = text::payload(&old.value);
             let text = format!("~ {} = {} (was {was})", of(row), value(row, raw));
-            Look::Doubtful.paint(&text, color)
+            Tone::Warning.paint(&text, color)
         }
         WatchEvent::Deleted { row, reason } => {
             let text = format!("- {} {}", of(row), reason.as_str());
-            Look::Bad.paint(&text, color)
+            Tone::Bad.paint(&text, color)
         }
         WatchEvent::Snapshot => {
             // Scripts wait for this line.
             let released = "= everything that was there has been told";
-            Look::Aside.paint(
+            Tone::Dimmed.paint(
                 terminal.wording(released, "= end of existing rows; watching for changes"),
                 color,
             )
         }
         WatchEvent::End => {
-            Look::Aside.paint(terminal.wording("= netnode stops", "= netnode is stopping"), color)
+            Tone::Dimmed.paint(terminal.wording("= netnode stops", "= netnode is stopping"), color)
         }
     }
 }

@@ -8,7 +8,7 @@ use netnode_api::{
 };
 
 use super::print_json;
-use crate::{Io, failure::Failure, terminal::Look, text};
+use crate::{Io, failure::Failure, terminal::Tone, text};
 
 /// Lookups, path tests and connections may all time out, one after the other.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -30,12 +30,12 @@ pub(super) async fn why(
 }
 
 fn print(io: &mut Io<'_>, step: &Step) -> Result<(), Failure> {
-    let (label, look) = match step.result {
-        StepResult::Ok => ("ok  ", Look::Good),
-        StepResult::Fail => ("FAIL", Look::Bad),
-        _ => ("warn", Look::Doubtful),
+    let (label, tone) = match step.result {
+        StepResult::Ok => ("ok  ", Tone::Good),
+        StepResult::Fail => ("FAIL", Tone::Bad),
+        _ => ("warn", Tone::Warning),
     };
-    let (label, check) = (look.paint(label, io.terminal.color), text::escaped(&step.check));
+    let (label, check) = (tone.paint(label, io.terminal.color), text::escaped(&step.check));
     writeln!(io.out, "{label}  {check:<8}  {}", text::escaped(&step.detail))?;
     if let Some(advice) = &step.advice {
         writeln!(io.out, "      {}", text::escaped(advice))?;

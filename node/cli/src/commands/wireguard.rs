@@ -1,4 +1,4 @@
-//! WireGuard between the hosts: its state, and the switch.
+//! The `wireguard` commands, which show WireGuard's status and turn it on or off.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use crate::{
     args::wireguard::{Switch, WireGuard as Command},
     failure::Failure,
     layout::{Cell, Column, print_fitted},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
-/// How long the hosts may take to follow the switch, and the time between two looks.
-const PATIENCE: Duration = Duration::from_secs(90);
-const PERIOD: Duration = Duration::from_millis(250);
+/// The time allowed for all hosts to turn WireGuard on or off.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const HOSTS: [Column; 6] = [
     Column::new("NAME", 8),
@@ -35,8 +35,8 @@ const HOSTS: [Column; 6] = [
 pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let (mut state, json) = match command {
         Command::Status { json } => (client.wireguard().await?, json.json),
-        Command::On(how) => (switch(client, io, true, &how).await?, how.json.json),
-        Command::Off(how) => (switch(client, io, false, &how).await?, how.json.json),
+        Command::On(options) => (switch(client, io, true, &options).await?, options.json.json),
+        Command::Off(options) => (switch(client, io, false, &options).await?, options.json.json),
     };
     if json {
         return print_json(io, &state);
@@ -53,30 +53,30 @@ async fn switch(
     client: &Client,
     io: &mut Io<'_>,
     on: bool,
-    how: &Switch,
+    options: &Switch,
 ) -> Result<WireGuard, Failure> {
-    let mut state = client.switch_wireguard(SwitchWireGuard { on, force: how.force }).await?;
-    let until = Instant::now() + PATIENCE;
-    if !how.no_wait && !behind(&state).is_empty() {
+    let mut state = client.switch_wireguard(SwitchWireGuard { on, force: options.force }).await?;
+    let until = Instant::now() + SWITCH_TIMEOUT;
+    if !options.no_wait && !pending_hosts(&state).is_empty() {
         writeln!(
             io.err,
             "Waiting for all hosts to switch. If you press Ctrl-C, the switch continues in the background."
         )?;
     }
-    while !how.no_wait && !behind(&state).is_empty() {
+    while !options.no_wait && !pending_hosts(&state).is_empty() {
         if Instant::now() > until {
             let help = "run `netdbctl doctor` on the affected hosts. Container traffic is not \
                 interrupted, and the switch resumes once the problem is fixed";
             return Err(Failure::Failed(format!("timed out: {}; {help}", summary(&state))));
         }
-        sleep(PERIOD).await;
+        sleep(POLL_INTERVAL).await;
         state = client.wireguard().await?;
     }
     Ok(state)
 }
 
-/// The running hosts that have not followed the switch yet.
-fn behind(state: &WireGuard) -> Vec<&str> {
+/// The running hosts that have not finished switching.
+fn pending_hosts(state: &WireGuard) -> Vec<&str> {
     let goal = if state.on { Stage::On } else { Stage::Off };
     let hosts = state.hosts.iter().filter(|host| host.is_up && host.stage != goal);
     hosts.map(|host| name(&host.node)).collect()
@@ -85,13 +85,13 @@ fn behind(state: &WireGuard) -> Vec<&str> {
 fn summary(state: &WireGuard) -> String {
     let goal = if state.on { "on" } else { "off" };
     let waits_for: Vec<&str> = state.waits_for.iter().map(name).collect();
-    let behind = if waits_for.is_empty() { behind(state) } else { waits_for };
+    let pending_hosts = if waits_for.is_empty() { pending_hosts(state) } else { waits_for };
     match (&state.obstacle, state.mtu) {
         (Some(obstacle), _) => {
             format!("WireGuard is {goal}, but there is a problem on this host: {obstacle}")
         }
-        _ if !behind.is_empty() => {
-            format!("WireGuard is being switched {goal} (waiting for {})", behind.join(", "))
+        _ if !pending_hosts.is_empty() => {
+            format!("WireGuard is being switched {goal} (waiting for {})", pending_hosts.join(", "))
         }
         (None, Some(mtu)) => format!("WireGuard is {goal}, with an MTU of {mtu} on this host"),
         (None, None) => format!("WireGuard is {goal}"),
@@ -111,26 +111,26 @@ fn cells(host: &WireGuardHost) -> Vec<Cell> {
     vec![
         Cell::new(text::escaped(name(&host.node))),
         Cell::new(format!("{}{}", host.stage.as_str(), if host.is_up { "" } else { " (down)" })),
-        way(host.way.as_ref()),
+        path_cell(host.way.as_ref()),
         Cell::new(endpoint.map_or("-", String::as_str)),
         Cell::new(host.port.map_or_else(|| "-".to_owned(), |port| port.to_string())),
         Cell::new(site),
     ]
 }
 
-/// The way to a host, in a table.
-pub(super) fn way(way: Option<&Way>) -> Cell {
+/// A cell that shows whether the path to a host is direct or relayed.
+pub(super) fn path_cell(way: Option<&Way>) -> Cell {
     match way {
-        Some(Way::Direct { .. }) => Cell::new("direct").look(Look::Good),
+        Some(Way::Direct { .. }) => Cell::new("direct").tone(Tone::Good),
         Some(Way::Relayed { by }) => {
             let relay = text::escaped(name(by));
             Cell::new(format!("by {relay}")).on_terminal(&format!("via {relay}"))
         }
-        Some(Way::None) => Cell::new("none").look(Look::Bad),
+        Some(Way::None) => Cell::new("none").tone(Tone::Bad),
         None => Cell::new("-"),
     }
 }
 
 fn name(who: &Who) -> &str {
-    who.name.as_deref().unwrap_or_else(|| text::short(&who.id))
+    who.name.as_deref().unwrap_or_else(|| text::short_id(&who.id))
 }

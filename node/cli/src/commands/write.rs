@@ -15,7 +15,7 @@ use crate::{
     failure::Failure,
 };
 
-/// The most bytes read as one value. The daemon's limit is lower; this one bounds memory here.
+/// Limits the memory used for a value from standard input. The daemon's own limit is lower.
 const MAX_INPUT: u64 = 1 << 20;
 
 pub(super) async fn write(

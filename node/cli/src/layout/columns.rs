@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use super::Cell;
 use crate::{
-    terminal::Look,
+    terminal::Tone,
     text::{Cut, width},
 };
 
@@ -29,7 +29,7 @@ enum Priority {
     Essential,
 }
 
-/// One column.
+/// A column's heading, alignment and truncation rules.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Column {
     /// The heading in piped output.
@@ -60,7 +60,7 @@ impl Column {
     }
 
     /// Hides this column before others when the terminal is too narrow.
-    pub(crate) const fn first_to_go(mut self) -> Self {
+    pub(crate) const fn low_priority(mut self) -> Self {
         self.priority = Some(Priority::Low);
         self
     }
@@ -78,7 +78,7 @@ impl Column {
     }
 
     pub(super) fn heading(&self) -> Cell {
-        Cell::new(self.name).on_terminal(self.title()).look(Look::Heading)
+        Cell::new(self.name).on_terminal(self.title()).tone(Tone::Heading)
     }
 
     /// The heading on a terminal.

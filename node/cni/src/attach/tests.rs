@@ -1,4 +1,4 @@
-//! Conversations with a netnode that answers as it is told to.
+//! Tests of attaching and detaching against a scripted mock daemon.
 
 use std::{
     collections::VecDeque,
@@ -21,10 +21,10 @@ use super::{
 
 const KEY: &str = "cni:shop:c1:eth0";
 
-/// The start of a request, with what it has in it behind a `*`; and the answer's status and body.
+/// An expected request as `PREFIX[*SUBSTRING]`, followed by the response status and body.
 type Step = (&'static str, u16, Value);
 
-/// A client of a netnode that gives these answers, each to the request that is expected.
+/// A mock daemon that follows a script of [`Step`]s, and a client for it.
 struct Netnode {
     client: Client,
     left: Arc<Mutex<VecDeque<Step>>>,
@@ -131,7 +131,7 @@ async fn a_missing_network_is_made_or_told_of() {
         (NETWORKS, 200, json!([])),
         (NETWORKS, 200, json!([])),
         ("POST /v1/networks*\"or_existing\":true", 200, json(network("shop"))),
-        // Ports of the second network of a container are left to the first one.
+        // Only the container's first network publishes its ports.
         (ENDPOINTS, 200, json([endpoint("first", "web")])),
         ("POST /v1/endpoints*\"published\":[]", 201, json(endpoint("shop", "web"))),
         (
@@ -171,7 +171,7 @@ async fn detaching_is_no_error_unless_netnode_is_away() {
     let nobody = Client::new(netnode.client.socket().with_extension("none"));
     let failure = detach(&nobody, KEY).await.unwrap_err();
     assert_eq!(failure.kind, Kind::TryAgain);
-    assert_eq!(Failure::of_status(nobody.networks().await.unwrap_err()).kind, Kind::Unavailable);
+    assert_eq!(Failure::for_status(nobody.networks().await.unwrap_err()).kind, Kind::Unavailable);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! One call: its parameters, and what netnode is asked for.
+//! Validates the parameters of a CNI invocation, and converts them into an attach request.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{
     ports::{Mapping, published},
 };
 
-/// The longest name of an interface (IFNAMSIZ without the zero).
+/// The maximum length of an interface name (`IFNAMSIZ` without the terminating NUL).
 const MAX_INTERFACE: usize = 15;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,9 +28,9 @@ pub(super) enum Command {
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) command: Command,
-    /// The id that the runtime has for the container.
+    /// The runtime's container ID.
     pub(super) container: String,
-    /// The path of its network namespace; empty if that has gone.
+    /// The path of the container's network namespace; empty if it no longer exists.
     pub(super) netns: String,
     pub(super) interface: String,
     /// Arguments of the container, from `CNI_ARGS`.
@@ -48,15 +48,15 @@ impl Command {
             "STATUS" => Self::Status,
             "VERSION" => Self::Version,
             _ => {
-                let told = format!(
+                let message = format!(
                     "invalid CNI_COMMAND={text}: expected ADD, DEL, CHECK, GC, STATUS or VERSION"
                 );
-                return Err(Failure::new(Kind::Environment, told));
+                return Err(Failure::new(Kind::Environment, message));
             }
         })
     }
 
-    /// The first version of the specification that has it.
+    /// The oldest supported CNI version that defines this command.
     fn since(self) -> &'static str {
         match self {
             Self::Add | Self::Del | Self::Version => "0.3.1",
@@ -92,17 +92,18 @@ impl Call {
         }
         let (asked, since) = (&self.config.cni_version, self.command.since());
         if self.config.known_version().is_none_or(|version| version < since) {
-            let told = format!(
+            let message = format!(
                 "unsupported cniVersion {asked:?} in the network configuration: {:?} requires a version from \
                  {since} to {}",
                 self.command,
-                super::NEWEST
+                super::LATEST_VERSION
             );
-            return Err(Failure::new(Kind::Version, told));
+            return Err(Failure::new(Kind::Version, message));
         }
         if !is_id(&self.config.name) {
-            let told = format!("invalid name {:?} in the network configuration", self.config.name);
-            return Err(Failure::new(Kind::Config, told));
+            let message =
+                format!("invalid name {:?} in the network configuration", self.config.name);
+            return Err(Failure::new(Kind::Config, message));
         }
         let of_container = !matches!(self.command, Command::Gc | Command::Status);
         let in_sandbox = matches!(self.command, Command::Add | Command::Check);
@@ -125,34 +126,34 @@ impl Call {
         self.config.key(&self.container, &self.interface)
     }
 
-    /// The request for the interface.
+    /// Builds the attach request for ADD.
     pub(super) fn attachment(&self) -> Result<Attachment, Failure> {
         if let Some(why) = &self.config.invalid {
             return Err(Failure::new(Kind::Decoding, why.clone()));
         }
         if let Some(kind) = self.config.ipam.get("type") {
-            let told = format!(
+            let message = format!(
                 "ipam.type {kind} is not supported, because netnode allocates addresses itself; remove \
                      `ipam` from the network configuration"
             );
-            return Err(Failure::new(Kind::Unsupported, told));
+            return Err(Failure::new(Kind::Unsupported, message));
         }
         let arg = |name: &str| self.args.get(name).filter(|value| !value.is_empty());
-        let facts = &self.config.facts;
-        // Podman 4 and a pod of Kubernetes say what people call it.
-        let called = arg("K8S_POD_NAME").map_or("", String::as_str);
-        let names = candidates(called, &self.container, &self.interface);
-        // Pods of several Kubernetes namespaces may have one name.
+        let runtime = &self.config.runtime;
+        // Both Podman 4 and Kubernetes pass the human-readable name in this argument.
+        let display_name = arg("K8S_POD_NAME").map_or("", String::as_str);
+        let names = candidates(display_name, &self.container, &self.interface);
+        // Pod names are unique only within a Kubernetes namespace.
         let in_namespace =
-            arg("K8S_POD_NAMESPACE").map(|namespace| format!("{called}.{namespace}"));
-        let in_namespace = in_namespace.filter(|_| !called.is_empty());
-        // A name that is too long for an endpoint is an alias.
-        let wanted = facts.aliases.on(&self.config.name).iter().cloned();
-        let wanted = [called.to_owned()].into_iter().chain(wanted).chain(in_namespace);
+            arg("K8S_POD_NAMESPACE").map(|namespace| format!("{display_name}.{namespace}"));
+        let in_namespace = in_namespace.filter(|_| !display_name.is_empty());
+        // A name that is too long for an endpoint can still be an alias.
+        let wanted = runtime.aliases.on(&self.config.name).iter().cloned();
+        let wanted = [display_name.to_owned()].into_iter().chain(wanted).chain(in_namespace);
         let (aliases, mut left_out) = aliases(names.first(), wanted);
-        let ips = facts.ips.iter().chain(&self.config.args.cni.ips).map(String::as_str);
+        let ips = runtime.ips.iter().chain(&self.config.args.cni.ips).map(String::as_str);
         let ips = ips.chain(arg("IP").into_iter().flat_map(|ips| ips.split(',')));
-        let ports = facts.port_mappings.iter().filter(|port| port.host_port != 0);
+        let ports = runtime.port_mappings.iter().filter(|port| port.host_port != 0);
         let ports = ports.map(|it| Mapping {
             address: &it.host_ip,
             protocol: &it.protocol,
@@ -162,15 +163,15 @@ impl Call {
         });
         let request = AttachEndpoint {
             aliases,
-            // Some name the length of the prefix as well.
+            // Some runtimes append a prefix length.
             addresses: ips.map(|ip| ip.split('/').next().unwrap_or(ip).to_owned()).collect(),
-            mac: facts.mac.clone().or_else(|| arg("MAC").cloned()),
+            mac: runtime.mac.clone().or_else(|| arg("MAC").cloned()),
             netns: self.netns.clone(),
             interface: Some(self.interface.clone()),
             published: published(ports.collect()),
             key: Some(self.key()),
-            // It listens on them as long as the container runs.
-            ports_held: matches!(facts.aliases, Aliases::ByNetwork(_)),
+            // This alias format identifies Podman, which keeps the host ports bound while the container runs.
+            ports_held: matches!(runtime.aliases, Aliases::ByNetwork(_)),
             bandwidth: self.config.bandwidth(&mut left_out),
             ..AttachEndpoint::default()
         };
@@ -179,7 +180,7 @@ impl Call {
     }
 }
 
-/// An id of a container, or a name of a network, as the specification has them.
+/// Whether the CNI specification allows `text` as a container ID or network name.
 fn is_id(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
     text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(allowed)

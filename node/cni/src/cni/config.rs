@@ -1,4 +1,5 @@
-//! The configuration of a network, as a runtime hands it over: what an administrator wrote, and what the runtime added.
+//! Parses the CNI network configuration, which combines the administrator's settings with fields added by the
+//! runtime.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,15 +24,15 @@ use crate::{
     names,
 };
 
-/// The words for us in keys of endpoints: of containers, and of the host itself.
+/// The endpoint key prefixes for containers and for the host itself.
 const RUNTIME: &str = "cni";
 const HOST: &str = "cni-host";
-/// The field with the attachments that GC has to leave.
-const VALID: &str = "cni.dev/valid-attachments";
-/// Its name in the first text of version 1.1.0 of the specification.
-const VALID_AT_FIRST: &str = "cni.dev/attachments";
+/// The field that lists the attachments that GC must keep.
+const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
+/// The field's name in the original text of CNI 1.1.0.
+const LEGACY_VALID_ATTACHMENTS: &str = "cni.dev/attachments";
 /// The fields without which no command can find its endpoints.
-const NEEDED: [&str; 4] = ["cniVersion", "name", "socket", VALID];
+const REQUIRED_FIELDS: [&str; 4] = ["cniVersion", "name", "socket", VALID_ATTACHMENTS];
 
 #[allow(clippy::struct_excessive_bools, reason = "fields of a file, each on its own")]
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -39,10 +40,10 @@ const NEEDED: [&str; 4] = ["cniVersion", "name", "socket", VALID];
 pub(super) struct Config {
     pub(super) cni_version: String,
     pub(super) name: String,
-    /// netnode's name for the network; by default the same.
+    /// The network's name in netnode. Defaults to `name`.
     network: Option<String>,
     socket: Option<PathBuf>,
-    /// Whether the network is created at its first use, with what follows.
+    /// Whether to create the network on first use, with the settings below.
     pub(super) create: bool,
     /// Whether the host takes part in the overlay, so that it reaches the containers.
     host: bool,
@@ -56,23 +57,24 @@ pub(super) struct Config {
     /// Bandwidth limits of containers that have none of their own, in bits per second.
     ingress_rate: u64,
     egress_rate: u64,
-    /// For other plugins; addresses come from netnode.
+    /// Meant for other plugins, because netnode allocates addresses itself.
     pub(super) ipam: Map<String, Value>,
     pub(super) dns: Dns,
     pub(super) args: Args,
     #[serde(rename = "runtimeConfig")]
-    pub(super) facts: Facts,
+    pub(super) runtime: RuntimeConfig,
     pub(super) prev_result: Option<Map<String, Value>>,
     #[serde(rename = "cni.dev/valid-attachments")]
     valid_attachments: Option<Vec<ValidAttachment>>,
     #[serde(skip)]
     pub(super) review: Review,
-    /// Why a field was left out. That fails ADD, but must not keep a runtime from removing its containers.
+    /// The parse error of a dropped field. It fails ADD, but must not prevent the runtime from removing
+    /// containers.
     #[serde(skip)]
     pub(super) invalid: Option<String>,
 }
 
-/// Resolvers that somebody chose for the containers.
+/// Explicit DNS settings, which override netnode's resolver.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Dns {
@@ -97,10 +99,11 @@ pub(super) struct ConventionalArgs {
     pub(super) ips: Vec<String>,
 }
 
-/// Facts about one container, by capability. Its keys were brought to lower case: runtimes write them in several ways.
+/// Per-container values, by CNI capability. Keys are lower-cased before parsing, because runtimes capitalise
+/// them differently.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "lowercase")]
-pub(super) struct Facts {
+pub(super) struct RuntimeConfig {
     pub(super) ips: Vec<String>,
     pub(super) mac: Option<String>,
     #[serde(rename = "portmappings")]
@@ -110,7 +113,8 @@ pub(super) struct Facts {
     bandwidth: Rates,
 }
 
-/// Bandwidth limits in bits per second; 0 is none. Bursts are not read: runtimes name hundreds of megabytes for them.
+/// Bandwidth limits in bits per second; 0 means unlimited. Burst sizes are ignored, because runtimes set them
+/// to hundreds of megabytes.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Rates {
@@ -132,7 +136,7 @@ pub(super) struct PortMapping {
     pub(super) host_ip: String,
 }
 
-/// By convention a list; Podman, and nobody else, has one for each network.
+/// DNS aliases. The convention is a single list, and only Podman sends a list per network.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(untagged)]
 pub(super) enum Aliases {
@@ -149,7 +153,7 @@ struct ValidAttachment {
 }
 
 impl Config {
-    /// Reads the JSON that a runtime sends. VERSION may come without.
+    /// Parses the runtime's JSON. The input may be empty for VERSION.
     pub(super) fn read(input: &[u8]) -> Result<Self, Failure> {
         let input = if input.trim_ascii().is_empty() { b"{}" } else { input };
         let undecodable = |error| {
@@ -159,24 +163,26 @@ impl Config {
             )
         };
         let mut json: Value = serde_json::from_slice(input).map_err(undecodable)?;
-        // Here null is not the same as no list: a runtime without containers says so by it.
+        // In this field, null differs from a missing list: it means that the runtime has no containers.
         if let Some(fields) = json.as_object_mut()
-            && let Some(valid) = fields.remove(VALID).or_else(|| fields.remove(VALID_AT_FIRST))
+            && let Some(valid) =
+                fields.remove(VALID_ATTACHMENTS).or_else(|| fields.remove(LEGACY_VALID_ATTACHMENTS))
         {
             fields.insert(
-                VALID.into(),
+                VALID_ATTACHMENTS.into(),
                 if valid.is_null() { Value::Array(Vec::new()) } else { valid },
             );
         }
         drop_nulls(&mut json);
-        if let Some(facts) = json.get_mut("runtimeConfig") {
-            lower_keys(facts);
+        if let Some(runtime) = json.get_mut("runtimeConfig") {
+            lower_keys(runtime);
         }
         let (mut review, mut invalid) = (Review::default(), None);
         if let Some(fields) = json.as_object_mut() {
             review = fields::normalize(fields, |name, value| Self::fault(name, value).is_none());
             fields.retain(|name, value| {
-                let fault = Self::fault(name, value).filter(|_| !NEEDED.contains(&name.as_str()));
+                let fault =
+                    Self::fault(name, value).filter(|_| !REQUIRED_FIELDS.contains(&name.as_str()));
                 let stays = fault.is_none();
                 invalid = invalid.take().or(fault);
                 stays
@@ -191,7 +197,7 @@ impl Config {
         Some(format!("failed to parse the field {name:?} of the network configuration: {error}"))
     }
 
-    /// The version of the specification that the runtime asks for, if it is spoken here.
+    /// The requested CNI version, if it is supported.
     pub(super) fn known_version(&self) -> Option<&'static str> {
         VERSIONS.into_iter().find(|version| *version == self.cni_version)
     }
@@ -207,7 +213,7 @@ impl Config {
         named.unwrap_or_else(|| DEFAULT_SOCKET.into())
     }
 
-    /// The network as it is to be created, if at all.
+    /// The request that creates the network, if `create` is set.
     pub(super) fn creation(&self) -> Option<CreateNetwork> {
         self.create.then(|| CreateNetwork {
             name: self.network().to_owned(),
@@ -223,19 +229,20 @@ impl Config {
         })
     }
 
-    /// The container's bandwidth limits. Notes those that can't be set in `left_out`.
+    /// The container's bandwidth limits. Adds a warning to `left_out` for each limit that cannot be enforced.
     pub(super) fn bandwidth(&self, left_out: &mut Vec<String>) -> Bandwidth {
         let mut limit =
             |own: u64, of_network: u64| {
                 let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
-                // Kubernetes allows a petabit. Lower rates than netnode takes are mistakes, which it refuses.
+                // Kubernetes allows up to a petabit. Rates below the supported range are mistakes, which the
+                // daemon rejects.
                 let is_too_high = bps > *Bandwidth::RATES_BPS.end();
                 left_out.extend(is_too_high.then(|| {
                     format!("a bandwidth limit of {bps} bit/s is too high to be enforced")
                 }));
                 (!is_too_high).then_some(bps)
             };
-        let Rates { ingress, egress } = self.facts.bandwidth;
+        let Rates { ingress, egress } = self.runtime.bandwidth;
         Bandwidth {
             ingress_bps: limit(ingress, self.ingress_rate),
             egress_bps: limit(egress, self.egress_rate),
@@ -247,19 +254,20 @@ impl Config {
         names::key(RUNTIME, &self.name, container, interface)
     }
 
-    /// netnode's key for the host's own endpoint, if it is to have one. Hosts are on networks of other drivers anyway.
+    /// The key of the host's own endpoint, if enabled. Only overlays need one, because the host can already
+    /// reach other networks.
     pub(super) fn host_key(&self, network: &Network) -> Option<String> {
         (self.host && network.driver == "overlay").then(|| names::key_prefix(HOST, &self.name))
     }
 
-    /// The start of the keys of all endpoints that were attached with this configuration.
+    /// The key prefix of all endpoints that were attached with this configuration.
     pub(super) fn key_prefix(&self) -> String {
         names::key_prefix(RUNTIME, &self.name)
     }
 
-    /// The keys of the endpoints that GC has to leave.
+    /// The keys of the endpoints that GC must keep.
     pub(super) fn valid_keys(&self) -> Result<BTreeSet<String>, Failure> {
-        // Without the list everything would go.
+        // Treating a missing list as empty would detach every endpoint.
         let valid = self.valid_attachments.as_ref().ok_or_else(|| {
             Failure::new(
                 Kind::Config,
@@ -280,7 +288,7 @@ impl Config {
 }
 
 impl Aliases {
-    /// Those on one network.
+    /// The aliases that apply to `network`.
     pub(super) fn on(&self, network: &str) -> &[String] {
         match self {
             Self::Here(aliases) => aliases,
@@ -295,7 +303,7 @@ impl Default for Aliases {
     }
 }
 
-/// Go writes an empty list as null.
+/// Removes null fields recursively, because Go serialises an empty list as null.
 fn drop_nulls(json: &mut Value) {
     match json {
         Value::Object(fields) => {

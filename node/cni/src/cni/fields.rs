@@ -22,7 +22,7 @@ const SETTINGS: [&str; 14] = [
 /// The options of drivers.
 const OPTIONS: [&str; 6] = ["encrypted", "masquerade", "mtu", "vni", "parent", "macvlan_mode"];
 /// The names that other tools use for `options`.
-const OPTIONS_ELSEWHERE: [&str; 4] = ["opt", "opts", "option", "driver_opts"];
+const OPTIONS_SYNONYMS: [&str; 4] = ["opt", "opts", "option", "driver_opts"];
 /// Where other plugins expect subnets, below `ipam`.
 const IPAM_SUBNETS: [&str; 3] = ["subnet", "subnets", "ranges"];
 
@@ -47,7 +47,7 @@ pub(super) fn normalize(
         } else if key.eq_ignore_ascii_case("ipam") {
             review.ipam(&value);
         }
-        let Some(name) = resembled(&SETTINGS, &key) else {
+        let Some(name) = find_similar(&SETTINGS, &key) else {
             review.foreign(&key);
             continue;
         };
@@ -71,7 +71,7 @@ impl Review {
     fn options(&mut self, options: &mut Value) {
         let Some(options) = options.as_object_mut() else { return };
         for (key, value) in std::mem::take(options) {
-            if let Some(name) = resembled(&SETTINGS, &key) {
+            if let Some(name) = find_similar(&SETTINGS, &key) {
                 self.ignore(&key, &format!("move {name:?} out of \"options\""));
                 continue;
             }
@@ -85,7 +85,7 @@ impl Review {
 
     fn ipam(&mut self, ipam: &Value) {
         let keys = ipam.as_object().into_iter().flat_map(Map::keys);
-        for key in keys.filter(|key| resembled(&IPAM_SUBNETS, key).is_some()) {
+        for key in keys.filter(|key| find_similar(&IPAM_SUBNETS, key).is_some()) {
             self.ignore(
                 &format!("ipam.{key}"),
                 "set \"subnet\" or \"subnets\" at the same level as \"type\"",
@@ -94,11 +94,11 @@ impl Review {
     }
 
     fn foreign(&mut self, key: &str) {
-        if let Some(name) = resembled(&OPTIONS, key) {
+        if let Some(name) = find_similar(&OPTIONS, key) {
             self.ignore(key, &format!("move it into \"options\": {{{name:?}: …}}"));
-        } else if resembled(&["encrypt", "encryption"], key).is_some() {
+        } else if find_similar(&["encrypt", "encryption"], key).is_some() {
             self.ignore(key, "write \"options\": {\"encrypted\": true}");
-        } else if resembled(&OPTIONS_ELSEWHERE, key).is_some() {
+        } else if find_similar(&OPTIONS_SYNONYMS, key).is_some() {
             self.ignore(key, "rename it to \"options\"");
         }
     }
@@ -109,7 +109,7 @@ impl Review {
 }
 
 /// The name that differs from a key only in letter case, dashes and underscores.
-fn resembled(names: &[&'static str], key: &str) -> Option<&'static str> {
+fn find_similar(names: &[&'static str], key: &str) -> Option<&'static str> {
     let letters = |text: &str| text.replace(['-', '_'], "").to_ascii_lowercase();
     names.iter().copied().find(|name| letters(name) == letters(key))
 }

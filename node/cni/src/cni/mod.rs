@@ -1,4 +1,5 @@
-//! A CNI plugin as <https://www.cni.dev/docs/spec> has it, versions 0.3.1 to 1.1.0.
+//! Implements the commands of the [CNI specification](https://www.cni.dev/docs/spec), versions 0.3.1 to
+//! 1.1.0.
 
 mod call;
 mod config;
@@ -20,30 +21,30 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Answer,
-    attach::{Attachment, detach, fault, find_network, is_one_namespace, no_network},
-    converse,
+    Response,
+    attach::{Attachment, detach, fault, find_network, is_same_namespace, no_network},
+    block_on,
     failure::{Failure, Kind},
     names::candidates,
 };
 
-/// The versions that are spoken here. They have the same order as text.
-const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", NEWEST];
-const NEWEST: &str = "1.1.0";
+/// The supported CNI versions. They are compared as strings, so their lexical and numeric orders must agree.
+const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", LATEST_VERSION];
+const LATEST_VERSION: &str = "1.1.0";
 
-/// How long CHECK waits for an endpoint that is not ready yet, and how often it looks.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PERIOD: Duration = Duration::from_millis(100);
+/// How long CHECK waits for a pending endpoint.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Answers a call: its parameters are environment variables, its configuration is the input.
+/// Handles a CNI invocation, given its environment variables and standard input.
 pub(crate) fn answer(
     variable: &impl Fn(&str) -> Option<String>,
     input: Result<Vec<u8>, Failure>,
-) -> Answer {
+) -> Response {
     let config = input.and_then(|input| Config::read(&input));
-    let config = config.map_err(|failure| result::error(NEWEST, &failure))?;
-    let version = config.known_version().unwrap_or(NEWEST);
-    let done = Call::read(variable, config).and_then(|call| converse(run(call)));
+    let config = config.map_err(|failure| result::error(LATEST_VERSION, &failure))?;
+    let version = config.known_version().unwrap_or(LATEST_VERSION);
+    let done = Call::read(variable, config).and_then(|call| block_on(run(call)));
     done.map_err(|failure| result::error(version, &failure))
 }
 
@@ -94,7 +95,7 @@ async fn review(config: &Config, wanted: &mut Attachment, client: &Client) -> Re
     Ok(())
 }
 
-/// Makes sure that the host itself is on the network, called as its node.
+/// Ensures that the host itself has an endpoint on the network, named after the node.
 async fn attach_host(client: &Client, network: &Network, key: String) -> Result<(), Failure> {
     if client.endpoint(&key).await.is_ok() {
         return Ok(());
@@ -108,44 +109,45 @@ async fn attach_host(client: &Client, network: &Network, key: String) -> Result<
     host.attach(client).await.map(drop)
 }
 
-/// Fails unless the endpoint is there and works. One that is getting ready has some time for it.
+/// Checks that the endpoint exists and works. Waits up to [`CHECK_TIMEOUT`] for a pending endpoint.
 async fn check(call: &Call, client: &Client) -> Result<(), Failure> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + CHECK_TIMEOUT;
     loop {
         let endpoint = client.endpoint(&call.key()).await.map_err(|error| match error {
             ClientError::Refused(problem) if problem.code == Code::NotFound => {
-                let told = format!(
+                let message = format!(
                     "container {} is not attached to the network, or has exited",
                     call.container
                 );
-                Failure::new(Kind::UnknownContainer, told)
+                Failure::new(Kind::UnknownContainer, message)
             }
             error => error.into(),
         })?;
-        if !is_one_namespace(&endpoint.netns, &call.netns) {
-            let told = format!(
+        if !is_same_namespace(&endpoint.netns, &call.netns) {
+            let message = format!(
                 "endpoint {} is in network namespace {}, not in {}",
                 endpoint.name, endpoint.netns, call.netns
             );
-            return Err(Failure::new(Kind::Refused, told));
+            return Err(Failure::new(Kind::Refused, message));
         }
         match verdict(&endpoint, &call.config.previous_addresses()?) {
             Some(failure) if failure.kind != Kind::TryAgain || Instant::now() >= end => {
                 return Err(failure);
             }
-            Some(_) => sleep(PERIOD).await,
+            Some(_) => sleep(CHECK_POLL_INTERVAL).await,
             None => return Ok(()),
         }
     }
 }
 
-/// What is wrong with an endpoint that had these addresses when it was attached; with [`Kind::TryAgain`] if it may pass.
+/// Checks an endpoint's state, and compares its addresses with the result of ADD. Transient failures have
+/// [`Kind::TryAgain`].
 fn verdict(endpoint: &Endpoint, before: &[String]) -> Option<Failure> {
     let name = &endpoint.name;
     if let Some(address) = endpoint.addresses.iter().find(|address| !before.contains(address)) {
-        let told =
+        let message =
             format!("endpoint {name} has the address {address}, which is missing from prevResult");
-        return Some(Failure::new(Kind::Refused, told));
+        return Some(Failure::new(Kind::Refused, message));
     }
     match &endpoint.state {
         EndpointState::Pending(why) => {
@@ -162,7 +164,7 @@ async fn collect_garbage(call: &Call, client: &Client) -> Result<(), Failure> {
     let mut failed = None;
     for key in client.endpoints().await?.into_iter().filter_map(|endpoint| endpoint.key) {
         if key.starts_with(&prefix) && !valid.contains(&key) {
-            // One that can't be detached must not keep the others.
+            // Continue after a failure, so that the other endpoints are still detached.
             failed = detach(client, &key).await.err().or(failed);
         }
     }
@@ -171,7 +173,7 @@ async fn collect_garbage(call: &Call, client: &Client) -> Result<(), Failure> {
 
 /// Fails if a container could not be attached now.
 async fn status(config: &Config, client: &Client) -> Result<(), Failure> {
-    let all = client.networks().await.map_err(Failure::of_status)?;
+    let all = client.networks().await.map_err(Failure::for_status)?;
     if config.create || find_network(&all, config.network()).is_some() {
         return Ok(());
     }

@@ -6,24 +6,24 @@ use ipnet::IpNet;
 use netnode_api::networks::Network;
 use serde_json::{Map, Value, json};
 
-use super::{NEWEST, VERSIONS, call::Call, config::Dns};
+use super::{LATEST_VERSION, VERSIONS, call::Call, config::Dns};
 use crate::{
     attach::{Attached, Resolver},
     failure::Failure,
 };
 
 pub(super) fn versions(asked: &str) -> Value {
-    let version = if asked.is_empty() { NEWEST } else { asked };
+    let version = if asked.is_empty() { LATEST_VERSION } else { asked };
     json!({ "cniVersion": version, "supportedVersions": VERSIONS })
 }
 
 pub(super) fn error(version: &str, failure: &Failure) -> Value {
     let code = failure.kind as u32;
     let error = json!({ "cniVersion": version, "code": code, "msg": failure.message });
-    with(error, "details", failure.hint.as_deref())
+    with_field(error, "details", failure.hint.as_deref())
 }
 
-/// The result of ADD: that of the plugins before us, and the new interface.
+/// Builds the result of ADD by appending the new interface to the result of earlier plugins.
 pub(super) fn added(call: Call, attached: &Attached) -> Value {
     let Call { netns, config, .. } = call;
     let version = config.cni_version.as_str();
@@ -31,32 +31,32 @@ pub(super) fn added(call: Call, attached: &Attached) -> Value {
     let mut result = config.prev_result.unwrap_or_default();
     let interface = json!({ "name": endpoint.interface, "mac": endpoint.mac, "sandbox": netns });
     let mtu = endpoint.mtu.filter(|_| version >= "1.1.0");
-    let place = push(&mut result, "interfaces", with(interface, "mtu", mtu));
+    let index = push(&mut result, "interfaces", with_field(interface, "mtu", mtu));
     for address in &endpoint.addresses {
-        let ip = json!({ "address": address, "interface": place });
+        let ip = json!({ "address": address, "interface": index });
         let family = if address.contains(':') { "6" } else { "4" };
-        let ip = with(ip, "version", (version < "1.0.0").then_some(family));
+        let ip = with_field(ip, "version", (version < "1.0.0").then_some(family));
         let gateway = gateway(network, address).filter(|_| endpoint.default_route);
-        push(&mut result, "ips", with(ip, "gateway", gateway));
+        push(&mut result, "ips", with_field(ip, "gateway", gateway));
     }
-    let chosen = [config.facts.dns, config.dns];
+    let chosen = [config.runtime.dns, config.dns];
     let chosen = chosen.into_iter().find(|dns| !dns.nameservers.is_empty());
-    if let Some(dns) = chosen.map(named).or_else(|| resolver.as_ref().map(own)) {
+    if let Some(dns) = chosen.map(configured_dns).or_else(|| resolver.as_ref().map(netnode_dns)) {
         result.insert("dns".to_owned(), dns);
     }
     result.insert("cniVersion".to_owned(), version.into());
     Value::Object(result)
 }
 
-/// An object with a further field, if there is a value for it.
-fn with(mut object: Value, name: &str, value: Option<impl Into<Value>>) -> Value {
+/// Adds a field to a JSON object if `value` is set.
+fn with_field(mut object: Value, name: &str, value: Option<impl Into<Value>>) -> Value {
     if let (Value::Object(fields), Some(value)) = (&mut object, value) {
         fields.insert(name.to_owned(), value.into());
     }
     object
 }
 
-/// Adds to a list, and returns the place there.
+/// Appends to a list in the result, and returns the new element's index.
 fn push(result: &mut Map<String, Value>, list: &str, value: Value) -> usize {
     let list = result.entry(list).or_insert_with(|| json!([]));
     let Value::Array(values) = list else { return 0 };
@@ -64,7 +64,7 @@ fn push(result: &mut Map<String, Value>, list: &str, value: Value) -> usize {
     values.len() - 1
 }
 
-/// The router of an address. Overlays have none: their containers get out by an interface of its own.
+/// The gateway for an address. Overlays have none, because egress uses a separate interface.
 fn gateway(network: &Network, address: &str) -> Option<String> {
     let address: IpNet = address.parse().ok().filter(|_| network.driver != "overlay")?;
     let mut subnets = network.subnets.iter();
@@ -73,13 +73,13 @@ fn gateway(network: &Network, address: &str) -> Option<String> {
     Some(gateway.to_string())
 }
 
-/// What somebody chose for the container or the network.
-fn named(dns: Dns) -> Value {
+fn configured_dns(dns: Dns) -> Value {
     let Dns { nameservers, domain, search, options } = dns;
-    let named = json!({ "nameservers": nameservers, "search": search, "options": options });
-    with(named, "domain", domain)
+    let configured_dns =
+        json!({ "nameservers": nameservers, "search": search, "options": options });
+    with_field(configured_dns, "domain", domain)
 }
 
-fn own(resolver: &Resolver) -> Value {
+fn netnode_dns(resolver: &Resolver) -> Value {
     json!({ "nameservers": [resolver.address], "search": [resolver.domain] })
 }

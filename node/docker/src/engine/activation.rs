@@ -1,7 +1,7 @@
-//! Whether connecting to the engine's socket would start an engine.
+//! Detects whether connecting to Docker's socket would start Docker.
 //!
-//! systemd may listen there (`docker.socket`), and starts the engine for whoever connects. An administrator who has stopped
-//! it does not want netnode to start it again.
+//! With socket activation (`docker.socket`), systemd starts Docker on any connection. netnode must not
+//! restart an engine that an administrator has stopped.
 
 use std::{
     collections::BTreeSet,
@@ -13,40 +13,41 @@ use std::{
 
 /// The name of the engine's process.
 const ENGINE: &str = "dockerd";
-/// How long an engine may take to stop. It takes no connections meanwhile, and those that wait start it again.
-const STOPPING: Duration = Duration::from_mins(1);
-/// A socket that listens, in the flags of `/proc/net/unix` (`__SO_ACCEPTCON`).
-const LISTENS: &str = "00010000";
+/// The time allowed for Docker to shut down. A connection made during shutdown stays queued and starts Docker
+/// again.
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
+/// The flag of a listening socket in `/proc/net/unix` (`__SO_ACCEPTCON`).
+const LISTENING_FLAG: &str = "00010000";
 
-/// The engines that ran when the last connection to one was lost.
+/// The `dockerd` PIDs and the time at which the connection to Docker was last lost.
 #[derive(Debug, Default)]
-pub(super) struct Lost(Mutex<Option<(BTreeSet<u32>, Instant)>>);
+pub(super) struct LastDisconnect(Mutex<Option<(BTreeSet<u32>, Instant)>>);
 
-impl Lost {
-    /// The engine has ended a connection that lasts as long as it runs.
+impl LastDisconnect {
+    /// Records the end of the event stream, which stays open for as long as Docker runs.
     pub(super) fn note(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((engines(), Instant::now()));
     }
 
     /// Whether connecting to the socket would start an engine.
     pub(super) fn would_start(&self, socket: &Path) -> bool {
-        if !is_systemds(socket) {
+        if !is_socket_activated(socket) {
             return false;
         }
-        let lost = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let stopping = lost.as_ref().filter(|(_, at)| at.elapsed() < STOPPING);
+        let last_disconnect = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let stopping = last_disconnect.as_ref().filter(|(_, at)| at.elapsed() < STOP_TIMEOUT);
         engines().iter().all(|engine| stopping.is_some_and(|(old, _)| old.contains(engine)))
     }
 }
 
-/// Whether the first process of the host has this socket open, and listens.
-fn is_systemds(socket: &Path) -> bool {
+/// Whether PID 1 is listening on this socket.
+fn is_socket_activated(socket: &Path) -> bool {
     let Ok(socket) = fs::canonicalize(socket) else { return false };
     let all = fs::read_to_string("/proc/net/unix").unwrap_or_default();
     let inode = all.lines().find_map(|line| {
         let mut fields = line.split_whitespace().skip(3);
         let (flags, inode, path) = (fields.next()?, fields.nth(2)?, fields.next()?);
-        (flags == LISTENS && fs::canonicalize(path).is_ok_and(|path| path == socket))
+        (flags == LISTENING_FLAG && fs::canonicalize(path).is_ok_and(|path| path == socket))
             .then_some(inode)
     });
     let Some(inode) = inode else { return false };

@@ -1,4 +1,5 @@
-//! A small client of the engine's API: one connection for each request, every answer bounded in size and time.
+//! A minimal client for the Docker Engine API. Each request uses a new connection, with a timeout and a
+//! response size limit.
 
 mod activation;
 mod objects;
@@ -11,7 +12,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use activation::Lost;
+use activation::LastDisconnect;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use hyper::{Method, Response, StatusCode, body::Incoming};
@@ -22,24 +23,24 @@ use serde_json::{Value, json};
 use tokio::{net::UnixStream, time::timeout};
 
 pub(crate) use objects::{
-    Actor, Container, ContainerNetwork, EngineNetwork, Event, Ipam, IpamConfig, Listed, Mount, Spec,
+    Actor, Container, ContainerNetwork, ContainerSummary, EngineNetwork, Event, Ipam, IpamConfig,
+    Mount, Spec,
 };
 
-/// How long an answer may take: the engine inspects a container only once it has started.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The most bytes of an answer.
-const MAX_ANSWER: usize = 64 << 20;
-/// The most bytes of one event.
+/// Allows for inspecting a starting container, which blocks until the container has started.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The maximum size of one event, in bytes.
 const MAX_EVENT: usize = 1 << 20;
 
-/// Why the engine gave no answer.
+/// A failed Engine API request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EngineError {
     #[error("failed to connect to Docker at {}: {error}", socket.display())]
     Unreachable { socket: PathBuf, error: io::Error },
     #[error("lost the connection to Docker: {0}")]
     Broken(String),
-    #[error("Docker did not respond within {}s", PATIENCE.as_secs())]
+    #[error("Docker did not respond within {}s", REQUEST_TIMEOUT.as_secs())]
     TimedOut,
     #[error("Docker returned an error: {message}")]
     Refused { status: StatusCode, message: String },
@@ -47,30 +48,34 @@ pub(crate) enum EngineError {
     NotUnderstood(#[from] serde_json::Error),
 }
 
-/// The engine of this host.
+/// A client for this host's Docker Engine.
 #[derive(Debug)]
 pub(crate) struct Engine {
     socket: PathBuf,
-    /// It tells its events, so it runs.
+    /// Whether the event stream is open, which proves that Docker is running.
     is_up: AtomicBool,
-    lost: Lost,
+    last_disconnect: LastDisconnect,
 }
 
 impl Engine {
     pub(crate) fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), is_up: AtomicBool::new(false), lost: Lost::default() }
+        Self {
+            socket: socket.to_owned(),
+            is_up: AtomicBool::new(false),
+            last_disconnect: LastDisconnect::default(),
+        }
     }
 
     pub(crate) async fn networks(&self) -> Result<Vec<EngineNetwork>, EngineError> {
-        self.ask(Method::GET, "/networks", None).await
+        self.call(Method::GET, "/networks", None).await
     }
 
     /// A network with its endpoints.
     pub(crate) async fn network(&self, id: &str) -> Result<EngineNetwork, EngineError> {
-        self.ask(Method::GET, &format!("/networks/{id}"), None).await
+        self.call(Method::GET, &format!("/networks/{id}"), None).await
     }
 
-    /// Makes a network of this driver.
+    /// Creates a network and returns its Docker ID.
     pub(crate) async fn create_network(
         &self,
         driver: &str,
@@ -90,7 +95,7 @@ impl Engine {
             id: String,
         }
         let body = serde_json::to_vec(&Create { driver, check_duplicate: true, spec })?;
-        let created: Created = self.ask(Method::POST, "/networks/create", Some(body)).await?;
+        let created: Created = self.call(Method::POST, "/networks/create", Some(body)).await?;
         Ok(created.id)
     }
 
@@ -98,27 +103,31 @@ impl Engine {
         self.exchange(Method::DELETE, &format!("/networks/{id}"), None).await.map(|_| ())
     }
 
-    /// A container, whatever its state, also while it starts.
-    pub(crate) async fn listed(&self, id: &str) -> Result<Option<Listed>, EngineError> {
+    /// Returns the summary of a container in any state. Does not block while the container starts.
+    pub(crate) async fn listed(&self, id: &str) -> Result<Option<ContainerSummary>, EngineError> {
         Ok(self.containers_with(&json!({ "id": [id] })).await?.into_iter().next())
     }
 
     /// All containers, whatever their state.
-    pub(crate) async fn containers(&self) -> Result<Vec<Listed>, EngineError> {
+    pub(crate) async fn containers(&self) -> Result<Vec<ContainerSummary>, EngineError> {
         self.containers_with(&json!({})).await
     }
 
-    /// Containers that are to be on a network when they run. One that never ran knows it by its name alone.
-    pub(crate) async fn containers_on(&self, id: &str) -> Result<Vec<Listed>, EngineError> {
+    /// Lists the containers configured for a network. A container that has never run refers to the network by
+    /// name only.
+    pub(crate) async fn containers_on(
+        &self,
+        id: &str,
+    ) -> Result<Vec<ContainerSummary>, EngineError> {
         let name = self.network(id).await?.spec.name;
         self.containers_with(&json!({ "network": [id, name] })).await
     }
 
-    async fn containers_with(&self, wanted: &Value) -> Result<Vec<Listed>, EngineError> {
-        self.ask(Method::GET, &format!("/containers/json?all=1&{}", filters(wanted)), None).await
+    async fn containers_with(&self, wanted: &Value) -> Result<Vec<ContainerSummary>, EngineError> {
+        self.call(Method::GET, &format!("/containers/json?all=1&{}", filters(wanted)), None).await
     }
 
-    /// The signals that containers were sent in a time that is over. The engine remembers some hundred events.
+    /// Returns the `kill` events in a past time range. Docker retains only a few hundred events.
     pub(crate) async fn kills(&self, within: Range<SystemTime>) -> Result<Vec<Event>, EngineError> {
         let [since, until] = [within.start, within.end].map(|time| {
             let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -130,27 +139,27 @@ impl Engine {
         Ok(serde_json::Deserializer::from_slice(&lines).into_iter().collect::<Result<_, _>>()?)
     }
 
-    /// All about a container. A container that is starting is told about when it has started.
+    /// Inspects a container. If the container is starting, Docker responds only after the start.
     pub(crate) async fn container(&self, id: &str) -> Result<Container, EngineError> {
-        self.ask(Method::GET, &format!("/containers/{id}/json"), None).await
+        self.call(Method::GET, &format!("/containers/{id}/json"), None).await
     }
 
-    /// What happens from now on.
+    /// Subscribes to container and network events.
     pub(crate) async fn events(&self) -> Result<Events, EngineError> {
         let path = format!("/events?{}", filters(&json!({ "type": ["container", "network"] })));
-        let opened = timeout(PATIENCE, self.open(Method::GET, &path, None)).await;
+        let opened = timeout(REQUEST_TIMEOUT, self.open(Method::GET, &path, None)).await;
         let body = opened.map_err(|_| EngineError::TimedOut)??;
         self.is_up.store(true, Ordering::Relaxed);
         Ok(Events { body, read: BytesMut::new() })
     }
 
-    /// Its events have ended.
-    pub(crate) fn note_end(&self) {
-        self.lost.note();
+    /// Records that the event stream has ended.
+    pub(crate) fn record_disconnect(&self) {
+        self.last_disconnect.note();
         self.is_up.store(false, Ordering::Relaxed);
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -166,10 +175,10 @@ impl Engine {
         body: Option<Vec<u8>>,
     ) -> Result<Bytes, EngineError> {
         let exchange = async { collect(self.open(method, path, body).await?).await };
-        timeout(PATIENCE, exchange).await.map_err(|_| EngineError::TimedOut)?
+        timeout(REQUEST_TIMEOUT, exchange).await.map_err(|_| EngineError::TimedOut)?
     }
 
-    /// The body of a good answer.
+    /// Sends a request and returns the streaming body of a successful response.
     async fn open(
         &self,
         method: Method,
@@ -177,25 +186,25 @@ impl Engine {
         body: Option<Vec<u8>>,
     ) -> Result<Incoming, EngineError> {
         let unreachable = |error| EngineError::Unreachable { socket: self.socket.clone(), error };
-        if !self.is_up.load(Ordering::Relaxed) && self.lost.would_start(&self.socket) {
+        if !self.is_up.load(Ordering::Relaxed) && self.last_disconnect.would_start(&self.socket) {
             return Err(unreachable(io::Error::other(
                 "Docker is stopped, and connecting to its socket would start it",
             )));
         }
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let body = Full::new(Bytes::from(body.unwrap_or_default()));
-        good(http::send(stream, "docker", method, path, body).await.map_err(broken)?).await
+        success_body(http::send(stream, "docker", method, path, body).await.map_err(broken)?).await
     }
 }
 
-/// A stream of events.
+/// Docker's event stream, with one JSON object per line.
 pub(crate) struct Events {
     body: Incoming,
     read: BytesMut,
 }
 
 impl Events {
-    /// The next event; an error when the engine ends.
+    /// Waits for the next event. Fails when Docker stops.
     pub(crate) async fn next(&mut self) -> Result<Event, EngineError> {
         loop {
             if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
@@ -223,19 +232,17 @@ impl Events {
 }
 
 impl EngineError {
-    /// Whether the engine doesn't know what it was asked for.
-    pub(crate) fn is_unknown(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status: StatusCode::NOT_FOUND, .. })
     }
 }
 
-/// Whether netnode doesn't know what it was asked for.
-pub(crate) fn is_unknown(error: &ClientError) -> bool {
+pub(crate) fn is_not_found(error: &ClientError) -> bool {
     let ClientError::Refused(problem) = error else { return false };
     problem.code == netnode_api::error::Code::NotFound
 }
 
-/// Filters as a parameter of a query. Names in them may be any text.
+/// Encodes filters as a query parameter. They need escaping because names can contain any character.
 fn filters(wanted: &Value) -> String {
     format!("filters={}", utf8_percent_encode(&wanted.to_string(), NON_ALPHANUMERIC))
 }
@@ -245,16 +252,16 @@ fn broken(error: impl std::fmt::Display) -> EngineError {
 }
 
 async fn collect(body: Incoming) -> Result<Bytes, EngineError> {
-    http::read_body(body, MAX_ANSWER).await.map_err(broken)
+    http::read_body(body, MAX_RESPONSE_BYTES).await.map_err(broken)
 }
 
-async fn good(response: Response<Incoming>) -> Result<Incoming, EngineError> {
+async fn success_body(response: Response<Incoming>) -> Result<Incoming, EngineError> {
     let status = response.status();
     if status.is_success() {
         return Ok(response.into_body());
     }
     let body = collect(response.into_body()).await?;
-    let told = serde_json::from_slice::<Value>(&body).unwrap_or_default();
-    let message = told.get("message").and_then(Value::as_str).unwrap_or(status.as_str()).to_owned();
+    let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+    let message = json.get("message").and_then(Value::as_str).unwrap_or(status.as_str()).to_owned();
     Err(EngineError::Refused { status, message })
 }

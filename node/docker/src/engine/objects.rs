@@ -1,4 +1,4 @@
-//! Networks, containers and events as the engine's API has them. Fields that are not needed here pass unseen.
+//! The JSON objects of the Docker Engine API. Fields that the plugin does not need are ignored.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::or_default;
 
-/// How a network of the engine was made: enough to make the same on another engine.
+/// A Docker network's configuration, in enough detail to recreate the network on another host.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Spec {
     pub(crate) name: String,
     pub(crate) internal: bool,
-    /// Engines before Docker 28 don't say it: all their networks have IPv4.
+    /// Absent before Docker 28, where every network has IPv4.
     #[serde(rename = "EnableIPv4", skip_serializing_if = "Option::is_none")]
     pub(crate) enable_v4: Option<bool>,
     #[serde(rename = "EnableIPv6")]
@@ -52,7 +52,6 @@ pub(crate) struct IpamConfig {
     pub(crate) aux_addresses: BTreeMap<String, String>,
 }
 
-/// A network of the engine.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct EngineNetwork {
@@ -60,7 +59,7 @@ pub(crate) struct EngineNetwork {
     pub(crate) driver: String,
     #[serde(flatten)]
     pub(crate) spec: Spec,
-    /// Its endpoints, if it was asked for by its id.
+    /// The endpoints by container ID. Present only when a single network is inspected.
     #[serde(deserialize_with = "or_default")]
     pub(crate) containers: BTreeMap<String, NetworkEndpoint>,
 }
@@ -72,10 +71,11 @@ pub(crate) struct NetworkEndpoint {
     pub(crate) endpoint_id: String,
 }
 
-/// A container in the engine's list, which says less than [`Container`] and is there while the container starts.
+/// An entry in Docker's container list. Has fewer details than [`Container`], but is available while the
+/// container starts.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Listed {
+pub(crate) struct ContainerSummary {
     pub(crate) id: String,
     #[serde(deserialize_with = "or_default")]
     names: Vec<String>,
@@ -106,7 +106,7 @@ pub(crate) struct ListedPort {
     pub(crate) protocol: String,
 }
 
-/// A volume or a path of the host in a container.
+/// A volume or bind mount.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Mount {
@@ -119,14 +119,14 @@ pub(crate) struct Mount {
     pub(crate) is_writable: bool,
 }
 
-impl Listed {
-    /// Its own name. Containers that `--link` to it give it further ones below theirs.
+impl ContainerSummary {
+    /// The container's primary name. Skips the `/OTHER/ALIAS` names that `--link` adds.
     pub(crate) fn name(&self) -> &str {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/')).unwrap_or(&self.id)
     }
 
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         matches!(self.state.as_str(), "running" | "paused")
     }
 
@@ -151,7 +151,7 @@ pub(crate) struct PortBinding {
     pub(crate) host_port: String,
 }
 
-/// A container.
+/// The result of inspecting a container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Container {
@@ -170,7 +170,7 @@ pub(crate) struct ContainerState {
     pub(crate) status: String,
     pub(crate) running: bool,
     pub(crate) paused: bool,
-    /// As in RFC 3339.
+    /// An RFC 3339 timestamp.
     pub(crate) started_at: String,
     pub(crate) health: Option<Health>,
 }
@@ -187,7 +187,7 @@ pub(crate) struct ContainerConfig {
     pub(crate) hostname: String,
     #[serde(deserialize_with = "or_default")]
     pub(crate) labels: BTreeMap<String, String>,
-    /// As the image or its user wrote it; empty if nobody did.
+    /// The signal name or number as set by the image or the user; empty if unset.
     #[serde(deserialize_with = "or_default")]
     pub(crate) stop_signal: String,
     /// In seconds; negative for no limit.
@@ -235,7 +235,7 @@ impl ContainerNetwork {
     }
 }
 
-/// Something that happened to a container or a network.
+/// A container or network event.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Event {
@@ -243,7 +243,7 @@ pub(crate) struct Event {
     pub(crate) kind: String,
     pub(crate) action: String,
     pub(crate) actor: Actor,
-    /// Since the Unix epoch.
+    /// Nanoseconds since the Unix epoch.
     #[serde(rename = "timeNano")]
     pub(crate) time_ns: u64,
 }

@@ -10,26 +10,26 @@ use netnode_api::services::PublishedPort;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    driver::key_of,
+    driver::endpoint_key,
     engine::{Container, ContainerNetwork},
-    names::{compose_service, serves},
+    names::{compose_service, service_spec},
     ports,
 };
 
 /// Docker's default network, on which containers have no names.
 const DEFAULT_BRIDGE: &str = "bridge";
 
-/// One container. All DNS names are in lower case.
+/// A container's entry in the inventory. All DNS names are in lower case.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Described {
+pub(crate) struct ContainerInfo {
     pub(super) name: String,
-    /// The name of its service in the cluster.
+    /// The name of the container's service in the cluster.
     pub(super) service: Option<String>,
     /// The names that resolve to the container itself when it asks for them.
     pub(super) own_names: BTreeSet<String>,
     /// The target container of each alias from `links:`.
     pub(super) links: BTreeMap<String, String>,
-    /// Its networks in lookup order; none unless it runs.
+    /// The networks in DNS lookup order; empty unless the container is running.
     pub(super) networks: Vec<Attachment>,
     pub(super) ports: Vec<PublishedPort>,
     pub(super) is_unstarted: bool,
@@ -40,15 +40,15 @@ pub(crate) struct Described {
 pub(super) struct Attachment {
     pub(super) network_id: String,
     pub(super) network_name: String,
-    /// The key of its endpoint if the network is netnode's.
+    /// The endpoint key, if netnode manages the network.
     pub(super) endpoint_key: Option<String>,
-    /// Its names if the network is Docker's own.
+    /// The container's DNS names, if Docker manages the network.
     pub(super) names: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
 }
 
-impl Described {
-    /// Describes a container. The two functions classify a network by the engine's id.
+impl ContainerInfo {
+    /// Builds an inventory entry. Both predicates take a Docker network ID.
     pub(crate) fn of(
         container: &Container,
         is_ours: impl Fn(&str) -> bool,
@@ -59,13 +59,14 @@ impl Described {
         let mut joined: Vec<_> = joined
             .filter(|(_, on)| container.state.running && !on.endpoint_id.is_empty())
             .collect();
-        // Docker's order if all networks were bridges: only networks that are not internal have gateways, one for each family.
+        // Use Docker's order for bridge networks, which have one gateway per IP family unless they are
+        // internal.
         joined.sort_by_key(|(network, on)| {
             let gateways = if is_internal(&on.network_id) { 0 } else { on.addresses().len() };
             (Reverse(on.gw_priority), Reverse(gateways), *network)
         });
         let attachment = |(network, on): &(&String, &ContainerNetwork)| {
-            let endpoint_key = is_ours(&on.network_id).then(|| key_of(&on.endpoint_id));
+            let endpoint_key = is_ours(&on.network_id).then(|| endpoint_key(&on.endpoint_id));
             let has_names = endpoint_key.is_none() && *network != DEFAULT_BRIDGE;
             let names = on.names().into_iter().chain([name.to_owned()]).filter(|_| has_names);
             Attachment {
@@ -80,7 +81,7 @@ impl Described {
             let (target, alias) = link.trim_start_matches('/').split_once(':')?;
             Some((alias.rsplit('/').next()?.to_ascii_lowercase(), target.to_ascii_lowercase()))
         });
-        let service = serves(name, labels).map(|serves| serves.service);
+        let service = service_spec(name, labels).map(|spec| spec.service);
         Self {
             name: name.to_ascii_lowercase(),
             own_names: own_names(container, service.is_some()),

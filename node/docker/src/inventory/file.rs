@@ -1,13 +1,14 @@
-//! Keeps the descriptions in a file, for a restart of netnode while containers run without their engine (`--live-restore`).
+//! Saves the inventory, in case netnode restarts while Docker is down but its containers are running
+//! (`--live-restore`).
 //!
-//! The file is a cache: the engine's next answers replace its content. So it is not synced, and a damaged one is ignored.
+//! The file is only a cache of Docker's responses. It is written without `fsync`, and ignored if damaged.
 
 use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 
 use netnode_api::files::{self, Fsync};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{Described, Inventory};
+use super::{ContainerInfo, Inventory};
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,13 +17,13 @@ impl Inventory {
     /// Reads the descriptions that an earlier process saved.
     pub(crate) fn load(&self, path: &Path) {
         let saved = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let saved: BTreeMap<String, Described> = saved.unwrap_or_default();
+        let saved: BTreeMap<String, ContainerInfo> = saved.unwrap_or_default();
         for (id, described) in saved {
             self.put(&id, Some(described));
         }
     }
 
-    /// Saves the descriptions whenever they change, for ever.
+    /// Saves the inventory whenever it changes. Never returns.
     pub(crate) async fn keep_saved(&self, path: &Path) {
         let mut saved = BTreeMap::new();
         loop {
@@ -46,6 +47,6 @@ impl Inventory {
     }
 }
 
-fn save(path: &Path, containers: &BTreeMap<String, Described>) -> io::Result<()> {
+fn save(path: &Path, containers: &BTreeMap<String, ContainerInfo>) -> io::Result<()> {
     files::replace(path, &serde_json::to_vec(containers)?, Fsync::Never)
 }

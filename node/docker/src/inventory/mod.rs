@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use described::{Described, docker_ports};
+pub(crate) use described::{ContainerInfo, docker_ports};
 use netnode_api::services::PublishedPort;
 pub use resolve::{Resolution, Resolver};
 use tokio::{
@@ -29,33 +29,35 @@ use tokio::{
 /// The longest time that a starting container waits for netnode to release its ports.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The containers of the engine. Clones share them.
+/// A shared handle to the list of local Docker containers.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     index: RwLock<Index>,
-    /// The descriptions have changed since they were saved.
+    /// Notified when the inventory needs to be saved.
     unsaved: Notify,
     /// Counts the changes of Docker's ports.
     ports_version: watch::Sender<u64>,
-    /// The latest of these versions for which netnode has released ports.
+    /// The latest `ports_version` for which netnode has released ports.
     released_version: watch::Sender<u64>,
 }
 
 /// A consistent view of the inventory.
 #[derive(Debug, Default)]
 pub struct Index {
-    containers: BTreeMap<String, Described>,
+    containers: BTreeMap<String, ContainerInfo>,
     /// The container of each endpoint key.
     by_endpoint: BTreeMap<String, String>,
-    /// The containers that have a name on a network of Docker's own.
+    /// Container IDs by DNS name, for networks that Docker manages.
     by_name: BTreeMap<String, BTreeSet<String>>,
-    /// The services of new containers that are not described yet. The engine blocks that request while a container starts.
+    /// The services of new containers that have not been inspected yet. Inspection blocks while a container
+    /// starts.
     created: BTreeMap<String, String>,
     is_connected: bool,
-    /// Containers that were not described since the engine connected; `None` until the engine has listed its containers.
+    /// Containers not yet inspected since connecting to Docker; `None` until Docker has listed its
+    /// containers.
     missing: Option<BTreeSet<String>>,
 }
 
@@ -85,7 +87,7 @@ impl Inventory {
     }
 
     /// Replaces the description of a container; `None` removes it.
-    pub(crate) fn put(&self, id: &str, described: Option<Described>) {
+    pub(crate) fn put(&self, id: &str, described: Option<ContainerInfo>) {
         self.change(|index| index.put(id, described));
     }
 
@@ -95,7 +97,7 @@ impl Inventory {
     }
 
     /// Adds the description of a new container, if there is one and no later description has arrived first.
-    pub(crate) fn add(&self, id: &str, described: Option<Described>) {
+    pub(crate) fn add(&self, id: &str, described: Option<ContainerInfo>) {
         self.change(|index| {
             let was_announced = index.created.remove(id).is_some();
             (!index.containers.contains_key(id) && index.put(id, described)) || was_announced
@@ -110,7 +112,8 @@ impl Inventory {
         let _ = timeout(RELEASE_TIMEOUT, released.wait_for(|released| *released >= version)).await;
     }
 
-    /// Records whether the engine's events arrive. The descriptions stay, because containers may outlive the engine.
+    /// Records whether the event stream is open. Entries are kept on disconnection, because containers may
+    /// outlive Docker.
     pub(crate) fn set_connected(&self, is_connected: bool) {
         self.change(|index| {
             (index.is_connected, index.missing) = (is_connected, None);
@@ -118,7 +121,8 @@ impl Inventory {
         });
     }
 
-    /// Records the containers that run. Returns the containers to describe again, which include removed ones.
+    /// Records the running containers. Returns the IDs to inspect again, including containers that may have
+    /// been removed.
     pub(crate) fn expect(&self, running: &BTreeSet<String>) -> BTreeSet<String> {
         let mut all = BTreeSet::new();
         self.change(|index| {
@@ -150,30 +154,31 @@ impl Index {
         Some(Resolver { index: self, container })
     }
 
-    /// The ports that Docker publishes for containers of services, also for stopped ones.
+    /// The ports that Docker publishes for service containers, including stopped containers.
     pub fn ports(&self) -> Vec<DockerPort> {
         let any = self
             .created
             .values()
             .map(|service| DockerPort { service: service.clone(), port: None });
-        let known = self.containers.values().flat_map(|Described { service, ports, .. }| {
-            ports.iter().filter_map(|port| {
-                Some(DockerPort { service: service.clone()?, port: Some(port.clone()) })
-            })
-        });
+        let known =
+            self.containers.values().flat_map(|ContainerInfo { service, ports, .. }| {
+                ports.iter().filter_map(|port| {
+                    Some(DockerPort { service: service.clone()?, port: Some(port.clone()) })
+                })
+            });
         any.chain(known).collect()
     }
 
     /// The ports of containers that have never started, each with the container's name and service.
     pub fn unstarted_ports(&self) -> impl Iterator<Item = (&str, Option<&str>, &PublishedPort)> {
         let unstarted = self.containers.values().filter(|container| container.is_unstarted);
-        unstarted.flat_map(|Described { name, service, ports, .. }| {
+        unstarted.flat_map(|ContainerInfo { name, service, ports, .. }| {
             ports.iter().map(|port| (name.as_str(), service.as_deref(), port))
         })
     }
 
     /// Returns whether Docker's ports have changed.
-    fn put(&mut self, id: &str, described: Option<Described>) -> bool {
+    fn put(&mut self, id: &str, described: Option<ContainerInfo>) -> bool {
         if let Some(missing) = &mut self.missing {
             missing.remove(id);
         }
@@ -192,7 +197,7 @@ impl Index {
                 self.by_name.entry(name.clone()).or_default().insert(id.to_owned());
             }
         }
-        let has_ports = |container: &Described| !container.ports.is_empty();
+        let has_ports = |container: &ContainerInfo| !container.ports.is_empty();
         let ports_changed = before.iter().chain(&described).any(has_ports);
         self.containers.extend(described.map(|described| (id.to_owned(), described)));
         ports_changed

@@ -6,31 +6,31 @@
 
 use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
 
-use super::{Described, Index, described::Attachment};
+use super::{ContainerInfo, Index, described::Attachment};
 
-/// The names that one container sees.
+/// Resolves names from the perspective of one container.
 #[derive(Clone, Copy, Debug)]
 pub struct Resolver<'a> {
     pub(super) index: &'a Index,
-    pub(super) container: &'a Described,
+    pub(super) container: &'a ContainerInfo,
 }
 
 /// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution<'a> {
-    /// The addresses of the container itself, or of containers on a network of Docker's own.
+    /// The addresses of the container itself, or of containers on a network that Docker manages.
     Addresses(Vec<IpAddr>),
-    /// The cluster's tables answer for this name.
+    /// The caller must look this name up in the cluster's tables.
     Cluster(Cow<'a, str>),
 }
 
 impl Resolver<'_> {
-    /// Whether all containers that this one can see are described.
+    /// Whether the inventory includes every container that is visible to this container.
     pub fn is_complete(&self) -> bool {
         self.index.missing.as_ref().is_some_and(BTreeSet::is_empty) || !self.sees_dockers_names()
     }
 
-    /// Whether the container is on a network of Docker's own that has names.
+    /// Whether the container is on a Docker-managed network that has DNS names.
     pub fn sees_dockers_names(&self) -> bool {
         self.container.networks.iter().any(|on| !on.names.is_empty())
     }
@@ -41,7 +41,8 @@ impl Resolver<'_> {
         self.container.networks.iter().position(is_it).unwrap_or(usize::MAX)
     }
 
-    /// Resolves a name in lower case. `has_name` tells whether the network of an endpoint key has a name.
+    /// Resolves a lower-case name. `has_name(key, name)` returns whether `name` exists on the network of
+    /// endpoint `key`.
     pub fn resolve<'n>(
         &self,
         name: &'n str,
@@ -84,7 +85,7 @@ impl Resolver<'_> {
 
     /// Splits `NAME.NETWORK` if `NAME` is one of the container's own names or link aliases.
     fn split<'n>(&self, name: &'n str) -> (&'n str, Option<&Attachment>) {
-        let Described { own_names, links, networks, .. } = self.container;
+        let ContainerInfo { own_names, links, networks, .. } = self.container;
         let split = networks.iter().find_map(|on| {
             let short = name.strip_suffix(&on.network_name)?.strip_suffix('.')?;
             (own_names.contains(short) || links.contains_key(short)).then_some((short, Some(on)))

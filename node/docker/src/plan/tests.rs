@@ -1,4 +1,4 @@
-//! Several engines that follow one cluster, step by step, without any of them.
+//! Runs the network planner against a model of several Docker hosts in one cluster.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use netnode_api::networks::{CreateNetwork, Subnet};
 use super::*;
 use crate::state::StoredNetwork;
 
-/// One engine, its netnode's state, and what its plugin does when the engine asks.
+/// A model of one host's Docker networks and plugin state.
 #[derive(Default)]
 struct Host {
     engine: Vec<EngineNetwork>,
     stored: Stored,
 }
 
-/// What all hosts see alike.
+/// A model of the cluster, in which replication is instantaneous.
 #[derive(Default)]
 struct Cluster {
     networks: Vec<Network>,
@@ -40,7 +40,10 @@ fn network(id: &str, name: &str, for_engines: bool) -> Network {
         options: BTreeMap::new(),
         internal: false,
         attachable: true,
-        labels: for_engines.then(|| (LABEL.to_owned(), "yes".to_owned())).into_iter().collect(),
+        labels: for_engines
+            .then(|| (MANAGED_LABEL.to_owned(), "yes".to_owned()))
+            .into_iter()
+            .collect(),
         created_us: 0,
         conflicts: Vec::new(),
     }
@@ -61,8 +64,9 @@ impl Cluster {
     fn add(&mut self, on: &str, spec: Spec, followed: bool) {
         self.ids += 1;
         let id = format!("engine{}", self.ids);
-        let wish = CreateNetwork::default();
-        let known = StoredNetwork { wish, followed, listed: true, ..StoredNetwork::default() };
+        let definition = CreateNetwork::default();
+        let known =
+            StoredNetwork { definition, followed, listed: true, ..StoredNetwork::default() };
         let host = self.hosts.get_mut(on).unwrap();
         host.stored.networks.insert(id.clone(), known);
         host.engine.push(EngineNetwork { id, spec, ..EngineNetwork::default() });
@@ -83,13 +87,13 @@ impl Cluster {
         }
     }
 
-    /// Lets all hosts do what is to do, until there is nothing more.
+    /// Applies steps on all hosts until none remain.
     fn settle(&mut self) {
         for _ in 0..20 {
             let mut is_done = true;
             for name in self.hosts.keys().copied().collect::<Vec<_>>() {
                 let host = &self.hosts[name];
-                let seen = Seen {
+                let snapshot = Snapshot {
                     cluster: &self.networks,
                     claims: &self.claims,
                     engine: &host.engine,
@@ -98,7 +102,7 @@ impl Cluster {
                     own: name,
                     now_us: self.now_us,
                 };
-                for step in steps(&seen) {
+                for step in steps(&snapshot) {
                     is_done = false;
                     self.take(name, step);
                 }
@@ -174,7 +178,7 @@ fn what_is_removed_on_one_engine_stays_removed_there_alone() {
     assert_eq!(cluster.with_network("by-hand"), ["a", "c"]);
     cluster.create("b", "web");
     cluster.settle();
-    // Now both have it for their users.
+    // Both hosts now claim the network.
     cluster.remove("a", "web");
     cluster.settle();
     assert_eq!(cluster.with_network("web"), ["b", "c"]);
@@ -196,7 +200,7 @@ fn what_an_engine_says_wrongly_is_not_repeated_and_one_that_is_refused_holds_not
     cluster.networks.extend([network("n", "web", false), network("m", "db", false)]);
     let spec = Spec { name: "web".into(), internal: true, ..Spec::default() };
     cluster.claims.push(Claim { network: "n".into(), node: "a".into(), spec: spec.clone() });
-    // The engine of `a` has a network that the cluster refuses: it stays without one.
+    // Host `a` has a Docker network that the cluster rejects, so the network stays unregistered.
     let refused = EngineNetwork { id: "e".into(), spec, ..EngineNetwork::default() };
     let host = cluster.hosts.get_mut("a").unwrap();
     host.engine.push(refused);
@@ -205,7 +209,7 @@ fn what_an_engine_says_wrongly_is_not_repeated_and_one_that_is_refused_holds_not
         .insert("e".into(), StoredNetwork { listed: true, ..StoredNetwork::default() });
     let created = |cluster: &Cluster, on: &str| {
         let host = &cluster.hosts[on];
-        let seen = Seen {
+        let snapshot = Snapshot {
             cluster: &cluster.networks,
             claims: &cluster.claims,
             engine: &host.engine,
@@ -214,7 +218,7 @@ fn what_an_engine_says_wrongly_is_not_repeated_and_one_that_is_refused_holds_not
             own: "",
             now_us: 0,
         };
-        let made = steps(&seen).into_iter().filter_map(|step| match step {
+        let made = steps(&snapshot).into_iter().filter_map(|step| match step {
             Step::Create { spec, .. } => Some((spec.name, spec.internal)),
             _ => None,
         });
@@ -230,7 +234,7 @@ fn what_no_engine_claims_goes_after_a_while() {
     cluster.networks.push(network("n", "left", true));
     cluster.settle();
     assert_eq!((cluster.networks.len(), cluster.with_network("left").len()), (1, 0));
-    cluster.now_us = UNCLAIMED_US + 1;
+    cluster.now_us = CLAIM_TIMEOUT_US + 1;
     cluster.settle();
     assert_eq!(cluster.networks.len(), 0);
 }
@@ -263,9 +267,9 @@ fn a_network_that_was_created_beside_the_users_is_removed() {
     });
     let cluster = &[serde_json::from_value(network).unwrap()];
     let (engine, stored) = (&engine, &stored);
-    let seen =
-        Seen { cluster, claims: &[], engine, stored, driver: "netnode", own: "a", now_us: 1 };
-    let mut removals = steps(&seen);
+    let snapshot =
+        Snapshot { cluster, claims: &[], engine, stored, driver: "netnode", own: "a", now_us: 1 };
+    let mut removals = steps(&snapshot);
     removals.retain(|step| matches!(step, Step::Remove { .. }));
     assert_eq!(removals, [Step::Remove { id: "ours".into() }]);
 }

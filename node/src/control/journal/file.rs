@@ -1,7 +1,8 @@
-//! The journal on disk: a line of JSON for each event. Lines are appended, and the file is written anew when most of them
-//! are outdated.
+//! Stores the event journal as JSON Lines. Events are appended, and the file is rewritten when most lines are
+//! obsolete.
 //!
-//! Must never keep netnode from starting: a line that can't be read, as after a power loss, is passed over.
+//! A damaged file must not prevent netnode from starting, so unparsable lines, such as after a power cut, are
+//! skipped.
 
 use std::{
     fs::{File, OpenOptions},
@@ -13,20 +14,20 @@ use netnode_api::files::{self, Fsync};
 
 use super::{Journal, MAX_EVENTS, Noted};
 
-/// Its name in the state directory.
+/// The journal's file name in the state directory.
 pub(crate) const FILE: &str = "events.jsonl";
-/// The most lines in it.
+/// The file is rewritten when it would exceed this number of lines.
 const MAX_LINES: usize = 4 * MAX_EVENTS;
-/// The most bytes that are read of it.
+/// The maximum number of bytes to load.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The file, and how much of the journal it has.
+/// Tracks how much of the journal has been saved.
 #[derive(Debug)]
 pub(super) struct JournalFile {
     path: PathBuf,
-    /// The number of the last event in it.
+    /// The sequence number of the last saved event.
     saved: u64,
-    /// Its lines; `None` if it has to be written anew.
+    /// The number of lines in the file; `None` if the next save must rewrite it.
     lines: Option<usize>,
 }
 
@@ -41,19 +42,23 @@ impl JournalFile {
             .filter(|noted| noted.event.host.id == node)
             .map(|noted| journal.restore(noted))
             .last();
-        // Its last line may be cut off.
+        // The last line may be truncated, so the first save must not append.
         Self { path, saved: saved.unwrap_or_default(), lines: None }
     }
 
-    /// Adds the events that it lacks. They survive a kill from then on; a power loss takes those of the last seconds.
+    /// Writes the unsaved events. They then survive a process crash, but a power cut can lose the last few
+    /// seconds.
     pub(super) fn save(&mut self, journal: &Journal) -> io::Result<()> {
-        let news = journal.since(self.saved, 0, MAX_EVENTS);
-        if news.is_empty() {
+        let unsaved = journal.since(self.saved, 0, MAX_EVENTS);
+        if unsaved.is_empty() {
             return Ok(());
         }
-        let lines =
-            self.lines.take().map(|lines| lines + news.len()).filter(|lines| *lines <= MAX_LINES);
-        let events = if lines.is_some() { news } else { journal.since(0, 0, MAX_EVENTS) };
+        let lines = self
+            .lines
+            .take()
+            .map(|lines| lines + unsaved.len())
+            .filter(|lines| *lines <= MAX_LINES);
+        let events = if lines.is_some() { unsaved } else { journal.since(0, 0, MAX_EVENTS) };
         let mut text = Vec::new();
         for noted in &events {
             serde_json::to_writer(&mut text, noted)?;

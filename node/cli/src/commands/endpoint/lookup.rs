@@ -10,7 +10,7 @@ use netnode_api::{
     error::{Code, Problem},
 };
 
-use crate::{commands::called, failure::Failure};
+use crate::{commands::host_name, failure::Failure};
 
 /// Limits how long the search on other hosts can delay an error message.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -129,7 +129,7 @@ async fn on_other_hosts(client: &Client, name: &str, network: Option<&str>) -> O
         has_name(endpoint, name) && network.is_none_or(|network| network_of(endpoint) == network)
     };
     let matches = all.endpoints.iter().filter(|found| is_match(&found.endpoint));
-    let hosts: BTreeSet<_> = matches.map(|found| called(&found.host)).collect();
+    let hosts: BTreeSet<_> = matches.map(|found| host_name(&found.host)).collect();
     let (message, hint) = match Vec::from_iter(hosts).as_slice() {
         [] => return None,
         [host] => (format!("endpoint {name} is on host {host}"), "run this command on that host"),

@@ -1,4 +1,5 @@
-//! Taking over what nodes held that are down for good: says what it assumes, asks, and waits for the heirs.
+//! `ipam reclaim` reassigns the ranges of permanently failed hosts. It asks for confirmation, and then waits
+//! for the new owners.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use netnode_api::{
     node::{MemberState, Who},
 };
 
-use super::super::{called, confirm, print_items, print_json};
+use super::super::{confirm, host_name, print_items, print_json};
 use crate::{
     Io,
     failure::Failure,
@@ -16,8 +17,7 @@ use crate::{
     text,
 };
 
-/// Interval of questions to the daemon.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const COLUMNS: [Column; 6] = [
     Column::new("NETWORK", 8),
@@ -28,61 +28,63 @@ const COLUMNS: [Column; 6] = [
     Column::new("RANGES", 6).right(),
 ];
 
-/// Options of the command.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct How {
+pub(super) struct Options {
     pub(super) yes: bool,
     pub(super) wait: bool,
     pub(super) json: bool,
 }
 
-/// All failed members: by name, or by id where that is not enough.
+/// Lists the failed members by name, or by ID if the name is missing or ambiguous.
 pub(super) async fn failed(client: &Client) -> Result<Vec<String>, Failure> {
     let members = client.members().await?;
-    let is_unique =
-        |name: &&String| members.iter().filter(|one| one.name.as_ref() == Some(name)).count() == 1;
-    let failed = members.iter().filter(|one| one.state == MemberState::Failed);
-    Ok(failed.map(|one| one.name.as_ref().filter(is_unique).unwrap_or(&one.id).clone()).collect())
+    let is_unique = |name: &&String| {
+        members.iter().filter(|member| member.name.as_ref() == Some(name)).count() == 1
+    };
+    let failed = members.iter().filter(|member| member.state == MemberState::Failed);
+    Ok(failed
+        .map(|member| member.name.as_ref().filter(is_unique).unwrap_or(&member.id).clone())
+        .collect())
 }
 
 pub(super) async fn reclaim(
     client: &Client,
     io: &mut Io<'_>,
     nodes: Vec<String>,
-    how: How,
+    options: Options,
 ) -> Result<(), Failure> {
     if nodes.is_empty() {
         let none = Takeovers { ranges: Vec::new(), waits_for: Vec::new() };
-        return tell(io, &none, how.json, "nothing to reclaim: no host has failed");
+        return print_result(io, &none, options.json, "nothing to reclaim: no host has failed");
     }
     let wanted = Reclaim { nodes, check: true };
     let lost = client.reclaim(&wanted).await?;
-    if !how.yes {
-        ask(io, &wanted.nodes, &lost)?;
+    if !options.yes {
+        confirm_reclaim(io, &wanted.nodes, &lost)?;
     }
     let taken = client.reclaim(&Reclaim { check: false, ..wanted }).await?;
     if taken.ranges.is_empty() {
-        return tell(
+        return print_result(
             io,
             &taken,
-            how.json,
+            options.json,
             "nothing to reclaim: the specified hosts own no address, subnet or VNI ranges",
         );
     }
-    if !how.wait {
-        return tell(
+    if !options.wait {
+        return print_result(
             io,
             &taken,
-            how.json,
+            options.json,
             "the ranges will be reassigned once all remaining hosts are up",
         );
     }
     wait(client, io, &taken).await?;
-    tell(io, &taken, how.json, "the ranges have been reclaimed")
+    print_result(io, &taken, options.json, "the ranges have been reclaimed")
 }
 
-/// The assumption behind a takeover, the damage if it is wrong, and the ranges.
-fn ask(io: &mut Io<'_>, nodes: &[String], lost: &Takeovers) -> Result<(), Failure> {
+/// Explains the risk, lists the affected ranges, and asks for confirmation.
+fn confirm_reclaim(io: &mut Io<'_>, nodes: &[String], lost: &Takeovers) -> Result<(), Failure> {
     if !io.terminal.interactive {
         let refused = "cannot ask for confirmation without a terminal; pass --yes only if these \
             hosts are permanently down";
@@ -106,10 +108,11 @@ fn ask(io: &mut Io<'_>, nodes: &[String], lost: &Takeovers) -> Result<(), Failur
     confirm(io, &format!("\n{verb} {nodes} permanently down?"))
 }
 
-/// Until the heirs have taken it. Whoever has seen enough may go: the cluster does not need this command.
+/// Waits until the new owners have taken over the ranges. Interrupting the command does not stop the
+/// takeover.
 async fn wait(client: &Client, io: &mut Io<'_>, taken: &Takeovers) -> Result<(), Failure> {
     let from: Vec<&Who> = taken.ranges.iter().map(|takeover| &takeover.from).collect();
-    let mut told = String::new();
+    let mut last_printed = String::new();
     loop {
         let now = client.takeovers().await?;
         let left = now.ranges.iter().filter(|takeover| from.contains(&&takeover.from));
@@ -117,21 +120,21 @@ async fn wait(client: &Client, io: &mut Io<'_>, taken: &Takeovers) -> Result<(),
         if left == 0 {
             return Ok(());
         }
-        let absent: Vec<String> = now.waits_for.iter().map(called).collect();
+        let absent: Vec<String> = now.waits_for.iter().map(host_name).collect();
         let what = if absent.is_empty() {
             "waiting until all remaining hosts have been up long enough to sync".to_owned()
         } else {
             format!("waiting for {} to come online", absent.join(", "))
         };
-        if what != told {
+        if what != last_printed {
             writeln!(io.err, "{what}")?;
-            told = what;
+            last_printed = what;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn tell(io: &mut Io<'_>, taken: &Takeovers, json: bool, what: &str) -> Result<(), Failure> {
+fn print_result(io: &mut Io<'_>, taken: &Takeovers, json: bool, what: &str) -> Result<(), Failure> {
     if json {
         return print_json(io, taken);
     }
@@ -145,8 +148,8 @@ fn table(io: &mut Io<'_>, ranges: &[Takeover]) -> Result<(), Failure> {
         vec![
             Cell::new(takeover.network.as_deref().unwrap_or("-")),
             Cell::new(&*takeover.space),
-            Cell::new(called(&takeover.from)),
-            Cell::new(takeover.heir.as_ref().map_or_else(|| "-".to_owned(), called)),
+            Cell::new(host_name(&takeover.from)),
+            Cell::new(takeover.heir.as_ref().map_or_else(|| "-".to_owned(), host_name)),
             Cell::new(text::count(&takeover.numbers)),
             Cell::new(takeover.ranges.to_string()),
         ]

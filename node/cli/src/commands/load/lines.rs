@@ -1,6 +1,6 @@
-//! Rows from lines: `key<TAB>value`, or JSON objects and CSV as `table dump` prints them.
+//! Parses the input of `table load`: `key<TAB>value` lines, or the JSON and CSV output of `table dump`.
 //!
-//! Keys and values are bytes, taken as they are; what editors and spreadsheets put around lines is not part of them.
+//! Keys and values are arbitrary bytes. Line terminators and a leading byte order mark are stripped.
 
 use std::io::{BufRead, Read};
 
@@ -12,30 +12,29 @@ use serde::Deserialize;
 
 use crate::{args::table::RowFormat, commands::sheet, failure::Failure};
 
-/// The longest line: the longest key and the longest value that a node takes, the tab between them,
-/// and the line's end.
+/// The maximum size of a TSV line: the largest key, a tab, the largest value and CRLF.
 const MAX_LINE: u64 = 256 + 1 + 65_536 + 2;
-/// The longest record in JSON or CSV, which escape some characters.
+/// The maximum size of a JSON or CSV record, which allows for escaping.
 const MAX_RECORD: u64 = 512 * 1024;
 
 /// Byte order mark, with which Windows and spreadsheets begin a file in UTF-8.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// The same of UTF-16, in either order of bytes.
+/// The little-endian and big-endian UTF-16 byte order marks.
 const UTF_16: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
-/// A line of a file.
+/// The result of parsing one input line.
 #[derive(Debug)]
 pub(super) enum Line {
     Row(LoadRow),
-    /// It has no row, or belongs to the row before.
+    /// A line that has no row, or continues the previous record.
     Blank,
-    /// It can't be read, and why; those after it can.
+    /// An invalid line, with its error message. Parsing can continue.
     Bad(String),
 }
 
 /// A row with the table that it was dumped from.
 #[derive(Debug, Default, Deserialize)]
-pub(in crate::commands) struct Dumped {
+pub(in crate::commands) struct DumpedRow {
     pub(in crate::commands) network: Option<String>,
     pub(in crate::commands) table: Option<String>,
     pub(in crate::commands) lifetime: Option<Lifetime>,
@@ -48,18 +47,18 @@ type Origin = (Option<String>, Option<String>, Option<Lifetime>);
 pub(super) struct Lines<'a> {
     input: &'a mut dyn BufRead,
     from: RowFormat,
-    /// The start of error messages.
+    /// The file name prefix for error messages.
     source: String,
-    /// The line that was read last.
+    /// The number of the last line read.
     number: u64,
     /// Lines of the last record that were not returned yet.
-    further: u64,
+    continuations: u64,
     /// The columns of a CSV file.
     columns: Option<sheet::Columns>,
     /// Network, table and lifetime of the rows so far, where the file has them.
     origin: Option<Origin>,
-    /// The lifetime of the table that is written to, if nobody chose it.
-    assumed: Option<Lifetime>,
+    /// The destination table's lifetime, unless the user chose it explicitly.
+    default_lifetime: Option<Lifetime>,
     /// Lines that have a value and no key.
     keyless: u64,
     first_keyless: u64,
@@ -70,19 +69,19 @@ impl<'a> Lines<'a> {
         input: &'a mut dyn BufRead,
         source: String,
         from: RowFormat,
-        assumed: Option<Lifetime>,
+        default_lifetime: Option<Lifetime>,
     ) -> Self {
         let (columns, origin) = (None, None);
-        let (number, further, keyless, first_keyless) = (0, 0, 0, 0);
+        let (number, continuations, keyless, first_keyless) = (0, 0, 0, 0);
         Self {
             input,
             from,
             source,
             number,
-            further,
+            continuations,
             columns,
             origin,
-            assumed,
+            default_lifetime,
             keyless,
             first_keyless,
         }
@@ -95,25 +94,25 @@ impl<'a> Lines<'a> {
 
     /// The next line; `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Line>, Failure> {
-        if self.further > 0 {
-            self.further -= 1;
+        if self.continuations > 0 {
+            self.continuations -= 1;
             return Ok(Some(Line::Blank));
         }
         let number = self.number + 1;
-        let record = self.record().map_err(|what| Failure::Failed(self.named(number, &what)))?;
+        let record = self.record().map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
         let Some(record) = record else { return Ok(None) };
-        self.further = self.number.saturating_sub(number);
+        self.continuations = self.number.saturating_sub(number);
         let is_heading = self.from == RowFormat::Csv && self.columns.is_none();
         let row = match self.row(&record) {
             Ok(row) => row,
-            Err(what) if is_heading => return Err(Failure::Failed(self.named(number, &what))),
-            Err(what) => return Ok(Some(Line::Bad(self.named(number, &what)))),
+            Err(what) if is_heading => return Err(Failure::Failed(self.error_at(number, &what))),
+            Err(what) => return Ok(Some(Line::Bad(self.error_at(number, &what)))),
         };
-        let Some(Dumped { network, table, lifetime, key, value }) = row else {
+        let Some(DumpedRow { network, table, lifetime, key, value }) = row else {
             return Ok(Some(Line::Blank));
         };
         self.check_origin((network, table, lifetime))
-            .map_err(|what| Failure::Failed(self.named(number, &what)))?;
+            .map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
         if !key.0.is_empty() {
             return Ok(Some(Line::Row(LoadRow { key, value })));
         }
@@ -124,12 +123,13 @@ impl<'a> Lines<'a> {
         Ok(Some(Line::Blank))
     }
 
-    /// What is wrong with a line, with its place.
-    fn named(&self, number: u64, what: &str) -> String {
+    /// Prefixes an error message with the file name and line number.
+    fn error_at(&self, number: u64, what: &str) -> String {
         format!("{}line {number}: {what}", self.source)
     }
 
-    /// The next line, or several if a quoted cell has line ends in it; `None` at the end of the file.
+    /// Reads one record, which spans several lines if a quoted cell contains newlines. Returns `None` at the
+    /// end of the file.
     fn record(&mut self) -> Result<Option<Vec<u8>>, String> {
         let limit = if self.from == RowFormat::Tsv { MAX_LINE } else { MAX_RECORD };
         let (mut record, mut is_open) = (Vec::new(), false);
@@ -143,7 +143,7 @@ impl<'a> Lines<'a> {
             }
             self.number += u64::from(read > 0);
             if self.number == 1 {
-                if let Some(what) = not_lines(&record) {
+                if let Some(what) = unsupported_encoding(&record) {
                     return Err(what.to_owned());
                 }
                 if record.starts_with(BYTE_ORDER_MARK) {
@@ -154,8 +154,8 @@ impl<'a> Lines<'a> {
                 return Err(format!("the line is longer than {limit} bytes"));
             }
             // Quotes within a quoted cell are doubled.
-            let news = record.iter().skip(before);
-            is_open = news.fold(is_open, |open, byte| open ^ (*byte == b'"'));
+            let appended = record.iter().skip(before);
+            is_open = appended.fold(is_open, |open, byte| open ^ (*byte == b'"'));
             if self.from != RowFormat::Csv || !is_open {
                 return Ok(Some(record));
             }
@@ -165,8 +165,8 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// The row of a record; `None` if it has none.
-    fn row(&mut self, record: &[u8]) -> Result<Option<Dumped>, String> {
+    /// Parses a record. Returns `None` for blank lines, headings and array brackets.
+    fn row(&mut self, record: &[u8]) -> Result<Option<DumpedRow>, String> {
         let record = record.strip_suffix(b"\n").unwrap_or(record);
         let record = record.strip_suffix(b"\r").unwrap_or(record);
         if record.is_empty() {
@@ -180,10 +180,10 @@ impl<'a> Lines<'a> {
                     .ok_or("no tab between key and value; for other formats, use `--from csv` or `--from jsonl`")?;
                 let value = value.get(1..).unwrap_or_default();
                 let (key, value) = (key.into(), value.into());
-                Ok(Some(Dumped { key, value, ..Dumped::default() }))
+                Ok(Some(DumpedRow { key, value, ..DumpedRow::default() }))
             }
             RowFormat::Jsonl => match record {
-                // The frame of `--json`, which has a row on each line as well.
+                // `--json` output also has one row per line, inside array brackets.
                 b"[" | b"]" => Ok(None),
                 _ => serde_json::from_slice(record.strip_suffix(b",").unwrap_or(record))
                     .map(Some)
@@ -199,12 +199,13 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Rows of several tables would overwrite each other in one.
+    /// Rejects input from several tables, whose rows would overwrite each other, and implicit changes of
+    /// lifetime.
     fn check_origin(&mut self, origin: Origin) -> Result<(), String> {
-        if let (Some(lifetime), Some(assumed)) = (origin.2, self.assumed)
-            && lifetime != assumed
+        if let (Some(lifetime), Some(default_lifetime)) = (origin.2, self.default_lifetime)
+            && lifetime != default_lifetime
         {
-            let (was, other) = (lifetime.as_str(), assumed.as_str());
+            let (was, other) = (lifetime.as_str(), default_lifetime.as_str());
             return Err(format!(
                 "the row was dumped with lifetime `{was}`; pass `--lifetime {was}` to keep that \
                  lifetime, or `--lifetime {other}` to change it"
@@ -224,8 +225,8 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// Why a file can't be cut into lines, by its first one: it would pass for one long row, or for wrong ones.
-fn not_lines(first: &[u8]) -> Option<&'static str> {
+/// Detects UTF-16 and CR-only line endings from the first line. Either would silently produce wrong rows.
+fn unsupported_encoding(first: &[u8]) -> Option<&'static str> {
     if UTF_16.iter().any(|mark| first.starts_with(mark)) && first.contains(&0) {
         return Some(
             "the input is UTF-16; save it as UTF-8, or pipe it through `iconv -f UTF-16 -t UTF-8`",
@@ -277,7 +278,7 @@ mod tests {
         let rows = vec![(1, b"k1".to_vec(), b"v1".to_vec()), (2, b"k2".to_vec(), b"v2".to_vec())];
         assert_eq!(read(b"\xef\xbb\xbfk1\tv1\r\nk2\tv2\r\n"), Ok(rows));
         assert_eq!(read(b"\xef\xbb\xbf"), Ok(vec![]));
-        // Elsewhere these bytes are somebody's.
+        // After the start of the file, a byte order mark is ordinary data.
         assert_eq!(read(b"a\t\n\xef\xbb\xbf\t").unwrap()[1].1, b"\xef\xbb\xbf");
         let utf16: Vec<u8> = "\u{feff}k\tv\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert!(read(&utf16).unwrap_err().contains("line 1: the input is UTF-16"));
@@ -361,8 +362,8 @@ mod tests {
             (b"table,key,value\na,k,1\nb,k,2\n", "line 3: the file contains rows from more"),
             (b"lifetime,key,value\nowner,k,1\n", "line 2: the row was dumped with lifetime"),
         ] {
-            let told = rows_of(RowFormat::Csv, text).unwrap_err();
-            assert!(told.starts_with(why), "{told}");
+            let message = rows_of(RowFormat::Csv, text).unwrap_err();
+            assert!(message.starts_with(why), "{message}");
         }
     }
 

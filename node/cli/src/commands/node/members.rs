@@ -14,7 +14,7 @@ use crate::{
     commands::{print_list, wireguard},
     failure::Failure,
     layout::{Cell, Column},
-    terminal::Look,
+    terminal::Tone,
     text,
 };
 
@@ -40,12 +40,12 @@ pub(in crate::commands) async fn members(
     let live = members.iter().filter(|member| member.state == MemberState::Alive).count();
     let (links, endpoints) =
         tokio::join!(own_links(client, own_id, live), from_all_hosts(live, client.all_endpoints()));
-    let figures = Figures { links: links.unwrap_or_default(), endpoints };
-    print(io, format, &members, Some(&figures))?;
+    let stats = HostStats { links: links.unwrap_or_default(), endpoints };
+    print(io, format, &members, Some(&stats))?;
     let has_problem = |it: &Member| {
         it.conflict
             || matches!(it.state, MemberState::Failed | MemberState::Suspect)
-            || figures.link(it).is_some_and(|link| link.cut_off)
+            || stats.link(it).is_some_and(|link| link.cut_off)
     };
     let problems = members.iter().filter(|member| has_problem(member)).count();
     if problems > 0 && io.terminal.width.is_some() {
@@ -68,7 +68,7 @@ fn print(
     io: &mut Io<'_>,
     format: Format,
     members: &[Member],
-    figures: Option<&Figures>,
+    stats: Option<&HostStats>,
 ) -> Result<(), Failure> {
     use Field::{Address, Containers, Generation, Id, Loss, Name, Path, Rtt, ShortId, State};
     let is_piped = io.terminal.width.is_none();
@@ -78,27 +78,25 @@ fn print(
         (false, false) => vec![Name, State, Address, Containers, Loss, Rtt, Path, ShortId],
     };
     fields.retain(|field| match field {
-        Containers | Loss => figures.is_some(),
+        Containers | Loss => stats.is_some(),
         // Only WireGuard has paths, but the columns that follow in a pipe need fixed positions.
-        Path => {
-            (is_piped && figures.is_some()) || members.iter().any(|member| member.way.is_some())
-        }
+        Path => (is_piped && stats.is_some()) || members.iter().any(|member| member.way.is_some()),
         _ => true,
     });
     let columns: Vec<_> = fields.iter().map(|field| field.column()).collect();
     print_list(io, format, &columns, members, |member| {
-        let cells = fields.iter().map(|field| field.cell(member, figures));
+        let cells = fields.iter().map(|field| field.cell(member, stats));
         cells.map(|cell| cell.unwrap_or_else(|| Cell::new("-"))).collect()
     })
 }
 
-/// The figures that the member list lacks.
-struct Figures {
+/// Packet loss and container data, which the member list does not include.
+struct HostStats {
     links: Vec<HostLink>,
     endpoints: Option<AllEndpoints>,
 }
 
-impl Figures {
+impl HostStats {
     fn link(&self, member: &Member) -> Option<&HostLink> {
         self.links.iter().find(|link| link.to == member.id)
     }
@@ -142,7 +140,7 @@ impl Field {
     }
 
     /// The cell, if its value is known.
-    fn cell(self, member: &Member, figures: Option<&Figures>) -> Option<Cell> {
+    fn cell(self, member: &Member, stats: Option<&HostStats>) -> Option<Cell> {
         let name = || text::escaped(member.name.as_deref().unwrap_or("-"));
         Some(match self {
             Self::Name if member.is_self => {
@@ -151,18 +149,18 @@ impl Field {
             Self::Name => Cell::new(name()),
             Self::State => {
                 let conflict = if member.conflict { " (conflict)" } else { "" };
-                Cell::new(format!("{}{conflict}", member.state.as_str())).look(look(member.state))
+                Cell::new(format!("{}{conflict}", member.state.as_str())).tone(tone(member.state))
             }
-            // No address is known of a member that never ran.
+            // A member that has never run has no known address.
             Self::Address if member.address == "0.0.0.0:0" => return None,
             Self::Address => Cell::new(&*member.address),
             Self::Id => Cell::new(&*member.id),
-            Self::ShortId => Cell::new(text::short(&member.id)),
+            Self::ShortId => Cell::new(text::short_id(&member.id)),
             Self::Generation => Cell::new(member.generation.to_string()),
             Self::Rtt => Cell::new(text::millis(member.rtt_us?)),
-            Self::Path => wireguard::way(member.way.as_ref()),
-            Self::Loss => loss(figures?.link(member)?),
-            Self::Containers => Cell::new(figures?.containers(member)?.to_string()),
+            Self::Path => wireguard::path_cell(member.way.as_ref()),
+            Self::Loss => loss(stats?.link(member)?),
+            Self::Containers => Cell::new(stats?.containers(member)?.to_string()),
         })
     }
 }
@@ -170,17 +168,17 @@ impl Field {
 fn loss(link: &HostLink) -> Cell {
     let cell = Cell::new(percent(link.loss_permille));
     match link.loss_permille {
-        _ if link.cut_off => cell.on_terminal("blocked").look(Look::Bad),
-        NOTABLE_LOSS_PERMILLE.. => cell.look(Look::Doubtful),
+        _ if link.cut_off => cell.on_terminal("blocked").tone(Tone::Bad),
+        NOTABLE_LOSS_PERMILLE.. => cell.tone(Tone::Warning),
         _ => cell,
     }
 }
 
-fn look(state: MemberState) -> Look {
+fn tone(state: MemberState) -> Tone {
     match state {
-        MemberState::Alive => Look::Good,
-        MemberState::Suspect | MemberState::Restarting => Look::Doubtful,
-        MemberState::Failed => Look::Bad,
-        MemberState::Left | MemberState::Unknown => Look::Aside,
+        MemberState::Alive => Tone::Good,
+        MemberState::Suspect | MemberState::Restarting => Tone::Warning,
+        MemberState::Failed => Tone::Bad,
+        MemberState::Left | MemberState::Unknown => Tone::Dimmed,
     }
 }

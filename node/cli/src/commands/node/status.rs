@@ -13,9 +13,9 @@ use netnode_api::{
 use super::overview::{MAX_QUERIED_HOSTS, count_containers, optional, own_links, percent};
 use crate::{
     Io,
-    commands::{print_facts, print_json, upgrade},
+    commands::{print_fields, print_json, upgrade},
     failure::Failure,
-    terminal::Look,
+    terminal::Tone,
     text::{self, counted},
 };
 
@@ -45,11 +45,11 @@ pub(in crate::commands) async fn status(
     } else {
         (10, report.for_pipe())
     };
-    print_facts(io, width, &facts)?;
+    print_fields(io, width, &facts)?;
     for (label, message) in report.problems() {
-        let look = if label == "note" { Look::Aside } else { Look::Bad };
+        let tone = if label == "note" { Tone::Dimmed } else { Tone::Bad };
         let label = if label == "fault" { io.terminal.wording("warning", label) } else { label };
-        let label = look.paint(&format!("{label:<width$}"), io.terminal.color);
+        let label = tone.paint(&format!("{label:<width$}"), io.terminal.color);
         writeln!(io.out, "{label} {}", text::escaped(&message))?;
     }
     Ok(())
@@ -89,7 +89,7 @@ impl Report {
             ("containers", or_unknown(self.endpoints.as_deref().map(containers))),
             ("services", or_unknown(self.services.as_deref().map(services))),
             ("networks", self.networks()),
-            ("uptime", text::span(status.uptime_ms)),
+            ("uptime", text::duration(status.uptime_ms)),
             ("packet loss", self.loss()),
             ("this host", format!("{} ({})", status.name, status.node)),
             ("address", status.address.clone()),
@@ -207,7 +207,7 @@ impl Report {
 
     fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
         let member = self.members.iter().find(|member| member.id == id);
-        member.and_then(|member| member.name.as_deref()).unwrap_or_else(|| text::short(id))
+        member.and_then(|member| member.name.as_deref()).unwrap_or_else(|| text::short_id(id))
     }
 }
 
@@ -253,7 +253,7 @@ fn released_facts(status: &Status, faults: Option<usize>) -> Facts {
         ("cluster", status.cluster.clone()),
         ("address", status.address.clone()),
         ("version", status.version.clone()),
-        ("up", format!("{} in generation {}", text::span(status.uptime_ms), status.generation)),
+        ("up", format!("{} in generation {}", text::duration(status.uptime_ms), status.generation)),
         ("health", health),
         ("clock", clock(status.clock_offset_us)),
         ("members", members.join(", ")),
@@ -278,7 +278,7 @@ fn keys(status: &Status) -> String {
     let primary = keys.keys.iter().find(|key| key.primary);
     let sealing = primary.map_or_else(
         || "no key".to_owned(),
-        |key| format!("epoch {}, key {}", key.epoch, text::short(&key.id)),
+        |key| format!("epoch {}, key {}", key.epoch, text::short_id(&key.id)),
     );
     let rotation = match &keys.rotation {
         Rotation::Idle => "",

@@ -1,4 +1,4 @@
-//! A frame as lines of text.
+//! Renders one frame of `top` as text.
 
 use netnode_api::node::MemberState;
 
@@ -7,11 +7,11 @@ use crate::{
     commands::sync_state,
     failure::Failure,
     layout::{Cell, Column, print_fitted},
-    terminal::{Look, Terminal},
+    terminal::{Terminal, Tone},
     text,
 };
 
-/// The frame, no line wider than the terminal.
+/// Renders the frame to fit the terminal's width.
 pub(super) fn lines(
     frame: &Frame,
     now: &Sample,
@@ -22,11 +22,11 @@ pub(super) fn lines(
     let members: Vec<String> = frame
         .members
         .iter()
-        .map(|(state, count)| look(*state).paint(&format!("{count} {}", state.as_str()), color))
+        .map(|(state, count)| tone(*state).paint(&format!("{count} {}", state.as_str()), color))
         .collect();
     lines.push(format!("{:<8} {}", terminal.wording("members", "hosts"), members.join(", ")));
     for warning in &now.status.warnings {
-        lines.push(Look::Bad.paint(&cut(&text::escaped(warning), terminal), color));
+        lines.push(Tone::Bad.paint(&cut(&text::escaped(warning), terminal), color));
     }
     lines.extend(rates(frame, terminal));
     lines.push(String::new());
@@ -52,8 +52,8 @@ fn heading(now: &Sample, terminal: Terminal) -> String {
         0 => "well".to_owned(),
         late => format!("late ({late} of 8)"),
     };
-    let cluster = text::short(&status.cluster);
-    let (name, up) = (text::escaped(&status.name), text::span(status.uptime_ms));
+    let cluster = text::short_id(&status.cluster);
+    let (name, up) = (text::escaped(&status.name), text::duration(status.uptime_ms));
     if terminal.width.is_some() {
         let slow = if status.local_health > 0 { ", probes timing out" } else { "" };
         return format!("host     {name} in cluster {cluster}, up {up}{slow}");
@@ -82,7 +82,7 @@ fn rates(frame: &Frame, terminal: Terminal) -> [String; 3] {
     ]
 }
 
-/// Small rates with a digit behind the point.
+/// Formats a rate, with one decimal place below 10.
 fn number(rate: f64) -> String {
     if rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") }
 }
@@ -97,8 +97,8 @@ fn bytes(rate: f64) -> String {
 }
 
 /// Members that are not alive stand out.
-fn look(state: MemberState) -> Look {
-    if state == MemberState::Alive { Look::Good } else { Look::Bad }
+fn tone(state: MemberState) -> Tone {
+    if state == MemberState::Alive { Tone::Good } else { Tone::Bad }
 }
 
 const PEERS: [Column; 6] = [
@@ -111,10 +111,10 @@ const PEERS: [Column; 6] = [
 ];
 
 fn peer(peer: &super::sample::Peer) -> Vec<Cell> {
-    let name = peer.name.as_deref().unwrap_or_else(|| text::short(&peer.id));
+    let name = peer.name.as_deref().unwrap_or_else(|| text::short_id(&peer.id));
     vec![
         Cell::new(text::escaped(name)),
-        Cell::new(peer.state.as_str()).look(look(peer.state)),
+        Cell::new(peer.state.as_str()).tone(tone(peer.state)),
         Cell::new(peer.rtt_us.map_or_else(|| "-".to_owned(), text::millis)),
         Cell::new(peer.in_flight.to_string()),
         Cell::new(peer.late.to_string()),

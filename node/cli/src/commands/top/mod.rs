@@ -1,10 +1,10 @@
-//! A live view of the node: what was done since the last frame, and what is the matter now.
+//! `top` shows a live view of the node's activity and problems.
 //!
-//! | module | what it owns |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `sample` | what a frame is made from: two looks at the node and the time between them |
-//! | `frame` | the frame as text |
-//! | `screen` | the terminal: taken, and given back whatever happens |
+//! | `sample` | samples the node and computes rates |
+//! | `frame` | renders a frame as text |
+//! | `screen` | sets up and restores the terminal |
 
 mod frame;
 mod sample;
@@ -18,17 +18,17 @@ use tokio::time::{Instant, sleep_until};
 use super::print_json;
 use crate::{Io, failure::Failure};
 use sample::{Frame, Sample};
-use screen::{End, Screen};
+use screen::{ExitSignals, Screen};
 
-/// Interval and number of frames.
+/// Options of the `top` command.
 pub(super) struct View {
     pub(super) interval: Duration,
-    /// One frame only.
+    /// Whether to exit after one frame.
     pub(super) once: bool,
     pub(super) json: bool,
 }
 
-/// Shows frame after frame, until somebody has seen enough.
+/// Shows frames until the user quits.
 pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: View) -> Result<(), Failure> {
     let live = io.terminal.width.is_some() && io.terminal.interactive && !view.once && !view.json;
     let mut before = Sample::take(client).await?;
@@ -36,12 +36,12 @@ pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: View) -> Result<
     if live {
         screen::show(io, &["Collecting statistics. Press q to quit.".to_owned()])?;
     }
-    let mut end = End::listen()?;
+    let mut end = ExitSignals::listen()?;
     loop {
         let next = Instant::now() + view.interval;
         tokio::select! {
             () = sleep_until(next) => {}
-            () = end.asked() => return Ok(()),
+            () = end.received() => return Ok(()),
             () = quit(screen.as_mut()) => return Ok(()),
         }
         let now = Sample::take(client).await?;
@@ -67,7 +67,7 @@ pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: View) -> Result<
     }
 }
 
-/// Waits until somebody at the terminal wants to stop; for ever without one.
+/// Waits for the quit key. Never completes without a terminal.
 async fn quit(screen: Option<&mut Screen>) {
     match screen {
         Some(screen) => screen.quit().await,

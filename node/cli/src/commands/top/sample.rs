@@ -1,4 +1,4 @@
-//! The data of a frame.
+//! Samples the node's state, and computes each frame of `top` from two consecutive samples.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -9,10 +9,10 @@ use netnode_api::{
 };
 use serde::Serialize;
 
-/// Peers that are shown.
-const SLOWEST: usize = 8;
+/// The number of slowest peers to show.
+const MAX_PEERS: usize = 8;
 
-/// One look at the node.
+/// A snapshot of the node's state and counters.
 pub(super) struct Sample {
     pub(super) taken: Instant,
     pub(super) status: Status,
@@ -36,13 +36,13 @@ impl Sample {
         self.stats.counters.get(name).copied().unwrap_or(0)
     }
 
-    /// The sum of the counters whose names start so.
+    /// The sum of the counters whose names start with `prefix`.
     fn counters(&self, prefix: &str) -> u64 {
         let all = self.stats.counters.iter().filter(|(name, _)| name.starts_with(prefix));
         all.map(|(_, count)| count).sum()
     }
 
-    /// Writes of this node.
+    /// The number of local writes across all networks.
     fn written(&self) -> u64 {
         self.debug.networks.iter().map(|network| network.written).sum()
     }
@@ -54,13 +54,13 @@ pub(super) struct Frame {
     pub(super) elapsed_ms: u64,
     pub(super) members: BTreeMap<MemberState, usize>,
     pub(super) rates: Rates,
-    /// The slowest first.
+    /// Peers, with the slowest first.
     pub(super) slowest: Vec<Peer>,
     pub(super) networks: Vec<Scope>,
     pub(super) queues: Vec<Queue>,
 }
 
-/// Per second.
+/// Counter increases per second.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Rates {
     pub(super) packets_in: f64,
@@ -74,7 +74,7 @@ pub(super) struct Rates {
     pub(super) commits: f64,
 }
 
-/// Another member and the way to it.
+/// Another member and the state of the link to it.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Peer {
     pub(super) id: String,
@@ -91,7 +91,7 @@ impl Frame {
         let elapsed = now.taken.saturating_duration_since(before.taken);
         let seconds = elapsed.as_secs_f64().max(0.001);
         let rate = |of: &dyn Fn(&Sample) -> u64| {
-            // Counters begin anew with the node.
+            // Counters reset when the daemon restarts.
             per_second(of(now).saturating_sub(of(before)), seconds)
         };
         let counter = |name: &str| rate(&|sample| sample.counter(name));
@@ -122,7 +122,7 @@ fn per_second(count: u64, seconds: f64) -> f64 {
     (count as f64 / seconds * 10.0).round() / 10.0
 }
 
-/// Those that don't answer, then those that answer late.
+/// Ranks the peers: unresponsive peers first, then peers with overdue packets, then by round-trip time.
 fn slowest(members: &[Member], links: &[Link]) -> Vec<Peer> {
     let others = members.iter().filter(|member| !member.is_self);
     let mut peers: Vec<Peer> = others
@@ -144,7 +144,7 @@ fn slowest(members: &[Member], links: &[Link]) -> Vec<Peer> {
         let well = peer.state == MemberState::Alive;
         (well, std::cmp::Reverse((peer.late > 0, peer.rtt_us)), peer.id.clone())
     });
-    peers.truncate(SLOWEST);
+    peers.truncate(MAX_PEERS);
     peers
 }
 
@@ -277,7 +277,7 @@ pub(super) mod tests {
         ];
         let told: Vec<String> = shown.iter().map(ToString::to_string).collect();
         assert_eq!(told, ["100", "500", "2", "10", "20"]);
-        // The node was started anew: nothing is below zero.
+        // A daemon restart must not produce negative rates.
         assert!(Frame::between(&now, &before).rates.packets_out.abs() < f64::EPSILON);
     }
 

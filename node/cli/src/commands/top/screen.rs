@@ -1,6 +1,6 @@
-//! The terminal while a live view is on it: another screen without a cursor, and keys that come at once.
+//! Terminal handling for `top`: the alternate screen, a hidden cursor and unbuffered input.
 //!
-//! Must give the terminal back as it was, also after a panic and after a signal that ends the view.
+//! The terminal must always be restored, even after a panic or a termination signal.
 
 use std::{
     fs::File,
@@ -23,34 +23,34 @@ const HOME: &str = "\x1b[H";
 const REST_OF_LINE: &str = "\x1b[K";
 const REST_OF_SCREEN: &str = "\x1b[J";
 
-/// Terminals that don't tell their height.
-const USUAL_HEIGHT: usize = 24;
+/// The fallback for terminals that don't report their height.
+const DEFAULT_HEIGHT: usize = 24;
 
-/// The terminal, taken. Dropping it gives it back.
+/// A guard that restores the terminal when dropped.
 pub(super) struct Screen {
     before: Option<Termios>,
     keys: mpsc::Receiver<u8>,
 }
 
 impl Screen {
-    /// Takes the terminal of standard input and output.
+    /// Switches to the alternate screen, and disables echo and line buffering.
     pub(super) fn open(out: &mut dyn Write) -> io::Result<Self> {
         let stdin = io::stdin();
         let before = if stdin.is_terminal() { Some(tcgetattr(stdin.as_fd())?) } else { None };
         if let Some(before) = &before {
             let mut now = before.clone();
-            // Signals from keys stay: Ctrl-C ends the view.
+            // Keep `ISIG`, so that Ctrl-C still exits.
             now.local_flags.remove(LocalFlags::ICANON | LocalFlags::ECHO);
             tcsetattr(stdin.as_fd(), SetArg::TCSANOW, &now)?;
         }
         let screen = Self { before, keys: keys(File::from(stdin.as_fd().try_clone_to_owned()?)) };
-        give_back_on_panic(screen.before.clone());
+        restore_on_panic(screen.before.clone());
         out.write_all(ENTER.as_bytes())?;
         out.flush()?;
         Ok(screen)
     }
 
-    /// Waits until somebody presses q.
+    /// Waits until the user presses q.
     pub(super) async fn quit(&mut self) {
         loop {
             match self.keys.recv().await {
@@ -64,12 +64,12 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        give_back(self.before.as_ref());
+        restore(self.before.as_ref());
     }
 }
 
-fn give_back(before: Option<&Termios>) {
-    // If the terminal is gone, there is nothing to be given back.
+fn restore(before: Option<&Termios>) {
+    // Ignore errors, because a closed terminal needs no restoring.
     let mut out = io::stdout();
     let _ = out.write_all(LEAVE.as_bytes());
     let _ = out.flush();
@@ -78,21 +78,22 @@ fn give_back(before: Option<&Termios>) {
     }
 }
 
-/// The terminal is restored first: the message of a panic would go with the alternate screen.
-fn give_back_on_panic(before: Option<Termios>) {
+/// Restores the terminal before a panic is printed. Otherwise the message would vanish with the alternate
+/// screen.
+fn restore_on_panic(before: Option<Termios>) {
     let usual = panic::take_hook();
-    // A terminal's settings hold a cell, which a hook may not share: keep it behind a lock.
+    // `Termios` is not `Sync`, so the hook needs a mutex.
     let before = std::sync::Mutex::new(before);
     panic::set_hook(Box::new(move |what| {
         if let Ok(before) = before.lock() {
-            give_back(before.as_ref());
+            restore(before.as_ref());
         }
         usual(what);
     }));
 }
 
-/// Keys as they are pressed; standard input itself is locked for as long as a command runs. The thread that
-/// waits for them ends with the process.
+/// Reads key presses on a thread that lasts until the process exits. Takes a duplicate descriptor, because
+/// standard input is locked while a command runs.
 fn keys(terminal: File) -> mpsc::Receiver<u8> {
     let (pressed, keys) = mpsc::channel(16);
     thread::spawn(move || {
@@ -106,20 +107,20 @@ fn keys(terminal: File) -> mpsc::Receiver<u8> {
     keys
 }
 
-/// Shows lines from the top, as many as there is room for.
+/// Redraws the screen with as many lines as fit.
 pub(super) fn show(io: &mut Io<'_>, lines: &[String]) -> io::Result<()> {
-    let told = terminal_size::terminal_size().map(|(_, height)| usize::from(height.0));
-    let room = told.filter(|height| *height > 1).unwrap_or(USUAL_HEIGHT);
+    let reported = terminal_size::terminal_size().map(|(_, height)| usize::from(height.0));
+    let room = reported.filter(|height| *height > 1).unwrap_or(DEFAULT_HEIGHT);
     let shown = lines.iter().take(room).map(|line| format!("{line}{REST_OF_LINE}"));
     let text = shown.collect::<Vec<_>>().join("\r\n");
     write!(io.out, "{HOME}{text}{REST_OF_SCREEN}")?;
     io.out.flush()
 }
 
-/// Signals that end a view in good order.
-pub(super) struct End([Signal; 3]);
+/// The signals on which `top` exits cleanly.
+pub(super) struct ExitSignals([Signal; 3]);
 
-impl End {
+impl ExitSignals {
     pub(super) fn listen() -> io::Result<Self> {
         Ok(Self([
             signal(SignalKind::interrupt())?,
@@ -128,8 +129,8 @@ impl End {
         ]))
     }
 
-    /// Waits for one.
-    pub(super) async fn asked(&mut self) {
+    /// Waits for any of the signals.
+    pub(super) async fn received(&mut self) {
         let Self([interrupt, terminate, hangup]) = self;
         tokio::select! {
             _ = interrupt.recv() => {}
