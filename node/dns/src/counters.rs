@@ -1,10 +1,9 @@
-//! Counters over all sandboxes of a host. Bad messages are counted by reason.
-//!
-//! Must never hold a counter that nothing increments.
+//! Query counters for the daemon's metrics, summed over all sandboxes. Every counter must be incremented
+//! somewhere.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// One count that only grows.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -20,7 +19,7 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub(crate) struct Counters { $(pub(crate) $name: Counter,)* }
 
-        /// A reading of all counters.
+        /// A snapshot of all counters.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Stats { $($(#[doc = $doc])+ pub $name: u64,)* }
 
@@ -50,11 +49,11 @@ counters! {
     answered_from_cache,
     /// Queries that waited for an upstream resolver.
     forwarded,
-    /// Those among them that joined the same question already in flight.
+    /// Forwarded queries that were coalesced with an identical query in flight.
     joined,
     /// Queries dropped because they were unreadable, or not queries.
     dropped_queries,
-    /// Queries refused because too many of the sandbox were waiting.
+    /// Queries refused because the sandbox exceeded its quota.
     refused_by_share,
     /// Queries refused because too many questions were in flight.
     refused_by_load,

@@ -1,12 +1,11 @@
-//! The DNS server of a sandbox: answers a container's queries from names handed in, or forwards them.
+//! A DNS server for containers, which answers queries for cluster names and forwards all other queries.
 //!
-//! It sees names only through [`Names`]. Its sockets are handed in, opened in the sandbox's network
-//! namespace; those to the host's resolvers are opened in this process's own. Must never depend on
-//! tables or the daemon, and never keep a copy of a name from the tables.
+//! The caller provides the records through [`Names`], and listening sockets opened in the sandbox's network
+//! namespace. Upstream sockets are opened in this process's namespace. The crate must not depend on the
+//! tables or the daemon, or cache names from the tables.
 //!
-//! One [`Forwarder`] with its cache and limits serves a host, and one [`Client`] a sandbox. Every
-//! message of a container or an upstream is answered or dropped within the bounds of [`limits`], and
-//! counted in [`Stats`].
+//! Each host has one [`Forwarder`], and each sandbox has one [`Client`]. Every message from a container or an
+//! upstream is handled within [`limits`], and counted in [`Stats`].
 
 mod counters;
 pub mod forward;

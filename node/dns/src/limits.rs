@@ -1,4 +1,4 @@
-//! Every limit of this crate. Reaching one is counted, see [`Stats`](crate::Stats).
+//! The resource limits and timeouts of this crate. [`Stats`](crate::Stats) counts how often they are reached.
 
 use std::time::Duration;
 
@@ -16,50 +16,52 @@ pub const MAX_TCP_QUERY: usize = 4_096;
 
 /// Datagrams received or sent in one system call.
 pub const BATCH: usize = 32;
-/// Batches of one socket before other tasks get their turn.
+/// Maximum number of batches read from one socket before yielding to other tasks.
 pub const TURNS: usize = 4;
 
-/// TCP connections of one sandbox; further ones wait, and are closed after a question's deadline.
+/// Maximum number of TCP connections per sandbox. Additional connections wait until the query deadline, and
+/// are then closed.
 pub const MAX_CONNECTIONS: usize = 1_024;
-/// Connections of one sandbox that wait to be accepted; the kernel makes further ones try again.
+/// The listen backlog of each sandbox's TCP socket.
 pub const BACKLOG: i32 = 4_096;
-/// Bytes of datagrams that wait in a sandbox's socket; the kernel drops further ones. It doubles this, and
-/// counts about 800 bytes for a query.
+/// Receive buffer size of a sandbox's UDP socket, in bytes. The kernel doubles this, and charges about 800
+/// bytes per query.
 pub const RECEIVE_BUFFER: usize = 4 << 20;
-/// Queries of one connection that wait for an upstream; the next is read when one is answered.
+/// Maximum number of forwarded queries pending on one TCP connection. At the limit, reading pauses.
 pub const MAX_PIPELINED: usize = 128;
 /// How long a connection may stay open without a complete query (RFC 7766, section 6.2.3).
 pub const IDLE: Duration = Duration::from_secs(10);
 /// How long a client may take to accept one answer over TCP.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Queries of one sandbox that wait for an upstream; further ones are refused.
+/// Maximum number of forwarded queries pending per sandbox. Additional queries are refused.
 pub const MAX_WAITING: usize = 8_192;
-/// Those among them that are asked at a time; the others wait their turn, until a question's deadline.
+/// Maximum number of a sandbox's pending queries that are forwarded concurrently. The rest are queued until
+/// their deadline.
 pub const MAX_ASKING: usize = 1_024;
-/// Those among them that are forwarded even while too many questions are in flight.
+/// Number of queries that each sandbox may forward even when [`MAX_IN_FLIGHT`] is reached.
 pub const RESERVED: usize = 4;
-/// Different questions in flight; beyond that, all but the reserved ones wait their turn.
+/// Maximum number of distinct upstream queries in flight, not counting [`RESERVED`] queries.
 pub const MAX_IN_FLIGHT: usize = 4_096;
 
-/// Bytes copied from the host's `resolv.conf` to a sandbox's; further entries are left out.
+/// Maximum number of bytes copied from the host's `resolv.conf` to a sandbox's.
 pub const MAX_KEPT: usize = 4_096;
-/// Upstream resolvers of a host; further ones are ignored.
+/// Maximum number of upstream resolvers. Additional resolvers are ignored.
 pub const MAX_UPSTREAMS: usize = 8;
-/// Attempts for one question.
+/// Maximum number of upstream attempts per query.
 pub const MAX_TRIES: usize = 6;
-/// Wrong datagrams before an attempt is given up.
+/// Maximum number of mismatched datagrams before an attempt fails.
 pub const MAX_STRAYS: usize = 16;
-/// Records in all sections of an upstream's answer; one with more is rejected.
+/// Maximum number of records in an upstream response. Larger responses are rejected.
 pub const MAX_RECORDS: usize = 1_024;
-/// The most bytes read of an upstream's datagram.
+/// Maximum number of bytes read from an upstream datagram.
 pub const MAX_DATAGRAM: usize = 4_096;
 
-/// Cached answers. Beyond either limit, the client with most bytes loses some.
+/// Maximum number of cached responses. Entries are evicted from the client that uses the most bytes.
 pub const MAX_CACHED: usize = 10_000;
-/// Memory of the cached answers, in bytes.
+/// Maximum size of the cache, in bytes.
 pub const MAX_CACHED_BYTES: usize = 4 << 20;
-/// The longest that an answer is kept, in seconds.
+/// Maximum time for which a response is cached, in seconds.
 pub const MAX_TTL: u32 = 86_400;
 /// The longest time that a negative answer is cached, in seconds (RFC 2308, section 5).
 pub const MAX_NEGATIVE_TTL: u32 = 300;
@@ -81,8 +83,8 @@ impl Limits {
     pub(crate) const SMALL: Self =
         Self { connections: 16, waiting: 160, asking: 50, in_flight: 100 };
 
-    /// The limits above, or lower ones if this process may open few files: each question in flight and each
-    /// connection takes one or two, and the rest of the process needs some as well.
+    /// Returns the default limits, reduced to fit `RLIMIT_NOFILE`. Each query in flight and each connection
+    /// uses one or two descriptors, and the rest of the process needs some too.
     pub(crate) fn of_process() -> Self {
         let files = getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok());
         let files: usize = files.unwrap_or(usize::MAX);

@@ -30,11 +30,11 @@ pub struct Answered {
 }
 
 impl Client {
-    /// Looks up the records of a type (`A`, `AAAA`, `PTR`) for a name. With `PTR`, the name can also be
-    /// a plain IP address.
+    /// Looks up the records of a type (`A`, `AAAA`, `PTR`) for a name. With `PTR`, the name can also be an IP
+    /// address.
     ///
     /// # Errors
-    /// It is no question; nothing was asked.
+    /// The name or the type is invalid.
     pub async fn look_up(&self, name: &str, kind: &str) -> Result<Answered, LookupError> {
         let answer = self.answer(&Answered::question(name, kind)?, Via::Tcp).await;
         Ok(Answered::parse(&answer.unwrap_or_default()))
@@ -76,7 +76,7 @@ impl Answered {
         }
     }
 
-    /// The addresses among its records.
+    /// The IP addresses in the answer records.
     pub fn addresses(&self) -> Vec<std::net::IpAddr> {
         self.records.iter().filter_map(|record| record.rsplit(' ').next()?.parse().ok()).collect()
     }

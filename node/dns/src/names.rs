@@ -17,7 +17,7 @@ pub enum Family {
 /// The result of looking up a name in the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It has matching records, which were written in the order to send.
+    /// Matching records were written, in response order.
     Found,
     /// The name exists, but without matching records.
     NoData,
@@ -30,14 +30,14 @@ pub enum Verdict {
     NotOurs,
 }
 
-/// Whether the tables know which names a sandbox's container engine must answer.
+/// Whether an answer from the tables is final, or the container engine's resolver may override it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certainty {
     /// An answer from the tables is final.
     Final,
     /// The engine is about to describe the container.
     Pending,
-    /// The engine's API is unavailable, so only its resolver can tell.
+    /// The engine's API is unavailable, so its resolver has to be queried.
     Unknown,
 }
 

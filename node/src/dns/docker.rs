@@ -1,4 +1,5 @@
-//! Lookups of containers that Docker's plugin has attached. Such a container may be on networks of Docker's own too.
+//! Applies Docker's lookup rules to containers that the Docker plugin has attached. These containers may also
+//! be on Docker's own networks.
 
 use std::net::IpAddr;
 
@@ -33,14 +34,15 @@ impl Container {
         self.0.push(Endpoint { key: key.to_owned(), network: local.network, addresses });
     }
 
-    /// Its resolver; `None` until the engine has described the container.
+    /// Returns the container's entry in the Docker inventory, or `None` until Docker has described it.
     pub(super) fn described<'a>(&'a self, index: &'a Index) -> Option<Described<'a>> {
         let resolver = index.resolver(self.0.iter().map(|endpoint| endpoint.key.as_str()))?;
         Some(Described { container: self, resolver })
     }
 
-    /// Whether the answer of Docker's resolver takes precedence while the container is not described. That is so if it is from
-    /// another network than ours, because Docker knows the order, or if the name is that of the container's own service.
+    /// Whether the response of Docker's resolver takes precedence while the container is not yet described.
+    /// It does if the addresses are on a different network than our answer, because Docker knows the lookup
+    /// order, or if the name belongs to the container's own service.
     pub(super) fn prefers_engine(&self, view: &View<'_>, name: &str, answer: &[IpAddr]) -> bool {
         let parts = view.parts(name);
         let answering =
@@ -77,7 +79,7 @@ impl Described<'_> {
     }
 }
 
-/// Writes the addresses of one family to `out`. Their order changes with `order`.
+/// Writes the addresses of one family to `out`, rotated by `order`.
 pub(super) fn answer(all: &[IpAddr], family: Family, order: u64, out: &mut Vec<IpAddr>) -> Verdict {
     out.extend(all.iter().filter(|address| Family::of(**address) == family));
     let Some(first) = order.checked_rem(out.len() as u64) else { return Verdict::NoData };

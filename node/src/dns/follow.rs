@@ -1,4 +1,5 @@
-//! The task that follows the snapshots of the tables and the sandboxes of this host for the resolver.
+//! The task that keeps the DNS records and the per-sandbox servers in sync with the replicated tables and the
+//! local endpoints.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,11 +29,11 @@ use super::{
 };
 use crate::{planning::Shown, tables::Tables};
 
-/// Period of looks whether sandboxes are still there.
+/// Interval between checks of all sandboxes.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Pause before a network's rows are waited for again after an error.
+/// Delay before waiting again for a network to sync, after an error.
 const REST: Duration = Duration::from_secs(1);
-/// Networks in sync that the task has not heard of yet.
+/// Capacity of the channel that reports newly synced networks.
 const MAX_SYNCED: usize = 64;
 
 pub(super) struct Follower {
@@ -47,22 +48,22 @@ pub(super) struct Follower {
     pub(super) sandboxes: Sandboxes,
     /// Networks of this host's sandboxes, each with the task that waits for its rows.
     pub(super) syncing: BTreeMap<NetworkId, tokio::task::AbortHandle>,
-    /// Requests to stop, answered when done.
+    /// Shutdown requests, which are acknowledged once the sockets have been handed over.
     pub(super) stopping: mpsc::Receiver<oneshot::Sender<()>>,
 }
 
-/// The snapshots that the names are made from.
+/// The snapshots from which the current DNS records were built.
 #[derive(Default)]
 pub(super) struct LastInputs {
     rows: Arc<tables::Tables>,
     services: Arc<Services>,
     locals: Arc<Locals>,
-    /// Hosts that packets don't get to, or don't come from: answers prefer others.
+    /// Hosts with a broken data path in either direction. Responses prefer endpoints on other hosts.
     cut_off: BTreeSet<NodeId>,
 }
 
 impl Follower {
-    /// Works until the node ends.
+    /// Runs until the node stops.
     pub(super) async fn run(mut self) -> Result<(), Stopped> {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -84,7 +85,7 @@ impl Follower {
                     changed
                 }
                 Some(network) = synced.recv() => {
-                    // A name must not be denied that exists.
+                    // Apply the newest rows first, so that an existing name never gets NXDOMAIN.
                     self.tables.latest().await?;
                     self.follow_tables();
                     self.listed.set_synced(network, true);
@@ -92,7 +93,7 @@ impl Follower {
                 }
                 Some(done) = self.stopping.recv() => {
                     self.served.hand_over().await;
-                    // The asker may have given up.
+                    // The caller may have timed out.
                     let _ = done.send(());
                     return Ok(());
                 }
@@ -106,7 +107,7 @@ impl Follower {
         }
     }
 
-    /// Takes the networks, services and rows that changed.
+    /// Applies the networks, services and rows that changed since the last snapshots.
     fn follow_tables(&mut self) {
         let (catalog, locals) =
             (self.tables.catalog.borrow().clone(), self.here.borrow().locals.clone());
@@ -121,7 +122,7 @@ impl Follower {
         rows.changes_since(&before).into_iter().for_each(|change| self.handle_change(change));
     }
 
-    /// Ranks the endpoints of hosts again that went out of reach, or came back.
+    /// Re-ranks the endpoints of hosts that became unreachable or reachable again.
     fn follow_cut_off(&mut self) {
         let cut_off = self.here.borrow().paths.cut_off.clone();
         let changed = &mem::replace(&mut self.last.cut_off, cut_off) ^ &self.last.cut_off;
@@ -135,7 +136,8 @@ impl Follower {
         }
     }
 
-    /// Endpoints of this host are known before their rows, and on networks of this host alone there are no rows.
+    /// Applies a row of another host. Local rows are ignored, because local endpoints are known before their
+    /// rows exist, and host-local networks have no rows.
     fn handle_change(&self, change: RowChange) {
         match change {
             RowChange::Endpoint(network, (node, id), row) if node != self.db.id() => {
@@ -151,7 +153,8 @@ impl Follower {
         }
     }
 
-    /// Serves the sandboxes whose endpoints have changed. The order of networks may have changed in `all`.
+    /// Updates the servers of sandboxes whose endpoints changed. With `all`, also recomputes the lookup order
+    /// of every other sandbox.
     async fn follow_sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, all: bool) {
         let locals = self.here.borrow().locals.clone();
         let before = mem::replace(&mut self.last.locals, Arc::clone(&locals));
@@ -185,14 +188,14 @@ impl Follower {
         self.served.settle(&self.sandboxes, Some(&paths)).await;
     }
 
-    /// Looks at every sandbox: a container may rename itself, and a port may have come free.
+    /// Rechecks every sandbox: a container may have changed its host name, or released the DNS port.
     async fn check_sandboxes(&mut self) {
         let named = self.hostnames.of(&self.sandboxes, &self.last.locals).await;
         self.listed.set_hostnames(self.sandboxes.keys(), named);
         self.served.settle(&self.sandboxes, None).await;
     }
 
-    /// Takes the names of the endpoints of this host that changed. Returns their sandboxes.
+    /// Updates the records of local endpoints that changed, and returns their sandboxes.
     fn put_own_names(&self, locals: &Locals, before: &Locals) -> BTreeSet<String> {
         let (node, mut paths) = (self.db.id(), BTreeSet::new());
         for (id, was, is) in locals.differences(before) {
@@ -219,7 +222,7 @@ impl Follower {
         });
     }
 
-    /// Waits for the rows of networks that are new here.
+    /// Starts waiting for newly used networks to sync, and stops tracking unused networks.
     fn sync(
         &mut self,
         networks: &BTreeSet<NetworkId>,
@@ -250,8 +253,8 @@ impl Follower {
     }
 }
 
-/// Waits until this node holds what the others of a network hold, or finds that it is alone; and the same of the cluster,
-/// whose rows are the services.
+/// Reports the network once its scope and the cluster scope, which holds the services, are in sync. A scope
+/// without peers counts as in sync.
 async fn wait_synced(db: NetDb, network: NetworkId, tell: mpsc::Sender<NetworkId>) {
     let is_synced = async |scope: &str| match db.network(scope).await {
         Ok(Some(scope)) => scope.wait_synced().await.is_ok(),
@@ -259,7 +262,7 @@ async fn wait_synced(db: NetDb, network: NetworkId, tell: mpsc::Sender<NetworkId
     };
     loop {
         if is_synced(CLUSTER_NETWORK).await && is_synced(&network.to_string()).await {
-            // The node is stopping.
+            // An error means that the node is stopping.
             let _ = tell.send(network).await;
             return;
         }

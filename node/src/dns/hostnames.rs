@@ -1,4 +1,5 @@
-//! The host names of this host's sandboxes, kept up with their UTS namespaces.
+//! Collects the host names of local sandboxes from their UTS namespaces, so that a container can resolve its
+//! own host name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +11,12 @@ use tokio::task;
 use super::served::Sandboxes;
 use crate::kernel::Sandboxes as OpenSandboxes;
 
-/// Reads them.
+/// Reads host names from the open sandboxes.
 #[derive(Debug)]
 pub(super) struct Hostnames(pub(super) OpenSandboxes);
 
 impl Hostnames {
-    /// The host names of the sandboxes of these endpoints. Only those have one that were attached by a process.
+    /// Returns the host names of these endpoints' sandboxes. Only sandboxes attached by PID have a host name.
     pub(super) async fn of(
         &self,
         sandboxes: &Sandboxes,

@@ -1,8 +1,9 @@
-//! Sockets of sandboxes that stay open while netnode restarts, so that questions wait instead of failing.
+//! Keeps the DNS sockets open while netnode restarts, so that queries are queued instead of failing.
 //!
-//! A service manager that keeps sockets does this better: over a crash as well. Without one, the process that stops
-//! sends them to a socket of its own, and leaves that to a process that does nothing but wait. The next netnode takes
-//! it over (`pidfd_getfd(2)`) and receives them; if none comes, all of it ends with that process.
+//! This is the fallback for hosts without a service manager, whose descriptor store also survives a crash.
+//! The stopping process queues the descriptors on a Unix socket, and passes that socket to an idle holder
+//! process. The next netnode fetches the socket (`pidfd_getfd(2)`) and receives the descriptors. If netnode
+//! does not restart, they are closed when the holder exits.
 
 use std::{
     collections::BTreeMap,
@@ -33,23 +34,24 @@ use rustix::{
 /// Sockets by the name of their sandbox.
 pub(super) type Left = BTreeMap<String, Vec<OwnedFd>>;
 
-/// How long they stay open, in seconds: whoever asks has given up by then.
+/// Lifetime of the holder process, in seconds. DNS clients have timed out by then.
 const LIFE_S: &str = "10";
-/// The file beside that says which process has the state directory.
+/// The lock file of the state directory, which contains the PID of its owner.
 const LOCK: &str = "lock";
-/// Waits for `$0` seconds, or until another process than `$2` has the lock `$1` and had a moment to take over. A netnode of
-/// a release that doesn't do so listens on sockets of its own, and gets no question as long as these are open.
+/// The holder's script. It waits for `$0` seconds, or until the lock `$1` no longer belongs to PID `$2`, and
+/// then leaves the new owner time to take over. The early exit is for releases without handover, whose own
+/// sockets receive no queries while the old sockets are open.
 const WAIT: &str = r#"left=$0
 while [ "$left" -gt 0 ] && [ "$(cat "$1")" = "$2" ]; do sleep 1; left=$((left - 1)); done
 exec sleep 2"#;
-/// Bytes of messages that may wait; sockets beyond are closed.
+/// Send buffer size in bytes. Sockets that don't fit in the queue are closed.
 const QUEUE: usize = 16 * 1024 * 1024;
-/// Sockets of one sandbox.
+/// Maximum number of sockets per sandbox.
 const SOCKETS: usize = 3;
-/// Bytes of a sandbox's name.
+/// Maximum length of a sandbox's name, in bytes.
 const NAME: usize = 64;
 
-/// Leaves these open for the next netnode, which finds them by this file.
+/// Passes the sockets to a holder process, and records that process in `file` for the next netnode.
 pub(super) fn leave(file: &Path, sockets: &Left) -> io::Result<()> {
     if sockets.is_empty() {
         return Ok(());
@@ -60,7 +62,7 @@ pub(super) fn leave(file: &Path, sockets: &Left) -> io::Result<()> {
         SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
         None,
     )?;
-    // Past the system's limit where we may; else as many as it likes.
+    // Exceeding the system limit requires privileges. Without them, the default size applies.
     let _ = setsockopt(&to, sockopt::SndBufForce, &QUEUE);
     send(&to, sockets)?;
     let from = File::from(from);
@@ -72,7 +74,7 @@ pub(super) fn leave(file: &Path, sockets: &Left) -> io::Result<()> {
         .stdin(OwnedFd::from(from))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        // What ends this process by its group must not end that one.
+        // A signal to netnode's process group must not kill the holder.
         .process_group(0)
         .spawn()?;
     fs::write(file, format!("{} {inode}", waiting.id()))
@@ -89,7 +91,7 @@ fn send(to: &OwnedFd, sockets: &Left) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes over what the netnode before left open; nothing if that is closed by now.
+/// Takes over the sockets that the previous netnode saved. Returns none if the holder has exited.
 pub(super) fn take(file: &Path) -> io::Result<Left> {
     let Ok(text) = fs::read_to_string(file) else { return Ok(Left::new()) };
     fs::remove_file(file)?;
@@ -102,7 +104,7 @@ pub(super) fn take(file: &Path) -> io::Result<Left> {
         return Ok(Left::new());
     };
     let from = File::from(pidfd_getfd(&process, 0, PidfdGetfdFlags::empty())?);
-    // Another process may have its number by now.
+    // The PID may have been reused.
     if from.metadata()?.ino() != inode {
         return Ok(Left::new());
     }
@@ -111,8 +113,8 @@ pub(super) fn take(file: &Path) -> io::Result<Left> {
     Ok(left)
 }
 
-/// All that was sent, which is over when nothing more waits: a process that was being started at that moment may have the
-/// other end open for a while yet.
+/// Receives sockets until the queue is empty. Waiting for end of file would not work, because a concurrently
+/// forked process may keep the sending end open for a while.
 fn receive(from: &File) -> io::Result<Left> {
     let (mut left, mut name) = (Left::new(), [0; NAME]);
     loop {
@@ -155,7 +157,7 @@ mod tests {
         leave(&file, &[("s".to_owned(), vec![socket.into()])].into()).unwrap();
         assert!(UdpSocket::bind(at).is_err(), "it is open");
         fs::write(&lock, "1\n").unwrap();
-        // Somebody who asks twice, with 5 s for each, gets an answer.
+        // A client that tries twice, with a 5 s timeout each, must get a response.
         let deadline = Instant::now() + Duration::from_secs(8);
         while UdpSocket::bind(at).is_err() {
             assert!(Instant::now() < deadline);
@@ -195,7 +197,7 @@ mod tests {
             assert_eq!(socket.recv(&mut [0; 9]).unwrap(), 5);
         }
         assert!(take(&file).unwrap().is_empty());
-        // The number of a process that never had any.
+        // The PID of a process that is not a holder.
         fs::write(&file, format!("{} 1", process::id())).unwrap();
         assert!(take(&file).unwrap().is_empty());
     }

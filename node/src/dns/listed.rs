@@ -1,4 +1,4 @@
-//! The names of all networks that this node takes part in, and what one sandbox sees of them.
+//! The DNS records of all networks that this node has joined, and each sandbox's view of them.
 
 use std::{
     borrow::Cow,
@@ -30,24 +30,25 @@ use super::{
     query::SeenNetwork,
 };
 
-/// Queries of a new sandbox wait for its description during this time. The engine never describes some, such as those of builds.
+/// How long after a sandbox's creation its queries wait for Docker to describe it. Docker never describes
+/// some sandboxes, such as build containers.
 const DESCRIBED_WITHIN: Duration = Duration::from_secs(5);
 
-/// One network.
+/// The properties of a network that affect lookups.
 #[derive(Clone, Debug, Default)]
 struct Network {
-    /// What it is called, in lower case.
+    /// The name in lower case.
     name: String,
     subnets: Vec<IpNet>,
     internal: bool,
 }
 
-/// What is known of all networks.
+/// The inputs to a lookup, which share one lock.
 #[derive(Debug, Default)]
 struct NameData {
     zones: Zones,
     networks: BTreeMap<NetworkId, Network>,
-    /// The catalog that `networks` is made from.
+    /// The catalog from which `networks` was built.
     catalog: Catalog,
     /// Networks that were removed while endpoints of this host were on them.
     removed: BTreeSet<NetworkId>,
@@ -59,11 +60,11 @@ struct NameData {
     containers: BTreeMap<String, Container>,
 }
 
-/// All networks. It is written to for one row at a time, and read for one question at a time.
+/// The DNS records of all networks. The lock is held for one row update or one query at a time.
 #[derive(Debug, Default)]
 pub(super) struct Listed {
     known: RwLock<NameData>,
-    /// Those whose rows are all here.
+    /// The networks whose tables are in sync.
     synced: watch::Sender<BTreeSet<NetworkId>>,
     inventory: Inventory,
 }
@@ -86,13 +87,13 @@ impl Listed {
         }
     }
 
-    /// Changes names.
+    /// Modifies the zones under the write lock.
     pub(super) fn change(&self, change: impl FnOnce(&mut Zones)) {
         change(&mut self.write().zones);
     }
 
-    /// Handles the networks that there are now, at the cost of what has changed. Those that were removed are forgotten once
-    /// they are not `used` here any more.
+    /// Applies the changes since the previous catalog. A removed network is kept until it is no longer `used`
+    /// on this host.
     pub(super) fn handle_catalog(&self, catalog: &Catalog, used: impl Fn(NetworkId) -> bool) {
         let mut known = self.write();
         let NameData { zones, networks, catalog: before, removed, .. } = &mut *known;
@@ -115,7 +116,7 @@ impl Listed {
         }
     }
 
-    /// Sets host names; these sandboxes have none but for those.
+    /// Replaces the host names of `sandboxes` with the entries of `named`.
     pub(super) fn set_hostnames<'a>(
         &self,
         sandboxes: impl IntoIterator<Item = &'a String>,
@@ -133,20 +134,20 @@ impl Listed {
         self.write().searched = domains;
     }
 
-    /// Whether all rows of a network are here.
+    /// Records whether a network's tables are in sync.
     pub(super) fn set_synced(&self, network: NetworkId, synced: bool) {
         self.synced.send_if_modified(|known| {
             if synced { known.insert(network) } else { known.remove(&network) }
         });
     }
 
-    /// The networks whose rows are all here, now and whenever they change.
+    /// Subscribes to the set of networks whose tables are in sync.
     pub(super) fn synced(&self) -> watch::Receiver<BTreeSet<NetworkId>> {
         self.synced.subscribe()
     }
 
     fn read(&self) -> RwLockReadGuard<'_, NameData> {
-        // What is guarded is valid between any two statements.
+        // Poisoning is harmless, because the data is valid between any two statements.
         self.known.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -155,19 +156,19 @@ impl Listed {
     }
 }
 
-/// What one sandbox sees.
+/// Resolves names for one sandbox, using only the networks that the sandbox is attached to.
 #[derive(Debug)]
 pub(super) struct Sandbox {
     listed: Arc<Listed>,
     settings: Arc<Settings>,
-    /// The path to its namespace.
+    /// The path of the network namespace.
     path: String,
-    /// The networks that it is on, in the order of lookups, each with whether it was added to a running sandbox.
+    /// The attached networks in lookup order, each with whether it was added to a running sandbox.
     networks: RwLock<Vec<(NetworkId, bool)>>,
     searches: Mutex<Searches>,
-    /// The zero of the times in `searches`.
+    /// The creation time, which is also the epoch of the times in `searches`.
     began: Instant,
-    /// The order of the next answer.
+    /// A counter that varies the order of addresses between responses.
     order: AtomicU64,
     /// Answers no longer depend on whether the engine is available. This saves each query two locks.
     is_final: AtomicBool,
@@ -191,7 +192,7 @@ impl Scope<'_> {
 }
 
 impl Sandbox {
-    /// One on these networks. Its first answer has the order that `order` makes, each further one another.
+    /// Creates the view of a sandbox on these networks. `order` seeds the order of addresses in responses.
     pub(super) fn new(
         listed: &Arc<Listed>,
         settings: &Arc<Settings>,
@@ -213,7 +214,7 @@ impl Sandbox {
         }
     }
 
-    /// From now on it is on these networks.
+    /// Replaces the attached networks.
     pub(super) fn move_to(&self, networks: Vec<NetworkId>) {
         let mut own = self.networks.write().unwrap_or_else(PoisonError::into_inner);
         *own = networks.into_iter().map(|id| (id, !own.contains(&(id, false)))).collect();
@@ -229,7 +230,7 @@ impl Sandbox {
         let described = container.zip(index.as_deref()).and_then(|(it, index)| it.described(index));
         let networks = self.networks();
         let mut own = Cow::Borrowed(networks.as_slice());
-        // An added network comes last until its rows are here, so that names in use don't fail meanwhile.
+        // An added network comes last until it is in sync, so that names in use keep resolving.
         let position = |(id, is_added): &(NetworkId, bool)| {
             (*is_added && !synced.contains(id), described.map(|described| described.rank(*id)))
         };
@@ -252,7 +253,7 @@ impl Sandbox {
         })
     }
 
-    /// What people are told of its networks.
+    /// Describes the attached networks for diagnostics.
     pub(super) fn seen(&self) -> Vec<SeenNetwork> {
         let known = self.listed.read();
         let synced = self.listed.synced.borrow();

@@ -1,16 +1,16 @@
-//! The DNS driver: what each sandbox of this host asks for is answered inside of it, by the rows of now.
+//! The DNS driver, which runs a server inside each local sandbox and answers from the current tables.
 //!
-//! | module | what it owns |
+//! | module | purpose |
 //! | --- | --- |
-//! | `docker` | lookups of Docker's containers, which may be on Docker's own networks too |
-//! | `follow` | the task that takes rows, networks and sandboxes as they change |
+//! | `docker` | lookups for Docker containers, which may also be on Docker's own networks |
+//! | `follow` | the task that applies changes to rows, networks and sandboxes |
+//! | `handover` | keeps sockets open across a restart |
 //! | `hostnames` | the host names of sandboxes |
-//! | `left` | sockets that stay open over a restart |
-//! | `listed` | the names of all networks, and what one sandbox sees of them |
-//! | `query` | what a sandbox would be told, and why |
-//! | `served` | the sandboxes that are answered: their sockets, and why one is not |
-//! | `upstreams` | who is asked for what is not ours |
-//! | `worker` | the thread that answers them |
+//! | `query` | diagnostic lookups on behalf of a sandbox |
+//! | `servers` | starts and stops the server of each sandbox, and reports failures |
+//! | `store` | the records of all networks, and each sandbox's view of them |
+//! | `upstreams` | upstream resolvers |
+//! | `worker` | the thread that runs the servers |
 //!
 //! [`netnode_plan::host::dns`] resolves names; `netnode_dns` parses and builds packets.
 
@@ -48,23 +48,23 @@ pub(crate) use query::{Explained, SeenNetwork};
 use served::Served;
 use worker::Worker;
 
-/// How long an attach waits until its sandbox is answered.
+/// Timeout for a sandbox's server to start during an attach, and for the handover at shutdown.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How names are answered.
+/// The daemon settings that concern DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Settings {
-    /// Where, inside each sandbox; nowhere if not said.
+    /// The server's address inside each sandbox. `None` disables DNS.
     pub(crate) listen: Option<SocketAddr>,
-    /// Whether what a sandbox asks of its networks' gateways comes there, too.
+    /// Whether queries to the gateway addresses of a sandbox's networks are answered too.
     pub(crate) at_gateways: bool,
-    /// What our names end with where they are written out.
+    /// The suffix of fully qualified container and service names.
     pub(crate) domain: String,
-    /// For how long an answer of ours may be kept, in seconds.
+    /// The TTL of our own records, in seconds.
     pub(crate) ttl_s: u32,
-    /// Who is asked for what is not ours; those of the host if nobody is named.
+    /// Upstream resolvers. If the list is empty, the host's resolvers are used.
     pub(crate) upstreams: Vec<SocketAddr>,
-    /// By what the next netnode finds the sockets that this one leaves open.
+    /// The file through which the next netnode process finds the saved sockets.
     pub(crate) left: PathBuf,
 }
 
@@ -81,14 +81,14 @@ impl From<&settings::Settings> for Settings {
     }
 }
 
-/// Why names can't be answered.
+/// The DNS driver failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error("failed to create a worker thread: {0}")]
     Worker(#[from] io::Error),
 }
 
-/// Why there is no `resolv.conf` that would lead to the names.
+/// The reason why a `resolv.conf` cannot be generated for a sandbox.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoResolvConf {
     #[error("cannot write a resolv.conf file because netnode's DNS server is disabled")]
@@ -101,10 +101,10 @@ pub(crate) enum NoResolvConf {
     Stopped(#[from] Stopped),
 }
 
-/// How each sandbox is answered, by the path to its namespace: `Err` says why it is not.
+/// The status of each sandbox's server, by namespace path. `Err` explains why the server is not running.
 type ServerStatuses = BTreeMap<String, Result<(), String>>;
 
-/// The names of this host's sandboxes. Clones share it.
+/// A cloneable handle to the DNS driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Dns {
     settings: Arc<Settings>,
@@ -115,7 +115,7 @@ pub(crate) struct Dns {
 }
 
 impl Dns {
-    /// Answers from now on, until the node ends.
+    /// Starts the driver, which runs until the node stops.
     pub(crate) fn start(
         db: &NetDb,
         networks: &Networks,
@@ -151,7 +151,7 @@ impl Dns {
         Ok(Self { settings, listed, forwarder, statuses, stop })
     }
 
-    /// What a sandbox's `resolv.conf` has to say.
+    /// Generates the contents of a sandbox's `resolv.conf`.
     pub(crate) async fn resolv_conf(&self) -> Result<String, NoResolvConf> {
         let at = self.settings.listen.ok_or(NoResolvConf::Off)?;
         if at.port() != DEFAULT_DNS.port() {
@@ -162,12 +162,12 @@ impl Dns {
         Ok(resolv_conf::of_sandbox(&host, at.ip(), &self.settings.domain))
     }
 
-    /// Why the names of a sandbox are not answered, if so.
+    /// Returns the error that prevents a sandbox's server from running, if any.
     pub(crate) fn fault(&self, sandbox: &str) -> Option<String> {
         self.statuses.borrow().get(sandbox)?.clone().err()
     }
 
-    /// Waits until a sandbox is answered with the names of a network, or it is known why it is not.
+    /// Waits until the sandbox's server has started or failed, and the network is in sync.
     pub(crate) async fn wait_served(&self, sandbox: &str, network: NetworkId) {
         if self.settings.listen.is_some() {
             let (mut statuses, mut synced) = (self.statuses.clone(), self.listed.synced());
@@ -176,25 +176,26 @@ impl Dns {
                 let _ = statuses.wait_for(|statuses| statuses.contains_key(sandbox)).await;
                 let _ = synced.wait_for(|synced| synced.contains(&network)).await;
             };
-            // Beyond that it is under way.
+            // After the timeout, startup continues in the background.
             let _ = timeout(PATIENCE, known).await;
         }
     }
 
-    /// Answers no more, and leaves the sockets open: questions wait there for the netnode that comes next.
+    /// Stops the servers but keeps their sockets open, so that queries are queued for the next netnode
+    /// process.
     pub(crate) async fn hand_over(&self) {
         let (done, handed_over) = oneshot::channel();
         let handing_over = async {
-            // An error means that the task has ended, and with it all that it served.
+            // An error means that the task and its servers have already stopped.
             if self.stop.send(done).await.is_ok() {
                 let _ = handed_over.await;
             }
         };
-        // This process ends in any case.
+        // The process exits even if the handover times out.
         let _ = timeout(PATIENCE, handing_over).await;
     }
 
-    /// All upstream resolvers, and those that have failed containers recently and still don't answer.
+    /// Returns all upstream resolvers, and the subset that failed recently and is still unresponsive.
     pub(crate) async fn dead_upstreams(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         (self.forwarder.upstreams(), self.forwarder.dead_upstreams().await)
     }
@@ -209,7 +210,7 @@ impl Dns {
         &self.settings.domain
     }
 
-    /// What was counted.
+    /// The query counters, summed over all sandboxes.
     pub(crate) fn stats(&self) -> Stats {
         self.forwarder.stats()
     }

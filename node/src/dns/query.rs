@@ -1,4 +1,4 @@
-//! What a sandbox would be told of a name, and why.
+//! Diagnostic lookups for the control API: resolves a name as a sandbox would, and explains the result.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -16,19 +16,19 @@ pub(crate) struct SeenNetwork {
     pub(crate) internal: bool,
 }
 
-/// An answer, and what it came of.
+/// A DNS response, with the inputs that produced it.
 #[derive(Clone, Debug)]
 pub(crate) struct Explained {
     pub(crate) answered: Answered,
     pub(crate) networks: Vec<SeenNetwork>,
-    /// What is called so, with the network where it is.
+    /// The endpoints and services that match the name, each with its network.
     pub(crate) parts: Vec<(String, Part)>,
-    /// Who is asked for what is not ours.
+    /// The upstream resolvers that the sandbox may use.
     pub(crate) resolvers: Vec<SocketAddr>,
 }
 
 impl Dns {
-    /// Asks as a sandbox would that has this path and is on these networks.
+    /// Resolves a name on behalf of the sandbox with this namespace path and these networks.
     pub(crate) async fn explain(
         &self,
         sandbox: (String, Vec<NetworkId>),

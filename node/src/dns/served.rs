@@ -1,7 +1,7 @@
-//! The sandboxes that are answered.
+//! Starts and stops the DNS server of each sandbox.
 //!
-//! Their sockets stay open over a restart of netnode, so that questions wait instead of failing; see `left`. They keep
-//! the namespace alive that they were opened in: they are closed as soon as the sandbox has ended.
+//! The sockets stay open while netnode restarts, so that queries are queued instead of failing; see
+//! `handover`. A socket keeps its namespace alive, so it is closed as soon as the sandbox terminates.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,35 +37,36 @@ use crate::{
     service,
 };
 
-/// How long questions wait after a start for the names of other hosts: half of what clients are ready to wait.
+/// How long a new server waits for its networks to sync before it answers. This is half of a client's
+/// timeout.
 const PATIENCE: Duration = Duration::from_millis(2_500);
-/// How often port 53 is tried again where it leads to sockets that are just being closed.
+/// Number of retries while port 53 is still redirected to sockets that are being closed.
 const TRIES: usize = 10;
-/// How long that takes, more or less.
+/// Delay between these retries, which is about the time that closing takes.
 const REST: Duration = Duration::from_millis(20);
 /// How long sockets of an earlier process stay open for sandboxes that are not known yet.
 const LEFT: Duration = Duration::from_mins(1);
 
-/// Sandboxes whose sockets are opened at the same time, each on a thread: the kernel makes each of them wait.
+/// Maximum number of sandboxes whose sockets are opened concurrently. Each blocks a thread in the kernel.
 const AT_ONCE: usize = 4;
 
 /// Which networks each sandbox is on, by the path to its namespace.
 pub(super) type Sandboxes = BTreeMap<String, Vec<NetworkId>>;
 
-/// One sandbox.
+/// The running server of one sandbox, which stops when dropped.
 #[derive(Debug)]
 struct Server {
     namespace: NamespaceId,
     names: Arc<Sandbox>,
     task: AbortHandle,
-    /// Its sockets once more, and what leads port 53 to them.
+    /// Duplicates of the listening sockets, and of the netlink socket that owns the port 53 redirect.
     files: Vec<OwnedFd>,
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         self.task.abort();
-        // The kernel takes some milliseconds to remove the rules that go with them.
+        // Closing blocks for several milliseconds while the kernel removes the redirect rules.
         let files = mem::take(&mut self.files);
         if let (false, Ok(runtime)) = (files.is_empty(), Handle::try_current()) {
             runtime.spawn_blocking(move || drop(files));
@@ -83,7 +84,7 @@ struct Unserved {
 /// The sockets of a server, and copies of all their descriptors.
 type Opened = (DnsSockets, Vec<OwnedFd>);
 
-/// All of them.
+/// The DNS servers of all local sandboxes.
 #[derive(Debug)]
 pub(super) struct Served {
     settings: Arc<Settings>,
@@ -92,7 +93,7 @@ pub(super) struct Served {
     forwarder: Forwarder,
     worker: Worker,
     servers: BTreeMap<String, Server>,
-    /// Sockets of an earlier process, by the name of their sandbox, and until when they are of use.
+    /// Sockets inherited from the previous process, by sandbox name.
     left: Left,
     left_until: Instant,
     tell: watch::Sender<ServerStatuses>,
@@ -127,7 +128,8 @@ impl Served {
         }
     }
 
-    /// Makes it so that these are answered, and tells how that went. With `only`, all others are as they were.
+    /// Starts, updates and stops servers to match `sandboxes`, and publishes their status. `only` restricts
+    /// this to the given sandboxes.
     pub(super) async fn settle(&mut self, sandboxes: &Sandboxes, only: Option<&BTreeSet<String>>) {
         if self.left_until < Instant::now() || self.settings.listen.is_none() {
             for (name, _) in mem::take(&mut self.left) {
@@ -160,7 +162,7 @@ impl Served {
         }
     }
 
-    /// Publishes whether a sandbox is answered, and logs a new fault.
+    /// Publishes the status of a sandbox's server, and logs the error if it is new.
     fn report(&self, path: String, status: Result<(), String>) {
         self.tell.send_if_modified(|told| {
             let is_new = told.get(&path) != Some(&status);
@@ -172,7 +174,7 @@ impl Served {
         });
     }
 
-    /// Tells a sandbox's server its networks. Returns the sandbox if it needs a new server.
+    /// Updates the networks of a running server. Returns the sandbox if it needs a new server.
     fn update(&mut self, path: &str, networks: &[NetworkId]) -> io::Result<Option<Unserved>> {
         let namespace = self.held.find(path).inspect_err(|_| self.forget(path))?;
         if let Some(server) = self.servers.get(path) {
@@ -189,7 +191,7 @@ impl Served {
     fn start(&mut self, unserved: Unserved, (sockets, files): Opened, at: SocketAddr) {
         let Unserved { path, networks, namespace: there } = unserved;
         let namespace = there.id();
-        // Hosts and sandboxes begin anywhere: they don't all begin with one backend.
+        // Each sandbox has its own seed, so that they don't all pick the same backend first.
         let order = namespace.seed();
         let names =
             Sandbox::new(&self.listed, &self.settings, (path.clone(), networks.clone()), order);
@@ -201,7 +203,7 @@ impl Served {
         let DnsSockets { udp, tcp, .. } = sockets;
         let mut synced = self.listed.synced();
         let task = self.worker.runtime().spawn(async move {
-            // Until then they would be told to ask again, which some take for an answer.
+            // Before the sync, queries would get SERVFAIL, which some clients treat as final.
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
             let _ = timeout(PATIENCE, all).await;
             if let Err(error) = client.serve(udp, tcp).await {
@@ -212,7 +214,7 @@ impl Served {
         self.servers.insert(path, server);
     }
 
-    /// Ends all of them, and leaves their sockets open for the next netnode.
+    /// Stops all servers, and keeps their sockets open for the next netnode process.
     pub(super) async fn hand_over(&mut self) {
         let servers = mem::take(&mut self.servers).into_values();
         let sockets: Left = servers
@@ -228,7 +230,7 @@ impl Served {
         }
     }
 
-    /// Ends what is no longer there.
+    /// Stops a sandbox's server, and removes its sockets from the service manager's descriptor store.
     fn forget(&mut self, path: &str) {
         if let Some(server) = self.servers.remove(path) {
             service::let_go(&name_of(server.namespace));
@@ -244,12 +246,12 @@ impl Unserved {
     }
 }
 
-/// By what the service manager knows the sockets of a sandbox.
+/// The name of a sandbox's sockets in the service manager's descriptor store.
 fn name_of(namespace: NamespaceId) -> String {
     format!("names-{:x}", namespace.seed())
 }
 
-/// Takes over the sockets of an earlier process, or opens new ones and has them kept for a later one.
+/// Reuses inherited sockets, or opens new sockets and stores them with the service manager.
 fn open(
     there: &Namespace,
     at: SocketAddr,
@@ -270,7 +272,7 @@ fn open(
             Err(error) => tracing::warn!(name, %error, "failed to reuse saved DNS sockets"),
         }
     }
-    // As long as anything of an earlier time is kept, port 53 leads there.
+    // Port 53 is redirected to the old sockets for as long as the service manager holds them.
     service::let_go(name);
     let mut tries = TRIES;
     let opened = loop {

@@ -1,4 +1,4 @@
-//! Who is asked for what is not ours: those that the settings name, or the host's own resolvers.
+//! Configures the forwarder's upstream resolvers from `dns_resolvers`, or else from the host's `resolv.conf`.
 
 use std::{fs, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
@@ -7,12 +7,12 @@ use tokio::{task, time::sleep};
 
 use super::{Settings, listed::Listed};
 
-/// Where the host says which resolvers it uses (resolv.conf(5)).
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// How often that is read again: DHCP and network managers change it.
+/// Interval at which `resolv.conf` is reread, because DHCP clients and network managers rewrite it.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// A forwarder that asks them. It follows the host's resolvers from now on, and `listed` its search list.
+/// Creates the forwarder, and spawns a task that keeps its upstreams and the search list in sync with
+/// `resolv.conf`.
 pub(super) fn forwarder(settings: &Settings, listed: &Arc<Listed>) -> Forwarder {
     let (upstreams, ours) = (settings.upstreams.clone(), settings.listen);
     let follows = upstreams.is_empty();
@@ -38,12 +38,12 @@ pub(super) fn forwarder(settings: &Settings, listed: &Arc<Listed>) -> Forwarder 
     forwarder
 }
 
-/// What the host says of its resolvers; nothing if it says nothing.
+/// Reads the host's `resolv.conf`. An unreadable file counts as empty.
 pub(super) fn text_of_host() -> String {
     fs::read_to_string(RESOLV_CONF).unwrap_or_default()
 }
 
-/// The number of a link of this host.
+/// The index of a host interface, which is the scope ID of its link-local addresses.
 fn scope(link: &str) -> Option<u32> {
     let index = Path::new("/sys/class/net").join(link).join("ifindex");
     fs::read_to_string(index).ok()?.trim().parse().ok()

@@ -1,7 +1,7 @@
-//! The thread that answers all sandboxes.
+//! The thread that runs the DNS servers of all sandboxes.
 //!
-//! One is enough, and better than several: where several wait for one socket, each query wakes another that is
-//! not there yet. On a thread of its own a burst of queries takes no time from the node's tasks.
+//! One thread is more efficient than several, because with several each query wakes an extra thread. Using a
+//! dedicated thread keeps bursts of queries from delaying the node's other tasks.
 
 use std::{io, thread};
 
@@ -10,30 +10,30 @@ use tokio::{
     sync::oneshot,
 };
 
-/// The thread, until it is dropped; then all that was started there ends.
+/// A single-threaded runtime. Dropping the worker stops the thread and cancels its tasks.
 #[derive(Debug)]
 pub(super) struct Worker {
     runtime: Handle,
-    /// Its end is what the thread waits for.
+    /// The thread exits when this sender is dropped.
     _stop: oneshot::Sender<()>,
 }
 
 impl Worker {
-    /// Starts it.
+    /// Spawns the thread.
     ///
     /// # Errors
-    /// The system has no thread or no event queue for it.
+    /// The thread or its event queue cannot be created.
     pub(super) fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel::<()>());
         thread::Builder::new().name("dns".to_owned()).spawn(move || {
-            // Both that it is told and that nobody can tell it any more are the end.
+            // Returns when the sender is dropped.
             let _ = runtime.block_on(stopped);
         })?;
         Ok(Self { runtime: handle, _stop: stop })
     }
 
-    /// Where tasks are started that answer.
+    /// The runtime on which server tasks are spawned.
     pub(super) fn runtime(&self) -> &Handle {
         &self.runtime
     }

@@ -1,6 +1,8 @@
-//! Packet filters of sandboxes, as they were left. They may have a hundred thousand elements, which nobody else
-//! changes: as long as the kernel's count says so they are not read, and a change costs what changes. The kernel is asked
-//! for its count where something changed, and of all of them in a look at everything.
+//! Caches the nftables state that the reconciler last applied to each sandbox.
+//!
+//! A ruleset may have 100,000 elements, which other programs rarely touch. It is not read back while the
+//! kernel's generation number is unchanged, so an update costs only as much as its difference. The generation
+//! is checked for sandboxes that changed, and for all sandboxes during a full scan.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,42 +19,43 @@ use netnode_plan::host::{
 use super::view::View;
 use crate::kernel::{Failure, Kernel, KernelError};
 
-/// What is known of all sandboxes, and what the host leads to endpoints.
+/// The applied ruleset of each sandbox, and the host's NAT state at the last conntrack flush.
 #[derive(Debug, Default)]
 pub(super) struct Filters {
     held: BTreeMap<Netns, AppliedFilter>,
     flush: Option<ConntrackFlush>,
 }
 
-/// What one was left as.
+/// The ruleset that was last applied to a sandbox.
 #[derive(Clone, Debug)]
 struct AppliedFilter {
     generation: u32,
     is: Firewall,
-    /// The indices of its links with bandwidth limits: their chains come after them, and go with them.
+    /// The indexes of links with bandwidth limits. Their chains are created after the link and deleted with
+    /// it.
     limited: Vec<u32>,
 }
 
-/// What has to be done about one.
+/// The actions that update one sandbox's ruleset.
 #[derive(Debug)]
 pub(super) struct Step {
     at: Netns,
     pub(super) actions: Vec<Action>,
-    /// As it is then.
+    /// The cache entry to store once the actions succeed.
     left: AppliedFilter,
 }
 
-/// Whether a place's packet filter is kept here.
+/// Whether the namespace is a sandbox. Only the rulesets of sandboxes are cached.
 pub(super) fn is_kept(at: &Netns) -> bool {
     matches!(at, Netns::Sandbox(_))
 }
 
 impl Filters {
-    /// What has to be done about sandboxes that are there. What is not known is read, and what was looked at is asked
-    /// for its count.
+    /// Plans the updates for existing sandboxes. Reads rulesets that are not cached, and checks the
+    /// generation of sandboxes that were just scanned.
     ///
     /// # Errors
-    /// It can't be read.
+    /// A required ruleset cannot be read.
     pub(super) fn plan(
         &mut self,
         kernel: &mut impl Kernel,
@@ -84,18 +87,19 @@ impl Filters {
             }
             match kernel.firewall(at) {
                 Ok(found) => steps.push(whole(at, firewall, &found, seen)),
-                // A kernel without a packet filter has nothing of ours in it, and does without what is more.
+                // A kernel without nftables has no rules to remove, and optional rules can be skipped.
                 Err(_) if firewall.is_optional() => {}
                 Err(error) => return Err(error),
             }
         }
-        // Nothing has to be done for this.
+        // Rulesets that are already correct are cached immediately.
         let idle = steps.extract_if(.., |step| step.actions.is_empty());
         self.held.extend(idle.map(|Step { at, left, .. }| (at, left)));
         Ok(steps)
     }
 
-    /// The same without asking the kernel, if all was as it was wanted `before`; `None` if it has to be asked.
+    /// Plans the updates from the cache alone, assuming that the kernel matches `before`. Returns `None` if
+    /// the kernel has to be read.
     pub(super) fn follow(
         &self,
         wanted: &firewall::Wanted,
@@ -104,7 +108,7 @@ impl Filters {
         let mut changed = Vec::new();
         for (at, was, is) in wanted.differences(before) {
             let (_, firewall) = was.zip(is).filter(|_| is_kept(at))?;
-            // No rules wanted, and none known of: nothing has to be read.
+            // If no rules are desired and none are cached, nothing has to be read.
             if self.held.get(at).map_or(!firewall.is_empty(), |held| held.is != *firewall) {
                 changed.push((at, firewall));
             }
@@ -115,8 +119,8 @@ impl Filters {
         steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())
     }
 
-    /// How what contradicts the rules of the host is ended, once they are as they are wanted. If rules were missing,
-    /// something may have passed them by, at a start as well.
+    /// Plans the removal of conntrack entries that contradict the host's desired rules. If rules were
+    /// missing, as at startup, connections may have bypassed NAT.
     pub(super) fn end_led(
         &mut self,
         wanted: &firewall::Wanted,
@@ -134,12 +138,12 @@ impl Filters {
         Some(Action::FlushConntrack { at: Netns::Host, flush })
     }
 
-    /// That was done.
+    /// Records that the planned conntrack flush succeeded.
     pub(super) fn ended_led(&mut self, wanted: &firewall::Wanted) {
         self.flush = wanted.get(&Netns::Host).map(ConntrackFlush::of);
     }
 
-    /// They were taken, but for those that failed.
+    /// Caches the results of applied updates, and invalidates the sandboxes whose update failed.
     pub(super) fn taken(&mut self, steps: Vec<Step>, failures: &[Failure]) {
         for Step { at, left, .. } in steps {
             if failures.iter().any(|failure| is_about(&failure.action, &at)) {
@@ -156,7 +160,7 @@ fn is_about(action: &Action, place: &Netns) -> bool {
 }
 
 impl AppliedFilter {
-    /// From what it is to what it should be, if that can be told by what differs.
+    /// Plans an incremental update, or returns `None` if the change requires a full comparison.
     fn step(&self, at: &Netns, firewall: &Firewall) -> Option<Step> {
         let Self { generation, is, limited } = self;
         let edits = if is == firewall { Edits::new() } else { firewall::rebalance(is, firewall)? };
@@ -172,7 +176,8 @@ impl AppliedFilter {
     }
 }
 
-/// From what was read to what it should be. What went meanwhile is not known: connections are looked at.
+/// Plans an update from a ruleset that was read from the kernel. Backends may have been removed unnoticed, so
+/// conntrack entries are checked too.
 fn whole(at: &Netns, firewall: &Firewall, found: &firewall::SeenFirewall, seen: &Seen) -> Step {
     let balances = || firewall.balances.values();
     let mut gone = firewall::balanced(found);
@@ -192,7 +197,8 @@ fn limited(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32> {
     links.filter(|link| link.mark.is_some()).map(|link| link.index).collect()
 }
 
-/// With what has to end: addresses that are `gone` are balanced no more.
+/// Builds an update from edits. If `gone` is set, stale flows are ended too, including flows to these
+/// addresses, which are no longer load-balanced.
 fn step(
     at: &Netns,
     (firewall, limited): (&Firewall, Vec<u32>),

@@ -1,4 +1,4 @@
-//! Tests whether the host's other firewalls accept the packets of other hosts.
+//! Tests whether third-party firewalls on this host accept cluster traffic, for `doctor` and the path tests.
 
 use std::{io, net::SocketAddr};
 
@@ -12,13 +12,15 @@ use crate::kernel::{Freshness, test_firewalls};
 /// The senders whose packets have to arrive.
 #[derive(Clone, Debug)]
 pub(crate) enum Senders {
-    /// Each of these hosts.
+    /// Cluster members, all of which must be accepted.
     Members(Vec<Peer>),
-    /// Any of these machines, which stand for hosts that may join. A firewall may well accept only a LAN.
+    /// Sample addresses of hosts that may join. One accepted address is enough, because a firewall may allow
+    /// only the LAN.
     Strangers(Vec<Peer>),
 }
 
-/// The openings that a firewall blocks. A UDP port after [`Opening::Esp`] is that of the packets inside of IPsec. Blocks.
+/// Returns the openings that a firewall blocks. A UDP port that follows [`Opening::Esp`] is tested as
+/// decrypted IPsec traffic. This function blocks.
 pub(crate) fn closed(
     senders: &Senders,
     openings: &[Opening],

@@ -1,8 +1,8 @@
-//! The IPsec driver: agrees on keys with the other hosts of encrypted overlays, and keeps the kernel's policies and
-//! associations as they should be.
+//! The IPsec driver, which exchanges keys with the other hosts of encrypted overlays and reconciles the
+//! kernel's policies and security associations.
 //!
-//! Keys are stored in the kernel only, so a netnode that was killed goes on with them. Must never wait for another
-//! node before it answers one.
+//! Keys are stored only in the kernel, so they survive a crash of netnode. The driver must never wait for
+//! another node before it responds to a request.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,13 +27,13 @@ use crate::kernel::{Xfrm, is_roots_port};
 const TOPIC: &str = "ipsec";
 /// Period at which the kernel's state is read.
 const PERIOD: Duration = Duration::from_secs(10);
-/// The same while there is nothing to encrypt.
+/// Interval between comparisons while there is nothing to encrypt.
 const IDLE_PERIOD: Duration = Duration::from_hours(1);
-/// Delay before a node is asked again; it doubles each time, up to the period.
+/// Initial delay before a key request is retried. It doubles up to [`PERIOD`].
 const RETRY: Duration = Duration::from_millis(100);
-/// The most nodes that are asked at a time: each may cost a handshake.
+/// Maximum number of concurrent key requests, each of which may need a handshake.
 const MAX_ASKED: usize = 32;
-/// Random SPIs that are tried for a new key until one is free.
+/// Maximum number of attempts to find an unused random SPI.
 const MAX_SPI_TRIES: usize = 4;
 
 /// The traffic that has to be encrypted.
@@ -42,7 +42,7 @@ pub(crate) enum Wants {
     /// Not known yet: the kernel's state stays as it is.
     #[default]
     Unknown,
-    /// Nothing.
+    /// No traffic needs encryption.
     Nothing,
     /// The tunnels of encrypted overlays.
     Tunnels(Wanted),
@@ -86,13 +86,13 @@ struct KeyExchange {
     progress: watch::Sender<Progress>,
     members: Members,
     history: History,
-    /// This node's generation and revision, and whether a copy of it runs, when that was last looked at.
+    /// This node's generation and revision at the last check, and whether a clone of the node was running.
     life: Option<(Generation, u16, bool)>,
     /// The kernel's state as it was read last, with all changes since.
     seen: Seen,
     looked: Option<Instant>,
     asking: JoinSet<(IpAddr, NodeId, Result<Vec<u8>, AskError>)>,
-    /// Nodes that have been asked for keys and have not given them yet.
+    /// The retry state for each peer that has not yet provided keys.
     asked: BTreeMap<IpAddr, Asked>,
 }
 
@@ -100,7 +100,7 @@ struct KeyExchange {
 struct Asked {
     at: Instant,
     times: u32,
-    /// The answer is still to come.
+    /// Whether a request is still awaiting its response.
     open: bool,
 }
 
@@ -176,9 +176,9 @@ impl KeyExchange {
         })
     }
 
-    /// The address that each member's tunnel ends at.
+    /// Refreshes the tunnel address of each member.
     async fn find_members(&mut self, wanted: Option<&Wanted>) {
-        // It fails only if the node is stopping.
+        // An error means that the node is stopping.
         let Ok(all) = self.db.members().await else { return };
         self.members = all.iter().map(|info| (info.member.id, info.member.addr.ip())).collect();
         self.members.extend(wanted.iter().flat_map(|wanted| &wanted.tunnels.routes));
@@ -189,10 +189,11 @@ impl KeyExchange {
         self.history.review(&self.members, &up, &self.seen, now_s());
     }
 
-    /// A machine that was resumed from memory repeats the nonces of its keys. It finds that the others count it as down,
-    /// hold later writes of it, or hear its twin: then it renews its keys. A twin that stands aside can't, and drops them.
+    /// Renews the keys if this machine may have been resumed from a memory snapshot, which would reuse
+    /// nonces. The signs are that peers consider the node down, hold newer writes from it, or see a clone of
+    /// it. A clone that has fenced itself cannot renew its keys, and drops them instead.
     async fn look_for_copy(&mut self, wanted: Option<&Wanted>) -> io::Result<()> {
-        // They fail only if the node is stopping.
+        // An error means that the node is stopping.
         let (Ok(info), Ok(twin)) = (self.db.info().await, self.db.duplicate().await) else {
             return Ok(());
         };
@@ -233,7 +234,8 @@ impl KeyExchange {
         Ok(())
     }
 
-    /// Asks a node for keys to send with. Above the limit that happens later.
+    /// Requests outbound keys from a node. At the concurrency limit, the request is left to a later
+    /// comparison.
     fn ask(&mut self, local: IpAddr, at: IpAddr, node: NodeId) {
         if self.asking.len() >= MAX_ASKED {
             return;
@@ -242,7 +244,7 @@ impl KeyExchange {
         self.asked.insert(at, Asked { at: Instant::now(), times, open: true });
         let (db, question) = (self.db.clone(), self.seen.question(local, at).encode());
         self.asking.spawn(async move {
-            // Privately: the keys are for these two nodes alone.
+            // The request is private, because only these two nodes may see the keys.
             (at, node, db.ask_privately(node, TOPIC, question).await)
         });
     }
@@ -273,7 +275,7 @@ impl KeyExchange {
         }
     }
 
-    /// Makes keys for a node that asks. Its identity must be certain, and the address must be its own.
+    /// Creates keys for a requesting node, which must be authenticated and own the address.
     async fn handle_request(&mut self, request: Request) {
         let asker = request.from();
         let question = Question::decode(request.body()).ok().filter(|_| request.is_private());
@@ -303,7 +305,7 @@ impl KeyExchange {
                 refuse(request).await;
             }
         }
-        // Asks for keys in return at once, without waiting until that node is due again.
+        // Request keys for the opposite direction immediately, skipping the backoff.
         if !self.seen.has_keys(local, at) && self.asked.get(&at).is_none_or(|asked| !asked.open) {
             self.asked.remove(&at);
             self.ask(local, at, asker);
@@ -338,13 +340,13 @@ impl KeyExchange {
     }
 }
 
-/// Whether a tunnel of this host has the port, and not a user's program.
+/// Whether the port is bound by a kernel tunnel rather than by an unprivileged process.
 fn holds(port: u16) -> bool {
     // Where `/proc` can't be read, nothing else here works either.
     is_roots_port(port).unwrap_or(false)
 }
 
-/// Answers without keys at once, so that the other node asks again.
+/// Sends an empty response immediately, so that the peer retries.
 async fn refuse(request: Request) {
     // It fails only if the node is stopping.
     let _ = request.answer(Vec::new()).await;
@@ -360,7 +362,7 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-/// Unix time, with which the kernel dates keys.
+/// Unix time in seconds, as in the kernel's timestamps on keys.
 fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

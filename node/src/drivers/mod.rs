@@ -1,17 +1,18 @@
-//! Drivers turn rows of tables into the desired state of the kernel, and apply it.
+//! Drivers apply the desired state to the kernel, and test that the data plane works.
 //!
-//! | module | what it owns |
+//! | module | purpose |
 //! | --- | --- |
-//! | `filters` | packet filters of sandboxes, which are only read after another program changed them |
-//! | `firewall` | tests whether other firewalls accept the packets of other hosts |
-//! | `ipsec` | keys with the other hosts of encrypted overlays |
-//! | `paths` | tests whether packets get to other hosts and back |
-//! | [`reconcile`] | one comparison with the kernel, the same for every driver: read, plan, apply, read again |
-//! | [`reconciler`] | the loop that compares after every change, and periodically |
-//! | `view` | the present state of the kernel, read or known from earlier reads and changes |
+//! | `filters` | a cache of each sandbox's nftables ruleset |
+//! | `firewall` | tests whether third-party firewalls accept cluster traffic |
+//! | `ipsec` | key exchange for encrypted overlays |
+//! | `paths` | tests whether overlay packets reach other hosts and return |
+//! | [`reconcile`] | one reconciliation for all drivers: read, plan, apply, verify |
+//! | [`reconciler`] | the loop that reconciles after every change, and periodically |
+//! | `view` | a cache of the kernel's namespaces and links |
 //!
-//! A driver's pure half has its name in `netnode_plan`: rows in, [`Desired`](netnode_plan::host::desired::Desired) or its
-//! links out. The desired states of all networks are merged, so that one comparison serves all.
+//! The sans-IO half of each driver is in `netnode_plan`, and turns rows into a
+//! [`Desired`](netnode_plan::host::desired::Desired) state. The states of all networks are merged, so that
+//! one reconciliation covers them all.
 
 mod filters;
 pub(crate) mod firewall;

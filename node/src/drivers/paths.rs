@@ -1,4 +1,4 @@
-//! Tests the paths to other hosts: the shell of [`netnode_plan::host::paths`].
+//! Tests the overlay paths to other hosts. This module performs the I/O for [`netnode_plan::host::paths`].
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -27,27 +27,27 @@ use crate::kernel::{Freshness, PathSocket, PathSockets, host_nets, peer_at};
 
 /// The topic of requests between nodes.
 const TOPIC: &str = "paths";
-/// Time before a question is answered: packets may be on their way.
+/// Delay before responding to a request, because test packets may still be in flight.
 const GRACE: Duration = Duration::from_millis(100);
-/// Delay before a socket is opened again that could not be.
+/// Delay before retrying a socket that failed to open.
 const RETRY: Duration = Duration::from_secs(1);
-/// Received packets that wait for their turn. Beyond that they wait in the kernel.
+/// Capacity of the channel for received packets. Additional packets are queued in the kernel.
 const MAX_PACKETS: usize = 256;
-/// The most questions that wait for an answer, in either direction.
+/// Maximum number of pending requests in each direction.
 const MAX_QUESTIONS: usize = 64;
 
-/// What is to be tested.
+/// The paths to test, as published by the planning task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wants {
     /// The paths to other hosts.
     pub(crate) ways: BTreeMap<Path, Way>,
-    /// The overlays that this host is on: others may test by any of them.
+    /// The overlays that this host is on. Peers may send test packets over any of them.
     pub(crate) networks: BTreeSet<NetworkId>,
-    /// What hosts have to let in for plain overlays, and for encrypted ones.
+    /// The traffic that firewalls must accept for plain and for encrypted overlays, in that order.
     pub(crate) openings: [Vec<Opening>; 2],
-    /// The address that its tunnels start from.
+    /// The source address of this host's tunnels.
     pub(crate) source: Option<IpAddr>,
-    /// Grows when all paths are to be tested again.
+    /// Incremented to request a new test of all paths.
     pub(crate) tests: u64,
     /// The hosts whose packet loss is measured first in these tests.
     pub(crate) focus: BTreeSet<NodeId>,
@@ -56,9 +56,9 @@ pub(crate) struct Wants {
 /// A path that does not work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
-    /// What the tests found.
+    /// The symptoms that the tests detected.
     pub(crate) found: paths::Fault,
-    /// This host's end.
+    /// Diagnostics for the local end of the path.
     pub(crate) here: End,
     /// The percentage of packets that don't come back, if that is the only fault.
     pub(crate) loss_percent: Option<u16>,
@@ -67,7 +67,8 @@ pub(crate) struct Fault {
 /// The paths that don't work.
 pub(crate) type Faults = BTreeMap<Path, Fault>;
 
-/// A network, and a packet that came by it with whether its checksum was right; `None` if the socket has ended.
+/// A network, with a packet received on it and whether the checksum was valid. `None` means that the socket
+/// failed.
 type Received = (NetworkId, Option<(Packet, bool)>);
 
 /// Starts the tests, which run until the sender of `wants` is gone.
@@ -113,7 +114,7 @@ struct Tests {
     opened: Instant,
     /// Network cards write wrong checksums into tunnels, so the kernel calculates them.
     no_offload: bool,
-    /// How often all paths were tested on request.
+    /// The last handled value of [`Wants::tests`].
     repeated: u64,
     packets: mpsc::Sender<Received>,
     asking: JoinSet<(Path, Result<Vec<u8>, AskError>)>,
@@ -141,7 +142,7 @@ impl Tests {
             let retry = self.lacks_socket().then(|| self.opened + RETRY);
             let next = due.into_iter().chain(retry).min();
             tokio::select! {
-                // What has arrived counts before anything is concluded.
+                // Handle received packets before timeouts, which would count them as lost.
                 biased;
                 changed = self.wants.changed() => {
                     if changed.is_err() {
@@ -154,7 +155,7 @@ impl Tests {
                         self.losses.handle_packet(packet);
                         self.paths.handle_packet(self.now(), network, packet, is_intact);
                     }
-                    // Its links are made anew, as after a change of this host's address.
+                    // The network's links are being recreated, for example after the host's address changed.
                     None => drop(self.open.remove(&network)),
                 },
                 request = requests.next() => match request {
@@ -199,7 +200,8 @@ impl Tests {
         self.sockets.is_some() && !is_whole
     }
 
-    /// Closes and opens sockets, so that there is one for each network, and has paths tested that have one.
+    /// Opens and closes sockets so that each network has one, and schedules tests for the paths on those
+    /// networks.
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
         let Wants { mut ways, networks, tests, focus, .. } = self.wants.borrow_and_update().clone();
@@ -209,11 +211,11 @@ impl Tests {
         let mut no_offload = self.no_offload;
         // Entering a namespace takes a thread.
         let open = move || {
-            // The tunnels remember it while netnode is stopped.
+            // The offload setting of existing tunnels survives a restart of netnode.
             no_offload |=
                 missing.iter().any(|network| matches!(sockets.has_offload(*network), Ok(false)));
             let open = |network| {
-                // The socket first: it tells of a tunnel that is made anew, with offload, from then on.
+                // Open the socket first, so that it reports if the tunnel is recreated with offload enabled.
                 let socket = sockets.open(network);
                 if no_offload && socket.is_ok() {
                     stop_offload(&sockets, network);
@@ -262,7 +264,7 @@ impl Tests {
                     return;
                 }
             }
-            // It fails only if the node is stopping.
+            // An error means that the node is stopping.
             let _ = packets.send((network, None)).await;
         });
         Socket { socket, receiving: receiving.abort_handle() }
@@ -311,7 +313,7 @@ impl Tests {
         }
     }
 
-    /// Has the kernel calculate checksums if those of network cards are wrong, and tests again.
+    /// Disables checksum offload if outgoing packets arrive corrupted, and repeats the tests.
     async fn spare_network_cards(&mut self) {
         let is_damaged = |fault: &paths::Fault| fault.troubles.to == Some(Trouble::Damaged);
         let Some(sockets) = self.sockets.clone().filter(|_| !self.no_offload) else { return };
@@ -325,7 +327,7 @@ impl Tests {
         self.no_offload = true;
         let networks: Vec<NetworkId> = self.open.keys().copied().collect();
         let all = move || networks.into_iter().for_each(|network| stop_offload(&sockets, network));
-        // It only fails if the work panics.
+        // An error means that the closure panicked.
         let _ = spawn_blocking(all).await;
         self.paths.handle_mended(self.now());
     }
@@ -336,7 +338,7 @@ impl Tests {
         let kind = |path: Path, found: &paths::Fault| {
             (path.encrypted, found.troubles.from == Some(Trouble::Silent))
         };
-        // Paths with the same symptom have the same end here, so one of them stands for all.
+        // Paths with the same symptom have the same local diagnostics, so compute them once.
         let (mut ends, mut faults) = (BTreeMap::new(), Faults::new());
         for (path, found) in found {
             let kind = kind(path, &found);
@@ -362,7 +364,8 @@ fn stop_offload(sockets: &PathSockets, network: NetworkId) {
     }
 }
 
-/// This host's end of a path. If packets are missing here, with the firewall that drops them.
+/// Collects diagnostics for the local end of a path. If inbound packets are missing, looks for a firewall
+/// that drops them.
 async fn own_end(wants: Wants, path: Path, is_missing: bool) -> End {
     let Wants { openings: [plain, sealed], ways, source, .. } = wants;
     let openings = if path.encrypted { sealed } else { plain };
@@ -383,7 +386,7 @@ async fn own_end(wants: Wants, path: Path, is_missing: bool) -> End {
     spawn_blocking(look).await.unwrap_or_default()
 }
 
-/// Zero if the kernel has no random numbers, with which nothing else here works either.
+/// Returns a random number, or zero if `getrandom` fails, in which case the node cannot work anyway.
 fn random() -> u64 {
     let mut bytes = [0; 8];
     let _ = getrandom::fill(&mut bytes);

@@ -1,4 +1,5 @@
-//! Makes the kernel what it should be, and makes sure that it is.
+//! One reconciliation: reads the kernel's state, applies the difference to the desired state, and verifies
+//! the result. The loop in [`reconciler`](super::reconciler) decides when to run it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,49 +17,50 @@ use super::{
 };
 use crate::kernel::{Failure, Kernel, KernelError};
 
-/// How often is looked and acted before what is left is told: the kernel takes links away a moment after
-/// their namespace went, and until then a name or a VNI is taken.
+/// Maximum number of apply rounds before the remaining actions are reported. Several may be needed, because
+/// the kernel frees link names and VNIs only shortly after their namespace is deleted.
 const ROUNDS: usize = 3;
-/// The most sandboxes that a look in turn is at. Changes wait for it: a millisecond for each on a busy machine.
+/// Maximum number of sandboxes per periodic scan. A scan delays changes by about 1 ms per sandbox on a busy
+/// machine.
 const TURN: usize = 32;
 
-/// What came of it.
+/// The outcome of a reconciliation.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Steps taken.
+    /// The number of actions attempted.
     pub steps: usize,
-    /// Why something can't be had.
+    /// Conditions that make part of the desired state unreachable.
     pub obstacles: Vec<Obstacle>,
-    /// Steps of the last round that failed.
+    /// The actions that failed in the last round.
     pub failures: Vec<Failure>,
-    /// What the last look found still to do; nothing if all is as it should be.
+    /// The actions still needed after the last round. Empty if the kernel has converged.
     pub pending: Vec<Action>,
-    /// Why endpoints with egress can't reach the outside.
+    /// The error from enabling IP forwarding, without which endpoints have no egress.
     pub closed: Option<KernelError>,
 }
 
 impl Report {
-    /// Whether the kernel is as it should be, as far as it can be.
+    /// Whether the kernel matches the desired state, apart from obstacles.
     pub fn is_settled(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Whether nothing is left to do but what the kernel refused: whoever waits for the rest need not wait on.
+    /// Whether only failed actions remain, so that callers waiting for other actions can stop waiting.
     pub fn is_at_its_end(&self) -> bool {
         self.pending.len() <= self.failures.len()
     }
 }
 
-/// Compares, acts, and compares again until nothing is left to do or `ROUNDS` have passed.
+/// Compares and applies repeatedly, until no actions remain or the round limit is reached.
 ///
 /// # Errors
-/// The kernel can't be read. What was done until then stays done.
+/// The kernel can't be read. Actions that were already applied are not rolled back.
 pub fn reconcile(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Report, KernelError> {
     let view = View::of(kernel, wanted)?;
     compare(kernel, wanted, &mut Filters::default(), view).map(|(report, _)| report)
 }
 
-/// The same from what is known; also what is there then.
+/// Reconciles starting from a cached view, and returns the updated view with the report.
 fn compare(
     kernel: &mut impl Kernel,
     wanted: &Desired,
@@ -91,7 +93,7 @@ fn compare(
                 kept.ended_led(&wanted.firewalls);
             }
         }
-        // Not before the rules are there that keep others out.
+        // Enable forwarding only after the rules that block unwanted traffic are installed.
         report.closed = kernel.forward(&wanted.forwarded(), seen).err();
         if settled || round == ROUNDS {
             break;
@@ -104,7 +106,8 @@ fn compare(
     Ok((report, view))
 }
 
-/// Takes all steps, rules first. Where one of these failed, no tunnel is made that nothing may pass in clear.
+/// Applies the actions, host firewall rules first. If a rule fails, encrypted tunnels are not created,
+/// because they could carry cleartext.
 fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
     let Some(host) = wanted.firewalls.get(&Netns::Host).filter(|host| !host.sealed.is_empty())
     else {
@@ -125,7 +128,7 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
     failures
 }
 
-/// What has to be done about the host's policy routing.
+/// Plans the changes to the host's policy routing.
 fn rules(
     kernel: &mut impl Kernel,
     wanted: &Desired,
@@ -138,8 +141,8 @@ fn rules(
     Ok(changes.into_iter().map(Action::Policy).collect())
 }
 
-/// What is new is there before something leads to it, and nothing leads any more to what goes. The steps' actions are
-/// moved, not copied: one of them may add a hundred thousand elements.
+/// Orders actions as additions, ruleset updates, then removals, so that no rule forwards to a missing target.
+/// The actions are moved out of `steps`, because one action may hold 100,000 elements.
 fn in_order(links: Vec<Action>, steps: &mut [Step]) -> impl Iterator<Item = Action> + use<> {
     let (go, come): (Vec<Action>, Vec<Action>) = links.into_iter().partition(Action::is_removal);
     let lead: Vec<Action> =
@@ -147,14 +150,14 @@ fn in_order(links: Vec<Action>, steps: &mut [Step]) -> impl Iterator<Item = Acti
     come.into_iter().chain(lead).chain(go)
 }
 
-/// Compares as [`reconcile`] does, and remembers what was seen and done: the kernel is told what changes, and not asked
-/// each time for all that it has.
+/// An incremental version of [`reconcile`], which caches the kernel's state between calls instead of
+/// rereading it.
 #[derive(Debug, Default)]
 pub struct Comparer {
-    /// As it was left, if all was as it should be.
+    /// The state after the last reconciliation, if that converged.
     settled: Option<Settled>,
     kept: Filters,
-    /// The sandbox that was looked at last in its turn.
+    /// The sandbox at which the last periodic scan stopped.
     last: Option<Netns>,
 }
 
@@ -162,12 +165,12 @@ pub struct Comparer {
 struct Settled {
     view: View,
     wanted: Arc<Desired>,
-    /// All links are there.
+    /// Whether all desired links exist.
     complete: bool,
 }
 
 impl Comparer {
-    /// With a look at everything.
+    /// Reconciles after reading the complete kernel state.
     ///
     /// # Errors
     /// As [`reconcile`].
@@ -181,7 +184,8 @@ impl Comparer {
         self.compare_with(kernel, wanted, view)
     }
 
-    /// With a look at what all sandboxes share, and at those whose turn it is, if all was as it should be.
+    /// Reconciles after reading the shared namespaces and the next batch of sandboxes. Reads everything if
+    /// the last call did not converge.
     ///
     /// # Errors
     /// As [`reconcile`].
@@ -196,9 +200,9 @@ impl Comparer {
         let after = self.last.take();
         let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
         let turn: Vec<&Netns> = rest.filter(|place| is_kept(place)).take(TURN).collect();
-        // After the last one the first follows.
+        // Wrap around after the last sandbox.
         self.last = turn.last().filter(|_| turn.len() == TURN).map(|place| (*place).clone());
-        // One that was missing may be back.
+        // A missing sandbox may have reappeared.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
         let paths = turn.into_iter().chain(missing).filter_map(|place| match place {
             Netns::Sandbox(path) => Some(path.clone()),
@@ -210,12 +214,13 @@ impl Comparer {
         self.compare_with(kernel, wanted, view)
     }
 
-    /// How many looks in turn see all sandboxes.
+    /// The number of calls to [`patrol`](Self::patrol) that cover all sandboxes.
     pub fn turns(wanted: &Desired) -> usize {
         wanted.links.keys().filter(|place| is_kept(place)).count().div_ceil(TURN).max(1)
     }
 
-    /// With a look only at sandboxes that something changes in, if nobody has disturbed what is there.
+    /// Reconciles after reading only the sandboxes whose desired state changed. Assumes that no other program
+    /// has modified the rest.
     ///
     /// # Errors
     /// As [`reconcile`].
@@ -234,7 +239,7 @@ impl Comparer {
                 None => self.compare(kernel, wanted),
             };
         }
-        // What was known may have gone without a word: then a look at everything tells.
+        // Cached objects may have disappeared without a notification. On failure, fall back to a full scan.
         if let Ok(true) = settled.view.refresh(kernel, &plan)
             && let Ok(report) = self.compare_with(kernel, wanted, settled.view)
         {
@@ -257,8 +262,8 @@ impl Comparer {
         Ok(report)
     }
 
-    /// While only entries change, which is what happens all day for endpoints elsewhere, nothing is asked at all: the
-    /// steps of packet filters that go with it.
+    /// Returns the ruleset updates if the plan changes only forwarding and neighbour entries. This is the
+    /// common case for remote endpoints, and needs no kernel reads.
     fn only_entries(&self, settled: &Settled, wanted: &Desired, plan: &Plan) -> Option<Vec<Step>> {
         let alike = settled.wanted.policy == wanted.policy
             && settled.wanted.routing == wanted.routing
@@ -288,8 +293,8 @@ impl Comparer {
     }
 }
 
-/// The packet filters that there is a want of, but for those that are kept apart. That of a namespace which is not
-/// there yet has time until it is.
+/// Reads the rulesets of the host and network namespaces that have a desired firewall. Namespaces that don't
+/// exist yet are left to a later round.
 fn firewalls(
     kernel: &mut impl Kernel,
     wanted: &firewall::Wanted,
@@ -300,7 +305,7 @@ fn firewalls(
     for (at, firewall) in wanted.iter().filter(|(at, _)| known(at)) {
         match kernel.firewall(at) {
             Ok(found) => drop(filters.insert(at.clone(), found)),
-            // A kernel without a packet filter has nothing of ours in it.
+            // A kernel without nftables has no rules to remove.
             Err(_) if firewall.is_empty() => {}
             Err(error) => return Err(error),
         }
@@ -357,7 +362,7 @@ mod tests {
         let link = wanted.links[&Netns::Network(NETWORK)].values().next().unwrap().clone();
         let name = LinkName::new("vxlan0").unwrap();
         let tunnel = Action::AddLink { at: Netns::Host, name, link: Box::new(link) };
-        // Somebody changed the packet filter since it was looked at.
+        // Another program has changed the ruleset since it was read.
         let failures = act(&mut kernel, &[rules(7), tunnel.clone()], &wanted);
         assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (1, 0));
         let failures = act(&mut kernel, &[rules(0), tunnel], &wanted);
@@ -376,14 +381,14 @@ mod tests {
         let report = comparer.follow(&mut kernel, &wanted.clone().into()).unwrap();
         assert_eq!((report.steps, report.is_settled()), (4, true));
         assert_eq!(kernel.model.policy.rules.len(), 3);
-        // One that another process left is none that this one wants.
+        // A new process removes the stale rules of its predecessor.
         let mut anew = Comparer::default();
         wanted.policy = None;
         assert_eq!(anew.compare(&mut kernel, &wanted.clone().into()).unwrap().steps, 4);
         assert_eq!(kernel.model.policy, policy::Seen::default());
     }
 
-    /// Beside what is wanted of the network, a pair that leads from it to a sandbox.
+    /// The desired state of the network, plus a veth pair to a sandbox.
     fn with_sandbox(macs: &[u8], path: &str) -> Desired {
         let mut more = wanted(macs);
         let (at, name) = (Netns::Sandbox(path.into()), LinkName::new("eth0").unwrap());
@@ -401,12 +406,12 @@ mod tests {
         comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
         let looks = kernel.looks;
         let more = with_sandbox(&[1], "/run/1");
-        // One that is gone, and still is.
+        // A missing sandbox is reported every time.
         for _ in 0..2 {
             let report = comparer.follow(&mut kernel, &more.clone().into()).unwrap();
             assert_eq!(report.obstacles, [Obstacle::SandboxGone("/run/1".into())]);
         }
-        // Its runtime may bring it back without a word, also as another one.
+        // The runtime may restore or replace the sandbox without a notification.
         for _ in 0..2 {
             let lo = LinkName::new("lo").unwrap();
             kernel
@@ -471,7 +476,7 @@ mod tests {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
         let looks = kernel.looks;
-        // Somebody else was quicker, and the kernel refuses a second one of that name.
+        // Another program has taken the link's name, so creating the link fails.
         let name = LinkName::new("p1").unwrap();
         let links = kernel.model.seen.get_mut(&Netns::Network(NETWORK)).unwrap();
         links.insert(name, SeenLink::default());

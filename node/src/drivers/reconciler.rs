@@ -12,9 +12,9 @@ use tokio::{
 use super::reconcile::{Comparer, Report};
 use crate::kernel::{Kernel, KernelError};
 
-/// The pause until the next look is so many times as long as a look takes, if that is more than its share of the period.
+/// Minimum ratio of idle time to scan time, which slows the periodic scans down if they are expensive.
 const PAUSE_PER_LOOK: u32 = 100;
-/// The longest such pause.
+/// Upper bound on the pause that results from [`PAUSE_PER_LOOK`].
 const MAX_PAUSE: Duration = Duration::from_mins(1);
 /// Delay after a comparison that left something to do; it doubles each time. The kernel frees the VNI of a deleted
 /// namespace only a moment later.
@@ -22,7 +22,7 @@ pub const RETRY: Duration = Duration::from_millis(50);
 /// Changes that come together are applied together; a single one waits no longer than this.
 pub const DEBOUNCE: Duration = Duration::from_millis(1);
 
-/// Shortest delay of a repair, which limits the fight with a program that changes ours again and again.
+/// Minimum delay before a repair. It limits the load if another program keeps reverting our changes.
 pub const REPAIR_DELAY: Duration = Duration::from_millis(10);
 
 /// Sends the desired state. Only the latest matters, so a slow kernel never makes a queue grow.
@@ -31,20 +31,20 @@ pub type DesiredSender = watch::Sender<Arc<Desired>>;
 /// The outcome of one comparison.
 #[derive(Debug)]
 pub struct Comparison {
-    /// The desired state when it began.
+    /// The desired state at the start of the comparison.
     pub wanted: Arc<Desired>,
-    /// Its report.
+    /// The result, or the error that prevented reading the kernel.
     pub report: Result<Report, KernelError>,
 }
 
-/// What a comparison looks at.
+/// How much kernel state a comparison reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Look {
-    /// Everything: others have changed what is ours, or nothing is known yet.
+    /// Everything, at startup or after another program has changed our objects.
     All,
-    /// What all sandboxes share, and some of those.
+    /// The shared namespaces and the next batch of sandboxes.
     Turn,
-    /// Only what changes.
+    /// Only the sandboxes whose desired state changed.
     Changed,
 }
 
@@ -72,7 +72,7 @@ pub async fn run<K: Kernel + 'static>(
         if look != Look::Changed {
             looked = Instant::now();
         }
-        // It changed nothing, so this is how long a look takes.
+        // No actions were applied, so the elapsed time is the cost of the scan alone.
         if look == Look::Turn && came.report.as_ref().is_ok_and(|report| report.steps == 0) {
             let turns = u32::try_from(Comparer::turns(&came.wanted)).unwrap_or(u32::MAX);
             rest =
@@ -80,7 +80,7 @@ pub async fn run<K: Kernel + 'static>(
         }
         let pause = if came.report.as_ref().is_ok_and(Report::is_settled) {
             retry = RETRY;
-            // Comparisons of what changed don't put the next look off.
+            // Incremental comparisons don't postpone the next periodic scan.
             rest.saturating_sub(looked.elapsed())
         } else {
             retry = retry.saturating_mul(2);
@@ -91,7 +91,7 @@ pub async fn run<K: Kernel + 'static>(
             changed = wants.changed() => match changed {
                 Ok(()) => {
                     time::sleep(DEBOUNCE).await;
-                    // A look is due even if changes keep coming.
+                    // A steady stream of changes must not starve the periodic scan.
                     if looked.elapsed() >= rest { Look::Turn } else { Look::Changed }
                 }
                 Err(_) => return,
@@ -133,7 +133,7 @@ mod tests {
         wants.send_replace(Arc::new(links.into()));
         let report = told.recv().await.unwrap();
         assert!(report.is_settled() && report.steps > 0 && report.failures.is_empty());
-        // Nothing changes: the timer triggers the next look.
+        // Without changes, the timer triggers the next scan.
         assert_eq!(told.recv().await.unwrap().steps, 0);
         drop(wants);
         running.await.unwrap();

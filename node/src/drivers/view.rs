@@ -1,5 +1,5 @@
-//! The present state of the kernel: read from it, or known from earlier reads and changes, so that one endpoint more
-//! costs the same however many there are.
+//! The reconciler's cache of the kernel's namespaces and links. Applied actions update the cache, so the cost
+//! of adding an endpoint does not grow with the number of endpoints.
 
 use std::collections::BTreeSet;
 
@@ -17,9 +17,9 @@ pub(super) struct View {
     model: Model,
     /// The sandboxes that were read last; `None` if everything was.
     looked: Option<BTreeSet<String>>,
-    /// What has changed, if all other links are as they are wanted.
+    /// The changed part of the desired links, if all other links are known to be correct.
     part: Option<Part>,
-    /// The namespaces whose links or packet filter have changed then.
+    /// The namespaces whose desired links or ruleset changed. Valid only while `part` is set.
     changed: BTreeSet<Netns>,
 }
 
@@ -41,7 +41,7 @@ impl View {
         &self.model.seen
     }
 
-    /// Whether a place was read last, and isn't only known from before.
+    /// Whether the namespace was included in the latest read.
     pub(super) fn is_fresh(&self, at: &Netns) -> bool {
         let Some(looked) = &self.looked else { return true };
         matches!(at, Netns::Sandbox(path) if looked.contains(path))
@@ -64,8 +64,8 @@ impl View {
         Ok(())
     }
 
-    /// Reads only the sandboxes that a plan is about: their runtime may have replaced them, which nothing reports.
-    /// False if there is an obstacle elsewhere, which may be gone as well.
+    /// Rereads the sandboxes that a plan affects, because their runtime may have replaced them without a
+    /// notification. Returns false if the plan has an obstacle outside a sandbox, which needs a full scan.
     ///
     /// # Errors
     /// The kernel can't be read.
@@ -96,13 +96,13 @@ impl View {
         Ok(true)
     }
 
-    /// Applies the effect of these steps, none of which failed. False if the effect can't be predicted, or if
-    /// everything was read: then everything is read again, which shows it.
+    /// Records successful actions after a partial read. Returns false if the caller must read everything
+    /// again, because an effect is unpredictable or the last read was a full scan.
     pub(super) fn follow(&mut self, steps: &[Action], wanted: &Desired) -> bool {
         self.looked.is_some() && self.tell(steps, wanted)
     }
 
-    /// The same, even if everything was read.
+    /// Records successful actions in the cache. Returns false if an effect is unpredictable.
     pub(super) fn tell(&mut self, steps: &[Action], wanted: &Desired) -> bool {
         steps.iter().all(|step| self.can_predict(step, wanted) && self.apply(step))
     }
@@ -118,7 +118,7 @@ impl View {
                 };
                 led.is_none_or(|led| led != (at, name) && other != Some(led))
             }
-            // Links on top of it disappear with it, in whichever namespace they are.
+            // Removing a VLAN link also removes its child links, in any namespace.
             Action::RemoveLink { at, name } => {
                 let link = self.model.seen.get(at).and_then(|links| links.get(name));
                 !link.is_some_and(|link| matches!(link.kind, Some(Kind::Vlan { .. })))
@@ -134,14 +134,14 @@ impl View {
             | Action::AddLink { .. }
             | Action::RemoveLink { .. }
             | Action::Change { .. } => self.model.apply(step).is_ok(),
-            // Its generation tells whether another program changed it meanwhile.
+            // Have the ruleset's generation checked, in case another program changed it meanwhile.
             Action::Filter { at: Netns::Sandbox(path), .. } => {
                 if let Some(looked) = &mut self.looked {
                     looked.insert(path.clone());
                 }
                 true
             }
-            // These are read anew each time.
+            // This state is not cached.
             Action::Filter { .. }
             | Action::Policy(_)
             | Action::EndFlows { .. }
@@ -149,8 +149,8 @@ impl View {
         }
     }
 
-    /// Goes on to another plan, and forgets sandboxes that are none of its. If everything is as it was wanted `before`,
-    /// only what differs has to be compared.
+    /// Switches to a new desired state, and drops the sandboxes that it doesn't contain. If the kernel is
+    /// known to match `before`, only the difference is planned.
     pub(super) fn turn_to(&mut self, wanted: &Desired, before: Option<&Desired>) {
         let stays = |at: &Netns| !matches!(at, Netns::Sandbox(_)) || wanted.links.contains_key(at);
         self.part = before.map(|before| Part::new(&before.links, &wanted.links));
@@ -163,14 +163,14 @@ impl View {
         }
     }
 
-    /// The namespaces whose packet filters may not be as they are wanted; `None`: any.
+    /// The namespaces whose rulesets may be out of date, or `None` if all must be checked.
     pub(super) fn doubtful(&self) -> Option<BTreeSet<Netns>> {
         self.part.as_ref()?;
         let read = self.looked.as_ref()?.iter().cloned().map(Netns::Sandbox);
         Some(read.chain(self.changed.iter().cloned()).collect())
     }
 
-    /// The steps to the wanted links.
+    /// Plans the actions that turn the cached links into the desired links.
     pub(super) fn plan(&self, wanted: &Wanted) -> Plan {
         match &self.part {
             Some(part) => part.plan(&self.model.seen),

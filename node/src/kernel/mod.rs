@@ -35,7 +35,7 @@ pub use linux::{
     trace_packet, unprivileged_ports, uplinks,
 };
 
-/// A host's kernel. Calls block until the kernel answers: never make them on a thread that serves other tasks.
+/// Access to a host's kernel. The methods block, so never call them on an async worker thread.
 pub trait Kernel: Send {
     /// Reads the links in the host's namespace, in each of ours, and in these sandboxes (paths to namespaces).
     ///
@@ -52,21 +52,21 @@ pub trait Kernel: Send {
         sandbox: &str,
     ) -> Result<Option<BTreeMap<LinkName, SeenLink>>, KernelError>;
 
-    /// Reads the packet filter of a namespace.
+    /// Reads the nftables ruleset of a namespace.
     ///
     /// # Errors
-    /// It can't be read, or the namespace is gone.
+    /// The ruleset can't be read, or the namespace no longer exists.
     fn firewall(&mut self, at: &Netns) -> Result<SeenFirewall, KernelError>;
 
-    /// Reads our rules and routes in the host's policy routing. `links` are those of the host.
+    /// Reads our policy routing rules and routes, given the host's links.
     ///
     /// # Errors
-    /// It can't be read.
+    /// The kernel can't be read.
     fn policy(&mut self, links: &BTreeMap<LinkName, SeenLink>)
     -> Result<policy::Seen, KernelError>;
 
-    /// Whether a sandbox's packet filter still has this generation, and the sandbox is still the same one. False if
-    /// that can't be told.
+    /// Whether a sandbox is still the same namespace, and its ruleset still has this generation. Returns
+    /// false if unknown.
     fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool;
 
     /// Switches forwarding on for the host's own links that have routes, where it is off.
@@ -75,8 +75,8 @@ pub trait Kernel: Send {
     /// The links can't be read or changed.
     fn forward(&mut self, families: &BTreeSet<Family>, seen: &Seen) -> Result<(), KernelError>;
 
-    /// Waits until another program may have changed our packet filter, routing or addresses since the last look. Changes
-    /// that the kernel doesn't report are found by the next full comparison.
+    /// Waits until another program may have changed our ruleset, routes or addresses since they were last
+    /// read. The next full comparison finds changes that the kernel doesn't report.
     fn changed_by_others(&mut self) -> impl Future<Output = ()> + Send;
 
     /// Applies the actions in order, goes on after a failure, and returns all failures.
@@ -96,9 +96,9 @@ pub struct Underlay {
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {what}: {error}")]
 pub struct KernelError {
-    /// The request, in words.
+    /// The operation that failed, worded to follow "failed to".
     pub what: String,
-    /// The kernel's answer.
+    /// The underlying system error.
     pub error: io::Error,
 }
 
@@ -117,15 +117,15 @@ impl KernelError {
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {action}: {error}")]
 pub struct Failure {
-    /// The action.
+    /// The action that was attempted.
     pub action: Action,
-    /// The kernel's answer.
+    /// The underlying system error.
     pub error: io::Error,
 }
 
 impl Failure {
-    /// Whether a step changes a link that this action failed to create: a link of that name belongs to another
-    /// program.
+    /// Whether `step` must be skipped because it changes a link that this action failed to create. Any link
+    /// with that name belongs to another program.
     fn bars(&self, step: &Action) -> bool {
         let Action::Change { at, name, .. } = step else { return false };
         let Action::AddLink { at: made_at, name: made, link } = &self.action else { return false };

@@ -1,14 +1,14 @@
-//! The node's metrics, in the text format of Prometheus.
+//! Exports the node's metrics in the Prometheus text format.
 //!
-//! | module | what it owns |
+//! | module | purpose |
 //! | --- | --- |
-//! | `table` | every metric: its name, its meaning, and its source |
-//! | `text` | the text format 0.0.4 of Prometheus |
-//! | `page` | the same table as a page, `docs/reference/metrics.md` |
+//! | `table` | the name, help text and source of every metric |
+//! | `text` | the Prometheus text format 0.0.4 |
+//! | `page` | generates `docs/reference/metrics.md` from the table |
 //!
-//! Hand-written rather than on `prometheus-client`: that crate wants live counters, or a new description at each
-//! scrape, while these values are read from snapshots and one table must also make the page. Must never count
-//! anything: a value that is missing in the snapshot belongs where it arises.
+//! `prometheus-client` is not used, because it needs live counters or new descriptors for each scrape. Here
+//! the values come from snapshots, and the same table generates the reference. This module must not count
+//! anything itself: add new counters to the component where the event occurs.
 
 mod page;
 mod table;
@@ -25,7 +25,7 @@ use netnode_plan::{host::paths::Cause, numbers::usage::Level};
 pub(crate) use page::page;
 pub(crate) use text::{CONTENT_TYPE, text};
 
-/// The source of all metrics, at about one moment.
+/// The values for one scrape, collected at roughly the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshot {
     pub(crate) uptime: Duration,
@@ -37,17 +37,17 @@ pub(crate) struct Snapshot {
     pub(crate) plane: Plane,
 }
 
-/// Figures of the data plane.
+/// Data plane statistics.
 #[derive(Clone, Debug)]
 pub(crate) struct Plane {
     pub(crate) dns: netnode_dns::Stats,
-    /// Hosts that packets of containers get lost on the way to or from, by cause.
+    /// The number of hosts to or from which container traffic is lost, by cause.
     pub(crate) path_faults: [(Cause, usize); Cause::ALL.len()],
     /// Endpoints of this host, by state.
     pub(crate) endpoints: [(&'static str, usize); 5],
-    /// Services on networks of this host no backend of which takes new connections.
+    /// The number of services on this host's networks that have no ready backend.
     pub(crate) unserved: usize,
-    /// Subnets, pools of them and VNIs, by kind and by how full they are.
+    /// The number of subnets, subnet pools and VNI pools, by kind and utilisation.
     pub(crate) ranges: Vec<(&'static str, Level, usize)>,
 }
 
@@ -65,12 +65,11 @@ impl Snapshot {
     }
 }
 
-/// One metric.
+/// The definition of a metric.
 struct Metric {
-    /// Without the [`text::PREFIX`] of all names.
+    /// The name without [`text::PREFIX`].
     name: &'static str,
     kind: Kind,
-    /// The names of its labels.
     labels: &'static [&'static str],
     help: &'static str,
     read: Read,

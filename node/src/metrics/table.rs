@@ -259,7 +259,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("stream_messages_delivered_total" transport.messages_delivered, "Stream messages that the peer acknowledged"),
     counter!("joins_answered_total" transport.joins_answered, "Join requests answered"),
     counter!("joins_refused_total" transport.joins_refused, "Join requests refused"),
-    // Names.
+    // DNS and the data plane.
     each(
         ("dns_events_total", Kind::Counter),
         &["event"],

@@ -5,13 +5,12 @@ use std::fmt::{self, Write};
 
 use super::{Figure, Metric, Read, Snapshot, table::METRICS};
 
-/// The content type of the text.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The beginning of every name.
+/// The prefix of every metric name.
 pub(super) const PREFIX: &str = "netnode_";
 
-/// All metrics.
+/// Encodes all metrics for a scrape.
 pub(crate) fn text(snapshot: &Snapshot) -> String {
     let mut text = String::new();
     for metric in METRICS {

@@ -1,4 +1,4 @@
-//! The name at which other hosts reach this one's WireGuard, as text.
+//! Parses `wireguard_endpoint`, the name or address at which peers reach this host's WireGuard port.
 
 use netnode_plan::wireguard::Announcement;
 
@@ -9,10 +9,10 @@ use super::text::Text;
 pub struct Endpoint(pub(crate) String);
 
 impl Endpoint {
-    /// The host and the port in such a text; `None` if it is none.
+    /// Splits the text into a host and an optional port. Returns `None` if it is invalid.
     pub(crate) fn split(text: &str) -> Option<(&str, Option<u16>)> {
         let (host, port) = match text.rsplit_once(':') {
-            // Not the last part of an address of IPv6.
+            // The last group of a bare IPv6 address is not a port.
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
                 (host, Some(port.parse().ok().filter(|port| *port != 0)?))
             }

@@ -1,4 +1,4 @@
-//! Mistakes in settings: which one, where, and what to do.
+//! Configuration errors, which name the setting, its source and the problem.
 
 use std::{fmt, io, path::PathBuf};
 
@@ -7,13 +7,13 @@ use super::{Origin, unseen};
 /// A setting that can't be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Its name, as written.
+    /// The setting's name as the user wrote it.
     pub setting: String,
-    /// Its value, as written.
+    /// The value as the user wrote it.
     pub text: String,
-    /// Its source.
+    /// Where the value was specified.
     pub origin: Origin,
-    /// The reason.
+    /// An explanation of why the value is invalid.
     pub what: String,
 }
 
@@ -34,16 +34,16 @@ impl fmt::Display for Problem {
 pub enum SettingsError {
     /// The file can't be read.
     Unreadable {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// The reason.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The file is no TOML.
+    /// The file is not valid TOML.
     Syntax {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// Line and reason.
+        /// The parser's error, which includes the line.
         error: Box<toml::de::Error>,
         /// Invisible characters in that line.
         unseen: Option<String>,

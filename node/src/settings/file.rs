@@ -16,10 +16,10 @@ use super::{
     unseen,
 };
 
-/// The most bytes of a configuration file.
+/// Maximum size of a configuration file, in bytes.
 pub(super) const MAX_FILE: u64 = 1 << 20;
 
-/// What the file says. Keys and values that can't be used are added to `problems`.
+/// Reads the file's assignments. Invalid keys and values are added to `problems`.
 pub(super) fn read(path: &Path, problems: &mut Vec<Problem>) -> Result<Vec<Said>, SettingsError> {
     let unreadable = |error| SettingsError::Unreadable { path: path.into(), error };
     let unusable = |what: String| unreadable(io::Error::other(what));
@@ -62,13 +62,13 @@ fn line_of(content: &str, span: Range<usize>) -> usize {
     content.as_bytes().iter().take(span.start).filter(|byte| **byte == b'\n').count() + 1
 }
 
-/// Some editors end lines with a carriage return alone, which TOML does not know. As many bytes as before.
+/// Replaces bare carriage returns, which some editors write and TOML rejects. Byte offsets are preserved.
 fn with_line_feeds(content: &str) -> String {
     let parts: Vec<String> = content.split("\r\n").map(|part| part.replace('\r', "\n")).collect();
     parts.join("\r\n")
 }
 
-/// The same text as a flag would have.
+/// Converts a TOML value to the syntax of the equivalent flag.
 fn text_of(setting: &Setting, value: &Value) -> Option<String> {
     let text = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),

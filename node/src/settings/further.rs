@@ -1,4 +1,4 @@
-//! Further addresses of this host, as text.
+//! Parses and validates `advertise_additional`, the additional addresses of this host.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,12 +6,12 @@ use netdb::MAX_FURTHER;
 
 use super::text::Text;
 
-/// Further addresses of this host; none by default.
+/// Additional addresses that this host advertises. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Further(pub(crate) Vec<IpAddr>);
 
 impl Further {
-    /// What is wrong with them for a node that listens at this address.
+    /// Returns an error message if the `listen` address doesn't cover all the addresses.
     pub(super) fn fault(&self, listen: SocketAddr) -> Option<String> {
         let hears = |ip: &IpAddr| {
             ip == &listen.ip() || listen.ip().is_unspecified() && (listen.is_ipv6() || ip.is_ipv4())

@@ -1,4 +1,4 @@
-//! Labels of a node, as text.
+//! Parses and formats the `labels` setting.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use netnode_plan::records::{MAX_LABEL, MAX_LABELS};
 
 use super::text::Text;
 
-/// Labels of this node: names, and values where they have one.
+/// The labels of this node, each with a name and an optional value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Labels(pub(crate) BTreeMap<String, String>);
 

@@ -1,8 +1,9 @@
-//! The settings of netnode and their sources: flags override the environment, that the file, and that the profile.
+//! The daemon's settings. In order of precedence, they come from flags, the environment, the configuration
+//! file and the profile.
 //!
-//! One table, [`table::SETTINGS`], drives all of them: a setting `probe_period` is the flag
-//! `--probe-period`, the variable `NETNODE_PROBE_PERIOD` and the key `probe_period` of the file.
-//! Reads nothing but what [`Sources`] names.
+//! [`table::SETTINGS`] defines each setting for all sources. For example, `probe_period` is the flag
+//! `--probe-period`, the variable `NETNODE_PROBE_PERIOD` and the file key `probe_period`. Only the inputs
+//! listed in [`Sources`] are read.
 
 mod endpoint;
 mod error;
@@ -49,10 +50,9 @@ pub(crate) use unseen::harmless;
 /// Prefix of environment variables.
 pub const VARIABLE_PREFIX: &str = "NETNODE_";
 
-/// Where names are answered in each sandbox, as by Docker.
+/// The default DNS address in each sandbox, which is the address that Docker uses.
 pub(crate) const DEFAULT_DNS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
-/// How long resolvers may keep answers.
 const DEFAULT_DNS_TTL: Duration = Duration::from_secs(5);
 
 /// Default directory for keys and tables.
@@ -61,10 +61,10 @@ pub const DEFAULT_STATE_DIR: &str = "/var/lib/netnode";
 /// The configuration file of the service. Every netnode reads it unless another one is named.
 pub const DEFAULT_CONFIG: &str = "/etc/netnode/netnode.toml";
 
-/// Where Docker's engine has its socket.
+/// The default path of the Docker Engine socket.
 const DEFAULT_DOCKER_ENGINE: &str = "/run/docker.sock";
 
-/// All settings.
+/// The daemon's complete configuration.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The profile that timings start from.
@@ -79,13 +79,13 @@ pub struct Settings {
     pub metrics_listen: Option<MetricsAddress>,
     /// Where to listen, for UDP and TCP.
     pub listen: SocketAddr,
-    /// The address that other nodes are told.
+    /// The address advertised to other nodes.
     pub advertise: Option<SocketAddr>,
-    /// Further addresses of this host, which others prefer where they answer.
+    /// Additional addresses of this host, which peers prefer if they are reachable.
     pub advertise_further: Further,
-    /// The UDP port by which overlays reach other hosts, the same on all nodes.
+    /// The VXLAN UDP port, which must be the same on all nodes.
     pub vxlan_port: NonZeroU16,
-    /// The same for encrypted overlays, inside of IPsec; by default the next port.
+    /// The VXLAN port of encrypted overlays. The default is `vxlan_port` + 1.
     pub vxlan_ipsec_port: Option<NonZeroU16>,
     /// The UDP port of WireGuard; by default netnode chooses.
     pub wireguard_port: Option<NonZeroU16>,
@@ -93,35 +93,35 @@ pub struct Settings {
     pub wireguard_endpoint: Option<Endpoint>,
     /// The MTU of the WireGuard link, in bytes; by default netnode derives it from the uplinks.
     pub wireguard_mtu: Option<u32>,
-    /// Whether this host forwards for hosts without a direct way.
+    /// Whether this host relays traffic between hosts that have no direct path.
     pub wireguard_relay: Switch,
-    /// The node's name, for people.
+    /// The node's display name.
     pub name: Option<Name>,
     /// The format of logs.
     pub log_format: LogFormat,
     /// The level of logs.
     pub log_level: LogLevel,
-    /// IPv4 subnets for networks that name none; read when the cluster is made.
+    /// The pool for networks without an explicit IPv4 subnet. Used only when the cluster is created.
     pub subnet_pool: Option<Pool4>,
-    /// The same of IPv6.
+    /// The pool for networks without an explicit IPv6 subnet. Used only when the cluster is created.
     pub subnet_pool_v6: Option<Pool6>,
-    /// How long all others must have been here before ranges of a lost node are taken over.
+    /// How long all remaining nodes must have been up before a lost node's address ranges are taken over.
     pub takeover_after: Duration,
-    /// How long an address that was given back is not given again.
+    /// How long a released address is quarantined.
     pub address_rest: Duration,
-    /// The node's labels.
+    /// Labels by which services select this node.
     pub labels: Labels,
-    /// The address in each sandbox where names are answered; `None`: they are not.
+    /// The DNS server's address in each sandbox. `None` disables DNS.
     pub dns_listen: Option<DnsAddress>,
-    /// Whether questions to the gateways of networks are answered as well.
+    /// Whether DNS queries to the gateway addresses of networks are answered too.
     pub dns_gateways: Switch,
-    /// The domain of our own names.
+    /// The DNS domain of container and service names.
     pub dns_domain: Domain,
-    /// How long resolvers may keep answers.
+    /// The TTL of container and service records.
     pub dns_ttl: Duration,
     /// Upstream resolvers.
     pub dns_resolvers: Resolvers,
-    /// The socket of Docker's network and IPAM drivers, if there is to be one.
+    /// The socket of the Docker network and IPAM plugin. `None` disables the plugin.
     pub docker_plugin: Option<PathBuf>,
     /// The socket of Docker's engine.
     pub docker_engine: PathBuf,
@@ -213,9 +213,9 @@ pub enum Origin {
     Default,
     /// A line of the configuration file.
     File {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
     /// An environment variable.
@@ -240,7 +240,7 @@ impl fmt::Display for Origin {
 pub struct Sources {
     /// The configuration file, if any.
     pub config: Option<PathBuf>,
-    /// The file that is read if `config` names none and it exists.
+    /// The default file, which is read if it exists and `config` is `None`.
     pub usual_config: Option<PathBuf>,
     /// Environment variables that start with [`VARIABLE_PREFIX`].
     pub variables: Vec<(String, String)>,
@@ -251,7 +251,7 @@ pub struct Sources {
 /// The settings in force, and the source of each.
 #[derive(Clone, Debug)]
 pub struct Resolved {
-    /// The settings.
+    /// The effective values after merging all sources.
     pub settings: Settings,
     /// The source of every setting that was set explicitly.
     origins: BTreeMap<&'static str, Origin>,
@@ -269,16 +269,17 @@ impl Resolved {
         self.origins.contains_key(name)
     }
 
-    /// Whether a cluster may be made with them. Its pools stay for ever, so corrected values are refused here.
+    /// Checks that these settings can create a cluster. Address pools are permanent, so automatically
+    /// corrected values are rejected.
     ///
     /// # Errors
-    /// The values that were corrected.
+    /// Lists the values that were corrected.
     pub fn check_founding(&self) -> Result<(), SettingsError> {
         let guessed = self.guessed.clone();
         if guessed.is_empty() { Ok(()) } else { Err(SettingsError::Problems(guessed)) }
     }
 
-    /// The settings after a reload that changes those with these names.
+    /// Adopts reloaded settings, and copies the origins of the settings in `names` from `wanted`.
     pub(crate) fn take(&mut self, settings: Settings, wanted: &Self, names: &[&'static str]) {
         self.settings = settings;
         for name in names {
@@ -294,7 +295,7 @@ impl Resolved {
         self.origins.get(name).unwrap_or(&Origin::Default)
     }
 
-    /// An error about a setting that is impossible on this host.
+    /// Builds the error for a setting that cannot be applied on this host.
     pub(crate) fn impossible(&self, name: &str, what: impl fmt::Display) -> SettingsError {
         SettingsError::Problems(vec![self.problem(name, what.to_string())])
     }
@@ -307,7 +308,7 @@ impl Resolved {
     }
 }
 
-/// One setting from one source.
+/// The unparsed value that one source specifies for a setting.
 struct Said {
     setting: &'static Setting,
     /// The name that the source used, which may be an alias.
@@ -332,7 +333,8 @@ impl Sources {
         Self { usual_config: Some(DEFAULT_CONFIG.into()), ..Self::default() }
     }
 
-    /// What is said of one setting, also if others are wrong or the file can't be read.
+    /// Returns the unparsed value of one setting, even if other settings are invalid or the file is
+    /// unreadable.
     pub(crate) fn said_of(&self, name: &str) -> Option<String> {
         let usual = || self.usual_config.as_ref().filter(|path| path.exists());
         let file = self.config.as_ref().or_else(usual);
@@ -347,7 +349,7 @@ impl Sources {
         in_file.chain(others).last()
     }
 
-    /// Reads every source. All mistakes are reported at once.
+    /// Merges and validates all sources, and reports all problems together.
     pub fn resolve(&self) -> Result<Resolved, SettingsError> {
         let mut problems = Vec::new();
         let mut said = Vec::new();
@@ -406,7 +408,8 @@ fn is_known_variable(name: &str) -> bool {
     name == "NETNODE_CONFIG"
 }
 
-/// Later sources override earlier ones. The profile comes first, since others start from it.
+/// Applies the values in order of increasing precedence. The profile goes first, because it provides the
+/// defaults.
 fn apply(said: Vec<Said>, mut warnings: Vec<String>, problems: &mut Vec<Problem>) -> Resolved {
     let mut settings = Settings::of_profile(Profile::default());
     let (mut origins, mut guessed) = (BTreeMap::new(), Vec::new());
@@ -426,14 +429,14 @@ fn apply(said: Vec<Said>, mut warnings: Vec<String>, problems: &mut Vec<Problem>
             settings = Settings::of_profile(settings.profile);
         }
         if let Some(unseen) = unseen {
-            // Paths and labels may contain it: a host that ran with it yesterday must start today.
+            // Only warn: such characters are valid in paths and labels, and existing hosts must still start.
             warnings.push(format!("{} ({}): {unseen}", said.name, said.origin));
         }
         let Said { setting, name, text, origin } = said;
         spellings.insert(setting.name, name);
         origins.insert(setting.name, origin.clone());
         if let Some(what) = text::guessed_pool(setting.name, &text) {
-            // Members ignore this setting: a host that ran with it yesterday must start today.
+            // Only warn: existing members ignore this setting, and must still start.
             let problem = Problem { setting: setting.name.into(), text, origin, what };
             warnings.push(problem.to_string());
             guessed.push(problem);

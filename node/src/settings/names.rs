@@ -1,4 +1,4 @@
-//! Settings of the resolver for sandboxes, as text.
+//! Parses and formats the DNS settings.
 
 use std::net::SocketAddr;
 
@@ -11,11 +11,11 @@ const MAX_DOMAIN: usize = 120;
 /// The longest label (RFC 1035, 2.3.4).
 const MAX_LABEL: usize = 63;
 
-/// Where names are answered in sandboxes.
+/// The address of the DNS server inside each sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DnsAddress(pub(crate) SocketAddr);
 
-/// The domain of our own names.
+/// The DNS domain of container and service names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Domain(pub(crate) String);
 

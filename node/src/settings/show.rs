@@ -1,4 +1,4 @@
-//! The settings for people: value, default, source, and whether a reload can change them.
+//! Lists the settings for display, each with its value, default, source, and whether a reload can change it.
 
 use netnode_api::settings;
 
@@ -16,7 +16,7 @@ pub(crate) fn list(resolved: &Resolved) -> Vec<settings::Setting> {
         help: setting.help.to_owned(),
         unit: setting.value.to_owned(),
         value: (setting.get)(&resolved.settings),
-        // The default of the profile itself comes from no profile.
+        // The default for `profile` must not depend on the selected profile.
         default: if setting.name == "profile" {
             (setting.get)(&Settings::of_profile(super::Profile::default()))
         } else {
@@ -36,10 +36,11 @@ pub(crate) fn file_line(name: &str, value: Option<String>) -> String {
     }
 }
 
-/// Settings that are read when a cluster is made, and never again.
+/// Settings that are used only when a cluster is created.
 const FOUNDING: [&str; 2] = ["subnet_pool", "subnet_pool_v6"];
 
-/// Settings of this process that the service of this host does not have, as lines for its configuration file.
+/// Returns the settings in which this process differs from the installed service, as lines for the service's
+/// configuration file.
 pub(crate) fn unknown_to_service(resolved: &Resolved) -> Vec<String> {
     // The service itself reports mistakes in its file.
     let service = Sources::of_service().resolve();

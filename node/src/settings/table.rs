@@ -3,31 +3,31 @@
 
 use super::{Settings, VARIABLE_PREFIX, text::Text};
 
-/// One setting.
+/// The definition of a setting.
 pub struct Setting {
-    /// Its name, as in the file.
+    /// The key in the configuration file.
     pub name: &'static str,
-    /// The kind of its value, for the help.
+    /// The placeholder for the value in the help, such as `PATH`.
     pub value: &'static str,
-    /// Its heading in the help.
+    /// The group under which the setting is listed.
     pub group: &'static str,
-    /// Whether a reload can change it.
+    /// Whether a reload can change the setting.
     pub live: bool,
     /// The help text.
     pub help: &'static str,
-    /// Sets it from text; the error says what is expected.
+    /// Parses and stores a value. The error describes the expected format.
     pub set: fn(&mut Settings, &str) -> Result<(), String>,
-    /// Its value as text, if set.
+    /// Formats the current value, or returns `None` if it is unset.
     pub get: fn(&Settings) -> Option<String>,
 }
 
 impl Setting {
-    /// Its flag.
+    /// The command-line flag, such as `--probe-period`.
     pub fn flag(&self) -> String {
         flag_of(self.name)
     }
 
-    /// Its environment variable.
+    /// The environment variable, such as `NETNODE_PROBE_PERIOD`.
     pub fn variable(&self) -> String {
         variable_of(self.name)
     }
@@ -58,12 +58,12 @@ impl Setting {
         }
     }
 
-    /// Whether it is a list separated by ',': a file may have an array.
+    /// Whether the value is a comma-separated list, which the file may write as an array.
     pub(super) fn is_list(&self) -> bool {
         matches!(self.value, "ADDRESSES" | "LABELS" | "LEVEL")
     }
 
-    /// Whether it can be `off`: a file may have a boolean.
+    /// Whether the value can be `off`, which the file may write as a boolean.
     pub(super) fn is_switch(&self) -> bool {
         self.value.split('|').any(|word| word == "off")
     }
@@ -84,7 +84,7 @@ pub fn find(name: &str) -> Option<&'static Setting> {
 
 /// Heading of the settings that most people need.
 pub const NODE: &str = "Node";
-/// Heading of what only the log shows.
+/// Heading of the logging settings.
 pub(super) const LOG: &str = "Log";
 const MEMBERS: &str = "Membership timings";
 const PACKETS: &str = "Packets and links";
@@ -94,8 +94,8 @@ const ADDRESSES: &str = "Addresses";
 const NAMES: &str = "Names";
 const DOCKER: &str = "Docker";
 
-/// One limit for both layers: each member must fit into the list of the gossip, beside nodes that left or were given
-/// up, which stay there for `forget_down_after`.
+/// Sets the member limit of both layers. The gossip layer needs extra capacity, because departed and expired
+/// nodes stay in its list for `forget_down_after`.
 pub(super) fn set_max_members(node: &mut netdb::Settings, limit: usize) {
     node.max_members = limit;
     node.gossip.max_members = limit.saturating_mul(2).clamp(1024, 65_536);

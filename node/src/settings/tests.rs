@@ -1,4 +1,4 @@
-//! Layering: who overrides whom, and what is said about mistakes.
+//! Tests for the precedence of sources and for error messages.
 
 use std::{fs, time::Duration};
 
@@ -32,7 +32,7 @@ fn flags_beat_the_environment_and_that_beats_the_file() {
     let resolved = sources(file, &variables, &[("mtu", "1200")]).resolve().unwrap();
     let gossip = &resolved.settings.node.gossip;
     assert_eq!((gossip.mtu, gossip.window, gossip.max_retries), (1200, 11, 1));
-    // The profile comes first, wherever it is said, and what is not said follows it.
+    // The profile is applied first, whatever its source, and provides the defaults.
     assert_eq!(gossip.suspicion, netdb::Settings::wan().gossip.suspicion);
     assert_eq!(resolved.origin("mtu").to_string(), "flag --mtu");
     assert_eq!(resolved.origin("window").to_string(), "environment NETNODE_WINDOW");
@@ -196,7 +196,7 @@ fn a_file_of_any_editor_is_read_or_told_what_is_wrong_with_it() {
     assert!(error.ends_with("a non-breaking space (U+00A0); remove that character"), "{error}");
     let resolved = sources("", &[("NETNODE_MTU", "1000\r")], &[]).resolve().unwrap();
     assert!(resolved.warnings[0].contains("a carriage return (U+000D)"), "{:?}", resolved.warnings);
-    // A path may have one: hosts that ran with it start.
+    // Invisible characters in a path only cause a warning, so that existing hosts still start.
     let resolved = sources("state_dir = \"/x\u{a0}\"\n", &[], &[]).resolve().unwrap();
     assert!(resolved.warnings[0].contains("state_dir ("), "{:?}", resolved.warnings);
     assert!(resolved.warnings[0].contains("a non-breaking space (U+00A0)"));

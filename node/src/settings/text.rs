@@ -1,4 +1,4 @@
-//! Settings as text: one way to write each kind of value, read and shown by the same code.
+//! Parses and formats setting values. Flags, variables and the file share one syntax for each type.
 
 use std::{
     fmt,
@@ -14,9 +14,9 @@ use tracing_subscriber::EnvFilter;
 
 /// A value that can be written in a flag, a variable or a file.
 pub(super) trait Text: Sized {
-    /// Reads it; the error says what is expected.
+    /// Parses a value. The error describes the expected format.
     fn read(text: &str) -> Result<Self, String>;
-    /// Writes it so that it can be read again; `None` if it is not set.
+    /// Formats the value so that `read` accepts it, or returns `None` if it is unset.
     fn show(&self) -> Option<String>;
 }
 
@@ -32,12 +32,12 @@ pub enum Profile {
     Wan,
 }
 
-/// A switch.
+/// A boolean setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Switch {
-    /// On.
+    /// Written as `on` or `true`.
     On,
-    /// Off.
+    /// Written as `off` or `false`.
     #[default]
     Off,
 }
@@ -45,7 +45,7 @@ pub enum Switch {
 /// The format of logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     #[default]
     Human,
     /// One JSON object per line.
@@ -65,7 +65,7 @@ impl Default for LogLevel {
 impl LogLevel {
     /// The filter for `tracing`.
     pub fn to_filter(&self) -> EnvFilter {
-        // Checked when it was read.
+        // The text was validated when it was parsed.
         EnvFilter::builder().parse_lossy(&self.0)
     }
 }
@@ -194,7 +194,7 @@ impl Text for PathBuf {
     }
 }
 
-/// An address, with its usual port unless it says another.
+/// Parses an IP address with an optional port.
 pub(super) fn address(text: &str, usual_port: u16) -> Option<SocketAddr> {
     let with_usual = |ip: IpAddr| SocketAddr::new(ip, usual_port);
     text.parse().ok().or_else(|| text.parse().ok().map(with_usual))
@@ -211,7 +211,7 @@ impl Text for SocketAddr {
     }
 }
 
-/// The address for metrics: a loopback one, since everybody who can connect may read them.
+/// The metrics address. It must be a loopback address, because metrics are served without authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetricsAddress(SocketAddr);
 
@@ -268,7 +268,7 @@ macro_rules! unset_if_empty {
 }
 unset_if_empty!(u32, NonZeroU16, SocketAddr, MetricsAddress, Name, String, PathBuf, Pool4, Pool6);
 
-/// A pool, also if bits are set behind its prefix: see [`guessed_pool`].
+/// Parses a pool, clearing any host bits. [`guessed_pool`] produces the warning.
 fn read_pool(text: &str) -> Result<Pool, ParsePoolError> {
     match text.parse() {
         Err(ParsePoolError::HostBits { base, len }) => Ok(Pool::new(base, len)?),
@@ -304,11 +304,11 @@ macro_rules! pool {
 pool!(Pool4 is_ipv4 "IPv4");
 pool!(Pool6 is_ipv6 "IPv6");
 
-/// IPv4 subnets for networks that name none.
+/// The pool for networks without an explicit IPv4 subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pool4(pub(crate) Pool);
 
-/// IPv6 subnets for networks that name none.
+/// The pool for networks without an explicit IPv6 subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pool6(pub(crate) Pool);
 

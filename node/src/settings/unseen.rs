@@ -1,6 +1,7 @@
-//! Invisible characters in settings: text that is pasted from a web page or a word processor looks right and is not.
+//! Detects and escapes invisible characters, which get into settings when text is pasted from a web page or a
+//! word processor.
 
-/// The most common ones, by name.
+/// Descriptions of the most common invisible or misleading characters.
 const NAMES: [(char, &str); 9] = [
     ('\r', "a carriage return"),
     ('\u{a0}', "a non-breaking space"),
@@ -13,13 +14,13 @@ const NAMES: [(char, &str); 9] = [
     ('\u{201d}', "a typographic quotation mark"),
 ];
 
-/// The first invisible or misleading character of a setting, by name. Line breaks are allowed in a list.
+/// Describes the first invisible character in a value. Line feeds and tabs are allowed, for lists.
 pub(super) fn in_value(text: &str) -> Option<String> {
     let found = text.chars().find(|c| is_unseen(*c) && !matches!(c, '\n' | '\t'))?;
     Some(format!("the value contains {}; remove that character", name(found)))
 }
 
-/// The same for a line that is no TOML, where typographic quotation marks are wrong as well.
+/// Describes the first invisible character or typographic quotation mark in a line of invalid TOML.
 pub(super) fn in_line(line: &str) -> Option<String> {
     let is_quote = |c| matches!(c, '\u{2018}' | '\u{2019}' | '\u{201c}' | '\u{201d}');
     let found = line.chars().find(|c| (is_unseen(*c) && *c != '\t') || is_quote(*c))?;
@@ -28,19 +29,19 @@ pub(super) fn in_line(line: &str) -> Option<String> {
     Some(format!("the line contains {}; {instead}", name(found)))
 }
 
-/// The text with such characters written out.
+/// Replaces invisible characters with Unicode escapes.
 pub(super) fn shown(text: &str) -> String {
     let show = |c: char| if is_unseen(c) { c.escape_unicode().to_string() } else { c.to_string() };
     text.chars().map(show).collect()
 }
 
-/// A message of several lines without control characters, whatever text it quotes.
+/// Escapes control and invisible characters in a message, keeping its line breaks.
 pub(crate) fn harmless(message: &str) -> String {
     message.split('\n').map(shown).collect::<Vec<_>>().join("\n")
 }
 
-/// Whether it looks like a space or like nothing, and is no ordinary space. Joiners (U+200C, U+200D) are part of
-/// words.
+/// Whether the character is invisible or resembles an ordinary space. Joiners (U+200C, U+200D) are allowed,
+/// because they occur in words.
 fn is_unseen(c: char) -> bool {
     let looks_like_nothing = matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}' | '\u{200e}' | '\u{200f}'
         | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'

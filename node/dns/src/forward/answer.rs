@@ -1,7 +1,7 @@
-//! Answers of upstream resolvers: validated, cached, and adapted to each client.
+//! Validates upstream responses, and adapts them to each client.
 //!
-//! An upstream may lie. Must never accept an answer to another question, follow a name without end, or
-//! keep anything for longer than the answer allows.
+//! Upstreams are untrusted. This module must never accept a response to a different question, follow a
+//! compression loop, or cache a record beyond its TTL.
 
 #[cfg(test)]
 pub(super) mod tests;
@@ -32,27 +32,27 @@ pub enum Parsed {
     Truncated,
     /// The upstream refused, or could not answer.
     Refused {
-        /// Whether it may not support EDNS (RFC 6891, section 7).
+        /// Whether the error suggests that the upstream lacks EDNS support (RFC 6891, section 7).
         form: bool,
     },
     /// Not an answer to the question: forged, late, or damaged.
     Stray,
 }
 
-/// An answer without the parts that concern only the upstream and this forwarder.
+/// An upstream response without its hop-by-hop parts, such as the ID and the EDNS record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The encoded message.
     wire: Vec<u8>,
-    /// How many seconds it may be cached; with 0 it answers only the clients that are waiting.
+    /// The cache lifetime in seconds. With 0, the response goes only to clients that are already waiting.
     ttl: u32,
-    /// The highest TTL of its records, in seconds.
+    /// The upper bound on record TTLs, in seconds.
     most: u32,
 }
 
 impl Answer {
-    /// Marks the answer of a resolver other than the first, which had failed. The first one may know
-    /// better, so the answer is cached no longer than the failure.
+    /// Limits the TTL of a fallback upstream's response to the lifetime of a cached failure, because the
+    /// primary upstream may answer differently once it recovers.
     pub(super) fn of_another(mut self) -> Self {
         self.most = u32::try_from(FAILURE_LIFE.as_secs()).unwrap_or(self.most);
         self.ttl = self.ttl.min(self.most);
@@ -60,7 +60,7 @@ impl Answer {
     }
 }
 
-/// The result of a question, for every client that asks it.
+/// The result of an upstream query, shared by all clients that ask the same question.
 #[derive(Debug)]
 pub struct QuestionResult {
     answer: Result<Answer, Failure>,
@@ -161,7 +161,7 @@ fn hold(message: &mut Message, asked: RecordType) -> u32 {
 }
 
 impl QuestionResult {
-    /// A result that arrived at this moment.
+    /// Wraps a response that was received at `now`.
     pub fn new(answer: Answer, now: Instant) -> Arc<Self> {
         let life = Duration::from_secs(answer.ttl.into());
         Arc::new(Self { answer: Ok(answer), born: now, life })
@@ -172,12 +172,12 @@ impl QuestionResult {
         Arc::new(Self { answer: Err(Failure { code, error }), born: now, life: FAILURE_LIFE })
     }
 
-    /// When it leaves the cache; `None` if it is not cached.
+    /// The expiry time, or `None` if the result must not be cached.
     pub fn ends(&self) -> Option<Instant> {
         (!self.life.is_zero()).then(|| self.born + self.life)
     }
 
-    /// Its size in the cache, in bytes.
+    /// The size of the encoded response, in bytes.
     pub(super) fn weight(&self) -> usize {
         self.answer.as_ref().map_or(0, |answer| answer.wire.len())
     }

@@ -1,8 +1,8 @@
-//! The cache of answers, limited in number and bytes. Time is handed in.
+//! The forwarder's response cache, limited by entry count and size.
 //!
-//! Each entry belongs to the client that asked first. At a limit, the client with most bytes loses the
-//! entry that expires next: a client that keeps asking for new names evicts its own. Must never return
-//! an expired entry.
+//! Each entry is charged to the client that asked first. When the cache is full, the client with the most
+//! bytes loses its next entry to expire, so a flooding client evicts its own entries. Expired entries are
+//! never returned.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,10 +13,10 @@ use std::{
 use super::{answer::QuestionResult, query::Key, quota::ClientId};
 use crate::limits::{MAX_CACHED, MAX_CACHED_BYTES};
 
-/// Memory of an entry beyond its key and answer: its places in the maps, and reference counts.
+/// Estimated bytes per entry for map nodes and reference counts.
 const OVERHEAD: usize = 320;
 
-/// The expiry of an entry with its unique number.
+/// An entry's expiry time, with a sequence number that makes it unique.
 type End = (Instant, u64);
 
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct Cache {
     entries: BTreeMap<Key, Entry>,
     /// Keys by expiry.
     ends: BTreeMap<End, Key>,
-    /// The same for each client.
+    /// Expiry times, grouped by client.
     of_clients: BTreeSet<(ClientId, End)>,
     /// Bytes per client.
     held: BTreeMap<ClientId, usize>,
@@ -78,8 +78,8 @@ impl Cache {
         self.entries.insert(key, Entry { found, client, end });
     }
 
-    /// The entry that expires next of the client with most bytes. There are only as many clients as
-    /// sandboxes.
+    /// Selects the next entry to expire of the client with the most bytes. The scan is linear in the number
+    /// of sandboxes.
     fn next_of_the_largest(&self) -> Option<End> {
         let (&client, _) = self.held.iter().max_by_key(|(_, bytes)| **bytes)?;
         let first = (client, *self.ends.first_key_value()?.0);

@@ -1,6 +1,6 @@
-//! The resolver that a container engine has in a sandbox: it knows the names on the container's other networks.
+//! Queries the container engine's embedded resolver, which knows the names on a container's other networks.
 //!
-//! Each container gets answers of its own from it. So they must never be cached, nor given to another sandbox.
+//! Its responses are specific to one container, so they must never be cached or shared between sandboxes.
 
 use std::{
     io,
@@ -19,14 +19,15 @@ use super::{
 };
 use crate::{counters::Counters, wire::Via};
 
-/// Time limit for its answer; twice that over TCP. Then the host's resolvers are asked, which it forwards to as well.
+/// Response timeout, doubled for TCP. After it, the query goes to the host's resolvers, which the engine also
+/// forwards to.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long nothing is asked of it after it was missing: an engine starts it when the container joins a network.
+/// Delay before an absent resolver is tried again. The engine starts it when the container joins a network.
 const ABSENCE: Duration = Duration::from_secs(1);
-/// Sockets that are being opened in one sandbox, each by a thread; further ones wait.
+/// Maximum number of sockets being opened concurrently per sandbox. Each occupies a thread.
 const MAX_OPENING: usize = 4;
 
-/// The resolver of one sandbox, which may come and go.
+/// The embedded resolver of one sandbox, which may start or stop at any time.
 pub(crate) struct Engine {
     open: OpenSocket,
     opening: Arc<Semaphore>,
@@ -42,15 +43,15 @@ impl Engine {
         }
     }
 
-    /// Whether it was not found missing just now.
+    /// Returns false if the resolver was recently found to be absent.
     pub(crate) fn may_answer(&self) -> bool {
         lock(&self.absent_until).is_none_or(|end| end <= Instant::now())
     }
 
-    /// A socket that is connected to it.
+    /// Opens a socket that is connected to the resolver.
     pub(super) async fn open(&self, via: Via) -> io::Result<OwnedFd> {
         let turn = Arc::clone(&self.opening).acquire_owned().await;
-        // An earlier query of the same burst may have found it missing.
+        // An earlier query in the same burst may have found the resolver absent.
         if !self.may_answer() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -62,11 +63,11 @@ impl Engine {
         opening.await?
     }
 
-    /// Its answer, if it has one.
+    /// Sends a query to the resolver. Returns `None` on a refusal, error or timeout.
     pub(crate) async fn ask(&self, asked: &ForwardedQuery) -> Option<Vec<u8>> {
         let question = Question::of(asked)?;
         let limits = [1, 2].map(|times| Instant::now() + PATIENCE * times).into();
-        // The counters tell how the host's resolvers do.
+        // Discard the counts, because the metrics describe only the host's resolvers.
         let counters = Counters::default();
         let resolver = Resolver::Engine(self);
         match exchange(resolver, &question, false, limits, &mut None, &counters).await {

@@ -1,6 +1,6 @@
-//! One question to one upstream resolver: over UDP from a new port, or over TCP.
+//! Sends one query to one resolver, over UDP from a new port or over TCP.
 //!
-//! Must never wait longer than its time limit, nor read without a bound.
+//! Every wait has a deadline, and every read is bounded.
 
 use std::{
     io::{self, ErrorKind},
@@ -33,14 +33,14 @@ use crate::{
 /// A question to an upstream.
 #[derive(Clone, Debug)]
 pub(super) struct Question {
-    /// With the name in lower case.
+    /// The question section, with the name in lower case.
     pub(super) query: Query,
     pub(super) dnssec_ok: bool,
     pub(super) checking_disabled: bool,
 }
 
 impl Question {
-    /// `None` if it can't be read.
+    /// Returns `None` if the question section is malformed.
     pub(super) fn of(asked: &ForwardedQuery) -> Option<Self> {
         let mut query = asked.query()?;
         query.name = query.name.to_lowercase();
@@ -53,7 +53,7 @@ impl Question {
 #[derive(Debug)]
 pub(super) enum Attempt {
     Answer(Answer),
-    /// The upstream refused or could not answer; `form` if it may not support EDNS.
+    /// The upstream refused or failed. `form` is set if it may lack EDNS support.
     Refused {
         form: bool,
     },
@@ -65,12 +65,12 @@ pub(super) enum Attempt {
 /// moment.
 pub type OpenSocket = Arc<dyn Fn(Via) -> io::Result<OwnedFd> + Send + Sync>;
 
-/// The resolver that is asked.
+/// The destination of a query.
 #[derive(Clone, Copy)]
 pub(super) enum Resolver<'a> {
-    /// One of the host's, from this process's own namespace.
+    /// One of the host's resolvers, reached from this process's namespace.
     Upstream(SocketAddr),
-    /// The one of a container engine, in a sandbox.
+    /// The container engine's resolver inside a sandbox.
     Engine(&'a Engine),
 }
 
@@ -96,7 +96,7 @@ impl Resolver<'_> {
 pub(super) struct Unanswered {
     socket: UdpSocket,
     id: u16,
-    /// Whether that attempt sends the question, or only waits.
+    /// Whether the next attempt retransmits the query, or only waits.
     pub(super) sends: bool,
 }
 
@@ -206,10 +206,10 @@ async fn connected(upstream: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Whether an upstream responds at all by then, even with a refusal. It is asked for the root's name
-/// servers, which it knows without asking others.
+/// Whether an upstream sends any response before `until`, even a refusal. The probe asks for the root name
+/// servers, which needs no recursion.
 pub(super) async fn responds(upstream: SocketAddr, until: Instant) -> bool {
-    // A system error comes at once, so such an upstream delays no question.
+    // A socket error counts as a response: it is immediate, so it delays no queries.
     timeout_at(until, ping(upstream)).await.is_ok()
 }
 

@@ -1,9 +1,9 @@
-//! The forwarder: sends questions about other names to the host's resolvers, retries, merges equal
-//! questions of several sandboxes, and caches the answers.
+//! The forwarder, which sends queries for external names to the host's resolvers. It retries, coalesces
+//! identical queries, and caches responses.
 //!
-//! One forwarder serves all sandboxes of a host. Its sockets are opened in this process's own network
-//! namespace. Must never let one sandbox's questions block another's, nor exceed its limits, even if an
-//! upstream leads back to this server: a question is not sent again while it is in flight.
+//! One forwarder serves all sandboxes, using sockets in this process's network namespace. One sandbox's
+//! queries must never block another's. The limits hold even in a forwarding loop, because a query that is
+//! already in flight is not sent again.
 
 pub mod answer;
 mod cache;
@@ -84,11 +84,11 @@ struct Inner {
     patience: Duration,
     deadline: Duration,
     cache: Mutex<Cache>,
-    /// Numbers the clients.
+    /// The next client ID.
     clients: AtomicU64,
     /// Questions in flight, each with a channel that will receive its result.
     in_flight: Mutex<BTreeMap<Key, InFlight>>,
-    /// One for each further question that may be in flight.
+    /// Limits the number of upstream queries in flight.
     slots: Arc<Semaphore>,
     limits: Limits,
     counters: Counters,
@@ -162,7 +162,7 @@ impl Forwarder {
         self.0.limits
     }
 
-    /// The end of waiting for a query or connection that arrives now.
+    /// The deadline for a query or connection that arrives now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.0.deadline
     }
@@ -229,7 +229,7 @@ impl Forwarder {
         Some(Source::InFlight(flight))
     }
 
-    /// The source of a question that need not be sent.
+    /// Looks for an identical query in flight, or a cached result.
     fn existing(&self, in_flight: &BTreeMap<Key, InFlight>, key: &Key) -> Option<Source> {
         if let Some(flight) = in_flight.get(key) {
             self.0.counters.joined.add(1);
@@ -240,7 +240,7 @@ impl Forwarder {
     }
 }
 
-/// Removes a question from those in flight, even if its task was aborted.
+/// Removes a query from the in-flight map, even if its task is aborted.
 struct InFlightGuard {
     inner: Arc<Inner>,
     key: Key,

@@ -1,4 +1,4 @@
-//! A query to be forwarded: the parts that its answer repeats, and the key that equal questions share.
+//! An owned copy of a client's query for the forwarder, and its key for caching and coalescing.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use hickory_proto::{
 
 use crate::wire::{Edns, Via, flags, plain::Head};
 
-/// The question in lower case with the flags that change its answer. Equal ones are sent only once.
+/// The question in lower case, plus the flags that affect the response.
 pub(super) type Key = Arc<[u8]>;
 
 /// A client's query about a name that is not in the tables.
@@ -19,18 +19,17 @@ pub struct ForwardedQuery {
     flags: u16,
     question: Vec<u8>,
     edns: Option<Edns>,
-    /// The most bytes that its answer may have.
+    /// Maximum size of the response, in bytes.
     pub(super) limit: usize,
 }
 
 impl ForwardedQuery {
-    /// Built from the head of a plain query.
     pub(crate) fn new(head: &Head<'_>, via: Via) -> Self {
         let Head { id, flags, question, edns } = *head;
         Self { id, flags, question: question.to_vec(), edns, limit: via.limit(edns) }
     }
 
-    /// The parts that the answer repeats.
+    /// The fields that the response echoes.
     pub(crate) fn head(&self) -> Head<'_> {
         Head { id: self.id, flags: self.flags, question: &self.question, edns: self.edns }
     }
@@ -50,7 +49,7 @@ impl ForwardedQuery {
 
     pub(super) fn key(&self) -> Key {
         let mut key = self.question.clone();
-        // Only the name is text; the label lengths are below the letters.
+        // Exclude the type and class. Label lengths are at most 63, so lower-casing doesn't change them.
         let name = key.len().saturating_sub(4);
         if let Some(name) = key.get_mut(..name) {
             name.make_ascii_lowercase();

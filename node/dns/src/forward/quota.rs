@@ -1,7 +1,7 @@
-//! The quota of one sandbox, so that a flood of questions only affects itself.
+//! Per-sandbox quotas, so that a flood of queries affects only its sender.
 //!
-//! A query first gets a place in the sandbox's queue, then its turn among the sandbox's queries, and then
-//! one of the host's slots for questions in flight. Only a full queue refuses at once.
+//! A query acquires three permits in order: for the sandbox's queue, for the sandbox's active queries, and
+//! for the host's queries in flight. Only a full queue causes an immediate refusal.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(crate) struct Quota {
 #[derive(Debug)]
 pub(crate) struct Permit {
     quota: Arc<Quota>,
-    /// A query that has not been sent by then is given up.
+    /// The query fails if it has not been sent by this time.
     deadline: Instant,
     _place: OwnedSemaphorePermit,
 }
@@ -52,12 +52,12 @@ impl Quota {
 }
 
 impl Permit {
-    /// The client whose cache share the answer counts for.
+    /// The client to which the cached response is charged.
     pub(super) fn client(&self) -> ClientId {
         self.quota.client
     }
 
-    /// Waits for the query's turn among those of its sandbox; `None` after the deadline.
+    /// Waits until the sandbox is below its limit of active queries. Returns `None` after the deadline.
     pub(crate) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         timeout_at(self.deadline, self.quota.turns.acquire()).await.ok()?.ok()
     }

@@ -13,7 +13,7 @@ use crate::limits::{MAX_KEPT, MAX_UPSTREAMS};
 
 /// The port of DNS (RFC 1035, 4.2).
 const PORT: u16 = 53;
-/// The option for the number of dots from which a name is tried before the search list.
+/// The option that sets how many dots a name needs in order to be tried before the search list.
 const NDOTS: &str = "ndots:";
 
 /// The name servers of a `resolv.conf` in order, without repetitions and without those that `is_ours`.
@@ -86,7 +86,7 @@ pub fn search_domains(text: &str) -> Vec<String> {
     domains.filter(|domain| !domain.is_empty()).map(str::to_ascii_lowercase).collect()
 }
 
-/// The last line counts, and "domain" is a search list with one entry (resolv.conf(5)).
+/// Parses the search list. The last line wins, and `domain` is a list with one entry (resolv.conf(5)).
 fn search_list(text: &str) -> Vec<&str> {
     let last = text.lines().rev().find_map(|line| match split(line) {
         ("search", words) => Some(words.collect()),

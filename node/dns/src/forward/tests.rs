@@ -26,7 +26,7 @@ use crate::{
     wire::Via,
 };
 
-/// Longer than anything here takes.
+/// A timeout that no passing test reaches.
 const LIMIT: Duration = Duration::from_secs(20);
 
 fn forwarder(upstreams: &[&Upstream]) -> Forwarder {
@@ -396,7 +396,7 @@ async fn a_refusal_without_the_question_is_accepted() {
 async fn equal_questions_are_sent_once() {
     let (ready, is_ready) = tokio::sync::watch::channel(false);
     let upstream = Upstream::start(move |heard| {
-        // It answers once all clients have asked.
+        // The upstream responds only after all clients have asked.
         if *is_ready.borrow() { vec![heard.addresses(1).to_vec().unwrap()] } else { Vec::new() }
     })
     .await;
@@ -584,7 +584,7 @@ async fn a_container_engines_resolver_answers_its_sandbox_alone() {
     }
     assert_eq!(engine.count(), 4);
     let before = world.count();
-    // The other networks of a sandbox are the engine's to judge, also if all of ours are internal.
+    // The engine resolves names on its own networks, even if all of ours are internal.
     let internal = || Client::new(Arc::new(Fake { may_forward: false }), forwarder.clone());
     let told = ask(&internal().with_engine(engine_at(engine.address)), "printer.").await;
     assert_eq!(addresses(&told), ["192.0.2.1"]);

@@ -27,15 +27,15 @@ const FAILURE_MEMORY: Duration = Duration::from_mins(10);
 #[derive(Debug)]
 pub(super) struct Upstream {
     pub(super) address: SocketAddr,
-    /// Until then it is tried after the others.
+    /// The upstream is tried last until this time.
     silent_until: Mutex<Option<Instant>>,
-    /// The time of its latest response.
+    /// The time of the latest response.
     responded: Mutex<Option<Instant>>,
-    /// The time of its latest question, if that got no response.
+    /// The time of the latest query, if it got no response.
     failed: Mutex<Option<Instant>>,
-    /// The smoothed time that its answers take.
+    /// The smoothed response time.
     delay: Mutex<Duration>,
-    /// Lets one question at a time check it: a check for each would double the load of a slow upstream.
+    /// Allows one liveness probe at a time. A probe per query would double the load on a slow upstream.
     checking: Semaphore,
 }
 
@@ -61,8 +61,8 @@ pub(super) fn order(upstreams: &[Upstream], now: Instant) -> Vec<&Upstream> {
 }
 
 impl Upstream {
-    /// Whether it is tried in its normal place. After the pause, a single question finds out whether it
-    /// responds again.
+    /// Whether to try the upstream in its configured position. After the backoff, a single query tests
+    /// whether it has recovered.
     fn is_due(&self, now: Instant) -> bool {
         let mut silent_until = lock(&self.silent_until);
         let is_due = silent_until.is_none_or(|end| end <= now);
@@ -72,7 +72,7 @@ impl Upstream {
         is_due
     }
 
-    /// Whether it responds to anything between these two times.
+    /// Whether the upstream responds to any query between the two times. Sends a probe if necessary.
     pub(super) async fn responds(&self, since: Instant, until: Instant) -> bool {
         let has_responded = || lock(&self.responded).is_some_and(|at| at >= since);
         if let Ok(_turn) = timeout_at(until, self.checking.acquire()).await
@@ -88,7 +88,7 @@ impl Upstream {
         *lock(&self.responded) = Some(Instant::now());
     }
 
-    /// Notes the time that an answer took, with the weight of RFC 6298, section 2.3.
+    /// Updates the smoothed response time, as in RFC 6298, section 2.3.
     pub(super) fn note_delay(&self, took: Duration) {
         let mut delay = lock(&self.delay);
         *delay = (*delay * 7 + took) / 8;
@@ -103,7 +103,7 @@ impl Upstream {
         *lock(&self.failed) = has_failed.then(Instant::now);
     }
 
-    /// Whether its latest question failed recently, and a test question fails as well.
+    /// Whether the latest query failed recently, and a probe fails too.
     pub(super) async fn is_dead(&self, timeout: Duration) -> bool {
         if lock(&self.failed).is_none_or(|at| at.elapsed() > FAILURE_MEMORY) {
             return false;
@@ -118,7 +118,7 @@ impl Upstream {
         !answers
     }
 
-    /// Notes whether the upstream responds.
+    /// Starts or clears the backoff for an unresponsive upstream.
     pub(super) fn set_silent(&self, silent: bool) {
         *lock(&self.silent_until) = silent.then(|| Instant::now() + SILENCE);
     }

@@ -1,4 +1,4 @@
-//! Queries that are not plain: parsed by hickory, which also writes the unusual answers.
+//! The slow path for local names, which uses hickory for queries that the fast parser declines.
 
 use std::mem;
 
@@ -18,8 +18,8 @@ use crate::{
     wire::{self, HEADER, Via, fit, flags, plain::Head, rcode, reply, reverse, text},
 };
 
-/// Types that concern a message or a transfer and are never looked up (RFC 6895, section 3.1); ANY is
-/// 255 and not one of them.
+/// Meta and zone transfer types, which are never looked up (RFC 6895, section 3.1). The range excludes ANY
+/// (255).
 const META_TYPES: std::ops::RangeInclusive<u16> = 128..=254;
 
 /// Answers any query like [`super::answer`], plain ones too, without the hand-written parser.

@@ -1,7 +1,7 @@
-//! Answers from the tables: every query that does not have to be forwarded.
+//! Answers queries from the tables, or decides that they must be forwarded.
 //!
-//! Must never wait, nor allocate for a plain query. The result depends only on the query's bytes and
-//! the tables.
+//! This code must never block, or allocate for a plain query. The result depends only on the query and the
+//! tables.
 
 pub mod full;
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! Receives, answers and sends many datagrams with one system call each.
+//! Receives and sends datagrams in batches, with `recvmmsg` and `sendmmsg`.
 //!
-//! The buffers belong to the thread, so a thousand sandboxes need no more of them than one. Must never
-//! wait, nor keep anything of one batch for the next.
+//! The buffers are thread-local, so their memory doesn't grow with the number of sandboxes. This code must
+//! never block, or carry state from one batch to the next.
 
 use std::{
     array,
@@ -136,7 +136,7 @@ fn send(socket: &UdpSocket, answers: &[Vec<u8>], to: &[SocketAddr]) -> usize {
                 passed += count;
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-            // This one can't be sent, perhaps because of a firewall rule; the next may be.
+            // Skip this datagram, which a firewall rule may have rejected, and try the rest.
             Err(_) => passed += 1,
         }
     }

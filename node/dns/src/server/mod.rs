@@ -1,7 +1,7 @@
-//! The server of one sandbox: answers the queries on its sockets at once, or forwards them.
+//! The DNS server of one sandbox, which answers queries locally or forwards them.
 //!
-//! All its tasks live inside one future, so dropping that ends everything of the sandbox. Must never
-//! make a query that the tables or the cache answer wait for a forwarded one.
+//! One future owns all the server's tasks, so dropping it stops the server. Queries answered from the tables
+//! or the cache must never wait for a forwarded query.
 
 mod batch;
 mod provisional;
@@ -30,7 +30,7 @@ use crate::{
 /// Pause after a system error that may last (no file descriptors left), to avoid a busy loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// One sandbox: the names it sees, and its quota. Clones share both.
+/// The DNS state of one sandbox: its visible names and its quota. Clones share both.
 #[derive(Clone)]
 pub struct Client {
     names: Arc<dyn Names>,
@@ -61,9 +61,9 @@ struct Waiting {
 enum Fallback {
     /// The host's resolvers.
     Upstream,
-    /// This denial, because the host's resolvers must not be asked.
+    /// A prepared negative response, for sandboxes that may not use the host's resolvers.
     Denial(Vec<u8>),
-    /// The tables, which are asked this query again.
+    /// A second lookup of this query in the tables.
     Tables(Vec<u8>, Via),
 }
 
@@ -75,7 +75,7 @@ impl Client {
         Self { names, forwarder, quota, connections, engine: None }
     }
 
-    /// The same in a sandbox where a container engine may have a resolver. That is asked first for what is not in the
+    /// Adds the container engine's embedded resolver, which is tried first for names that are not in the
     /// tables.
     #[must_use]
     pub fn with_engine(mut self, open: OpenSocket) -> Self {
@@ -96,7 +96,7 @@ impl Client {
     /// # Errors
     /// If the sockets can't be used with this runtime; that shows at once. Later errors are counted.
     pub async fn serve(&self, udp: net::UdpSocket, tcp: net::TcpListener) -> io::Result<()> {
-        // Going beyond the system's limit takes a privilege.
+        // Exceeding the system limit requires privileges.
         setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER)
             .or_else(|_| setsockopt(&udp, sockopt::RcvBuf, &RECEIVE_BUFFER))?;
         rustix::net::listen(&tcp, BACKLOG)?;
@@ -121,7 +121,7 @@ impl Client {
     fn step(&self, query: &[u8], via: Via, scratch: &mut Scratch, out: &mut Vec<u8>) -> Step {
         let counters = self.forwarder.counters();
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
-        // Read first: the description may arrive just after the tables were asked.
+        // Check before the lookup, because the engine may describe the container just after it.
         let is_final = !has_engine || self.names.certainty() == Certainty::Final;
         let (asked, fallback) = match local::answer(self.names.as_ref(), query, via, scratch, out) {
             Outcome::Denied(asked) if has_engine => (asked, Fallback::Denial(std::mem::take(out))),

@@ -23,9 +23,9 @@ use crate::{
     wire::Via,
 };
 
-/// Bytes read at once.
+/// Maximum number of bytes per read.
 const CHUNK: usize = 2_048;
-/// Bytes of the length before each message (RFC 1035, section 4.2.2).
+/// Size of the length prefix of each message (RFC 1035, section 4.2.2).
 const PREFIX: usize = 2;
 
 /// Serves the listener and its connections until the future is dropped.

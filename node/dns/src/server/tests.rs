@@ -20,7 +20,7 @@ use crate::{
     names::fake::Fake,
 };
 
-/// Longer than anything here takes.
+/// A timeout that no passing test reaches.
 const LIMIT: Duration = Duration::from_secs(20);
 
 struct Served {

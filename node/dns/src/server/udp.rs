@@ -24,8 +24,7 @@ pub(super) async fn run(client: &Client, socket: UdpSocket) -> io::Result<()> {
         socket.readable().await?;
         let turns = || turn(client, &socket, is_ipv4, &mut waiting);
         match socket.try_io(Interest::READABLE, turns) {
-            // More queries are waiting, but other tasks get their turn first. An empty socket yields by
-            // itself.
+            // More queries are pending, so yield explicitly to let other tasks run.
             Ok(()) => tokio::task::yield_now().await,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(_) => sleep(ERROR_PAUSE).await,

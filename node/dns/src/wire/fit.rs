@@ -1,4 +1,4 @@
-//! Shortening messages to the size that a client accepts.
+//! Truncates responses to the size that a client accepts.
 
 use hickory_proto::{
     op::Message,

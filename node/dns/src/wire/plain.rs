@@ -6,7 +6,7 @@
 use super::{CLASS_IN, Edns, HEADER, flags, kind, text::Text};
 use crate::{limits::PLAIN_SIZE, names::Family};
 
-/// The parts of a query that its answer repeats.
+/// The fields of a query that the response echoes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head<'a> {
     /// The client's id for the query.
@@ -19,10 +19,10 @@ pub struct Head<'a> {
     pub edns: Option<Edns>,
 }
 
-/// A plain query.
+/// An A or AAAA query that qualifies for the fast path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plain<'a> {
-    /// The parts that its answer repeats.
+    /// The fields that the response echoes.
     pub head: Head<'a>,
     /// The requested address family.
     pub family: Family,

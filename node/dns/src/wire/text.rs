@@ -23,7 +23,7 @@ impl Text {
     /// The last name read.
     pub fn as_str(&self) -> &str {
         let bytes = self.bytes.get(..self.length).unwrap_or_default();
-        // It is ASCII.
+        // The buffer contains only ASCII.
         std::str::from_utf8(bytes).unwrap_or_default()
     }
 

@@ -35,7 +35,7 @@ use super::{
 /// Temporary name of a link on its way to another namespace.
 const INTERIM: &str = "nn-interim";
 
-/// The fewest links that are deleted as a group, which takes a dump of all links first.
+/// Minimum number of links for a group deletion, which first has to dump all links.
 const MIN_GROUP: usize = 3;
 
 /// A namespace with its netlink socket, kept open while actions are applied.
@@ -80,7 +80,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Removes links of one namespace as a group. What that leaves is removed one by one, each with its own error.
+    /// Removes links of one namespace as a group. Any remaining links are removed individually, so each gets
+    /// its own error.
     fn remove_links(&mut self, at: &Netns, run: &[Action]) {
         let names = run.iter().filter_map(removed_link).collect();
         let removed =
@@ -109,11 +110,11 @@ impl<'a> Session<'a> {
         match action {
             Action::AddNamespace(network) => self.namespaces.add(*network),
             Action::RemoveNamespace(network) => {
-                // Whoever has a socket there keeps the namespace alive, and with it the VXLAN device: its VNI has to be
-                // free at once.
+                // An open socket keeps the namespace and its VXLAN device alive. Delete the device explicitly
+                // to free its VNI immediately.
                 let place = Netns::Network(*network);
                 if let Ok(name) = LinkName::new(VXLAN) {
-                    // A network without a tunnel has none.
+                    // Not every network has a VXLAN device.
                     let _ = self.remove_link(&place, &name);
                 }
                 self.entered.remove(&place);
@@ -361,8 +362,8 @@ fn removed_link(action: &Action) -> Option<&LinkName> {
     }
 }
 
-/// Whether the action failed because its result is there already: links, entries and namespaces also disappear by
-/// themselves.
+/// Whether the error means that the desired state already holds. Links, entries and namespaces can disappear
+/// without our action.
 fn is_done(action: &Action, error: &io::Error) -> bool {
     let gone = [Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
     if matches!(

@@ -14,13 +14,12 @@ use super::namespace::inside;
 /// The Ethernet frames to send over each link.
 pub(super) type Announcements = BTreeMap<LinkName, Vec<Vec<u8>>>;
 
-/// Looks whether a link is running: a new one is a moment after it was set up.
+/// Maximum number of checks for `IFF_RUNNING`, which a new link gets shortly after it is brought up.
 const LOOKS: u32 = 20;
-/// Pause between two of them.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Sends announcements over links of a namespace, on a thread of its own: the kernel takes tens of milliseconds to
-/// close a packet socket. A neighbour that misses one asks for the address by itself, only later.
+/// Sends announcements on a background thread, because closing a packet socket takes tens of milliseconds. A
+/// neighbour that misses an announcement resolves the address again later.
 pub(super) fn announce(namespace: &File, announcements: Announcements) -> io::Result<()> {
     let namespace = namespace.try_clone()?;
     thread::Builder::new().name("announce".into()).spawn(move || {

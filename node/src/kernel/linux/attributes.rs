@@ -4,7 +4,7 @@
 const NESTED: u16 = 1 << 15;
 /// The type without its flags (`NLA_TYPE_MASK`).
 const KIND: u16 = (1 << 14) - 1;
-/// Bytes of an attribute's header.
+/// Size of an attribute's header, in bytes.
 const HEADER: usize = 4;
 
 /// Builds a list of attributes.
@@ -41,7 +41,7 @@ impl Attributes {
         self.bytes_nested(kind, &inner)
     }
 
-    /// The same with attributes that are encoded in place: for lists of many thousands.
+    /// Encodes nested attributes in place, which avoids copying long lists.
     pub(super) fn nest_with(self, kind: u16, write: impl FnOnce(Self) -> Self) -> Self {
         let start = self.0.len();
         let Self(mut all) = write(self.bytes_nested(kind, &[]));
@@ -62,7 +62,7 @@ impl Attributes {
     }
 }
 
-/// Reads a list of attributes. One that is cut off counts as absent.
+/// Reads a list of attributes. A truncated attribute counts as absent.
 #[derive(Clone, Copy)]
 pub(super) struct Read<'a>(pub(super) &'a [u8]);
 

@@ -1,4 +1,4 @@
-//! Kernel features that drivers need: found out by trying them, in a namespace that ends with the attempt.
+//! Detects the kernel features that drivers need, by trying each in a temporary network namespace.
 
 use std::{
     fs::File,
@@ -36,7 +36,7 @@ pub fn unprivileged_ports() -> Option<u32> {
     read_number("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 }
 
-/// The connections that the kernel tracks for this host, and the most that it can.
+/// The current and maximum number of conntrack entries on this host.
 pub fn conntrack_fill() -> Option<(u32, u32)> {
     let read = |what| read_number(&format!("/proc/sys/net/netfilter/nf_conntrack_{what}"));
     read("count").zip(read("max"))
@@ -46,9 +46,9 @@ pub fn conntrack_fill() -> Option<(u32, u32)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this host's kernel does not support {what} ({option}), so {without}")]
 pub struct MissingFeature {
-    /// Its name.
+    /// The feature's name in messages.
     pub what: &'static str,
-    /// Its option in the kernel's configuration.
+    /// The kernel configuration option that enables the feature.
     pub option: &'static str,
     /// The consequence for the user.
     pub without: &'static str,
@@ -92,7 +92,7 @@ const BRIDGE_FILTER: MissingFeature = MissingFeature {
     without: "while br_netfilter is loaded, containers on overlay networks cannot connect to published ports that \
          forward to their own host",
 };
-/// A [`Mesh`](netnode_plan::host::firewall::Mesh) needs it if it names nodes.
+/// The egress hook, which a [`Mesh`](netnode_plan::host::firewall::Mesh) needs if it lists nodes.
 pub const EGRESS: MissingFeature = MissingFeature {
     what: "the netfilter egress hook",
     option: "CONFIG_NETFILTER_EGRESS",
@@ -126,7 +126,7 @@ pub fn missing_feature(kind: &Kind) -> Option<MissingFeature> {
     }
 }
 
-/// The missing feature, if this kernel can't translate ports of SCTP. Its rules for them are accepted all the same.
+/// Returns the missing feature if the kernel can't NAT SCTP ports. Such a kernel still accepts the rules.
 pub fn missing_sctp() -> Option<MissingFeature> {
     lacks_sctp(Path::new("/proc/sys/net/netfilter")).then_some(SCTP)
 }
@@ -144,10 +144,11 @@ pub fn has_v6() -> bool {
     tried.map_or_else(|error| error.raw_os_error() != Some(Errno::EAFNOSUPPORT as i32), |_| true)
 }
 
-/// Tries all features, in a namespace of its own: nothing of the host is touched.
+/// Returns the features that the kernel lacks. The probes run in a temporary namespace and don't affect the
+/// host.
 ///
 /// # Errors
-/// Nothing can be tried: this process may not create namespaces.
+/// This process is not allowed to create namespaces.
 pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
     set_apart(attempt)
 }
@@ -157,7 +158,7 @@ pub(super) fn has_bridge_tables() -> bool {
     set_apart(|own| has_chains(&own, Layer::Bridges, Hook::Forward)).unwrap_or(false)
 }
 
-/// Whether this kernel can give single connections other conntrack timeouts.
+/// Whether the kernel supports per-connection conntrack timeouts.
 pub(super) fn has_timeout_policies() -> bool {
     set_apart(|own| has_timeouts(&own)).unwrap_or(false)
 }

@@ -1,4 +1,5 @@
-//! Connection tracking, by ctnetlink: ends connections that contradict the present rules.
+//! Deletes conntrack entries that contradict the current rules, and adds entries for firewall tests, through
+//! ctnetlink.
 
 use std::{
     collections::BTreeSet,
@@ -30,9 +31,9 @@ const NEW: u16 = 0;
 const GET: u16 = 1;
 const DELETE: u16 = 2;
 const GET_STATS: u16 = 5;
-/// The number of connections in its answer (`CTA_STATS_GLOBAL_ENTRIES`).
+/// The attribute with the number of entries (`CTA_STATS_GLOBAL_ENTRIES`).
 const ENTRIES: u16 = 1;
-/// Bytes of `struct nfgenmsg`.
+/// Size of `struct nfgenmsg`.
 const HEADER: usize = 4;
 
 /// Attributes of a connection (`enum ctattr_type` and others), as far as they are needed.
@@ -52,12 +53,12 @@ const PROTO_SRC_PORT: u16 = 2;
 const PROTO_DST_PORT: u16 = 3;
 /// Status of a connection that was answered (`IPS_SEEN_REPLY`).
 const SEEN_REPLY: u32 = 1 << 1;
-/// The life of a connection that is added for a test, in seconds.
+/// Timeout of an entry that is added for a test, in seconds.
 const TEST_TIMEOUT_S: u32 = 5;
-/// The most connections that are ended after one dump, which bounds the memory.
+/// Maximum number of entries deleted per dump, which bounds memory use.
 const AT_ONCE: usize = 100_000;
 
-/// Ends the connections that `ends` selects, [`AT_ONCE`] of them after each dump.
+/// Deletes the entries that match `ends`, up to [`AT_ONCE`] per dump.
 pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Result<()> {
     // A dump walks the hash table that all namespaces share, which takes milliseconds even if this one has nothing in it.
     if count(socket) == Some(0) {
@@ -74,7 +75,7 @@ pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Resu
         while !all.is_empty() {
             let later = all.split_off(BATCH.min(all.len()));
             for error in socket.batch_raw(all)? {
-                // It may have expired by itself.
+                // The entry may already have expired.
                 if error.raw_os_error() != Some(Errno::ENOENT as i32) {
                     return Err(error);
                 }
@@ -94,7 +95,7 @@ pub(super) fn add_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) -> 
     socket.ask_raw(change(NEW, NLM_F_CREATE, from, connection)).map(drop)
 }
 
-/// Removes such a connection. If that fails, it expires.
+/// Removes an entry created by [`add_udp`]. Errors are ignored, because the entry also expires.
 pub(super) fn remove_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) {
     let which = Attributes::default().nest(TUPLE_ORIG, tuple(from, to));
     let _ = socket.ask_raw(change(DELETE, 0, from, which));
@@ -141,7 +142,7 @@ pub(super) fn own_addresses(namespace: &File) -> io::Result<BTreeSet<IpAddr>> {
     Ok(own.collect())
 }
 
-/// The request that ends a connection, if `ends` selects it.
+/// Builds the request that deletes an entry, if the entry matches `ends`.
 fn ended(bytes: &[u8], ends: impl Fn(&Flow) -> bool) -> Option<Raw> {
     let read = Read(bytes.get(HEADER..)?);
     let (there, back) = (read.nested(TUPLE_ORIG)?, read.nested(TUPLE_REPLY)?);
@@ -160,7 +161,7 @@ fn ended(bytes: &[u8], ends: impl Fn(&Flow) -> bool) -> Option<Raw> {
     if !ends(&flow) {
         return None;
     }
-    // With its id: a new connection may have the same addresses and ports by then.
+    // Include the ID, because a new connection may have reused the tuple.
     let which = Attributes::default().bytes_nested(TUPLE_ORIG, read.get(TUPLE_ORIG)?);
     let which = which.bytes(ID, read.get(ID)?).end();
     let family = *bytes.first()?;

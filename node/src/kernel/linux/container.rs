@@ -1,4 +1,4 @@
-//! A container's own view, for a diagnosis: its files, and sockets in its network namespace.
+//! Reads files and opens sockets inside a container, for diagnostics.
 
 use std::{
     fs::File,
@@ -11,9 +11,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{identity::Namespace, namespace::inside, processes::Processes};
 
-/// The most bytes that are read of a file.
+/// Maximum number of bytes read from a file.
 const MAX_FILE: u64 = 256 * 1024;
-/// The most components of a path, those of its symbolic links included.
+/// Maximum number of path components, including the targets of symbolic links.
 const MAX_COMPONENTS: usize = 64;
 
 /// The root directory of a process.
@@ -21,7 +21,8 @@ const MAX_COMPONENTS: usize = 64;
 pub struct ProcessRoot(File);
 
 impl ProcessRoot {
-    /// The root of a process in a network namespace; `is_contained`: of one with process IDs of its own.
+    /// Opens the root of a process in the network namespace. With `is_contained`, the process must be in a
+    /// separate PID namespace.
     pub fn find(namespace: &Namespace, is_contained: bool) -> Option<Self> {
         let process = Processes::default().find_in(namespace, is_contained)?;
         File::open(format!("/proc/{}/root", process.number)).ok().map(Self)

@@ -1,4 +1,5 @@
-//! The sockets of a sandbox's DNS server.
+//! Opens the listening sockets of a sandbox's DNS server, or validates sockets inherited from the previous
+//! process.
 
 use std::{
     io::{self, ErrorKind},
@@ -34,8 +35,8 @@ impl DnsSockets {
         [self.udp.as_fd(), self.tcp.as_fd()].into_iter().chain(redirect).collect()
     }
 
-    /// Whether what was asked of a container engine's resolver comes here, and [`ask_engine`](super::ask_engine) can
-    /// ask it.
+    /// Whether these sockets intercept queries to Docker's embedded resolver, which is then reachable through
+    /// [`ask_engine`](super::ask_engine).
     pub fn precede_engine(&self, at: SocketAddr) -> bool {
         self.redirect.is_some() && at == filter::ENGINE
     }
@@ -66,8 +67,8 @@ impl DnsSockets {
     ) -> io::Result<Option<Self>> {
         let (mut udp, mut tcp, mut redirect) = (None, None, None);
         let netfilter = (Domain::from(AF_NETLINK), Some(Protocol::from(NETLINK_NETFILTER)));
-        // Before Linux 5.14 all cookies are `None`. The name that the sockets were kept by has to do then: it has the inode
-        // of their namespace, which no other gets while they are open.
+        // Before Linux 5.14 all cookies are `None`, so we rely on the name under which the sockets were
+        // stored. It contains the namespace's inode, which is not reused while they are open.
         for socket in left.into_iter().filter(|socket| namespace_cookie(socket) == cookie) {
             let asked = SockRef::from(&socket);
             let kind = (asked.domain()?, asked.protocol()?);
@@ -101,7 +102,8 @@ impl DnsSockets {
     }
 }
 
-/// Adds the rules for queries that were sent to another address. Those to `at` are answered without them.
+/// Adds the rules for queries sent to another address. A failure is only logged, because queries to `at` work
+/// without these rules.
 fn with_moved_resolver(mut owner: Socket, at: SocketAddr, port: u16) -> OwnedFd {
     if at == filter::ENGINE
         && let Err(error) = filter::follow_moved_resolver(&mut owner, port)

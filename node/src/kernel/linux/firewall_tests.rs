@@ -1,6 +1,8 @@
-//! Tests of the host's firewalls with packets, and their recent outcomes: see [`netnode_plan::host::firewall::testing`].
+//! Tests the host's firewalls with injected packets, and caches the outcomes. See
+//! [`netnode_plan::host::firewall::testing`].
 //!
-//! All functions block. A test takes some ten milliseconds, and the firewall may log the packets that it drops.
+//! All functions block. A test takes tens of milliseconds, and the firewall may log the packets that it
+//! drops.
 
 use std::{
     collections::BTreeMap,
@@ -32,10 +34,10 @@ const INTERNET: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 175, 48, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 4, 0x112, 0, 0, 0, 0, 1)),
 ];
-/// The most outcomes that are kept.
+/// Maximum number of cached outcomes.
 const MAX_KEPT: usize = 4096;
 
-/// The outcomes since the last change of `nf_tables`. Its lock also keeps tests apart.
+/// The outcomes since the last ruleset change. The lock also serialises tests.
 static KEPT: Mutex<Kept> = Mutex::new(Kept { generation: 0, outcomes: BTreeMap::new() });
 
 struct Kept {
@@ -43,14 +45,15 @@ struct Kept {
     outcomes: BTreeMap<TestPacket, (Instant, Outcome)>,
 }
 
-/// How old an outcome may be. A change of `nf_tables` always causes a new test, but other changes can't be noticed.
+/// The maximum age of a cached outcome. An nftables change always invalidates the cache, but other changes
+/// can't be detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     /// For a diagnosis on request.
     Now,
-    /// For displays that ask repeatedly.
+    /// For status displays that poll.
     Recent,
-    /// For checks that nobody waits for.
+    /// For background checks.
     Background,
 }
 
@@ -94,7 +97,7 @@ pub fn test_firewalls(packets: &[TestPacket], freshness: Freshness) -> io::Resul
     Ok(packets.iter().map(outcome).collect())
 }
 
-/// The outcome of one packet now, which our own table may drop as well.
+/// Traces one packet without using the cache. Drops by our own table are reported too.
 ///
 /// # Errors
 /// As [`test_firewalls`].
@@ -105,7 +108,8 @@ pub fn trace_packet(packet: TestPacket) -> io::Result<Outcome> {
 impl Kept {
     fn trace(&mut self, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
         let outcomes = filter::trace(packets)?;
-        // The test has added its table and removed it. Any further generation is another program's.
+        // Adding and removing the test table took two generations. Any other increment comes from another
+        // program.
         self.generation = next_generation(next_generation(self.generation));
         Ok(outcomes)
     }
@@ -115,8 +119,8 @@ fn kept() -> MutexGuard<'static, Kept> {
     KEPT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Machines outside for each IP version: one on the internet and its router, or else a neighbour on a LAN. An IP version
-/// without a route has none.
+/// Returns sample external senders for each routable IP version: an internet address and its gateway, or else
+/// a LAN neighbour.
 pub fn outside_peers() -> Vec<Peer> {
     let Ok(mut socket) = Socket::route() else { return Vec::new() };
     let mut peers = Vec::new();
@@ -144,7 +148,7 @@ pub fn peer_at(address: IpAddr) -> Option<Peer> {
     route(&mut Socket::route().ok()?, address).map(|(peer, _)| peer)
 }
 
-/// The same, with its router unless that has a link-local address.
+/// Looks up the route to an address. Also returns the gateway, unless that is link-local.
 fn route(socket: &mut Socket, address: IpAddr) -> Option<(Peer, Option<IpAddr>)> {
     let mut message = RouteMessage::default();
     let header = &mut message.header;

@@ -1,8 +1,8 @@
-//! Switches forwarding on for the host's uplinks once a network of ours has egress: the kernel checks the link that a
-//! packet comes in by, and replies come in by an uplink.
+//! Enables IP forwarding on the host's uplinks once one of our networks has egress. The kernel checks the
+//! setting of the ingress link, and replies arrive on an uplink.
 //!
-//! Only links with routes are touched, and only if they don't forward yet. Forwarding is never switched off again:
-//! another program may rely on it by then.
+//! Only links with routes are changed. Forwarding is never disabled again, because another program may have
+//! come to rely on it.
 
 use std::{collections::BTreeSet, fs, io};
 
@@ -15,7 +15,7 @@ use super::{nets, read, settings, socket::Socket};
 
 const CONF: &str = "/proc/sys/net/ipv6/conf";
 
-/// Works in the namespace that the thread is in. Returns the links that were changed.
+/// Enables forwarding in the calling thread's namespace, and returns the links that were changed.
 pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkName>> {
     let mut socket = Socket::route()?;
     let mut changed = BTreeSet::new();
@@ -63,7 +63,7 @@ fn keep_learning() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether the setting was off. One that the kernel doesn't have is skipped.
+/// Enables a sysctl if it exists, and returns whether it was disabled before.
 fn switch_on(path: &str) -> io::Result<bool> {
     match read_number(path) {
         Some(0) => fs::write(path, "1").map(|()| true),

@@ -1,4 +1,4 @@
-//! Generic netlink, by which ethtool and WireGuard are reached (`linux/genetlink.h`).
+//! Generic netlink, the transport for ethtool and WireGuard requests (`linux/genetlink.h`).
 
 use std::io;
 
@@ -9,16 +9,16 @@ use super::{
     socket::{Raw, Socket},
 };
 
-/// Bytes of its header.
+/// Size of `struct genlmsghdr`, in bytes.
 pub(super) const HEADER: usize = 4;
 
-/// Numbers of its controller.
+/// `GENL_ID_CTRL`, the family that resolves family names.
 const CONTROLLER: u16 = 0x10;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
 
-/// The number of a family. The kernel loads its module for that.
+/// Resolves a family name to its ID, which makes the kernel load the family's module.
 pub(super) fn family(socket: &mut Socket, name: &str) -> io::Result<u16> {
     let name = Attributes::default().text(FAMILY_NAME, name).end();
     let answer = socket.ask_raw(message(CONTROLLER, GET_FAMILY, &name))?;
@@ -27,7 +27,7 @@ pub(super) fn family(socket: &mut Socket, name: &str) -> io::Result<u16> {
     Ok(u16::from_ne_bytes(id))
 }
 
-/// A request to a family, in its first version.
+/// Builds a request for version 1 of a family.
 pub(super) fn message(family: u16, command: u8, attributes: &[u8]) -> Raw {
     Raw { kind: family, flags: NLM_F_REQUEST, body: [&[command, 1, 0, 0], attributes].concat() }
 }

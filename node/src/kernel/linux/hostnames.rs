@@ -1,6 +1,7 @@
-//! The host names of containers, read in their UTS namespaces (`uts_namespaces(7)`).
+//! Reads the host names of containers from their UTS namespaces (`uts_namespaces(7)`), for DNS.
 //!
-//! Must never return the name of the host itself: to a container that shares it, it still means the host.
+//! The host's own name is never returned, because it must still resolve to the host in a container that
+//! shares it.
 
 use std::{
     collections::BTreeMap,
@@ -14,11 +15,11 @@ use super::{identity::NamespaceId, sandboxes::Sandboxes};
 
 /// The UTS namespace of the host. netnode may have one of its own.
 const HOSTS: &str = "/proc/1/ns/uts";
-/// Says the name in the namespace of the thread that reads it.
+/// Contains the host name of the reading thread's UTS namespace.
 const NAME: &str = "/proc/sys/kernel/hostname";
 
 impl Sandboxes {
-    /// The host names of those of these sandboxes that were attached by a process, and have a name of their own.
+    /// Returns the host name of each given sandbox that was attached by PID and has its own name.
     pub fn hostnames(&self, sandboxes: Vec<String>) -> BTreeMap<String, String> {
         let read_all = || {
             let (own, hosts) = (hostname(), NamespaceId::at(HOSTS).ok());
@@ -26,7 +27,7 @@ impl Sandboxes {
                 let (process, namespace) = self.process_of(&sandbox)?;
                 let uts = File::open(format!("/proc/{}/ns/uts", process.number)).ok()?;
                 let is_hosts = hosts == Some(NamespaceId::of(&uts.metadata().ok()?));
-                // Its number may be another process's by now.
+                // The PID may have been reused.
                 if is_hosts || !process.is_in(&namespace) {
                     return None;
                 }
@@ -36,7 +37,7 @@ impl Sandboxes {
             };
             sandboxes.into_iter().filter_map(read).collect()
         };
-        // On a thread that ends, since it stays in the last namespace.
+        // Use a temporary thread, because it remains in the last namespace that it entered.
         thread::scope(|scope| {
             let reading = thread::Builder::new().spawn_scoped(scope, read_all);
             reading.ok().and_then(|reading| reading.join().ok()).unwrap_or_default()

@@ -1,7 +1,7 @@
-//! Identities of network namespaces: whether a path still leads to the same one.
+//! Identifies network namespaces, to detect when a path refers to a different namespace than before.
 //!
-//! The kernel reuses the inode of a namespace as soon as nothing holds it open, so inodes are only compared with that
-//! of an open one. The cookie of a namespace is unique until the next boot.
+//! The kernel reuses a namespace's inode as soon as it is freed, so one side of an inode comparison must be
+//! held open. A namespace's cookie is unique until the next boot.
 
 use std::{
     fs::{self, File},
@@ -26,7 +26,7 @@ use super::{
     read::{self, MarkedLink},
 };
 
-/// The namespace that this process was started in: none of its threads stays elsewhere, least of all the main one.
+/// The namespace of the main thread, which never leaves the namespace that the process started in.
 const OWN: &str = "/proc/self/ns/net";
 /// A random id, new at each boot.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
@@ -55,7 +55,7 @@ pub struct NamespaceId {
 }
 
 impl NamespaceId {
-    /// The namespace that a path leads to now.
+    /// Identifies the namespace that a path currently refers to.
     pub(super) fn at(path: &str) -> io::Result<Self> {
         fs::metadata(path).map(|found| Self::of(&found))
     }
@@ -75,15 +75,15 @@ impl NamespaceId {
 pub struct Namespace {
     pub(super) file: File,
     id: NamespaceId,
-    /// Kept once it was read, which takes a thread.
+    /// Cached, because reading the cookie spawns a thread.
     cookie: OnceLock<Option<u64>>,
 }
 
 impl Namespace {
-    /// Opens the namespace that a path leads to now; [`HOST`] is the host's own.
+    /// Opens the namespace at a path, or the host's namespace for [`HOST`].
     ///
     /// # Errors
-    /// The path leads nowhere, or to something else than a namespace.
+    /// The path doesn't exist or is not a namespace.
     pub fn open(path: &str) -> io::Result<Self> {
         let file = File::open(if path == HOST { OWN } else { path })?;
         let id = NamespaceId::of(&file.metadata()?);
@@ -94,23 +94,24 @@ impl Namespace {
         }
     }
 
-    /// Its device and inode.
+    /// An ID that is unique while the namespace is open.
     pub fn id(&self) -> NamespaceId {
         self.id
     }
 
-    /// Whether it is the host's own.
+    /// Whether this is the host's namespace.
     pub fn is_hosts(&self) -> bool {
         NamespaceId::at(OWN).is_ok_and(|own| own == self.id)
     }
 
-    /// Recognizes the namespace after a restart of the daemon; `None` where the kernel is too old to have cookies.
+    /// An identity that remains valid across daemon restarts, or `None` if the kernel has no namespace
+    /// cookies.
     pub fn identity(&self) -> Option<Identity> {
         let boot = fs::read_to_string(BOOT).ok()?.trim().to_owned();
         Some(Identity { boot, cookie: self.cookie().ok()?? })
     }
 
-    /// Its cookie; `None` where the kernel is too old to have cookies.
+    /// Returns the namespace cookie, or `None` before Linux 5.14.
     pub(super) fn cookie(&self) -> io::Result<Option<u64>> {
         if let Some(cookie) = self.cookie.get() {
             return Ok(*cookie);
@@ -119,7 +120,7 @@ impl Namespace {
         Ok(*self.cookie.get_or_init(|| namespace_cookie(&there)))
     }
 
-    /// Our links in it.
+    /// Lists the links that netnode created in this namespace.
     ///
     /// # Errors
     /// The links can't be read.
@@ -127,7 +128,7 @@ impl Namespace {
         read::marked_links(&self.file)
     }
 
-    /// Whether a path leads to this namespace. If that can't be found out just now, it still does.
+    /// Whether a path refers to this namespace. Returns true on transient errors.
     pub(super) fn is_at(&self, path: &str) -> bool {
         match NamespaceId::at(path) {
             Ok(found) => found == self.id,

@@ -32,7 +32,7 @@ const EGRESS: u32 = 0xffff_fff3;
 const PRIORITY: u32 = 0x6e6e;
 /// `ETH_P_ALL`.
 const ALL_PROTOCOLS: u16 = 3;
-/// `TCA_KIND`, `TCA_OPTIONS`, and the same of an action.
+/// `TCA_KIND` and `TCA_OPTIONS`, which equal `TCA_ACT_KIND` and `TCA_ACT_OPTIONS`.
 const KIND: u16 = 1;
 const OPTIONS: u16 = 2;
 /// `TCA_U32_SEL`, `TCA_U32_ACT` and `TCA_MIRRED_PARMS`.

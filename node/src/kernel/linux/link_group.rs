@@ -1,10 +1,9 @@
-//! Deletes several links of a namespace with one request: the kernel then waits for its RCU grace periods once, not
-//! some 35 ms for each link.
+//! Deletes several links with one request, so that the kernel waits for its RCU grace periods once instead of
+//! about 35 ms per link.
 //!
-//! `RTM_DELLINK` takes one link or a whole group (`IFLA_GROUP`), so the links first move to a group of their own. Must
-//! never delete another link: the group is one that no link has, and random, so that nobody else chooses it meanwhile.
-//! Links that a killed netnode leaves in such a group are still ours by their alias, and keep that group from being
-//! chosen again.
+//! `RTM_DELLINK` accepts one link or a whole group (`IFLA_GROUP`), so the links are first moved to a new
+//! group. To protect other links, the group is unused and random. If netnode is killed in between, the alias
+//! still identifies the links as ours, and their group is not chosen again.
 
 use std::{collections::BTreeSet, io};
 
@@ -21,10 +20,10 @@ use super::{
 const FIRST_GROUP: u32 = 1 << 30;
 const LAST_GROUP: u32 = (1 << 31) - 1;
 
-/// Deletes those of these links that have our alias, and returns their names.
+/// Deletes the named links that have our alias, and returns their names.
 ///
 /// # Errors
-/// The kernel refused; any of the links may still be there.
+/// The kernel rejected a request. Any of the links may still exist.
 pub(super) fn remove(
     socket: &mut Socket,
     names: &BTreeSet<&LinkName>,
@@ -33,7 +32,7 @@ pub(super) fn remove(
     let random = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?;
     let group = unused_group(random, &all.iter().map(RawLink::group).collect());
     let group = group.ok_or(io::ErrorKind::AddrNotAvailable)?;
-    // A link without the alias is ours by its group alone, and has to keep that.
+    // A link without the alias must stay in its group, which is all that identifies it as ours.
     let members: Vec<(u32, LinkName)> = all
         .iter()
         .filter_map(|link| {
@@ -55,7 +54,7 @@ pub(super) fn remove(
     Ok(moved)
 }
 
-/// The first group from a random one on that is not in use.
+/// Finds the first unused group, starting at a random number.
 fn unused_group(random: u32, used: &BTreeSet<u32>) -> Option<u32> {
     let start = FIRST_GROUP | (random & LAST_GROUP);
     (start..=LAST_GROUP).chain(FIRST_GROUP..start).find(|group| !used.contains(group))

@@ -19,9 +19,9 @@ use super::{
     socket::{Raw, Socket},
 };
 
-/// Bytes of `struct ifinfomsg`.
+/// Size of `struct ifinfomsg`.
 const HEADER: usize = 16;
-/// Offsets of the link's index and flags in it.
+/// Offsets of the index and flags in `struct ifinfomsg`.
 const INDEX: usize = 4;
 const FLAGS: usize = 8;
 /// `RTEXT_FILTER_SKIP_STATS`: the kernel need not sum up the counters of all CPUs.
@@ -47,7 +47,8 @@ impl RawLink {
         Self(body.to_vec())
     }
 
-    /// Whether it only tells the state of a bridge port (`AF_BRIDGE`). A change of the link itself is told apart.
+    /// Whether the message only reports the state of a bridge port (`AF_BRIDGE`). Changes to the link itself
+    /// are reported separately.
     pub(super) fn is_bridge_port_notice(&self) -> bool {
         self.0.first().is_some_and(|family| i32::from(*family) == nix::libc::AF_BRIDGE)
     }
@@ -72,12 +73,13 @@ impl RawLink {
         number(self.attributes().get(IFLA_GROUP))
     }
 
-    /// The mark in its alias.
+    /// The ownership mark in the link's alias.
     pub(super) fn alias_mark(&self) -> Option<Mark> {
         self.attributes().text(IFLA_IFALIAS)?.parse().ok()
     }
 
-    /// Its mark, if it is ours. It has only our group if its creator was killed before it could set the alias.
+    /// The ownership mark, if the link is ours. A link has our group but no alias if netnode was killed while
+    /// creating it.
     pub(super) fn mark(&self) -> Option<Mark> {
         self.alias_mark().or_else(|| (self.group() == GROUP).then_some(Mark::UNFINISHED))
     }

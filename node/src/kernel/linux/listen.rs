@@ -10,9 +10,9 @@ use super::{
     socket::Socket, write::change,
 };
 
-/// Opens sockets for UDP and TCP on one address of a namespace.
+/// Opens UDP and TCP sockets on one address in a namespace.
 ///
-/// An address of the loopback needs that link to be up: it is set so, as every container runtime does.
+/// For a loopback address, this first brings `lo` up, as container runtimes do.
 ///
 /// # Errors
 /// The namespace can't be entered, or the address is in use.
@@ -25,8 +25,8 @@ pub fn open_dns_sockets(there: &Namespace, at: SocketAddr) -> io::Result<DnsSock
     })?
 }
 
-/// Opens a socket in a sandbox that is connected to the resolver which a container engine may have there: for UDP, or
-/// as a `stream`. Where there is none, it is refused at once.
+/// Connects to Docker's embedded resolver in a sandbox, over TCP if `stream` is set and otherwise over UDP.
+/// If there is no resolver, traffic is rejected immediately.
 ///
 /// # Errors
 /// The namespace can't be entered, or there is no such resolver.

@@ -1,6 +1,6 @@
-//! The ports on which programs of this host listen, as `/proc/net` tells it.
+//! Finds listening ports by reading `/proc/net`.
 //!
-//! Must never bind a port to find out: a program that starts in that moment would fail.
+//! Ports are never probed by binding them, because that could make a starting process fail.
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +23,8 @@ pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
     ports(protocol, |_, _| true)
 }
 
-/// The same without connected UDP sockets: those are clients, and get their replies also inside of a published range.
+/// Like [`listening_ports`], but without connected UDP sockets. These are clients, which get their replies
+/// even within a published port range.
 pub fn server_ports(protocol: Protocol, with_loopback: bool) -> BTreeSet<u16> {
     ports(protocol, |at, is_connected| !is_connected && (with_loopback || !at.is_loopback()))
 }
@@ -40,7 +41,8 @@ pub fn listeners_in(namespace: &Namespace, protocol: Protocol) -> io::Result<BTr
     })
 }
 
-/// The ports of the sockets that count, by their address and by whether they are connected.
+/// The ports of the sockets that pass the filter `counts`, which receives the local address and whether the
+/// socket is connected.
 fn ports(protocol: Protocol, counts: impl Fn(IpAddr, bool) -> bool) -> BTreeSet<u16> {
     if protocol == Protocol::Sctp {
         // The file is missing until a program uses SCTP.

@@ -1,8 +1,8 @@
-//! The real kernel, by netlink and `/proc/sys`.
+//! Implements [`Kernel`] for Linux, using netlink and `/proc/sys`.
 //!
-//! A netlink socket belongs for life to the namespace of the thread that opened it (`network_namespaces(7)`). So a
-//! short-lived thread enters the namespace and opens the socket, which any thread can use from then on. No long-lived
-//! thread changes its namespace.
+//! A netlink socket permanently belongs to the namespace of the thread that opened it
+//! (`network_namespaces(7)`). A short-lived thread therefore enters the namespace and opens the socket, which
+//! any thread can then use. Long-lived threads never change their namespace.
 
 mod act;
 mod announce;
@@ -95,12 +95,12 @@ use super::{Failure, Kernel, KernelError, Underlay};
 /// Marks our routes and addresses (`RTPROT_*`, `IFA_PROTO`): a number that neither Linux's `rtnetlink.h` nor
 /// iproute2's `rt_protos` uses.
 const PROTOCOL: u8 = 110;
-/// Marks our links from their creation on (`IFLA_GROUP`): "nn". Their alias, which says more, can only be set
-/// afterwards.
+/// The link group (`IFLA_GROUP`, ASCII "nn") that marks our links at creation. The more detailed alias can
+/// only be set afterwards.
 const GROUP: u32 = 0x6e6e;
 
-/// An edit of a packet filter with more elements than this is made without notifications, which would all be about
-/// itself.
+/// Notifications are muted during ruleset edits with more elements than this, because they would only echo
+/// the edit.
 const MAX_NOTIFIED_EDIT: usize = 1000;
 
 /// The index of `lo` in every namespace (`LOOPBACK_IFINDEX`).
@@ -118,8 +118,7 @@ pub struct Linux {
 }
 
 impl Linux {
-    /// For the namespace that this process is in, and sandboxes that are held open. The namespaces of networks are
-    /// kept in this folder.
+    /// Manages this process's namespace and the open `sandboxes`. Network namespaces are mounted in `folder`.
     ///
     /// # Errors
     /// The folder can't be created, or `/proc` is missing.
@@ -136,7 +135,7 @@ impl Linux {
         read::look(&place, Some(below))
     }
 
-    /// For any namespace, as if this process were in it. Sandboxes are found by their paths each time.
+    /// Treats an arbitrary namespace as the host's. Sandboxes are opened by path on each use.
     ///
     /// # Errors
     /// The folder can't be created.
@@ -151,7 +150,7 @@ impl Linux {
 pub struct Uplinks {
     /// Links of the host that are not ours, with their MTU in bytes.
     pub foreign: BTreeMap<LinkName, u32>,
-    /// The underlay to each requested address, as far as there are routes.
+    /// The underlay for each requested address that has a route.
     pub underlays: BTreeMap<IpAddr, Underlay>,
 }
 
@@ -312,7 +311,7 @@ impl Kernel for Linux {
 
     async fn changed_by_others(&mut self) {
         if self.watches.changed_by_others(&self.namespaces).await.is_err() {
-            // The periodic comparison goes on.
+            // Without notifications, rely on the periodic comparison.
             std::future::pending::<()>().await;
         }
     }
@@ -327,8 +326,8 @@ impl Kernel for Linux {
         let of_host =
             |failed: &Failure| matches!(failed.action, Action::Filter { at: Netns::Host, .. });
         if failures.iter().any(of_host) {
-            // The kernel may have left elements out of the last dump; with the same generation it would be believed
-            // for ever.
+            // The last dump may have missed elements, and would stay cached while the generation is
+            // unchanged.
             self.filter = None;
         }
         // Notifications about our own edits are discarded.

@@ -1,9 +1,9 @@
-//! Mounts that outlive netnode.
+//! Chooses a mount namespace in which network namespaces outlive netnode.
 //!
-//! The namespace of a network lives as long as it is mounted on its file, and mounts end with the last process in
-//! their mount namespace. With a mount namespace of its own, as systemd's `PrivateTmp=` and `ProtectSystem=` or `ip
-//! netns exec` create it, netnode is that last process: its end would cut off all containers of the host. So it mounts
-//! them in the host's mount namespace then.
+//! A network's namespace exists while it is mounted, and mounts disappear with the last process in their
+//! mount namespace. Under systemd's `PrivateTmp=` or `ProtectSystem=`, or `ip netns exec`, netnode is that
+//! last process, so stopping it would disconnect all containers. In that case, netnode uses the host's mount
+//! namespace.
 
 use std::{
     fs::{self, File},
@@ -15,15 +15,15 @@ use std::{
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// The first process is in the host's mount namespace.
+/// The init process, which is in the host's mount namespace.
 const FIRST: u32 = 1;
-/// The most ancestors of this process that are examined.
+/// Maximum number of ancestor processes to examine.
 const MAX_ANCESTORS: usize = 64;
 
 /// The mount namespace in which network namespaces are mounted.
 #[derive(Debug, Default)]
 pub(super) struct Mounts {
-    /// The host's, if this process is in another one.
+    /// The host's mount namespace, if it differs from ours.
     host: Option<Host>,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Mounts {
 #[derive(Debug)]
 struct Host {
     mounts: File,
-    /// Its root directory.
+    /// The root directory of the mount namespace.
     root: File,
 }
 
@@ -55,12 +55,12 @@ impl Mounts {
         Self { host }
     }
 
-    /// The path by which this process reaches a file in that mount namespace.
+    /// Translates a path in the chosen mount namespace to a path that this process can open.
     pub(super) fn seen(&self, path: &Path) -> PathBuf {
         self.host.as_ref().map_or_else(|| path.to_owned(), |host| host.seen(path))
     }
 
-    /// Moves this thread to that mount namespace. It can't come back, so it has to end soon.
+    /// Moves the calling thread into the chosen mount namespace permanently. Use a temporary thread.
     pub(super) fn enter(&self) -> io::Result<()> {
         if let Some(host) = &self.host {
             // The kernel refuses to move a thread that shares its working directory with others.
@@ -99,7 +99,7 @@ fn number(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
-/// The ancestors of this process, the first process of the host last.
+/// The PIDs of this process's ancestors, starting with its parent.
 fn ancestors() -> Vec<u32> {
     let parent = |process: &u32| {
         let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
@@ -109,7 +109,7 @@ fn ancestors() -> Vec<u32> {
     iter::successors(parent(&process::id()), parent).take(MAX_ANCESTORS).collect()
 }
 
-/// Whether this process is the only one in its mount namespace, which ends with it then.
+/// Whether this is the only process in its mount namespace, which is then destroyed when it exits.
 fn is_alone() -> io::Result<bool> {
     let own = number(&mounts_of("self"))?;
     let first = number(&mounts_of(&FIRST.to_string()));

@@ -1,4 +1,5 @@
-//! Network namespaces: each of ours is mounted on a file in a folder, as `ip netns` does it.
+//! Creates, opens and enters network namespaces. Each network's namespace is bind-mounted on a file, as with
+//! `ip netns`.
 
 use std::{
     fs::{self, File},
@@ -25,20 +26,20 @@ const OF_THREAD: &str = "/proc/thread-self/ns/net";
 pub(super) struct Namespaces {
     host: File,
     folder: PathBuf,
-    /// The mount namespace that they are mounted in.
+    /// The mount namespace that holds the bind mounts.
     mounts: Mounts,
     /// Sandboxes that are held open; without them each is opened by its path every time.
     sandboxes: Option<Sandboxes>,
 }
 
 impl Namespaces {
-    /// The folder is created with the first namespace. The namespaces end with this process if it has a mount
-    /// namespace of its own.
+    /// Mounts namespaces in this process's mount namespace, so they disappear on exit if that is private. The
+    /// folder is created on first use.
     pub(super) fn new(host: File, folder: PathBuf) -> Self {
         Self { host, folder, mounts: Mounts::default(), sandboxes: None }
     }
 
-    /// For a daemon: its namespaces outlive it, and its sandboxes are held open.
+    /// Mounts namespaces so that they outlive this process, and looks sandboxes up in `sandboxes`.
     ///
     /// # Errors
     /// The folder's parent doesn't exist.
@@ -64,7 +65,7 @@ impl Namespaces {
             let entry = entry?;
             let network: Option<NetworkId> =
                 entry.file_name().to_str().and_then(|name| name.parse().ok());
-            // After somebody unmounted a namespace, its file is an empty ordinary one.
+            // An unmounted namespace leaves an empty regular file behind.
             let bound = fs::metadata(entry.path()).is_ok_and(|file| file.dev() == device);
             found.extend(network.filter(|_| bound));
         }
@@ -107,7 +108,7 @@ impl Namespaces {
         made.inspect_err(|_| drop(fs::remove_file(&path)))
     }
 
-    /// Open files and sockets keep the namespace alive without its name.
+    /// Unmounts a network's namespace. Open files and sockets still keep it alive.
     pub(super) fn remove(&self, network: NetworkId) -> io::Result<()> {
         let path = self.path(network);
         thread::scope(|scope| {
@@ -125,8 +126,8 @@ impl Namespaces {
     }
 }
 
-/// Does the work on a thread that is in this namespace: the calling thread if it is there already, or else a new one. The work
-/// must not change the namespaces of its thread.
+/// Runs `work` in a network namespace, on a temporary thread unless the caller is already in that namespace.
+/// `work` must not change its thread's namespaces.
 pub(super) fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let id = |file: fs::Metadata| (file.dev(), file.ino());
     if fs::metadata(OF_THREAD).map(id).ok() == Some(id(namespace.metadata()?)) {

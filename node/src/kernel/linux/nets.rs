@@ -36,11 +36,11 @@ pub fn host_nets() -> Result<HostNets, KernelError> {
     read.map_err(|error| KernelError::new("read the host's addresses and routes", error))
 }
 
-/// The subnets of Docker swarm that are in use on this host. Swarm's overlays have namespaces of their own, so no route of
-/// the host tells of them.
+/// The Docker Swarm subnets in use on this host. Swarm overlays have their own namespaces, so they don't
+/// appear in the host's routes.
 pub fn swarm_nets() -> Vec<IpNet> {
     let all = fs::read_dir(DOCKERS).into_iter().flatten().flatten();
-    // They are called `1-` and the beginning of the network's id, containers by digits alone.
+    // Overlay namespaces are named `1-` plus a prefix of the network ID. Container namespaces have no hyphen.
     let overlays = all.map(|file| file.path()).filter(|path| path.to_string_lossy().contains('-'));
     let nets = overlays.filter_map(|path| {
         let there = Namespace::open(path.to_str()?).ok()?;
@@ -71,7 +71,7 @@ pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)
     });
     let mut links: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
     nets.for_each(|(index, net)| links.entry(index).or_default().push(net));
-    // Few links have an address: hundreds of a host's may be ports of bridges.
+    // Look up only links with an address, because a host may have hundreds of bridge ports.
     let foreign = links
         .into_iter()
         .filter_map(|(index, nets)| Some((read::name(&foreign(socket, index)?)?, nets)));

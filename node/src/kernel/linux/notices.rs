@@ -1,9 +1,8 @@
-//! The kernel's notifications about packet filters, routing rules, addresses and routes: what other programs do to ours
-//! is repaired at once, not only by the periodic comparison. And those about links, addresses and routing rules of the
-//! host, which plans depend on.
+//! Subscribes to netlink notifications. The reconciler uses them to repair changes by other programs
+//! immediately, and planning uses them to follow the host's links, addresses and routing rules.
 //!
-//! A notification only says that it is time to look. A socket keeps its namespace alive, so those in sandboxes are
-//! closed soon after the path leads elsewhere.
+//! A notification only triggers a read of the current state. A socket keeps its namespace alive, so sockets
+//! in a sandbox are closed soon after the sandbox terminates.
 
 use std::{
     collections::BTreeMap,
@@ -51,11 +50,11 @@ const ADDRESSES: u32 = 1 | 1 << (5 - 1) | 1 << (9 - 1);
 const ROUTES: u32 = 1 << (7 - 1) | 1 << (11 - 1);
 /// Buffer for one notification; the beginning of a longer one is enough.
 const ROOM: usize = 64 * 1024;
-/// Bytes of notifications that wait to be read; beyond them the kernel reports that it dropped some.
+/// Receive buffer size in bytes. On overflow, the kernel reports that it dropped notifications.
 const QUEUE: usize = 1024 * 1024;
-/// How often ended sandboxes are looked for.
+/// Interval between checks for terminated sandboxes.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Events that are read in one call.
+/// Maximum number of events per `epoll_wait`.
 const AT_ONCE: usize = 64;
 /// The epoll token of the host's packet filter.
 const HOST: u64 = 0;
@@ -79,12 +78,12 @@ struct Watched {
     /// The inode of its namespace: unique as long as a socket here is open.
     namespace: u64,
     notices: Option<Notices>,
-    /// Edits its packet filter. It stays open, because closing it after an edit blocks until the kernel has freed the
-    /// old rules, many times as long as the edit itself takes.
+    /// The socket for ruleset edits. It stays open, because closing it blocks until the kernel has freed the
+    /// old rules, which takes much longer than the edit.
     socket: Socket,
 }
 
-/// All subscriptions.
+/// The reconciler's subscriptions for the host and all sandboxes.
 #[derive(Debug)]
 pub(super) struct Watches {
     epoll: Epoll,
@@ -96,7 +95,7 @@ pub(super) struct Watches {
     removals: Removals,
     sandboxes: BTreeMap<String, Watched>,
     next: u64,
-    /// When ended sandboxes were last looked for.
+    /// The time of the last check for terminated sandboxes.
     looked: Instant,
 }
 
@@ -130,17 +129,17 @@ impl Watches {
         self.host.iter().for_each(Notices::forget);
     }
 
-    /// The same for the host's routing rules.
+    /// Discards notifications about the host's routing rules, which are read next.
     pub(super) fn begin_rules(&self) {
         self.rules.iter().for_each(Notices::forget);
     }
 
-    /// The same for the host's links.
+    /// Discards notifications about the host's links, which are read next.
     pub(super) fn begin_links(&self) {
         self.links.iter().for_each(Notices::forget);
     }
 
-    /// The host has links of ours with these indexes.
+    /// Sets the indexes of our links in the host's namespace.
     pub(super) fn handle_links(&mut self, ours: impl Iterator<Item = u32>) {
         self.removals = Removals::new(ours.collect());
     }
@@ -198,10 +197,11 @@ impl Watches {
         });
     }
 
-    /// Waits until one of our tables or routing rules was changed, or a link of ours on the host has lost something.
+    /// Waits until one of our tables or routing rules changes, or one of our host links loses an address or
+    /// route.
     ///
     /// # Errors
-    /// The kernel's notifications can't be waited for.
+    /// Polling the sockets failed.
     pub(super) async fn changed_by_others(&mut self, namespaces: &Namespaces) -> io::Result<()> {
         #[allow(
             deprecated,
@@ -222,7 +222,7 @@ impl Watches {
         }
     }
 
-    /// Reads all pending notifications; whether any is about our tables or rules.
+    /// Drains pending notifications, and returns whether any concerns our objects.
     fn is_told(&mut self) -> io::Result<bool> {
         let mut told = [EpollEvent::empty(); AT_ONCE];
         loop {
@@ -252,7 +252,7 @@ impl Watches {
     }
 }
 
-/// Tells when links, addresses or routing rules of the host have come, changed or gone.
+/// Reports changes to the host's links, addresses and routing rules.
 #[derive(Debug)]
 pub struct HostChanges(AsyncFd<Notices>);
 
@@ -260,7 +260,7 @@ impl HostChanges {
     /// Subscribes to the kernel's notifications.
     ///
     /// # Errors
-    /// The kernel sends none.
+    /// The netlink socket can't be opened.
     pub fn new() -> io::Result<Self> {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         let host = File::open("/proc/self/ns/net")?;
@@ -274,10 +274,10 @@ impl HostChanges {
         Ok(Self(changes))
     }
 
-    /// Waits for a change. Several at once are one.
+    /// Waits for a change. Pending changes are coalesced.
     ///
     /// # Errors
-    /// The kernel's notifications can't be waited for.
+    /// Polling the socket failed.
     pub async fn next(&self) -> io::Result<()> {
         loop {
             let mut ready = self.0.readable().await?;
@@ -290,7 +290,8 @@ impl HostChanges {
     }
 }
 
-/// Each container brings notifications about its links, and reading all links of a full host makes the next one wait.
+/// Filters out notifications about our own links. Otherwise each attach would trigger a dump of all links,
+/// which delays the next attach.
 fn is_not_our_link(kind: u16, message: &[u8]) -> bool {
     let link = message.get(super::socket::HEADER..).map(RawLink::of);
     let is_link = matches!(kind, nix::libc::RTM_NEWLINK | nix::libc::RTM_DELLINK);
@@ -330,7 +331,7 @@ impl Notices {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let fd = socket::socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-        // Beyond the system's limit if we have the right to; else the default stays.
+        // Exceeding the system limit requires privileges. Without them, the default size applies.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &QUEUE);
         Ok(Self { fd, is_ours })
     }
@@ -340,10 +341,10 @@ impl Notices {
         self.take(|_| ());
     }
 
-    /// Reads all pending notifications; whether any is about our tables or rules.
+    /// Drains pending notifications, and returns whether any passes the subscription's filter.
     fn about_ours(&self) -> bool {
         let mut about_ours = false;
-        // A dropped notification may have been about them.
+        // Assume that dropped notifications were relevant.
         self.take(|told| about_ours |= told.is_none_or(|told| self.is_about_ours(told)));
         about_ours
     }
@@ -363,7 +364,7 @@ impl Notices {
         loop {
             match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => take(buffer.get(..length)),
-                // Reported once in between, if notifications were dropped.
+                // The kernel reports an overflow once, and then resumes delivery.
                 Err(Errno::ENOBUFS) => take(None),
                 Err(_) => return,
             }

@@ -15,7 +15,7 @@ use super::{
 /// The name of the feature (`ethtool -k`).
 const FEATURE: &str = "tx-checksum-ip-generic";
 
-/// Numbers of ethtool (`linux/ethtool_netlink.h`).
+/// Constants from `linux/ethtool_netlink.h`.
 mod number {
     pub(super) const FEATURES_GET: u8 = 11;
     pub(super) const FEATURES_SET: u8 = 12;
@@ -28,7 +28,7 @@ mod number {
     pub(super) const BIT_NAME: u16 = 2;
 }
 
-/// Whether the network card calculates the checksums of what leaves by a link.
+/// Whether transmit checksum offload is enabled on a link.
 pub(super) fn is_on(namespace: &File, link: &str) -> io::Result<bool> {
     let answer = ask(namespace, number::FEATURES_GET, of_link(link))?;
     let read = answer.get(HEADER..).map(Read);
@@ -37,7 +37,7 @@ pub(super) fn is_on(namespace: &File, link: &str) -> io::Result<bool> {
     Ok(bits.all().any(|(_, bit)| Read(bit).text(number::BIT_NAME) == Some(FEATURE)))
 }
 
-/// Has the kernel calculate them.
+/// Disables transmit checksum offload on a link.
 pub(super) fn switch_off(namespace: &File, link: &str) -> io::Result<()> {
     // A bit that is named without a value is cleared.
     let bit = Attributes::default().text(number::BIT_NAME, FEATURE);

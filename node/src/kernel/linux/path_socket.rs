@@ -1,8 +1,8 @@
-//! Sends and receives test packets of paths, in the namespace of an overlay.
+//! Sends and receives path test packets in an overlay's namespace.
 //!
-//! They leave by the tunnel and arrive at the bridge, which has an address for them. Other frames never get to the
-//! socket, so it costs containers nothing. Checksums are left to the network card (`PACKET_VNET_HDR`), as for what
-//! containers send: a card that writes wrong ones is found out.
+//! Test packets leave through the tunnel, and are addressed to the peer's bridge. Other frames never reach
+//! the socket, so container traffic is not slowed down. Checksums are offloaded (`PACKET_VNET_HDR`) as for
+//! container traffic, which exposes network cards that compute them incorrectly.
 
 use std::{
     fs::File,
@@ -35,11 +35,11 @@ use super::{
     sandboxes::Sandboxes,
 };
 
-/// Bytes of `struct virtio_net_hdr`.
+/// Size of `struct virtio_net_hdr`.
 const HEADER: usize = 10;
-/// Its flag for a checksum that is still to be calculated (`VIRTIO_NET_HDR_F_NEEDS_CSUM`).
+/// `VIRTIO_NET_HDR_F_NEEDS_CSUM`: the checksum has not been computed yet.
 const UNFINISHED: u8 = 1;
-/// The largest frame.
+/// Maximum frame size in bytes.
 const ROOM: usize = 64 * 1024;
 
 sockopt_impl!(
@@ -55,18 +55,19 @@ sockopt_impl!(
 #[derive(Debug)]
 pub struct PathSockets(Namespaces);
 
-/// A socket in the namespace of one overlay, which it keeps alive. It knows bridge and tunnel by their indexes, so it
-/// ends with either of them.
+/// A packet socket in an overlay's namespace, which it keeps alive. It refers to the bridge and tunnel by
+/// index, so it fails if either is deleted.
 #[derive(Debug)]
 pub struct PathSocket {
     fd: AsyncFd<OwnedFd>,
     tunnel: LinkAddr,
-    /// Bound to the tunnel, whose frames all go to the bridge: it only gets an error, when the tunnel goes.
+    /// Detects deletion of the tunnel through a socket error. It receives no frames, because they all go to
+    /// the bridge.
     sentinel: AsyncFd<OwnedFd>,
 }
 
 impl PathSockets {
-    /// The namespaces are in this folder.
+    /// Uses the network namespaces mounted in `folder`.
     ///
     /// # Errors
     /// The folder's parent doesn't exist, or `/proc` is missing.
@@ -91,18 +92,18 @@ impl PathSockets {
         Ok(PathSocket { fd: fd?, tunnel, sentinel: sentinel? })
     }
 
-    /// Whether the network card calculates the checksums of what goes through a network's tunnel.
+    /// Whether checksum offload is enabled on a network's tunnel.
     ///
     /// # Errors
-    /// There is no such tunnel, or this kernel can't tell.
+    /// The tunnel doesn't exist, or the kernel doesn't support the query.
     pub fn has_offload(&self, network: NetworkId) -> io::Result<bool> {
         offload::is_on(&self.0.open(&Netns::Network(network))?, VXLAN)
     }
 
-    /// Has the kernel calculate them, for as long as the tunnel exists.
+    /// Disables checksum offload for the lifetime of a network's tunnel.
     ///
     /// # Errors
-    /// There is no such tunnel, or the kernel refuses.
+    /// The tunnel doesn't exist, or the kernel rejects the change.
     pub fn stop_offload(&self, network: NetworkId) -> io::Result<()> {
         offload::switch_off(&self.0.open(&Netns::Network(network))?, VXLAN)
     }
@@ -140,7 +141,7 @@ impl PathSocket {
             let frame = bytes.get(..length).and_then(|bytes| bytes.split_at_checked(HEADER));
             let Some(([flags, ..], frame)) = frame else { continue };
             if let Some((packet, is_right)) = Packet::decode(frame) {
-                // Between namespaces of one host nobody finishes it.
+                // Checksums are never computed for packets between namespaces on one machine.
                 return Ok((packet, is_right || flags & UNFINISHED != 0));
             }
         }

@@ -26,7 +26,7 @@ use super::{
     write,
 };
 
-/// Bytes of `struct fib_rule_hdr`.
+/// Size of `struct fib_rule_hdr`.
 const RULE_HEADER: usize = 12;
 /// `FRA_PROTOCOL`.
 const RULE_PROTOCOL: u16 = 21;
@@ -63,7 +63,8 @@ pub(super) fn look(namespace: &File, links: &BTreeMap<LinkName, SeenLink>) -> io
     Ok(seen)
 }
 
-/// Rules come in the kernel's order.
+/// Records a dumped rule. Must be called in dump order, to detect our rules that precede a foreign rule of
+/// equal priority.
 fn note_rule(seen: &mut Seen, family: Family, found: &RuleMessage) {
     if let Some(ours) = rule(family, found) {
         return seen.rules.push(ours);

@@ -1,9 +1,8 @@
-//! Duplicate address detection: asks a wire for an address before an endpoint gets it (RFC 5227, section 2.1; RFC
-//! 4862, section 5.4).
+//! Duplicate address detection, which checks a LAN for an address before an endpoint uses it (RFC 5227,
+//! section 2.1; RFC 4862, section 5.4).
 //!
-//! The kernel itself asks, by ARP and neighbour discovery, from a link on the same parent in a namespace that ends
-//! with the attempt. The link has no address, so these are probes: they claim nothing, and change no neighbour's
-//! cache.
+//! The kernel sends ARP and neighbour solicitations from a macvlan link in a temporary namespace. The link
+//! has no address, so the probes claim nothing and change no neighbour's cache.
 
 use std::{
     collections::BTreeMap,
@@ -42,19 +41,19 @@ use super::{
 
 /// Name of the probing link.
 const LINK: &str = "probe0";
-/// Number of probes for each address, and the time between them. RFC 5227 waits for seconds, for hosts that are just
-/// being plugged in; a container's start can't, and a host that has had its address for long answers at once.
+/// Number of probes per address, and their interval. RFC 5227 waits for seconds to catch hosts that are just
+/// connecting. That is too slow for a container start, and established hosts respond immediately.
 const MCAST_SOLICIT: u32 = 3;
 const RETRANS_TIME_MS: u32 = 60;
 /// Time for all probes and an answer to the last.
 const TIMEOUT: Duration = Duration::from_millis(220);
-/// How often answers are looked for.
+/// Interval between reads of the neighbour table.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The least MTU with which a link has IPv6.
+/// The minimum MTU for IPv6.
 const MTU: u32 = 1280;
 
-/// Finds the addresses that are in use on the wire of a host's link, and the MAC of each holder. Takes some 200 ms,
-/// unless all are in use.
+/// Returns the addresses that are in use on the LAN of `parent`, with their MAC addresses. Takes about 200
+/// ms, unless all are in use.
 ///
 /// # Errors
 /// There is no such link ([`io::ErrorKind::NotFound`]), or the probes can't be sent.
@@ -77,7 +76,8 @@ fn no_such_link(error: io::Error) -> io::Error {
     if is_that { io::ErrorKind::NotFound.into() } else { error }
 }
 
-/// Runs on a thread in a namespace of its own; `host` creates the link there from the host's.
+/// Sends the probes from the calling thread's temporary namespace. `host` is a socket in the host's
+/// namespace.
 fn ask(
     host: &mut Socket,
     own: &File,
@@ -90,8 +90,8 @@ fn ask(
     let link = Link::new(Mark::network(NetworkId([0; 16])), kind, MTU);
     let placement = Placement { into: Some(own), parent: Some(below) };
     all(host, write::add(&name, &link, &placement))?;
-    // The link's own link-local address needs no detection, which would come first. Fails without IPv6, which has
-    // none.
+    // Skip duplicate detection for the link-local address, which would delay the probes. Without IPv6 this
+    // fails harmlessly.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{LINK}/accept_dad"), "0");
     // The link must neither solicit routers nor take an address from them.
     let mut writer = settings::Writer::default();
@@ -137,7 +137,7 @@ fn probe_request(index: u32, address: IpAddr) -> Request {
     (RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE)
 }
 
-/// Those of the addresses that were resolved. The kernel also has entries for routers and others that spoke unasked.
+/// Returns the probed addresses that were resolved, ignoring unsolicited entries such as routers.
 fn answers(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Unspec;

@@ -1,18 +1,18 @@
-//! Processes in network namespaces: a container lives as long as its own do.
+//! Finds the processes in a network namespace, to determine whether its container is still running.
 
 use std::fs;
 
 use super::identity::{Namespace, NamespaceId};
 
-/// The process IDs that netnode sees.
+/// The PID namespace of netnode.
 const OWN_PIDS: &str = "/proc/self/ns/pid";
 
 /// A process that runs in a sandbox.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Process {
     pub(super) number: i32,
-    /// Whether it has other process IDs than the host, as containers do. What an administrator runs in a container's
-    /// network, such as `nsenter --net … tcpdump`, has those of the host, and doesn't keep the container alive.
+    /// Whether the process is in a separate PID namespace. An administrator's `nsenter --net … tcpdump` is
+    /// not, and so doesn't keep the container alive.
     pub(super) is_contained: bool,
 }
 
@@ -22,21 +22,22 @@ impl Process {
         Self { number, is_contained: matches!(pids, [Ok(there), Ok(own)] if there != own) }
     }
 
-    /// Whether it still runs there. If that can't be found out just now, it does.
+    /// Whether the process still runs in the namespace. Returns true on transient errors.
     pub(super) fn is_in(self, namespace: &Namespace) -> bool {
         namespace.is_at(&netns_path(self.number))
     }
 }
 
-/// The processes of the host, each with its network namespace, listed when one is looked for.
+/// A lazily loaded list of the host's processes and their network namespaces.
 #[derive(Debug, Default)]
 pub(super) struct Processes(Vec<(NamespaceId, i32)>);
 
 impl Processes {
-    /// A process that runs in a namespace; `contained`: one of a container.
+    /// Finds a process in the network namespace. With `contained`, it must be in a separate PID namespace.
     pub(super) fn find_in(&mut self, namespace: &Namespace, contained: bool) -> Option<Process> {
         let mut found = self.listed_in(namespace, contained);
-        // The last process may have ended after starting another one, with a PID that was passed already: look again.
+        // Scan twice: the last process may have exited after forking a child whose PID the scan had already
+        // passed.
         for _ in 0..2 {
             found = found.or_else(|| {
                 self.list();
@@ -61,7 +62,7 @@ impl Processes {
     }
 }
 
-/// The PID in a path.
+/// Extracts the PID from a path of the form `/proc/PID/…`.
 pub(super) fn pid_in(path: &str) -> Option<i32> {
     path.strip_prefix("/proc/")?.split('/').next()?.parse().ok()
 }

@@ -41,7 +41,7 @@ type Links = BTreeMap<LinkName, SeenLink>;
 /// Finds the name of a host's link by its index.
 pub(super) type Below<'a> = &'a (dyn Fn(u32) -> Option<LinkName> + Sync);
 
-/// Reads the links of a namespace. Without `below` it is the host's own.
+/// Reads the links of a namespace. `below` resolves parent links, and is `None` for the host's namespace.
 pub(super) fn look(namespace: &File, below: Option<Below<'_>>) -> io::Result<Links> {
     inside(namespace, || {
         let mut socket = Socket::route()?;
@@ -88,14 +88,14 @@ pub(super) fn raw_links(namespace: &File) -> io::Result<Vec<RawLink>> {
     links::dump(&mut inside(namespace, Socket::route)??)
 }
 
-/// A link of ours.
+/// A link that netnode created.
 #[derive(Clone, Debug)]
 pub struct MarkedLink {
-    /// Its owner.
+    /// Identifies the network or endpoint that owns the link.
     pub mark: Mark,
-    /// Its name.
+    /// The interface name.
     pub name: LinkName,
-    /// Whether it is up.
+    /// Whether the link is administratively up.
     pub up: bool,
 }
 
@@ -142,7 +142,7 @@ fn link(raw: &RawLink, names: &Parents, below: Below<'_>) -> Option<SeenLink> {
         let has_carrier = found.attributes.contains(&LinkAttribute::OperState(State::Up));
         let is = |setting, value| link.settings.get(&setting) == Some(&value);
         if has_carrier && is(Setting::DisableV6, 0) && !is(Setting::AddrGenMode, 1) {
-            // Until it is found among the addresses.
+            // The link-local address counts as lost until it appears in the address dump.
             link.lost.extend(link.mac.map(Implied::LinkLocal));
         }
     }
@@ -193,7 +193,7 @@ fn kind(found: &LinkMessage, parent: impl FnOnce() -> Option<LinkName>) -> Optio
     }
 }
 
-/// A VXLAN device, if it has the settings that we give it.
+/// Decodes a VXLAN device, or returns `None` if it is not configured like ours.
 fn vxlan(data: &[InfoVxlan]) -> Option<Kind> {
     let (mut vni, mut port, mut local, mut ours) = (None, None, None, false);
     let mut low_ports = false;
@@ -255,10 +255,10 @@ fn addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Res
         let net = local.or(address).and_then(|it| IpNet::new(it, found.header.prefix_len).ok());
         let (Some(net), Some(link)) = (net, at(links, names, found.header.index)) else { continue };
         if link.up && !flags.intersects(AddressFlags::Tentative | AddressFlags::Noprefixroute) {
-            // Until they are found among the routes.
+            // The implied routes count as lost until they appear in the route dump.
             link.lost.extend(Implied::by(net));
         }
-        // The kernel adds link-local addresses by itself.
+        // The kernel adds link-local addresses automatically.
         if found.header.scope != AddressScope::Link {
             link.addresses.insert(net, ours);
         } else if net.addr().is_ipv6() {
@@ -273,7 +273,7 @@ fn routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
         let mut message = RouteMessage::default();
         message.header.address_family = family;
         let Ok(found) = socket.dump(&RouteNetlinkMessage::GetRoute(message)) else {
-            // A kernel without IPv6 has no routes of it. Routes that can't be read aren't known to be lost.
+            // The kernel may lack IPv6. Routes that can't be read must not be reported as lost.
             let is_other =
                 |lost: &Implied| lost.net().addr().is_ipv4() != (family == AddressFamily::Inet);
             for link in links.values_mut() {
@@ -311,7 +311,7 @@ pub(super) fn uplinks(socket: &mut Socket, family: Family) -> io::Result<BTreeSe
     Ok(routes.filter(|route| leads_far(route)).flat_map(links_of).collect())
 }
 
-/// Whether a route leads beyond its link. Link-local ones don't, and every link has them.
+/// Whether the destination is not link-local. Every link has link-local routes.
 fn leads_far(found: &RouteMessage) -> bool {
     !found.attributes.iter().any(|attribute| match attribute {
         RouteAttribute::Destination(RouteAddress::Inet(to)) => to.is_link_local(),
@@ -320,7 +320,7 @@ fn leads_far(found: &RouteMessage) -> bool {
     })
 }
 
-/// The links that a route leads over: one, or those of all its next hops.
+/// The outgoing links of a route, including all next hops of a multipath route.
 fn links_of(found: &RouteMessage) -> Vec<u32> {
     let links = found.attributes.iter().flat_map(|attribute| match attribute {
         RouteAttribute::Oif(link) => vec![*link],

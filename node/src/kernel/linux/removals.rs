@@ -1,4 +1,4 @@
-//! Tells from the kernel's notifications whether a link of ours on the host has lost an address or a route.
+//! Detects from netlink notifications that one of our host links has lost an address or a route.
 
 use std::collections::BTreeSet;
 
@@ -10,23 +10,23 @@ use super::{
     socket::{HEADER, split},
 };
 
-/// Bytes of `struct ifinfomsg`.
+/// Size of `struct ifinfomsg`.
 const LINK_HEADER: usize = 16;
-/// Bytes of `struct rtmsg`.
+/// Size of `struct rtmsg`.
 const ROUTE_HEADER: usize = 12;
 /// Offset of the link's index in `struct ifinfomsg` and `struct ifaddrmsg`.
 const INDEX: usize = 4;
 
-/// Links by their indexes.
+/// Tracks our host links by index.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     ours: BTreeSet<u32>,
-    /// Those of them that have lost something.
+    /// The links that have lost an address or a route.
     harmed: BTreeSet<u32>,
 }
 
 impl Removals {
-    /// For a host with these links of ours. Later ones are known by their notifications.
+    /// Starts with these links. Links created later are learnt from notifications.
     pub(super) fn new(ours: BTreeSet<u32>) -> Self {
         Self { ours, harmed: BTreeSet::new() }
     }
@@ -39,7 +39,7 @@ impl Removals {
         }
     }
 
-    /// Whether a link that is still there has lost something since the last call.
+    /// Whether a link that still exists has lost an address or a route since the last call.
     pub(super) fn take_harmed(&mut self) -> bool {
         !std::mem::take(&mut self.harmed).is_disjoint(&self.ours)
     }

@@ -1,12 +1,12 @@
-//! The sandboxes of this host: the namespace of each is held open from its first endpoint until it has ended.
+//! Holds each sandbox's network namespace open, from its first endpoint until the sandbox terminates.
 //!
-//! A path is only a name. After `ip netns del` and `ip netns add`, or when a process has ended and its PID is reused,
-//! it leads to another namespace, perhaps to the host's own. So everything is done in the namespace that is held open,
-//! never in the one that the path leads to by then. Holding it keeps it alive, so it has to be released soon after the
-//! sandbox has ended.
+//! After `ip netns del` and `ip netns add`, or PID reuse, a path refers to a different namespace, possibly
+//! the host's. All operations therefore use the open namespace instead of its path. That keeps the namespace
+//! alive, so it must be released soon after the sandbox terminates.
 //!
-//! A sandbox ends when its path leads elsewhere, or with the last process in it. The latter counts for paths of processes,
-//! and for those that Docker's engine mounts: if the engine is down when a container ends, the mount stays.
+//! A mounted sandbox terminates when its path no longer refers to it. A sandbox attached by PID terminates
+//! with its last process. So does a Docker sandbox, whose mount remains if Docker is down when the container
+//! exits.
 
 use std::{
     collections::BTreeMap,
@@ -27,11 +27,11 @@ use super::{
     processes::{Process, Processes, pid_in},
 };
 
-/// Polling it reports mounts and unmounts (`proc_pid_mountinfo(5)`).
+/// Polling this file reports mounts and unmounts (`proc_pid_mountinfo(5)`).
 const MOUNTS: &str = "/proc/self/mountinfo";
-/// Ends of processes that are read in one call.
+/// Maximum number of process exits per `epoll_wait`.
 const AT_ONCE: usize = 64;
-/// After this time a sandbox of Docker's without a process was left behind. Before, its container may be starting.
+/// How long a new Docker sandbox may have no process before it counts as abandoned.
 const STARTING: Duration = Duration::from_mins(1);
 
 /// All sandboxes, by the path of their first attachment. Clones share them.
@@ -41,21 +41,21 @@ pub struct Sandboxes(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     held: Mutex<BTreeMap<String, OpenSandbox>>,
-    /// Reports the ends of the processes that are followed.
+    /// Reports the exits of watched processes.
     ends: Epoll,
 }
 
 #[derive(Debug)]
 struct OpenSandbox {
     namespace: Arc<Namespace>,
-    /// The number of [`Hold`]s, for endpoints or not.
+    /// The number of live [`Hold`]s.
     users: usize,
     since: Instant,
-    /// A process that runs in it, if the sandbox ends with the last one.
+    /// A process in the sandbox, if the sandbox terminates with its last process.
     process: Option<Followed>,
 }
 
-/// A process whose end is reported, where the kernel can do that (Linux 5.3).
+/// A process whose exit is reported through a pidfd, on Linux 5.3 and later.
 #[derive(Debug)]
 struct Followed {
     process: Process,
@@ -69,7 +69,7 @@ pub struct Hold {
     sandbox: String,
 }
 
-/// The path is the name of another sandbox, which outlived the process in its path.
+/// The path is registered for another sandbox, which has outlived the PID in that path.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the path is already registered for a different network namespace")]
 pub struct Taken;
@@ -88,11 +88,11 @@ impl Sandboxes {
         Ok(Self(Arc::new(Inner { held: Mutex::default(), ends })))
     }
 
-    /// Holds a namespace as the sandbox of a path. The host's own, and one that is held already, keeps its name: under
-    /// two names it would be two sandboxes, each without the other's endpoints.
+    /// Registers a namespace under a path and holds it. The host's namespace and already registered
+    /// namespaces keep their names, so that their endpoints are not split between two sandboxes.
     ///
     /// # Errors
-    /// The path is the name of another sandbox.
+    /// The path is registered for another sandbox.
     pub fn hold(&self, path: &str, namespace: Namespace) -> Result<Hold, Taken> {
         let hold = |sandbox: &str| Hold { sandboxes: self.clone(), sandbox: sandbox.to_owned() };
         if namespace.is_hosts() {
@@ -130,7 +130,7 @@ impl Sandboxes {
         self.held().is_empty()
     }
 
-    /// Those of the selected sandboxes that still exist. This may examine every process of the host.
+    /// Returns the selected sandboxes that still exist. This may examine every process on the host.
     pub fn look(&self, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let of = |(path, held): (&String, &OpenSandbox)| {
             let known = held.process.as_ref().map(|followed| followed.process);
@@ -148,9 +148,9 @@ impl Sandboxes {
                 Some(process) => processes.find_in(namespace, process.is_contained),
                 None if !is_dockers_mount(path) => return true,
                 None => match processes.find_in(namespace, true) {
-                    // Until then the engine's own helpers come and go there.
+                    // During startup, Docker's helper processes enter and leave the namespace.
                     None if since.elapsed() < STARTING => return true,
-                    // A container may share the process IDs of the host.
+                    // A container may share the host's PID namespace.
                     found => found.or_else(|| processes.find_in(namespace, false)),
                 },
             };
@@ -164,7 +164,7 @@ impl Sandboxes {
         there.map(|(path, ..)| path).collect()
     }
 
-    /// A process in a sandbox that was attached by one, and its namespace.
+    /// Returns the watched process and the namespace of a sandbox that was attached by PID.
     pub(super) fn process_of(&self, sandbox: &str) -> Option<(Process, Arc<Namespace>)> {
         pid_in(sandbox)?;
         let all = self.held();
@@ -195,7 +195,7 @@ impl Sandboxes {
         Followed { process, _end: end() }
     }
 
-    /// The map is valid after a panic as well: each change is one step.
+    /// Locks the map. Poisoning is harmless, because each update is a single step.
     fn held(&self) -> MutexGuard<'_, BTreeMap<String, OpenSandbox>> {
         self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -225,7 +225,7 @@ pub struct Ends {
 }
 
 impl Ends {
-    /// Reports what happens from now on.
+    /// Subscribes to process exits and mount changes.
     ///
     /// # Errors
     /// The process has no file descriptors left.
@@ -242,15 +242,15 @@ impl Ends {
         })
     }
 
-    /// Waits until a followed process ends, or a namespace may have been unmounted.
+    /// Waits until a watched process exits, or a namespace may have been unmounted.
     ///
     /// # Errors
-    /// It can't be waited for.
+    /// Polling failed.
     pub async fn next(&mut self) -> io::Result<()> {
         tokio::select! {
             ended = self.processes.readable() => {
                 let mut told = [EpollEvent::empty(); AT_ONCE];
-                // Each end is reported once, and a full buffer may have left some.
+                // Each exit is reported once. If the buffer was filled, more events may be pending.
                 if self.sandboxes.0.ends.wait(&mut told, EpollTimeout::ZERO)? < told.len() {
                     ended?.clear_ready();
                 }
@@ -261,9 +261,8 @@ impl Ends {
     }
 }
 
-/// Whether Docker's engine mounts the namespaces of its containers on paths like this one: `/run/docker/netns/ID`, or
-/// below another folder of its own. In `/run/netns` are those of `ip netns` and of other runtimes, which may start further
-/// processes in them.
+/// Whether the path looks like a Docker container's namespace, such as `/run/docker/netns/ID`. `/run/netns`
+/// is excluded, because `ip netns` and other runtimes may start more processes in those namespaces later.
 pub fn is_dockers_mount(path: &str) -> bool {
     let Some((folder, id)) = path.rsplit_once('/') else { return false };
     let is_own = folder.ends_with("/netns") && !["/run/netns", "/var/run/netns"].contains(&folder);

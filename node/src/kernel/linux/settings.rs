@@ -1,4 +1,5 @@
-//! Settings of links: read by netlink, and mostly written in `/proc/sys/net`, which shows those of the thread's namespace.
+//! Per-link sysctls. They are read through netlink, and mostly written through `/proc/sys/net`, which shows
+//! the calling thread's namespace.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -50,8 +51,8 @@ fn path(link: &LinkName, setting: Setting) -> (&'static str, String) {
 
 type Values = BTreeMap<Setting, u32>;
 
-/// Settings that the kernel reports with a link. With hundreds of namespaces this is much faster than a file for each:
-/// the more there are, the longer each takes to find. Without IPv6 (`ipv6.disable=1`) half of them are missing.
+/// Extracts the sysctls from a link message. This is much faster than `/proc/sys`, where lookups slow down
+/// with the number of namespaces. With `ipv6.disable=1`, the IPv6 values are missing.
 pub(super) fn of_link(attributes: &[LinkAttribute]) -> Values {
     // On an older kernel the value is missing, and reads as 0.
     static HAS_FORCE_FORWARDING: LazyLock<bool> =
@@ -166,16 +167,16 @@ pub(super) fn request(index: u32, setting: Setting, value: u32) -> Option<Reques
     Some((RouteNetlinkMessage::SetNeighbourTable(message), 0))
 }
 
-/// Changes settings in the thread's namespace.
+/// Writes sysctls in the calling thread's namespace.
 ///
-/// It opens each directory of [`ROOT`] once, because the kernel finds one by comparing those of all namespaces.
+/// Each directory of [`ROOT`] is opened only once, because the lookup scans the entries of all namespaces.
 #[derive(Default)]
 pub(super) struct Writer {
     directories: BTreeMap<&'static str, File>,
 }
 
 impl Writer {
-    /// Changes a setting. One that the kernel doesn't have is skipped.
+    /// Writes a sysctl, or does nothing if the kernel lacks it.
     pub(super) fn write(
         &mut self,
         link: &LinkName,

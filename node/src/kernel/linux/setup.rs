@@ -1,4 +1,5 @@
-//! Reads the host's own network setup: addresses, routing rules of others, and `br_netfilter`.
+//! Reads the host configuration that planning depends on: addresses, foreign routing rules and
+//! `br_netfilter`.
 
 use std::{io, sync::OnceLock};
 
@@ -66,7 +67,7 @@ fn rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {
     rules.collect()
 }
 
-/// Decodes a rule of others that looks up a table, or refuses packets.
+/// Decodes another program's rule, if it looks up a table or rejects packets.
 fn rule(family: Family, found: &RuleMessage) -> Option<ForeignRule> {
     let header = &found.header;
     let mut rule = ForeignRule::new(family, 0, header.table.into());
@@ -79,13 +80,13 @@ fn rule(family: Family, found: &RuleMessage) -> Option<ForeignRule> {
             RuleAttribute::Source(at) => rule.from = IpNet::new(*at, header.src_len).ok(),
             RuleAttribute::Destination(at) => rule.to = IpNet::new(*at, header.dst_len).ok(),
             RuleAttribute::SuppressPrefixLen(length) => rule.suppress = u8::try_from(*length).ok(),
-            // It stands for the host's own packets.
+            // `iif lo` matches locally generated packets.
             RuleAttribute::Iifname(name) if name == "lo" => {}
             RuleAttribute::Protocol(_) | RuleAttribute::Realm(_) => {}
             _ => rule.is_selective = true,
         }
     }
-    // All packets but a few, as in `not fwmark 51820`.
+    // An inverted rule, such as `not fwmark 51820`, matches nearly all packets.
     if header.flags.contains(RuleFlags::Invert) {
         (rule.from, rule.to, rule.is_selective) = (None, None, false);
     }

@@ -1,4 +1,4 @@
-//! A netlink socket: single requests, dumps, and many changes in one send.
+//! A blocking netlink socket, with single requests, dumps, batches and transactions.
 
 use std::{
     io,
@@ -23,15 +23,15 @@ use socket2::{Domain, Protocol, Type};
 
 /// Messages in one send: enough to make its cost negligible, while all their errors fit the receive buffer.
 pub(super) const BATCH: usize = 400;
-/// Longest wait for an answer, in seconds: the kernel takes longer only if none will come.
+/// Receive timeout in seconds. It expires only if the kernel will never respond.
 const PATIENCE_S: i64 = 10;
-/// Room for one datagram of a dump: the kernel makes them 32 KiB at most (`NLMSG_GOODSIZE` and `netlink_dump`).
+/// Buffer size for one datagram. Dump datagrams are at most 32 KiB (`NLMSG_GOODSIZE` and `netlink_dump`).
 const ROOM: usize = 64 * 1024;
-/// Attempts to read a dump that changes meanwhile.
+/// Maximum number of attempts at a dump that concurrent changes interrupt.
 const DUMPS: usize = 5;
-/// Bytes of netlink's header.
+/// Size of `struct nlmsghdr`, in bytes.
 pub(super) const HEADER: usize = 16;
-/// The most bytes that are kept of a dump that isn't rtnetlink's.
+/// Maximum total size of a raw dump, in bytes.
 const MAX_DUMP: usize = 64 * 1024 * 1024;
 /// Size of the send and the receive buffer, in bytes.
 const QUEUE: usize = 4 * 1024 * 1024;
@@ -46,11 +46,11 @@ pub(super) struct Socket {
 /// A change, and its flags such as `NLM_F_CREATE`.
 pub(super) type Request = (RouteNetlinkMessage, u16);
 
-/// A message of another netlink family than rtnetlink.
+/// A netlink message whose body is already encoded.
 pub(super) struct Raw {
-    /// Its type.
+    /// `nlmsg_type`.
     pub(super) kind: u16,
-    /// Its flags.
+    /// `nlmsg_flags`.
     pub(super) flags: u16,
     /// Everything after the netlink header.
     pub(super) body: Vec<u8>,
@@ -99,7 +99,7 @@ impl Socket {
         let fd = OwnedFd::from(socket2::Socket::new(family, Type::RAW, Some(protocol))?);
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
         setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(PATIENCE_S, 0))?;
-        // Beyond the system's limit if we have the right to; else the default stays.
+        // Exceeding the system limit requires privileges. Without them, the default size applies.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &QUEUE);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &QUEUE);
         Ok(Self { fd, sequence: 0 })
@@ -150,7 +150,8 @@ impl Socket {
         ))
     }
 
-    /// Sends many changes, [`BATCH`] at most. The kernel goes on after a failure; returns which failed, and why.
+    /// Sends up to [`BATCH`] changes, and returns the index and error of each failure. The kernel continues
+    /// after a failure.
     pub(super) fn batch(&mut self, requests: Vec<Request>) -> io::Result<Vec<(usize, io::Error)>> {
         let first = self.sequence.wrapping_add(1);
         let last = requests.len().saturating_sub(1);
@@ -164,7 +165,8 @@ impl Socket {
         self.failures(first, last)
     }
 
-    /// The errors among the answers to messages `first` and on; the one at `last` is always answered.
+    /// Collects the errors of a batch that starts at sequence number `first`. The message at index `last` is
+    /// always acknowledged.
     fn failures(&self, first: u32, last: usize) -> io::Result<Vec<(usize, io::Error)>> {
         let mut failed = Vec::new();
         self.messages(|header, message| {
@@ -230,8 +232,8 @@ impl Socket {
         ))
     }
 
-    /// Hands the objects of a dump over one by one, each without its header: nothing is kept, however many there are.
-    /// Objects that change meanwhile may be missing.
+    /// Streams a dump to `take` in constant memory, without netlink headers. Objects that change concurrently
+    /// may be missed.
     pub(super) fn stream_raw(
         &mut self,
         message: Raw,
@@ -250,7 +252,7 @@ impl Socket {
         })
     }
 
-    /// The notifications that have arrived, each without its header. It doesn't wait.
+    /// Returns the queued notifications without their headers. Never blocks.
     pub(super) fn pending(&self) -> io::Result<Vec<Vec<u8>>> {
         let (mut buffer, mut all, mut kept) = (vec![0; ROOM], Vec::new(), 0);
         while kept < QUEUE {
@@ -392,7 +394,7 @@ impl Socket {
     }
 }
 
-/// A piece of an answer.
+/// One item of a response.
 enum Part<'a> {
     /// A whole message, with its header.
     Message(&'a [u8]),

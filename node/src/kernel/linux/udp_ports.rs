@@ -1,12 +1,12 @@
-//! Who holds a UDP port of this host, as `/proc/net` tells it.
+//! Finds the owner of a UDP port in `/proc/net`, so that IPsec never delivers decrypted traffic to an
+//! unprivileged process.
 
 use std::{fs, io};
 
-/// Whether the kernel or root holds a port, and no other user. Sockets of tunnels are the kernel's own, which are
-/// listed as root's.
+/// Whether the port is bound, and only by root. The kernel's tunnel sockets are listed as root's.
 ///
 /// # Errors
-/// `/proc` is not there.
+/// `/proc` is not mounted.
 pub fn is_roots_port(port: u16) -> io::Result<bool> {
     let mut owners = Vec::new();
     for file in ["/proc/net/udp", "/proc/net/udp6"] {
@@ -20,7 +20,7 @@ pub fn is_roots_port(port: u16) -> io::Result<bool> {
     Ok(!owners.is_empty() && owners.iter().all(|user| *user == 0))
 }
 
-/// The users whose sockets have this port.
+/// The UIDs of the sockets bound to this port.
 fn owners_of(table: &str, port: u16) -> impl Iterator<Item = u32> {
     table.lines().skip(1).filter_map(move |line| {
         let mut columns = line.split_ascii_whitespace();

@@ -1,6 +1,7 @@
-//! The host's WireGuard link and its peers.
+//! Configures the host's WireGuard link and its peers.
 //!
-//! The link has no mark of ours: for all other parts of netnode it is an uplink, as that of any VPN.
+//! The link has no ownership mark, so the rest of netnode treats it as an uplink, like any other VPN
+//! interface.
 
 use std::{
     collections::BTreeSet,
@@ -31,21 +32,21 @@ use super::{
     write,
 };
 
-/// The most allowed IPs in one message: an attribute has 64 KiB at most.
+/// Maximum number of allowed IPs per message, because an attribute is limited to 64 KiB.
 const MAX_ALLOWED: usize = 1024;
 
-/// The link as it should be.
+/// The desired configuration of the WireGuard link.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct LinkSetup {
     /// WireGuard's private key.
     pub private: [u8; 32],
-    /// Its public key.
+    /// The public key that corresponds to `private`.
     pub public: Key,
-    /// Its UDP port.
+    /// The UDP listen port.
     pub port: u16,
-    /// Its addresses.
+    /// The addresses to assign to the link.
     pub addresses: Addresses,
-    /// Its MTU in bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
 }
 
@@ -57,19 +58,19 @@ pub struct WireGuardLink {
     family: u16,
 }
 
-/// What the kernel has of the link.
+/// The state of the WireGuard link, as read from the kernel.
 #[derive(Debug, Default)]
 pub struct SeenWireGuard {
-    /// Its public key.
+    /// The public key, if a private key is configured.
     pub public: Option<Key>,
-    /// Its UDP port.
+    /// The UDP listen port.
     pub port: u16,
-    /// Its peers.
+    /// The configured peers and their counters.
     pub device: Device,
 }
 
 impl WireGuardLink {
-    /// Has the kernel load WireGuard, and changes nothing else.
+    /// Opens the netlink sockets and loads the WireGuard module, without creating the link.
     ///
     /// # Errors
     /// [`io::ErrorKind::Unsupported`]: the kernel has no WireGuard.
@@ -79,10 +80,10 @@ impl WireGuardLink {
         Ok(Self { route: Socket::route()?, generic, family })
     }
 
-    /// Reads the link; `None` if there is none.
+    /// Reads the link, or returns `None` if it doesn't exist.
     ///
     /// # Errors
-    /// This process may not, or [`io::ErrorKind::AlreadyExists`]: a link of another kind has its name.
+    /// Permission is denied, or a link of another type has the name ([`io::ErrorKind::AlreadyExists`]).
     pub fn look(&mut self) -> io::Result<Option<SeenWireGuard>> {
         let parts = match self.generic.dump_raw(&self.message(WireguardCmd::GetDevice, Vec::new()))
         {
@@ -160,7 +161,8 @@ impl WireGuardLink {
         let there: BTreeSet<IpNet> =
             all.filter(|(link, _)| link.as_str() == LINK).map(|(_, net)| net).collect();
         let message = |net: &IpNet| write::address(index, net.addr(), net.prefix_len());
-        // First, since removing the first address of a subnet removes the others in it.
+        // Remove before adding, because removing a subnet's primary address also removes its secondary
+        // addresses.
         for stale in there.iter().filter(|net| !wanted.contains(net)) {
             self.change(RouteNetlinkMessage::DelAddress(message(stale)), 0)?;
         }
@@ -245,7 +247,7 @@ fn alone(address: Ipv4Addr) -> WireguardAllowedIp {
     WireguardAllowedIp(vec![family, IpAttribute::IpAddr(address.into()), IpAttribute::Cidr(32)])
 }
 
-/// Adds a peer of a dump. One with many allowed IPs comes in several parts.
+/// Merges a dumped peer into the device. A peer with many allowed IPs spans several messages.
 fn add(device: &mut Device, WireguardPeer(attributes): &WireguardPeer) {
     let key = attributes.iter().find_map(|attribute| match attribute {
         PeerAttribute::PublicKey(key) => Some(Key(*key)),

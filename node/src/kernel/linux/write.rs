@@ -38,15 +38,16 @@ const STATIC: u16 = 0x42;
 /// The metric of the kernel's own routes for IPv6 (`IP6_RT_PRIO_ADDRCONF`).
 const ADDRCONF: u32 = 256;
 
-/// The surroundings of a new link.
+/// The namespace and parent of a new link.
 pub(super) struct Placement<'a> {
     /// The namespace of the link, or of the other end of a veth pair.
     pub(super) into: Option<&'a File>,
-    /// The index of its parent.
+    /// The index of the parent link.
     pub(super) parent: Option<u32>,
 }
 
-/// The request that creates a link. The second end of a veth pair is created with the first: it has none.
+/// Builds the request that creates a link. Returns `None` for a veth peer, which is created with the other
+/// end.
 pub(super) fn add(name: &LinkName, link: &Link, placement: &Placement<'_>) -> Option<Request> {
     let mut message = LinkMessage::default();
     message.attributes = named(name, link);
@@ -260,7 +261,8 @@ pub(super) fn route(index: u32, way: &Route) -> RouteMessage {
     message
 }
 
-/// Adds a route or an address as the kernel does. A route of others with a higher metric stays, unused.
+/// Restores a route or address that the kernel had added automatically. A foreign route with a higher metric
+/// remains, unused.
 fn restore(index: u32, lost: Implied) -> Request {
     const LOCAL: u8 = nix::libc::RT_TABLE_LOCAL;
     let to = lost.net();
@@ -317,7 +319,7 @@ fn neighbour(index: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage 
     message
 }
 
-/// Corrects an entry that the kernel learnt by itself: only if it exists, and it goes on ageing.
+/// Updates the MAC of a dynamic neighbour entry, if it exists. The entry continues to age.
 fn learnt(index: u32, address: IpAddr, mac: Mac) -> Request {
     let mut message = neighbour(index, address, Some(mac));
     message.header.state = NeighbourState::Stale;

@@ -1,6 +1,7 @@
-//! IPsec by the kernel's `xfrm`: policies and security associations that carry our request id.
+//! Reads and changes the IPsec policies and security associations that carry our request ID, through `xfrm`.
 //!
-//! The key exchange calls it, not the reconciler of links: associations belong to pairs of hosts, not to networks.
+//! The key exchange uses this module directly, because associations belong to pairs of hosts rather than to
+//! networks.
 
 use std::{fs::File, io, net::IpAddr, sync::Arc, thread};
 
@@ -40,17 +41,17 @@ const CHECK_BITS: u32 = 128;
 /// The replay window, in words of 32 packets: several processors send and receive, so packets overtake one another.
 const WINDOW: u32 = 32;
 
-/// IPsec of this host.
+/// A handle to the host's IPsec state.
 #[derive(Clone, Debug)]
 pub struct Xfrm {
     host: Arc<File>,
 }
 
 impl Xfrm {
-    /// For the namespace that this process is in.
+    /// Opens this process's namespace.
     ///
     /// # Errors
-    /// `/proc` is not there.
+    /// `/proc` is not mounted.
     pub fn new() -> io::Result<Self> {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         Ok(Self { host: Arc::new(File::open("/proc/self/ns/net")?) })
@@ -78,10 +79,10 @@ impl Xfrm {
         })
     }
 
-    /// Makes the changes in order. Removing what is gone already is no failure.
+    /// Applies the changes in order. Removing a missing object is not an error.
     ///
     /// # Errors
-    /// The first error; the other changes were made all the same.
+    /// Returns the first error. The other changes are still applied.
     pub fn act(&self, changes: &[IpsecChange]) -> io::Result<()> {
         let mut socket = inside(&self.host, Socket::xfrm)??;
         let mut went = Ok(());
@@ -95,11 +96,11 @@ impl Xfrm {
     }
 }
 
-/// Whether this kernel can do what encrypted overlays need, for this underlay: tried in a namespace that ends with the
-/// attempt. The first attempt may take a while, because the kernel tests its algorithms.
+/// Tests in a temporary namespace whether the kernel supports encrypted overlays on this address family. The
+/// first call may be slow, because the kernel self-tests its algorithms.
 ///
 /// # Errors
-/// Nothing can be tried: this process may not create namespaces.
+/// This process is not allowed to create namespaces.
 pub fn has_ipsec(underlay: Family) -> io::Result<bool> {
     let attempt = move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
@@ -110,7 +111,7 @@ pub fn has_ipsec(underlay: Family) -> io::Result<bool> {
         .unwrap_or_else(|_| Err(io::Error::other("the thread that detects kernel features failed")))
 }
 
-/// The same, in a namespace that exists for such attempts.
+/// Tries to add a security association in a temporary namespace that the caller provides.
 pub(super) fn can_encrypt(namespace: File, underlay: Family) -> bool {
     let [from, to] = match underlay {
         Family::V4 => [1, 2].map(|last| IpAddr::from([192, 0, 2, last])),
@@ -153,7 +154,8 @@ fn request(change: &IpsecChange) -> Raw {
     Raw { kind: message.message_type(), flags: flags | NLM_F_REQUEST, body }
 }
 
-/// Requires ESP in transport mode, by any association that matches, or drops what no tunnel sends.
+/// Builds a policy that requires ESP in transport mode, or that blocks packets which don't come from a
+/// tunnel.
 fn policy_message(policy: Policy) -> policy::ModifyMessage {
     let user_policy_info = UserPolicyInfo {
         selector: selector(policy),
@@ -161,7 +163,7 @@ fn policy_message(policy: Policy) -> policy::ModifyMessage {
         ..UserPolicyInfo::default()
     };
     if policy.senders == Senders::Others {
-        // The other policies are looked at first.
+        // The policies with priority 0 are evaluated first.
         let user_policy_info =
             UserPolicyInfo { priority: 1, action: XFRM_POLICY_BLOCK, ..user_policy_info };
         return policy::ModifyMessage { user_policy_info, nlas: Vec::new() };
@@ -237,7 +239,7 @@ fn association(found: &state::ModifyMessage) -> Option<(Association, Made)> {
     ours.then_some((association, made))
 }
 
-/// Decodes a policy of ours, if it requires what it should.
+/// Decodes a policy, if it is ours and unmodified.
 fn policy(found: &policy::ModifyMessage) -> Option<Policy> {
     let info = &found.user_policy_info;
     let family = Family::BOTH.into_iter().find(|of| family_of(*of) == info.selector.family)?;
@@ -253,7 +255,7 @@ fn policy(found: &policy::ModifyMessage) -> Option<Policy> {
         .nlas
         .iter()
         .any(|attribute| matches!(attribute, XfrmAttrs::Template(all) if all.iter().any(same)));
-    // Others may drop packets as well: ours are told by their priority.
+    // The priority distinguishes our blocking policies from those of other programs.
     let is_ours = if senders == Senders::Others { out && info.priority == 1 } else { demands };
     (is_ours && policy.port > 0 && selector(policy) == info.selector).then_some(policy)
 }

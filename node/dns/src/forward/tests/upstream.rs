@@ -22,9 +22,8 @@ use crate::wire::Via;
 pub(super) struct Heard {
     pub(super) via: Via,
     pub(super) message: Message,
-    /// Its source address.
     pub(super) from: SocketAddr,
-    /// Its number among all queries, from 0.
+    /// The number of earlier queries.
     pub(super) number: usize,
 }
 

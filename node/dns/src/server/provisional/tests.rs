@@ -1,4 +1,4 @@
-//! A container that its engine has not described yet, beside a resolver that answers as Docker's does.
+//! Tests for containers that the engine has not described yet, with a mock of Docker's resolver.
 
 use std::{
     net::UdpSocket,

@@ -1,4 +1,5 @@
-//! Parts of tables that count packets in sets, and belong to a socket (Linux 5.12).
+//! Building blocks for `flows` and `sent`: socket-owned tables (Linux 5.12) that count packets per key in
+//! dynamic sets.
 
 use std::io;
 
@@ -13,11 +14,11 @@ use crate::kernel::linux::{
     socket::Socket,
 };
 
-/// The one chain of such a table.
+/// The only chain of a counting table.
 const CHAIN: &str = "count";
-/// Keys that are counted at a time; further ones are not.
+/// Maximum number of keys per set. Packets with additional keys are not counted.
 const MAX_KEYS: u32 = 65_535;
-/// How long a key is remembered without a packet, in milliseconds.
+/// Idle time after which a key expires, in milliseconds.
 const MEMORY_MS: u64 = 60_000;
 
 /// An expression by its name.
@@ -83,14 +84,14 @@ pub(super) fn count(set: &str, key: u32) -> Expression {
     ("dynset", update.number(dynset::KEY, key).nest(dynset::EXPRESSION, counter))
 }
 
-/// The name of a link, as rules compare it.
+/// Pads an interface name to the length that rules compare.
 pub(super) fn link(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.resize(LINK_NAME, 0);
     bytes
 }
 
-/// Hands over each key of a set, with its bytes and packets.
+/// Calls `take` with each key of a set, its byte count and its packet count.
 pub(super) fn read(
     socket: &mut Socket,
     family: u8,

@@ -1,4 +1,5 @@
-//! Decodes messages of `nf_tables`. Whatever our own tables never contain becomes `Other`.
+//! Decodes `nf_tables` messages into the planner's types. Constructs that our tables never use become
+//! `Other`.
 
 use netnode_plan::{
     host::firewall::{
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::kernel::linux::attributes::Read;
 
-/// The most fields in a key: the kernel's type number has room for 5.
+/// Maximum number of fields in a key, as limited by the 32-bit type number.
 const FIELDS: usize = 5;
 
 /// A chain's name, and its hook if it is a base chain.
@@ -90,7 +91,8 @@ pub(super) fn elements(read: Read<'_>) -> Elements {
         let element = Read(bytes);
         let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?.to_vec();
         let value = element.nested(set::ELEM_DATA).and_then(|value| value.get(data::VALUE));
-        // A catch-all element, or the end of a range, is never ours: its value tells it from those that are.
+        // We never create catch-all elements or interval ends. A placeholder value makes them compare as
+        // different.
         let plain = element.number(set::ELEM_FLAGS).unwrap_or(0) == 0;
         Some((key, if plain { value.unwrap_or_default().to_vec() } else { b"other".to_vec() }))
     };
@@ -242,7 +244,7 @@ fn payload(read: Read<'_>) -> Option<Expr> {
     Some(Expr::Payload { base, offset, length, into: at(expr::PAYLOAD_DREG)? })
 }
 
-/// An expression that decides about the packet, or changes it.
+/// Decodes verdicts, NAT and the other remaining expressions.
 fn decision(name: &str, read: Read<'_>) -> Option<Expr> {
     Some(match name {
         "nat" => nat(read)?,

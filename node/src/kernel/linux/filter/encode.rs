@@ -1,4 +1,4 @@
-//! Encodes edits of our tables as messages of `nf_tables`.
+//! Encodes the planner's edits and expressions as `nf_tables` messages.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Raw};
 
-/// Elements in one message: an attribute, such as the list of them, has 64 KiB at most.
+/// Maximum number of set elements per message, because an attribute is limited to 64 KiB.
 const ELEMENTS: usize = 500;
 
 /// The messages of an edit.
@@ -57,15 +57,15 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<Raw> {
     }
 }
 
-/// Every message names the table, each kind of message in an attribute of its own.
+/// Starts a message with our table's name. The attribute number depends on the message type.
 fn start(table: u16) -> Attributes {
     Attributes::default().text(table, TABLE)
 }
 
-/// Our rule in the chain of Docker's engine for others.
+/// Adds our accept rule to the `DOCKER-USER` chain.
 ///
-/// It has the form that every release of `iptables` can read: one that met a rule which it can't would refuse to do
-/// anything with the table, also for the engine.
+/// The rule uses only expressions that every `iptables` release can parse. Otherwise `iptables` would refuse
+/// to work on the table, which would break Docker.
 fn add_pass(scope: Scope, before: Option<u64>) -> Raw {
     // `struct xt_mark_mtinfo1`: the mark, its mask, and not inverted; padded to whole words of 64 bits.
     let mark = ENGINE_PASS.to_ne_bytes();
@@ -122,8 +122,8 @@ fn add_set(name: &str, set: &Set) -> Attributes {
         .number(set::DATA_LEN, length_of(&set.value))
 }
 
-/// The byte order in which `nft` prints keys (0) and values (1): that of the host or of the network (1 and 2 of its
-/// `enum byteorder`). The kernel only keeps it.
+/// Encodes the byte order in which `nft` prints keys (`which` = 0) or values (1). In its `enum byteorder`, 1
+/// is host order and 2 is network order. The value is opaque to the kernel.
 fn order(which: u8, fields: &[Field]) -> Vec<u8> {
     let order: u32 = match fields {
         [Field::Mark | Field::Link] => 1,
@@ -134,8 +134,8 @@ fn order(which: u8, fields: &[Field]) -> Vec<u8> {
     vec![which, 4, a, b, c, d]
 }
 
-/// The type by which `nft` prints keys and values (its `enum datatypes`), 6 bits for each field. The kernel only keeps
-/// it.
+/// The type that `nft` uses to print keys and values (`enum datatypes`), with 6 bits per field. The value is
+/// opaque to the kernel.
 pub(super) fn type_of(fields: &[Field]) -> u32 {
     fields.iter().fold(0, |number, field| (number << 6) | number_of(*field))
 }
@@ -383,8 +383,8 @@ fn write_segment(from: Register) -> Attributes {
         .number(expr::EXTHDR_OP, expr::TCP_OPTION)
 }
 
-/// A word that begins one of the old 16-byte registers is encoded by the number of that register (`NFT_REG_1` and on),
-/// the others by numbers of their own (`NFT_REG32_00` and on).
+/// Encodes a register. Offsets aligned to 16 bytes use the legacy numbers (from `NFT_REG_1`), and other
+/// offsets use the 32-bit numbers (from `NFT_REG32_00`).
 pub(super) fn register(Register(word): Register) -> u32 {
     let word = u32::from(word);
     if word.is_multiple_of(4) { 1 + word / 4 } else { 8 + word }

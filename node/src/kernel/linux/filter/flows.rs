@@ -1,7 +1,7 @@
-//! Counts who talks to whom on a network's bridge, for as long as somebody holds the [`FlowCounter`].
+//! Counts traffic by source and destination on a network's bridge, while a [`FlowCounter`] exists.
 //!
-//! The table belongs to its socket: the kernel removes both together, also if this process is killed. So nothing is
-//! counted, and no packet takes longer, when nobody asks.
+//! The table is owned by a socket, so the kernel removes it even if this process is killed. Packets therefore
+//! incur no overhead while no client is watching.
 
 use std::{
     collections::BTreeMap,
@@ -35,21 +35,20 @@ const NAME: &str = "netnode-flows";
 /// `NF_BR_PRE_ROUTING`.
 const PREROUTING: u32 = 0;
 const TCP: u8 = 6;
-/// Offset of TCP's flags, and the flags SYN and ACK: a packet with the first alone begins a connection.
+/// Offset of the TCP flags. A packet with SYN but without ACK opens a connection.
 const TCP_FLAGS: u32 = 13;
 const SYN: u8 = 0x02;
 const SYN_ACK: u8 = 0x12;
 
-/// A version of IP, and what a rule needs of it.
+/// The set names and header layout for one IP version.
 struct Version {
-    /// The type of frames with it.
     ethertype: [u8; 2],
     bytes: &'static str,
     opened: &'static str,
     /// Offset of the source address, which the destination follows.
     source: u32,
     length: u32,
-    /// The registers for both.
+    /// The kernel's register numbers for the source and destination addresses.
     registers: [u32; 2],
 }
 
@@ -72,7 +71,7 @@ const VERSIONS: [Version; 2] = [
     },
 ];
 
-/// Counts on the bridges of networks.
+/// Creates a [`FlowCounter`] for any network on this host.
 #[derive(Debug)]
 pub struct FlowCounters(Namespaces);
 
@@ -80,21 +79,21 @@ pub struct FlowCounters(Namespaces);
 #[derive(Debug)]
 pub struct FlowCounter {
     socket: Socket,
-    /// The namespace that it counts in.
+    /// The namespace that contains the table.
     at: NamespaceId,
 }
 
-/// What endpoints of this host sent from one address to another.
+/// The traffic that local endpoints sent from one address to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowCount {
     /// Bytes of IP packets.
     pub bytes: u64,
-    /// TCP connections begun.
+    /// The number of TCP connections opened.
     pub opened: u64,
 }
 
 impl FlowCounters {
-    /// The namespaces are in this folder.
+    /// Uses the network namespaces mounted in `folder`.
     ///
     /// # Errors
     /// The folder's parent doesn't exist, or `/proc` is missing.
@@ -103,7 +102,7 @@ impl FlowCounters {
         Ok(Self(Namespaces::lasting(host, folder, sandboxes)?))
     }
 
-    /// Begins to count.
+    /// Installs the counting table on a network's bridge.
     ///
     /// # Errors
     /// The network has no bridge on this host, or the kernel is older than Linux 5.12.
@@ -133,7 +132,7 @@ impl FlowCounters {
         Ok(FlowCounter { socket, at: NamespaceId::of(&there.metadata()?) })
     }
 
-    /// Whether a counter counts in the namespace that a network has now: it may have been made anew.
+    /// Whether the counter belongs to the network's current namespace, which may have been recreated.
     pub fn is_of(&self, counter: &FlowCounter, network: NetworkId) -> bool {
         let there = self.0.open(&Netns::Network(network)).and_then(|there| there.metadata());
         there.is_ok_and(|there| NamespaceId::of(&there) == counter.at)
@@ -141,7 +140,7 @@ impl FlowCounters {
 }
 
 impl FlowCounter {
-    /// What was counted so far, by source and destination.
+    /// Reads the totals by source and destination.
     ///
     /// # Errors
     /// The kernel can't be read.

@@ -1,4 +1,4 @@
-//! Reads the tables of Docker's engine. They are never changed, but for our rule in its chain for others.
+//! Reads Docker's nftables tables. The only change that netnode makes to them is one rule in `DOCKER-USER`.
 
 use std::{collections::BTreeMap, io};
 
@@ -61,7 +61,7 @@ pub(super) fn family(scope: Scope) -> u8 {
     }
 }
 
-/// The comment of our rule, as `nft` and `iptables` have it: its type, its length, and a text that ends with zero.
+/// Encodes our rule's comment as `nft` and `iptables` do: type, length and NUL-terminated text.
 pub(super) fn comment() -> Vec<u8> {
     let text = [ENGINE_COMMENT.as_bytes(), &[0]].concat();
     [vec![0, u8::try_from(text.len()).unwrap_or(u8::MAX)], text].concat()

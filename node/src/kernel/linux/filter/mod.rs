@@ -1,15 +1,15 @@
-//! The packet filter of a namespace, by nfnetlink: read as a whole, changed in transactions.
+//! Reads a namespace's nftables ruleset and changes it in transactions, through nfnetlink.
 //!
-//! | module | what it owns |
+//! | module | purpose |
 //! | --- | --- |
-//! | `encode`, `decode` | edits to messages, messages to tables |
-//! | `counting` | parts of the tables that count packets |
-//! | `flows` | counters of who talks to whom, while somebody looks |
-//! | `sent` | counters of packets to other hosts inside of WireGuard |
-//! | `foreign` | the tables of Docker's engine |
-//! | `trace` | test packets, and the rules that they match |
-//! | `moved_resolver` | DNS queries in a container that has moved Docker's resolver to another address |
-//! | `names` | the redirection of port 53 to a sandbox's DNS server |
+//! | `encode`, `decode` | convert between the planner's types and netlink messages |
+//! | `counting` | building blocks for tables that count packets |
+//! | `flows` | on-demand traffic counters by source and destination |
+//! | `sent` | counters of packets sent to each host over WireGuard |
+//! | `foreign` | reads Docker's tables |
+//! | `trace` | traces test packets through the host's firewalls |
+//! | `moved_resolver` | DNS in containers that have moved Docker's resolver to another address |
+//! | `dns_redirect` | redirects port 53 to a sandbox's DNS server |
 //! | `numbers` | the kernel's constants |
 
 mod counting;
@@ -51,13 +51,13 @@ use super::{
     socket::{Raw, Socket},
 };
 
-/// Attempts to read what changes meanwhile.
+/// Maximum number of attempts to get a consistent read while the ruleset is changing.
 const LOOKS: usize = 5;
-/// Bytes of `struct nfgenmsg`.
+/// Size of `struct nfgenmsg`.
 const HEADER: usize = 4;
 
-/// Reads the packet filter of a namespace. `before` is still valid if the kernel's generation is the same, except for
-/// the table of frames: before Linux 6.16 its chains disappear with their link without a new generation.
+/// Reads the ruleset of a namespace, reusing `before` if the generation is unchanged. The `netdev` table is
+/// always reread: before Linux 6.16, its chains disappear with their link without a new generation.
 pub(super) fn look(namespace: &File, before: Option<&SeenFirewall>) -> io::Result<SeenFirewall> {
     let mut socket = inside(namespace, Socket::netfilter)??;
     let mut now = generation(&mut socket)?;
@@ -94,12 +94,12 @@ pub(super) fn edit(socket: &mut Socket, generation: u32, edits: &Edits) -> io::R
     socket.transact(messages)
 }
 
-/// Whether a notification is about our table or something in it, or about the chain that Docker's engine has for others.
-/// All messages name their table first.
+/// Whether a notification concerns our table or the `DOCKER-USER` chain. Every message type has the table
+/// name as its first attribute.
 pub(super) fn is_about_ours(kind: u16, message: &[u8]) -> bool {
     let read = message.get(super::socket::HEADER..).and_then(body);
     let named = read.and_then(|read| read.text(table::NAME));
-    // The engine makes it when it starts, and others flush it.
+    // Docker creates this chain at startup, and other programs flush it.
     let chain = read.and_then(|read| match kind & 0xff {
         NEWCHAIN => read.text(chain::NAME),
         NEWRULE | DELRULE => read.text(rule::CHAIN),
@@ -108,14 +108,14 @@ pub(super) fn is_about_ours(kind: u16, message: &[u8]) -> bool {
     kind != (NFTABLES << 8 | NEWGEN) && (named == Some(TABLE) || chain == Some(ENGINE_USER))
 }
 
-/// The generation of a namespace's packet filter: each change counts it up.
+/// Reads the ruleset's generation number, which each transaction increments.
 pub(super) fn generation(socket: &mut Socket) -> io::Result<u32> {
     let answer = socket.ask_raw(message(GETGEN, 0, UNSPEC, &[]))?;
     let id = body(&answer).and_then(|read| read.number(GEN_ID));
     id.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Our tables, as far as they exist.
+/// Reads our table in each layer that has one.
 fn tables(socket: &mut Socket) -> io::Result<Tables> {
     let mut tables = Tables::new();
     for layer in [Layer::Packets, Layer::Frames, Layer::Bridges] {

@@ -1,11 +1,11 @@
-//! Queries that a container's own rules translate to the real port of Docker's resolver.
+//! Intercepts DNS queries that a container's own NAT rules send to the real port of Docker's resolver.
 //!
-//! The nodes of kind rewrite Docker's rules, so that they and their pods ask the gateway's address. Such a query arrives
-//! at the resolver's address from outside of the loopback, at a port that only those rules know. It is handed to our
-//! socket, and its answer gets that port back. Our own questions to Docker's resolver, which its rules don't translate
-//! in such a container, go to the port that was learnt this way.
+//! Nodes of `kind` (Kubernetes in Docker) rewrite Docker's rules, so that they and their pods query the
+//! gateway address. Such a query reaches the resolver's address from a non-loopback source, on a port that
+//! only those rules know. We redirect it to our socket, and restore the port in the response. Docker's rules
+//! no longer translate our own queries to its resolver, so they are sent to the learnt port.
 //!
-//! Must never use connection tracking, for the reason given in `names`.
+//! These rules must not use connection tracking, for the reason given in `dns_redirect`.
 
 use std::io;
 
@@ -30,10 +30,10 @@ const QUERIES: &str = "queries";
 const ANSWERS: &str = "answers";
 /// Maps a protocol to the port of Docker's resolver.
 const ENGINE_PORTS: &str = "engine-ports";
-/// Maps a client's protocol, address and port to the port that it asked. The kernel bounds it at 65,535 entries;
-/// further clients are left to Docker's resolver.
+/// Maps a client's protocol, address and port to the original destination port. Beyond the kernel's limit of
+/// 65,535 entries, clients are left to Docker's resolver.
 const ASKED_PORTS: &str = "asked-ports";
-/// Life of an unused entry: longer than a query waits, or a connection idles.
+/// Idle timeout of a map entry. It exceeds the query timeout and the idle timeout of TCP connections.
 const LIFE_MS: u64 = 15_000;
 /// The types by which `nft` prints elements, six bits for each part of a key.
 const ADDRESS_TYPE: u32 = 7;
@@ -63,10 +63,10 @@ enum Step {
     WritePort(Protocol, End),
 }
 
-/// Adds the rules to the table that this socket owns, unless it has them. Our server listens on `port`.
+/// Adds the rules to the table that this socket owns, if they are missing. Our server listens on `port`.
 ///
 /// # Errors
-/// The kernel refused them; nothing changed.
+/// The kernel rejected the transaction, and nothing changed.
 pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) -> io::Result<()> {
     let named = |name| Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
     if socket.ask_raw(message(GETCHAIN, 0, IP, &named(QUERIES).end())).is_ok() {

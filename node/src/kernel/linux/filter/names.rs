@@ -1,15 +1,15 @@
-//! Redirects port 53 of a DNS server's address to the port that it listens on; its answers come from port 53.
+//! Redirects port 53 of the DNS address to the port that our server listens on, and rewrites responses to
+//! come from port 53.
 //!
-//! So port 53 itself stays free for a DNS server in the container, which usually listens on all addresses. The ports
-//! are rewritten right beside our socket: everything else in the sandbox, other programs' rules and connection
-//! tracking included, sees port 53. This isn't NAT, which would need connection tracking in each sandbox and cost TCP
-//! 3 to 7 %.
+//! This leaves port 53 free for a DNS server in the container, which usually binds all addresses. Ports are
+//! rewritten at the hooks closest to our socket, so other rules and connection tracking see port 53. NAT is
+//! avoided because it needs connection tracking in each sandbox, which costs 3 to 7 % of TCP throughput.
 //!
-//! Docker has a resolver of its own in the sandboxes of its networks, at the same address: its rules translate port 53
-//! to that. Ours come first, and hide the port from them; only what we ask that resolver ourselves passes, by its mark.
+//! Docker's embedded resolver uses the same address, with NAT rules for port 53. Our rules run first and hide
+//! the port from Docker's rules. Only our own queries to that resolver pass, identified by their mark.
 //!
-//! The table is owned by the socket that created it (Linux 5.12): nobody else can flush it, and it disappears when the
-//! socket is closed.
+//! The table is owned by the socket that created it (Linux 5.12). Other programs can't flush it, and it
+//! disappears when the socket is closed.
 
 use std::{
     io::{self, ErrorKind},
@@ -39,14 +39,14 @@ pub(super) const OUT: BaseChain = BaseChain { name: "out", hook: 3, priority: -3
 const AFTER_NAT: BaseChain = BaseChain { name: "after-nat", hook: 3, priority: -90 };
 /// The only register that is needed.
 pub(super) const FIRST: Register = Register(0);
-/// The first byte of IPv4 addresses of the loopback.
+/// The first byte of IPv4 loopback addresses.
 pub(super) const LOOPBACK: u8 = 127;
 
-/// The resolver that Docker has in the sandboxes of its networks: its own rules lead there.
+/// The address of Docker's embedded resolver, before Docker's NAT rules translate it.
 pub(in super::super) const ENGINE: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(ENGINE_ADDRESS, 53));
 pub(super) const ENGINE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The mark of our own questions to that resolver.
+/// The packet mark of our own queries to Docker's resolver.
 pub(in super::super) const ENGINE_MARK: u32 = 0x6e6e_0035;
 
 pub(super) struct BaseChain {

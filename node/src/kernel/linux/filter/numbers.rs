@@ -94,7 +94,7 @@ pub(super) mod set {
     pub(in super::super) const DATA_LEN: u16 = 7;
     pub(in super::super) const ID: u16 = 10;
     pub(in super::super) const DESCRIPTION: u16 = 9;
-    /// In the description: the most elements.
+    /// The maximum number of elements, nested in `DESCRIPTION`.
     pub(in super::super) const SIZE: u16 = 1;
     pub(in super::super) const TIMEOUT: u16 = 11;
     pub(in super::super) const USERDATA: u16 = 13;
@@ -122,7 +122,7 @@ pub(super) mod dynset {
     pub(in super::super) const KEY: u16 = 4;
     pub(in super::super) const DATA: u16 = 5;
     pub(in super::super) const EXPRESSION: u16 = 7;
-    /// Adds an element, or makes it new again.
+    /// Adds an element, or resets its timeout.
     pub(in super::super) const UPDATE: u32 = 1;
     pub(in super::super) const DELETE: u32 = 2;
 }
@@ -161,7 +161,7 @@ pub(super) mod expr {
     pub(in super::super) const DATA: u16 = 2;
     pub(in super::super) const META_DREG: u16 = 1;
     pub(in super::super) const META_KEY: u16 = 2;
-    /// The type of the frame.
+    /// The frame's Ethernet type.
     pub(in super::super) const PROTOCOL: u32 = 1;
     pub(in super::super) const IIFNAME: u32 = 6;
     pub(in super::super) const OIFNAME: u32 = 7;
@@ -259,7 +259,7 @@ pub(super) mod expr {
     /// `NFT_LIMIT_PKT_BYTES`, and `NFT_LIMIT_F_INV`.
     pub(in super::super) const OF_BYTES: u32 = 1;
     pub(in super::super) const OVER: u32 = 1;
-    /// Bytes that a token bucket holds beyond those of one second: two packets that are not segmented yet.
+    /// Token bucket capacity beyond one second of traffic, in bytes. It fits two packets before segmentation.
     pub(in super::super) const BURST: u32 = 128 * 1024;
     pub(in super::super) const NUMGEN_DREG: u16 = 1;
     pub(in super::super) const NUMGEN_MODULUS: u16 = 2;

@@ -1,7 +1,7 @@
-//! Counts the packets that this host sends to each address on its WireGuard link: WireGuard itself counts all that go
-//! through one relay together.
+//! Counts the packets that this host sends to each address over WireGuard. WireGuard's own counters combine
+//! all destinations behind a relay.
 //!
-//! The table belongs to its socket, as that of `flows.rs` does.
+//! The table is owned by a socket, and disappears when the socket is closed.
 
 use std::{collections::BTreeMap, io, net::Ipv4Addr};
 
@@ -18,17 +18,17 @@ use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
 const NAME: &str = "netnode-sent";
 const SET: &str = "hosts";
-/// `NF_INET_LOCAL_OUT`: what a relay forwards is not counted.
+/// `NF_INET_LOCAL_OUT`, which excludes relayed packets.
 const OUTPUT: u32 = 3;
-/// Offset of the destination in a header of IPv4.
+/// Offset of the destination address in an IPv4 header.
 const DESTINATION: u32 = 16;
 
-/// Counts until it is dropped.
+/// Counts outgoing WireGuard packets by destination, until it is dropped.
 #[derive(Debug)]
 pub struct SentCounter(Socket);
 
 impl SentCounter {
-    /// Begins to count.
+    /// Installs the counting table.
     ///
     /// # Errors
     /// The kernel is older than Linux 5.12.
@@ -54,7 +54,7 @@ impl SentCounter {
         Ok(Self(socket))
     }
 
-    /// The packets so far. An address that got none for a minute is forgotten.
+    /// Reads the packet count of each destination. A destination expires after one idle minute.
     ///
     /// # Errors
     /// The kernel can't be read.

@@ -1,4 +1,4 @@
-//! Messages that are encoded decode to the same, without a kernel in between.
+//! Round-trip tests for the encoder and decoder, which need no kernel.
 
 use std::collections::BTreeMap;
 
@@ -153,7 +153,7 @@ fn elements_that_one_dump_skips_are_found_by_the_next() {
     let mut set = Set::default();
     fill(&mut set, || looks.next().unwrap()).unwrap();
     assert_eq!((set.elements == all, looks.next().is_some()), (true, false));
-    // A dump of one message is believed at once; longer ones that never agree are an error.
+    // A single-message dump is accepted immediately. Longer dumps that never agree are an error.
     let mut set = Set::default();
     let mut times = 0;
     let mut look = |each| {

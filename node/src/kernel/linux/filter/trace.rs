@@ -30,7 +30,7 @@ use crate::kernel::linux::{
 
 /// How often a packet is sent before it counts as dropped: rules may drop a share of the packets.
 const ATTEMPTS: usize = 3;
-/// The wait for packets that another CPU handles.
+/// Time to wait for packets that are processed on another CPU.
 const DELAY: Duration = Duration::from_millis(20);
 
 /// Tests [`MAX_PACKETS`] packets at most. Only one test may run at a time.
@@ -71,7 +71,7 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
     Ok(outcomes)
 }
 
-/// Whether another program has a chain that packets pass.
+/// Whether another program has installed a base chain.
 pub(in super::super) fn has_foreign_chains(socket: &mut Socket) -> io::Result<bool> {
     let is_foreign = |bytes: &Vec<u8>| {
         let read = body(bytes).filter(|read| read.get(chain::HOOK).is_some());
@@ -112,7 +112,7 @@ impl TestTable {
         let new = |kind, flags, attributes: Attributes| {
             message(kind, NLM_F_CREATE | flags, INET, &attributes.end())
         };
-        // The first two messages remove what an interrupted test has left.
+        // Creating and deleting the table first removes any leftover from an interrupted test.
         let mut messages = vec![batch(BATCH_BEGIN, &[]), new(NEWTABLE, 0, Self::name())];
         messages.push(message(DELTABLE, 0, INET, &Self::name().end()));
         messages.push(new(NEWTABLE, 0, Self::name()));
