@@ -57,6 +57,11 @@ impl Attributes {
         self.bytes(kind | NESTED, inner)
     }
 
+    pub(super) fn append(mut self, other: &Self) -> Self {
+        self.0.extend(&other.0);
+        self
+    }
+
     pub(super) fn end(self) -> Vec<u8> {
         self.0
     }

@@ -7,7 +7,7 @@ use netnode_plan::host::firewall::LINK_NAME;
 
 use super::{
     body, message,
-    numbers::{self, GETSETELEM, LIST_ELEM, data, dynset, expr},
+    numbers::{self, GETSETELEM, data, dynset, expr},
 };
 use crate::kernel::linux::{
     attributes::{Attributes, Read},
@@ -15,31 +15,17 @@ use crate::kernel::linux::{
 };
 
 /// The only chain of a counting table.
-const CHAIN: &str = "count";
+pub(super) const CHAIN: &str = "count";
 /// Maximum number of keys per set. Packets with additional keys are not counted.
 const MAX_KEYS: u32 = 65_535;
 /// Idle time after which a key expires, in milliseconds.
 const MEMORY_MS: u64 = 60_000;
 
-/// An expression by its name.
-pub(super) type Expression = (&'static str, Attributes);
-
 fn new() -> Attributes {
     Attributes::default()
 }
 
-pub(super) fn table(name: &str) -> Attributes {
-    use numbers::table::{FLAGS, NAME, OWNER};
-    new().text(NAME, name).number(FLAGS, OWNER)
-}
-
-pub(super) fn chain(table: &str, hook: u32) -> Attributes {
-    use numbers::chain::{HOOK, HOOKNUM, NAME, PRIORITY, TABLE, TYPE};
-    let hook = new().number(HOOKNUM, hook).signed(PRIORITY, 0);
-    new().text(TABLE, table).text(NAME, CHAIN).nest(HOOK, hook).text(TYPE, "filter")
-}
-
-/// A set whose keys have so many bytes.
+/// Defines a dynamic set with keys of `length` bytes.
 pub(super) fn set(table: &str, name: &str, id: u32, length: u32) -> Attributes {
     use numbers::set;
     new()
@@ -53,32 +39,14 @@ pub(super) fn set(table: &str, name: &str, id: u32, length: u32) -> Attributes {
         .bytes(set::TIMEOUT, &MEMORY_MS.to_be_bytes())
 }
 
-pub(super) fn rule(table: &str, expressions: Vec<Expression>) -> Attributes {
-    use numbers::rule::{CHAIN as IN_CHAIN, EXPRESSIONS, TABLE};
-    let list = expressions.into_iter().fold(new(), |list, (name, inner)| {
-        list.nest(LIST_ELEM, new().text(expr::NAME, name).nest(expr::DATA, inner))
-    });
-    new().text(TABLE, table).text(IN_CHAIN, CHAIN).nest(EXPRESSIONS, list)
-}
-
-/// Loads a fact of a packet into the first register.
-pub(super) fn meta(key: u32) -> Expression {
-    ("meta", new().number(expr::META_KEY, key).number(expr::META_DREG, 1))
-}
-
-/// Compares the first register.
-pub(super) fn compare(operation: u32, value: &[u8]) -> Expression {
-    let what = new().number(expr::CMP_SREG, 1).number(expr::CMP_OP, operation);
-    ("cmp", what.nest(expr::CMP_DATA, new().bytes(data::VALUE, value)))
-}
-
-pub(super) fn load(base: u32, offset: u32, length: u32, into: u32) -> Expression {
+/// Loads header bytes into a register, given by its kernel number.
+pub(super) fn load(base: u32, offset: u32, length: u32, into: u32) -> (&'static str, Attributes) {
     let what = new().number(expr::PAYLOAD_DREG, into).number(expr::PAYLOAD_BASE, base);
     ("payload", what.number(expr::PAYLOAD_OFFSET, offset).number(expr::PAYLOAD_LEN, length))
 }
 
 /// Counts the packet under the key that begins in a register.
-pub(super) fn count(set: &str, key: u32) -> Expression {
+pub(super) fn count(set: &str, key: u32) -> (&'static str, Attributes) {
     let counter = new().text(expr::NAME, "counter").nest(expr::DATA, new());
     let update = new().text(dynset::SET, set).number(dynset::OPERATION, dynset::UPDATE);
     ("dynset", update.number(dynset::KEY, key).nest(dynset::EXPRESSION, counter))

@@ -4,13 +4,14 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
     host::firewall::{
         Base, Ct, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, Edit, Elements, Expr, Field, HALF_CLOSED,
-        HALF_CLOSED_TIMEOUT_S, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Rule,
-        Scope, Set, TABLE, Target, Verdict,
+        HALF_CLOSED_TIMEOUT_S, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Scope,
+        Set, TABLE, Target, Verdict,
     },
     records::Family,
 };
 
 use super::{
+    builder::RuleBuilder,
     family, foreign, message,
     numbers::{
         DELCHAIN, DELRULE, DELSET, DELSETELEM, DELTABLE, LIST_ELEM, NEWCHAIN, NEWOBJ, NEWRULE,
@@ -41,8 +42,10 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<Raw> {
                 // An existing policy stays as it is.
                 messages.extend(one(NEWOBJ, NLM_F_CREATE, add_timeout_policy()));
             }
-            let add = |rule| one(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, add_rule(TABLE, name, rule));
-            messages.extend(rules.iter().flat_map(add));
+            for rule in rules {
+                let rule = RuleBuilder::from_exprs(rule).build(TABLE, name);
+                messages.extend(one(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, rule));
+            }
             messages
         }
         Edit::RemoveChain(name) => one(DELCHAIN, 0, start(chain::TABLE).text(chain::NAME, name)),
@@ -51,7 +54,10 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<Raw> {
         Edit::RemoveElements(name, gone) => elements(family, DELSETELEM, name, gone),
         Edit::AddPass(scope, before) => vec![add_pass(*scope, *before)],
         Edit::RemovePass(scope, handle) => {
-            let which = of_engine().bytes(rule::HANDLE, &handle.to_be_bytes());
+            let which = Attributes::default()
+                .text(rule::TABLE, ENGINE_TABLE)
+                .text(rule::CHAIN, ENGINE_USER)
+                .bytes(rule::HANDLE, &handle.to_be_bytes());
             vec![message(DELRULE, 0, foreign::family(*scope), &which.end())]
         }
     }
@@ -74,22 +80,17 @@ fn add_pass(scope: Scope, before: Option<u64>) -> Raw {
         .text(expr::MATCH_NAME, "mark")
         .number(expr::MATCH_REV, 1)
         .bytes(expr::MATCH_INFO, &info);
-    let accept = Expr::Verdict(Verdict::Accept);
-    let list = [("match", marked), ("counter", Attributes::default()), expression(&accept)];
-    let list = list.into_iter().fold(Attributes::default(), |list, (name, inner)| {
-        let expression = Attributes::default().text(expr::NAME, name).nest(expr::DATA, inner);
-        list.nest(LIST_ELEM, expression)
-    });
-    let rule = of_engine().nest(rule::EXPRESSIONS, list).bytes(rule::USERDATA, &foreign::comment());
+    let rule = RuleBuilder::default()
+        .raw(("match", marked))
+        .raw(("counter", Attributes::default()))
+        .expr(&Expr::Verdict(Verdict::Accept))
+        .build(ENGINE_TABLE, ENGINE_USER)
+        .bytes(rule::USERDATA, &foreign::comment());
     let (flags, rule) = match before {
         Some(handle) => (NLM_F_CREATE, rule.bytes(rule::POSITION, &handle.to_be_bytes())),
         None => (NLM_F_CREATE | NLM_F_APPEND, rule),
     };
     message(NEWRULE, flags, foreign::family(scope), &rule.end())
-}
-
-fn of_engine() -> Attributes {
-    Attributes::default().text(rule::TABLE, ENGINE_TABLE).text(rule::CHAIN, ENGINE_USER)
 }
 
 /// States that the policy doesn't name get the current defaults of the namespace.
@@ -205,18 +206,6 @@ fn elements(family: u8, kind: u16, name: &str, elements: &Elements) -> Vec<Raw> 
         messages.push(message(kind, flags, family, &about.end()));
     }
     messages
-}
-
-pub(super) fn add_rule(table: &str, chain: &str, rule: &Rule) -> Attributes {
-    let list = rule.iter().fold(Attributes::default(), |list, expression| {
-        let (name, inner) = self::expression(expression);
-        let expression = Attributes::default().text(expr::NAME, name).nest(expr::DATA, inner);
-        list.nest(LIST_ELEM, expression)
-    });
-    Attributes::default()
-        .text(rule::TABLE, table)
-        .text(rule::CHAIN, chain)
-        .nest(rule::EXPRESSIONS, list)
 }
 
 pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {

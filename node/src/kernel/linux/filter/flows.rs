@@ -11,17 +11,21 @@ use std::{
     path::Path,
 };
 
-use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
-    host::{links::Netns, overlay::VXLAN},
+    host::{
+        firewall::{Expr, Meta},
+        links::Netns,
+        overlay::VXLAN,
+    },
     records::NetworkId,
 };
 
 use super::{
-    batch,
-    counting::{self, Expression, compare, load, meta},
-    message,
-    numbers::{BATCH_BEGIN, BATCH_END, BRIDGE, NEWCHAIN, NEWRULE, NEWSET, NEWTABLE, data, expr},
+    builder::{RuleBuilder, SCRATCH, Transaction},
+    counting::{self, load},
+    encode::register,
+    numbers::{BRIDGE, NEWSET, expr},
 };
 use crate::kernel::linux::{
     attributes::Attributes,
@@ -109,26 +113,16 @@ impl FlowCounters {
     pub fn start(&self, network: NetworkId) -> io::Result<FlowCounter> {
         let there = self.0.open(&Netns::Network(network))?;
         let mut socket = inside(&there, Socket::netfilter)??;
-        let new = |kind, flags, attributes: Attributes| {
-            message(kind, NLM_F_CREATE | flags, BRIDGE, &attributes.end())
-        };
-        let mut messages = vec![
-            batch(BATCH_BEGIN, &[]),
-            new(NEWTABLE, NLM_F_EXCL, counting::table(NAME)),
-            new(NEWCHAIN, 0, counting::chain(NAME, PREROUTING)),
-        ];
+        let mut transaction = Transaction::with_owned_table(BRIDGE, NAME);
+        transaction.add_base_chain(counting::CHAIN, PREROUTING, 0, NLM_F_CREATE);
         for version in &VERSIONS {
             for (id, name) in (1..).zip([version.bytes, version.opened]) {
-                messages.push(new(NEWSET, 0, counting::set(NAME, name, id, version.length * 2)));
-                messages.push(new(
-                    NEWRULE,
-                    NLM_F_APPEND,
-                    counting::rule(NAME, rule(version, name)),
-                ));
+                let set = counting::set(NAME, name, id, version.length * 2);
+                transaction.push(NEWSET, NLM_F_CREATE, set);
+                transaction.append_rule(counting::CHAIN, rule(version, name));
             }
         }
-        messages.push(batch(BATCH_END, &[]));
-        socket.transact(messages)?;
+        transaction.commit(&mut socket)?;
         Ok(FlowCounter { socket, at: NamespaceId::of(&there.metadata()?) })
     }
 
@@ -163,38 +157,26 @@ impl FlowCounter {
     }
 }
 
-/// The rule that counts in a set: every packet that comes from an endpoint, or those that open a connection.
-fn rule(version: &Version, name: &str) -> Vec<Expression> {
-    let new = Attributes::default;
-    // Frames of other hosts come by the tunnel, and are counted there.
-    let mut all = vec![
-        meta(expr::IIFNAME),
-        compare(expr::NEQ, &counting::link(VXLAN)),
-        meta(expr::PROTOCOL),
-        compare(expr::EQ, &version.ethertype),
-    ];
+/// Builds the rule for the set `name`, which counts either all packets from local endpoints or only their SYNs.
+fn rule(version: &Version, name: &str) -> RuleBuilder {
+    let scratch = register(SCRATCH);
+    let ethertype = Attributes::default().number(expr::META_KEY, expr::PROTOCOL);
+    // Frames from the tunnel are counted by the host that sent them.
+    let mut rule = RuleBuilder::default()
+        .match_meta(Meta::InLink, false, &counting::link(VXLAN))
+        .raw(("meta", ethertype.number(expr::META_DREG, scratch)))
+        .compare(true, &version.ethertype);
     if name == version.opened {
-        let mask = new()
-            .number(expr::BITWISE_SREG, 1)
-            .number(expr::BITWISE_DREG, 1)
-            .number(expr::BITWISE_LEN, 1)
-            .nest(expr::BITWISE_MASK, new().bytes(data::VALUE, &[SYN_ACK]))
-            .nest(expr::BITWISE_XOR, new().bytes(data::VALUE, &[0]));
-        all.extend([
-            meta(expr::L4PROTO),
-            compare(expr::EQ, &[TCP]),
-            load(expr::TRANSPORT_HEADER, TCP_FLAGS, 1, 1),
-            ("bitwise", mask),
-            compare(expr::EQ, &[SYN]),
-        ]);
+        rule = rule
+            .match_meta(Meta::Protocol, true, &[TCP])
+            .raw(load(expr::TRANSPORT_HEADER, TCP_FLAGS, 1, scratch))
+            .expr(&Expr::Mask(SCRATCH, vec![SYN_ACK]))
+            .compare(true, &[SYN]);
     }
-    let [source, destination] = version.registers;
-    all.extend([
-        load(expr::NETWORK_HEADER, version.source, version.length, source),
-        load(expr::NETWORK_HEADER, version.source + version.length, version.length, destination),
-        counting::count(name, source),
-    ]);
-    all
+    let Version { source: offset, length, registers: [source, destination], .. } = *version;
+    rule.raw(load(expr::NETWORK_HEADER, offset, length, source))
+        .raw(load(expr::NETWORK_HEADER, offset + length, length, destination))
+        .raw(counting::count(name, source))
 }
 
 /// The addresses in a key.

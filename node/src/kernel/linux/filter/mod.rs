@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `encode`, `decode` | convert between the planner's types and netlink messages |
+//! | `builder` | builds rules and transactions |
 //! | `counting` | building blocks for tables that count packets |
 //! | `flows` | on-demand traffic counters by source and destination |
 //! | `sent` | counters of packets sent to each host over WireGuard |
@@ -12,6 +13,7 @@
 //! | `dns_redirect` | redirects port 53 to a sandbox's DNS server |
 //! | `numbers` | the kernel's constants |
 
+mod builder;
 mod counting;
 mod decode;
 mod encode;

@@ -9,19 +9,20 @@
 
 use std::io;
 
-use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::host::firewall::{
     Expr, Header, Meta, Protocol, ROUTED_QUERIES, Register, Verdict,
 };
 
 use super::{
-    batch,
-    encode::{expression, register},
+    builder::{RuleBuilder, SCRATCH, Transaction},
+    encode::register,
     message,
-    names::{ENGINE, ENGINE_ADDRESS, FIRST, IN, LOOPBACK, OUT, TABLE, list, marked, write_port},
-    numbers::{
-        BATCH_BEGIN, BATCH_END, GETCHAIN, IP, NEWCHAIN, NEWRULE, NEWSET, chain, dynset, rule, set,
+    names::{
+        DESTINATION_PORT, ENGINE, ENGINE_ADDRESS, IN, LOOPBACK, OUT, SOURCE_PORT, TABLE,
+        match_own_query,
     },
+    numbers::{GETCHAIN, IP, NEWCHAIN, NEWRULE, NEWSET, chain, dynset, set},
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
@@ -43,25 +44,9 @@ const PORT_TYPE: u32 = 13;
 const KEY: Register = Register(4);
 const VALUE: Register = Register(8);
 
-/// Offsets of an address and a port in their headers.
-#[derive(Clone, Copy)]
-struct End {
-    address: u32,
-    port: u32,
-}
-
-const SOURCE: End = End { address: 12, port: 0 };
-const DESTINATION: End = End { address: 16, port: 2 };
-
-/// A part of a rule.
-#[derive(Clone)]
-enum Step {
-    Plain(Expr),
-    /// An operation on the element of a map with [`KEY`] and [`VALUE`].
-    Change(&'static str, u32),
-    /// Writes the first register over a port.
-    WritePort(Protocol, End),
-}
+/// Offsets of the addresses in an IPv4 header.
+const SOURCE: u32 = 12;
+const DESTINATION: u32 = 16;
 
 /// Adds the rules to the table that this socket owns, if they are missing. Our server listens on `port`.
 ///
@@ -72,110 +57,97 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
     if socket.ask_raw(message(GETCHAIN, 0, IP, &named(QUERIES).end())).is_ok() {
         return Ok(());
     }
-    let new = |kind, flags, what: Attributes| message(kind, NLM_F_CREATE | flags, IP, &what.end());
-    let mut messages = vec![
-        batch(BATCH_BEGIN, &[]),
-        new(NEWSET, 0, map(ENGINE_PORTS, 1, PROTOCOL_TYPE, 1)),
-        new(
-            NEWSET,
-            0,
-            map(ASKED_PORTS, 2, PROTOCOL_TYPE << 12 | ADDRESS_TYPE << 6 | PORT_TYPE, 12),
-        ),
-    ];
-    let both = [Protocol::Udp, Protocol::Tcp];
-    for (name, base, end, rules) in [
-        (QUERIES, IN.name, DESTINATION, both.map(|of| queries(of, port)).concat()),
-        (ANSWERS, OUT.name, SOURCE, both.map(|of| answers(of, port)).concat()),
+    let mut transaction = Transaction::new(IP, TABLE);
+    let client_type = PROTOCOL_TYPE << 12 | ADDRESS_TYPE << 6 | PORT_TYPE;
+    transaction.push(NEWSET, NLM_F_CREATE, map(ENGINE_PORTS, 1, PROTOCOL_TYPE, 1));
+    transaction.push(NEWSET, NLM_F_CREATE, map(ASKED_PORTS, 2, client_type, 12));
+    let protocols = [Protocol::Udp, Protocol::Tcp];
+    for (name, base, offset, rules) in [
+        (QUERIES, IN, DESTINATION, protocols.map(|protocol| query_rules(protocol, port))),
+        (ANSWERS, OUT, SOURCE, protocols.map(|protocol| response_rules(protocol, port))),
     ] {
-        messages.push(new(NEWCHAIN, NLM_F_EXCL, named(name)));
-        messages.extend(rules.iter().map(|steps| new(NEWRULE, NLM_F_APPEND, encoded(name, steps))));
-        let mut jump = field(Header::Network, end.address, true, &ENGINE_ADDRESS.octets());
-        jump.push(Step::Plain(Expr::Verdict(Verdict::Jump(name.into()))));
-        // Not appended: it comes before the rules of `names`.
-        messages.push(new(NEWRULE, 0, encoded(base, &jump)));
+        transaction.push(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, named(name));
+        for rule in rules.into_iter().flatten() {
+            transaction.append_rule(name, rule);
+        }
+        let jump = RuleBuilder::default()
+            .match_address(offset, true, &ENGINE_ADDRESS.octets())
+            .expr(&Expr::Verdict(Verdict::Jump(name.into())));
+        // Without `NLM_F_APPEND`, the jump is inserted before the rules of `dns_redirect`.
+        transaction.push(NEWRULE, NLM_F_CREATE, jump.build(TABLE, base));
     }
-    messages.push(batch(BATCH_END, &[]));
-    socket.transact(messages)
+    transaction.commit(socket)
 }
 
-fn queries(protocol: Protocol, own: u16) -> Vec<Vec<Step>> {
-    let mut client = key(protocol, SOURCE);
-    client.push(load(Header::Transport, DESTINATION.port, 2, VALUE));
-    let to_53 = |equal| DESTINATION.has_port(equal, ENGINE.port());
-    let remember = |map| Step::Change(map, dynset::UPDATE);
-    let write = Step::WritePort(protocol, DESTINATION);
-    let to_us = Step::Plain(Expr::Immediate(own.to_be_bytes().into(), FIRST));
-    let moved = [
-        SOURCE.is_loopback(false),
-        to_53(false),
-        DESTINATION.has_port(false, own),
-        client.clone(),
-        vec![remember(ENGINE_PORTS), remember(ASKED_PORTS), to_us, write.clone()],
-    ];
-    // The next user of a client's port may ask at port 53.
-    let forget = vec![Step::Change(ASKED_PORTS, dynset::DELETE)];
-    let plain = [SOURCE.is_loopback(false), to_53(true), client.clone(), forget];
-    let ours = [
-        marked(true).into_iter().map(Step::Plain).collect(),
-        to_53(true),
-        client,
-        vec![look_up(ENGINE_PORTS), remember(ASKED_PORTS), write],
-    ];
-    vec![moved.concat(), plain.concat(), ours.concat()]
+/// Redirects translated queries to our port, and our own queries to the learnt port of Docker's resolver.
+fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
+    let client = load_client_key(protocol, SOURCE, SOURCE_PORT);
+    let client = client.load(Header::Transport, DESTINATION_PORT, 2, VALUE);
+    let non_loopback = || RuleBuilder::default().match_address(SOURCE, false, &[LOOPBACK]);
+    let moved = non_loopback()
+        .match_port(DESTINATION_PORT, false, ENGINE.port())
+        .match_port(DESTINATION_PORT, false, own_port)
+        .then(&client)
+        .raw(modify_map(ENGINE_PORTS, dynset::UPDATE))
+        .raw(modify_map(ASKED_PORTS, dynset::UPDATE))
+        .set_port(protocol, DESTINATION_PORT, own_port);
+    // A client that reuses a source port may query port 53, which makes the old entry stale.
+    let plain = non_loopback()
+        .match_port(DESTINATION_PORT, true, ENGINE.port())
+        .then(&client)
+        .raw(modify_map(ASKED_PORTS, dynset::DELETE));
+    let ours = match_own_query(true)
+        .match_port(DESTINATION_PORT, true, ENGINE.port())
+        .then(&client)
+        .expr(&look_up(ENGINE_PORTS))
+        .raw(modify_map(ASKED_PORTS, dynset::UPDATE))
+        .write_port(protocol, DESTINATION_PORT);
+    [moved, plain, ours]
 }
 
-/// Restores the port in our answers to such clients, and in those of Docker's resolver to us.
-fn answers(protocol: Protocol, own: u16) -> Vec<Vec<Step>> {
-    let rule = |is_ours: bool| {
-        let restore = vec![look_up(ASKED_PORTS), Step::WritePort(protocol, SOURCE)];
-        let (from, to) = (SOURCE.has_port(is_ours, own), DESTINATION.is_loopback(!is_ours));
-        [from, to, key(protocol, DESTINATION), restore].concat()
+/// Restores the source port in our responses to redirected queries, and in Docker's responses to us.
+fn response_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
+    let client = load_client_key(protocol, DESTINATION, DESTINATION_PORT);
+    let restore = |is_ours: bool| {
+        RuleBuilder::default()
+            .match_port(SOURCE_PORT, is_ours, own_port)
+            .match_address(DESTINATION, !is_ours, &[LOOPBACK])
+            .then(&client)
+            .expr(&look_up(ASKED_PORTS))
+            .write_port(protocol, SOURCE_PORT)
     };
-    // Connection tracking knows the queries of inner containers by port 53, though they come from the loopback.
-    let from_53 = Step::Plain(Expr::Immediate(ENGINE.port().to_be_bytes().into(), FIRST));
-    let routed = [
-        field(Header::Network, DESTINATION.address, true, &ROUTED_QUERIES.octets()),
-        key(protocol, DESTINATION),
-        vec![from_53, Step::WritePort(protocol, SOURCE)],
-    ];
-    vec![rule(true), rule(false), routed.concat()]
+    // Conntrack records the queries of nested containers with port 53, although their source is a loopback address.
+    let routed = RuleBuilder::default()
+        .match_address(DESTINATION, true, &ROUTED_QUERIES.octets())
+        .then(&client)
+        .set_port(protocol, SOURCE_PORT, ENGINE.port());
+    [restore(true), restore(false), routed]
 }
 
-impl End {
-    fn is_loopback(self, equal: bool) -> Vec<Step> {
-        field(Header::Network, self.address, equal, &[LOOPBACK])
-    }
-
-    fn has_port(self, equal: bool, port: u16) -> Vec<Step> {
-        field(Header::Transport, self.port, equal, &port.to_be_bytes())
-    }
+/// Matches a protocol, and loads the client's protocol, address and port into [`KEY`].
+fn load_client_key(protocol: Protocol, address_offset: u32, port_offset: u32) -> RuleBuilder {
+    RuleBuilder::default()
+        .expr(&Expr::Meta(Meta::Protocol, KEY))
+        .expr(&Expr::Compare { from: KEY, equal: true, value: vec![protocol.number()] })
+        .load(Header::Network, address_offset, 4, Register(KEY.0 + 1))
+        .load(Header::Transport, port_offset, 2, Register(KEY.0 + 2))
 }
 
-/// Matches a protocol, and loads the key of a client.
-fn key(protocol: Protocol, client: End) -> Vec<Step> {
-    vec![
-        Step::Plain(Expr::Meta(Meta::Protocol, KEY)),
-        Step::Plain(Expr::Compare { from: KEY, equal: true, value: vec![protocol.number()] }),
-        load(Header::Network, client.address, 4, Register(KEY.0 + 1)),
-        load(Header::Transport, client.port, 2, Register(KEY.0 + 2)),
-    ]
+fn look_up(map: &str) -> Expr {
+    Expr::Lookup { set: map.into(), key: KEY, into: Some(SCRATCH) }
 }
 
-fn field(base: Header, offset: u32, equal: bool, value: &[u8]) -> Vec<Step> {
-    let length = u32::try_from(value.len()).unwrap_or_default();
-    let compare = Expr::Compare { from: FIRST, equal, value: value.into() };
-    vec![load(base, offset, length, FIRST), Step::Plain(compare)]
+/// Updates or deletes the map element given by [`KEY`] and [`VALUE`].
+fn modify_map(map: &str, operation: u32) -> (&'static str, Attributes) {
+    let data = Attributes::default()
+        .text(dynset::SET, map)
+        .number(dynset::OPERATION, operation)
+        .number(dynset::KEY, register(KEY))
+        .number(dynset::DATA, register(VALUE));
+    ("dynset", data)
 }
 
-fn load(base: Header, offset: u32, length: u32, into: Register) -> Step {
-    Step::Plain(Expr::Payload { base, offset, length, into })
-}
-
-fn look_up(map: &str) -> Step {
-    Step::Plain(Expr::Lookup { set: map.into(), key: KEY, into: Some(FIRST) })
-}
-
-/// A map to ports that rules fill.
+/// Defines a dynamic map whose values are ports.
 fn map(name: &str, id: u32, key_type: u32, key_bytes: u32) -> Attributes {
     Attributes::default()
         .text(set::TABLE, TABLE)
@@ -187,23 +159,4 @@ fn map(name: &str, id: u32, key_type: u32, key_bytes: u32) -> Attributes {
         .number(set::DATA_TYPE, PORT_TYPE)
         .number(set::DATA_LEN, 2)
         .bytes(set::TIMEOUT, &LIFE_MS.to_be_bytes())
-}
-
-fn encoded(chain: &str, steps: &[Step]) -> Attributes {
-    let expressions = steps.iter().map(|step| match step {
-        Step::Plain(plain) => expression(plain),
-        Step::Change(map, operation) => {
-            let change = Attributes::default()
-                .text(dynset::SET, map)
-                .number(dynset::OPERATION, *operation)
-                .number(dynset::KEY, register(KEY))
-                .number(dynset::DATA, register(VALUE));
-            ("dynset", change)
-        }
-        Step::WritePort(protocol, end) => write_port(*protocol, end.port),
-    });
-    Attributes::default()
-        .text(rule::TABLE, TABLE)
-        .text(rule::CHAIN, chain)
-        .nest(rule::EXPRESSIONS, list(expressions))
 }

@@ -5,16 +5,15 @@
 
 use std::{collections::BTreeMap, io, net::Ipv4Addr};
 
-use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
-use netnode_plan::wireguard::LINK;
+use netlink_packet_core::NLM_F_CREATE;
+use netnode_plan::{host::firewall::Meta, wireguard::LINK};
 
 use super::{
-    batch,
-    counting::{self, compare, load, meta},
-    message,
-    numbers::{BATCH_BEGIN, BATCH_END, IP, NEWCHAIN, NEWRULE, NEWSET, NEWTABLE, expr},
+    builder::{RuleBuilder, Transaction},
+    counting,
+    numbers::{IP, NEWSET, expr},
 };
-use crate::kernel::linux::{attributes::Attributes, socket::Socket};
+use crate::kernel::linux::socket::Socket;
 
 const NAME: &str = "netnode-sent";
 const SET: &str = "hosts";
@@ -34,23 +33,15 @@ impl SentCounter {
     /// The kernel is older than Linux 5.12.
     pub fn start() -> io::Result<Self> {
         let mut socket = Socket::netfilter()?;
-        let new = |kind, flags, attributes: Attributes| {
-            message(kind, NLM_F_CREATE | flags, IP, &attributes.end())
-        };
-        let rule = vec![
-            meta(expr::OIFNAME),
-            compare(expr::EQ, &counting::link(LINK)),
-            load(expr::NETWORK_HEADER, DESTINATION, 4, 1),
-            counting::count(SET, 1),
-        ];
-        socket.transact(vec![
-            batch(BATCH_BEGIN, &[]),
-            new(NEWTABLE, NLM_F_EXCL, counting::table(NAME)),
-            new(NEWCHAIN, 0, counting::chain(NAME, OUTPUT)),
-            new(NEWSET, 0, counting::set(NAME, SET, 1, 4)),
-            new(NEWRULE, NLM_F_APPEND, counting::rule(NAME, rule)),
-            batch(BATCH_END, &[]),
-        ])?;
+        let rule = RuleBuilder::default()
+            .match_meta(Meta::OutLink, true, &counting::link(LINK))
+            .raw(counting::load(expr::NETWORK_HEADER, DESTINATION, 4, 1))
+            .raw(counting::count(SET, 1));
+        let mut transaction = Transaction::with_owned_table(IP, NAME);
+        transaction.add_base_chain(counting::CHAIN, OUTPUT, 0, NLM_F_CREATE);
+        transaction.push(NEWSET, NLM_F_CREATE, counting::set(NAME, SET, 1, 4));
+        transaction.append_rule(counting::CHAIN, rule);
+        transaction.commit(&mut socket)?;
         Ok(Self(socket))
     }
 

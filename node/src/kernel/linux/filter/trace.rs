@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io, thread, time::Duration};
 
-use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::firewall::{
         TABLE,
@@ -15,10 +15,11 @@ use netnode_plan::{
 };
 
 use super::{
-    batch, body, dump, encode, foreign, message,
+    body,
+    builder::{RuleBuilder, Transaction},
+    dump, encode, foreign,
     numbers::{
-        BATCH_BEGIN, BATCH_END, DELTABLE, GETCHAIN, INET, NEWCHAIN, NEWRULE, NEWTABLE, UNSPEC,
-        chain, data, table, trace, verdict,
+        DELTABLE, GETCHAIN, INET, NEWCHAIN, NEWTABLE, UNSPEC, chain, data, table, trace, verdict,
     },
 };
 use crate::kernel::linux::{
@@ -109,31 +110,27 @@ struct TestTable(Socket);
 
 impl TestTable {
     fn create(packets: &[TestPacket], nonce: [u8; 8]) -> io::Result<Self> {
-        let new = |kind, flags, attributes: Attributes| {
-            message(kind, NLM_F_CREATE | flags, INET, &attributes.end())
-        };
+        let mut transaction = Transaction::new(INET, TEST_TABLE);
         // Creating and deleting the table first removes any leftover from an interrupted test.
-        let mut messages = vec![batch(BATCH_BEGIN, &[]), new(NEWTABLE, 0, Self::name())];
-        messages.push(message(DELTABLE, 0, INET, &Self::name().end()));
-        messages.push(new(NEWTABLE, 0, Self::name()));
+        transaction.push(NEWTABLE, NLM_F_CREATE, Self::name());
+        transaction.push(DELTABLE, 0, Self::name());
+        transaction.push(NEWTABLE, NLM_F_CREATE, Self::name());
         for (name, chain) in test_chains(packets, nonce) {
-            messages.push(new(
-                NEWCHAIN,
-                0,
-                encode::add_chain(TEST_TABLE, name, chain.base.as_ref()),
-            ));
-            let add = |rule| new(NEWRULE, NLM_F_APPEND, encode::add_rule(TEST_TABLE, name, rule));
-            messages.extend(chain.rules.iter().map(add));
+            let definition = encode::add_chain(TEST_TABLE, name, chain.base.as_ref());
+            transaction.push(NEWCHAIN, NLM_F_CREATE, definition);
+            for rule in &chain.rules {
+                transaction.append_rule(name, RuleBuilder::from_exprs(rule));
+            }
         }
-        messages.push(batch(BATCH_END, &[]));
         let mut socket = Socket::netfilter()?;
-        socket.transact(messages)?;
+        transaction.commit(&mut socket)?;
         Ok(Self(socket))
     }
 
     fn remove(socket: &mut Socket) -> io::Result<()> {
-        let removal = message(DELTABLE, 0, INET, &Self::name().end());
-        socket.transact(vec![batch(BATCH_BEGIN, &[]), removal, batch(BATCH_END, &[])])
+        let mut transaction = Transaction::new(INET, TEST_TABLE);
+        transaction.push(DELTABLE, 0, Self::name());
+        transaction.commit(socket)
     }
 
     fn name() -> Attributes {

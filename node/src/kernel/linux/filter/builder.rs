@@ -1,0 +1,135 @@
+//! Builds nftables rules, and the transactions that create auxiliary tables.
+//!
+//! Every rule is encoded by [`RuleBuilder`]. Reconciled rules consist only of the planner's [`Expr`], because they
+//! are read back and compared. The DNS and counting tables also use expressions that `Expr` lacks.
+
+use std::io;
+
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
+use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
+
+use super::{
+    batch, encode, message,
+    numbers::{
+        BATCH_BEGIN, BATCH_END, LIST_ELEM, NEWCHAIN, NEWRULE, NEWTABLE, chain, expr, rule, table,
+    },
+};
+use crate::kernel::linux::{
+    attributes::Attributes,
+    socket::{Raw, Socket},
+};
+
+/// The register that matches and port rewrites use.
+pub(super) const SCRATCH: Register = Register(0);
+
+/// The encoded expressions of a rule. In matches, `equal` selects between `==` and `!=`.
+#[derive(Default)]
+pub(super) struct RuleBuilder(Attributes);
+
+impl RuleBuilder {
+    pub(super) fn from_exprs(expressions: &[Expr]) -> Self {
+        expressions.iter().fold(Self::default(), Self::expr)
+    }
+
+    pub(super) fn expr(self, expression: &Expr) -> Self {
+        self.raw(encode::expression(expression))
+    }
+
+    /// Appends an expression, given as its kernel name and attributes.
+    pub(super) fn raw(self, (name, data): (&str, Attributes)) -> Self {
+        Self(self.0.nest_with(LIST_ELEM, |item| item.text(expr::NAME, name).nest(expr::DATA, data)))
+    }
+
+    /// Appends all expressions of another rule.
+    pub(super) fn then(self, other: &Self) -> Self {
+        Self(self.0.append(&other.0))
+    }
+
+    pub(super) fn load(self, base: Header, offset: u32, length: u32, into: Register) -> Self {
+        self.expr(&Expr::Payload { base, offset, length, into })
+    }
+
+    /// Compares [`SCRATCH`] with a value.
+    pub(super) fn compare(self, equal: bool, value: &[u8]) -> Self {
+        self.expr(&Expr::Compare { from: SCRATCH, equal, value: value.into() })
+    }
+
+    pub(super) fn match_meta(self, key: Meta, equal: bool, value: &[u8]) -> Self {
+        self.expr(&Expr::Meta(key, SCRATCH)).compare(equal, value)
+    }
+
+    /// Matches an address, or its leading bytes, at an offset in the IP header.
+    pub(super) fn match_address(self, offset: u32, equal: bool, prefix: &[u8]) -> Self {
+        let length = u32::try_from(prefix.len()).unwrap_or_default();
+        self.load(Header::Network, offset, length, SCRATCH).compare(equal, prefix)
+    }
+
+    /// Matches the port at an offset in the transport header.
+    pub(super) fn match_port(self, offset: u32, equal: bool, port: u16) -> Self {
+        self.load(Header::Transport, offset, 2, SCRATCH).compare(equal, &port.to_be_bytes())
+    }
+
+    /// Overwrites a UDP or TCP port with a constant.
+    pub(super) fn set_port(self, protocol: Protocol, offset: u32, port: u16) -> Self {
+        self.expr(&Expr::Immediate(port.to_be_bytes().into(), SCRATCH)).write_port(protocol, offset)
+    }
+
+    /// Overwrites a UDP or TCP port with [`SCRATCH`], and updates the checksum.
+    pub(super) fn write_port(self, protocol: Protocol, offset: u32) -> Self {
+        let checksum_offset = if protocol == Protocol::Udp { 6 } else { 16 };
+        let write = encode::payload(Header::Transport, offset, 2)
+            .number(expr::PAYLOAD_SREG, encode::register(SCRATCH))
+            .number(expr::PAYLOAD_CSUM_TYPE, expr::CSUM_INET)
+            .number(expr::PAYLOAD_CSUM_OFFSET, checksum_offset);
+        self.raw(("payload", write))
+    }
+
+    /// Returns the attributes of a `NEWRULE` message.
+    pub(super) fn build(self, table: &str, chain: &str) -> Attributes {
+        let location = Attributes::default().text(rule::TABLE, table).text(rule::CHAIN, chain);
+        location.nest(rule::EXPRESSIONS, self.0)
+    }
+}
+
+/// An atomic batch of changes to one table.
+pub(super) struct Transaction {
+    family: u8,
+    table: &'static str,
+    messages: Vec<Raw>,
+}
+
+impl Transaction {
+    pub(super) fn new(family: u8, table: &'static str) -> Self {
+        Self { family, table, messages: vec![batch(BATCH_BEGIN, &[])] }
+    }
+
+    /// Starts by creating a table that the kernel deletes when the committing socket is closed (Linux 5.12).
+    pub(super) fn with_owned_table(family: u8, name: &'static str) -> Self {
+        let mut transaction = Self::new(family, name);
+        let owned =
+            Attributes::default().text(table::NAME, name).number(table::FLAGS, table::OWNER);
+        transaction.push(NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, owned);
+        transaction
+    }
+
+    pub(super) fn push(&mut self, kind: u16, flags: u16, attributes: Attributes) {
+        self.messages.push(message(kind, flags, self.family, &attributes.end()));
+    }
+
+    /// Adds a base chain of type `filter` with the default policy.
+    pub(super) fn add_base_chain(&mut self, name: &str, hook: u32, priority: i32, flags: u16) {
+        let hook =
+            Attributes::default().number(chain::HOOKNUM, hook).signed(chain::PRIORITY, priority);
+        let chain = encode::add_chain(self.table, name, None).nest(chain::HOOK, hook);
+        self.push(NEWCHAIN, flags, chain.text(chain::TYPE, "filter"));
+    }
+
+    pub(super) fn append_rule(&mut self, chain: &str, rule: RuleBuilder) {
+        self.push(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, rule.build(self.table, chain));
+    }
+
+    pub(super) fn commit(mut self, socket: &mut Socket) -> io::Result<()> {
+        self.messages.push(batch(BATCH_END, &[]));
+        socket.transact(self.messages)
+    }
+}
