@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use strsim::levenshtein;
 use toml::{Spanned, Value};
 
 use super::{
@@ -91,25 +92,11 @@ fn text_of(setting: &Setting, value: &Value) -> Option<String> {
 
 fn unknown(key: &str) -> String {
     let nearest =
-        SETTINGS.iter().flat_map(Setting::names).map(|name| (distance(key, name), name)).min();
+        SETTINGS.iter().flat_map(Setting::names).map(|name| (levenshtein(key, name), name)).min();
     match nearest {
         Some((distance, name)) if distance <= 3 => {
             format!("unknown setting; did you mean {name}?")
         }
         _ => "unknown setting; run `netnode --help-all` to list all settings".to_owned(),
     }
-}
-
-/// Letters to add, drop or change to get from one word to the other (Levenshtein).
-fn distance(one: &str, other: &str) -> usize {
-    let mut row: Vec<usize> = (0..=other.chars().count()).collect();
-    for (i, a) in one.chars().enumerate() {
-        let mut next = vec![i + 1];
-        for ((b, above), diagonal) in other.chars().zip(row.iter().skip(1)).zip(&row) {
-            let left = next.last().copied().unwrap_or(i);
-            next.push((left + 1).min(above + 1).min(diagonal + usize::from(a != b)));
-        }
-        row = next;
-    }
-    row.last().copied().unwrap_or(0)
 }

@@ -16,7 +16,7 @@ use nix::{
     sched::{CloneFlags, setns, unshare},
 };
 
-use super::{mounts::Mounts, sandboxes::Sandboxes};
+use super::{identity::NamespaceId, mounts::Mounts, sandboxes::Sandboxes};
 
 /// The network namespace of the calling thread.
 const OF_THREAD: &str = "/proc/thread-self/ns/net";
@@ -129,8 +129,7 @@ impl Namespaces {
 /// Runs `work` in a network namespace, on a temporary thread unless the caller is already in that namespace.
 /// `work` must not change its thread's namespaces.
 pub(super) fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    let id = |file: fs::Metadata| (file.dev(), file.ino());
-    if fs::metadata(OF_THREAD).map(id).ok() == Some(id(namespace.metadata()?)) {
+    if NamespaceId::at(OF_THREAD).ok() == Some(NamespaceId::of(&namespace.metadata()?)) {
         return Ok(work());
     }
     thread::scope(|scope| {

@@ -94,16 +94,19 @@ fn ask(
     // fails harmlessly.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{LINK}/accept_dad"), "0");
     // The link must neither solicit routers nor take an address from them.
-    let mut writer = settings::Writer::default();
-    writer.write(&name, Setting::AcceptRa, 0)?;
+    settings::Writer::default().write(&name, Setting::AcceptRa, 0)?;
+    let mut socket = Socket::route()?;
+    let index = Indexes::default().of(&mut socket, &name)?;
     let counts = [(Setting::McastSolicit, MCAST_SOLICIT), (Setting::McastSolicitV6, MCAST_SOLICIT)];
     let intervals =
         [(Setting::RetransTime, RETRANS_TIME_MS), (Setting::RetransTimeV6, RETRANS_TIME_MS)];
     for (setting, value) in counts.into_iter().chain(intervals) {
-        writer.write(&name, setting, value)?;
+        match all(&mut socket, settings::request(index, setting, value)) {
+            // A kernel without IPv6 has no neighbour table for it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result?,
+        }
     }
-    let mut socket = Socket::route()?;
-    let index = Indexes::default().of(&mut socket, &name)?;
     // In a namespace that never had a route, the kernel treats all IPv4 addresses as broadcast and sends no ARP: `lo`
     // comes up, too.
     let up =
